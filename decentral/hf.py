@@ -22,6 +22,7 @@ from decentral.errors import UserError
 from decentral.wrapper import AveragingOptimizer, turn_off, wrap
 from decentral.wrapper.checkpoint import load, save
 from decentral.wrapper.checkpoint_folder import find
+from decentral.wrapper.site import SiteOptimizer
 
 log = logging.getLogger(__name__)
 
@@ -33,6 +34,9 @@ class Average(TrainerCallback):
     models. So has the trainer's model at the end, unless `load_best_model_at_end` chooses a better
     one. The folder `decentral` in each checkpoint has the state of every worker, from which
     `trainer.train(resume_from_checkpoint=True)` goes on.
+
+    With `over`, the model of all sites stands for the mean, and a resumed trainer takes the newest
+    one from the bucket.
     """
 
     _optimizer: AveragingOptimizer  # set when training begins
@@ -78,7 +82,7 @@ class Average(TrainerCallback):
         self._optimizer = wrap(model, inner, *self._method, **self._options)
         # It has taken note of the step function of its optimizer, so it must be made again.
         optimizer.__init__(self._optimizer, device_placement=False, scaler=optimizer.scaler)
-        if state.global_step:
+        if state.global_step and not isinstance(self._optimizer, SiteOptimizer):
             folder = _folder(args, state)
             if find(folder) is not None:
                 load(folder, model, self._optimizer)
@@ -93,8 +97,9 @@ class Average(TrainerCallback):
         """If an evaluation or a checkpoint comes next, replace the model by the mean."""
         if self._own is None and (control.should_save or control.should_evaluate):
             self._optimizer.eval()  # the trainer calls `train` before each step
-            self._own = self._optimizer.copy_model()
-            self._optimizer.average()
+            if control.should_training_stop and isinstance(self._optimizer, SiteOptimizer):
+                self._optimizer.close()  # so that the model of all sites has the last steps
+            self._own = self._optimizer.replace_by_mean()
 
     def on_step_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **others: Any
@@ -113,6 +118,8 @@ class Average(TrainerCallback):
         **others: Any,
     ) -> None:
         assert self._own is not None, "the trainer has saved the mean"
+        if isinstance(self._optimizer, SiteOptimizer):
+            return
         mean = self._optimizer.copy_model()
         self._optimizer.set_model(self._own)
         save(

@@ -1,5 +1,6 @@
 """Sites that share nothing but storage train one model, whoever is slow, late, broken or killed."""
 
+import json
 import math
 import os
 import random
@@ -13,16 +14,18 @@ import s3
 import torch
 import torch.distributed as dist
 from processes import new_context, run_on_ranks
+from safetensors.torch import save as save_tensors
 from torch import nn
 from torch.distributed.fsdp import fully_shard
 
 import decentral
 from decentral import Bucket, UserError
+from decentral.algorithms.compression import TopK
 from decentral.algorithms.outer import diloco
 from decentral.records.storage import Storage, StorageError
 from decentral.sites.courier import Closed, Courier, Skipped
 from decentral.sites.files import Change, Files
-from decentral.sites.outer import OuterModel, OwnPart, Plan, parts_of
+from decentral.sites.outer import OuterModel, OwnPart, Plan, parts_of, weights_of
 from decentral.tools.watch import is_bucket
 from decentral.tools.watch_sites import watch_sites
 from decentral.training.clipping import Clipping
@@ -172,6 +175,21 @@ def test_what_is_wrong_does_not_count(clips):
     assert OwnPart(method, outer.phi).change(broken, outer.phi, torch.tensor(0)) is None
 
 
+def test_a_message_that_names_places_outside_of_the_model_does_not_count():
+    method = plan(1.0, 4, wire=TopK(0.5))
+    outer = OuterModel(method, slice(0, 4), torch.zeros(4))
+    sound = OwnPart(method, outer.phi).change(torch.tensor([0, 2.0, 3, 0]), outer.phi, None)
+    changes = [Change(name, 1, 0, 0.0, len(sound)) for name in "ab"]
+    outer.step(changes, [sound, torch.full_like(sound, 60)])
+    assert outer.phi.tolist() == [0, 2, 3, 0]
+
+
+def test_sites_count_by_their_steps_unless_all_tell_their_tokens():
+    a, b = Change("a", 10, 1000, 0.0, 1), Change("b", 20, 4000, 0.0, 1)
+    assert weights_of([a, b]) == [(1000**2 / 10) / (4000**2 / 20), 1]
+    assert weights_of([a, b._replace(tokens=0)]) == [0.5, 1]
+
+
 def test_parts_end_between_tensors():
     assert parts_of([4, 4, 2, 6], 1) == [slice(0, 16)]
     assert parts_of([4, 4, 2, 6], 2) == [slice(0, 8), slice(8, 16)]
@@ -207,14 +225,32 @@ def test_files_of_strangers_are_ignored(tmp_path):
     assert files.closed(0, 0) == [good]
 
 
+def courier_of(files, site, number, over):
+    """For a model of one number, whose changes have 4 bytes."""
+    outer = OuterModel(plan(1.0, 1), slice(0, 1), torch.zeros(1))
+    return Courier(files, site, [number], over, [outer]), outer
+
+
+def test_a_change_of_another_size_is_not_read(tmp_path):
+    files, good, large = Files(str(tmp_path)), Change("a", 1, 0, 0.0, 4), Change("b", 1, 0, 0.0, 9)
+    courier, _ = courier_of(files, "c", 0, Bucket(str(tmp_path), grace_s=0))
+    files.write(0, 0, large, b"too large")
+    courier.look(0)
+    assert not courier.is_closing(0)
+    files.write(0, 0, good, b"1234")
+    files.close(0, 0, [good, good, large])
+    courier.look(1)
+    assert courier.take(0) == Closed(0, [good], [b"1234"])
+
+
 def test_a_round_closes_with_a_quorum_after_the_grace(tmp_path):
     """Two couriers by hand, on a clock of their own."""
     files = Files(str(tmp_path))
     over = Bucket(str(tmp_path), grace_s=10, patience_s=60)
-    courier = Courier(files, "a", [0], over, [1])
+    courier, _ = courier_of(files, "a", 0, over)
     courier.look(0)
     assert not courier.is_closing(0)
-    files.write(0, 0, Change("b", 1, 0, 0.0, 1), b"b")
+    files.write(0, 0, Change("b", 1, 0, 0.0, 4), b"1234")
     courier.look(5)
     assert courier.is_closing(0)
     files.announce(0, 0, "c")
@@ -224,32 +260,33 @@ def test_a_round_closes_with_a_quorum_after_the_grace(tmp_path):
     closed = courier.take(0)
     assert closed is not None
     assert [change.site for change in closed.changes] == ["b"]
-    late = Courier(files, "d", [0], over, [1])
+    late, _ = courier_of(files, "d", 0, over)
     late.look(0)
     assert late.take(0) == closed
 
 
 def test_of_old_rounds_it_stays_known_who_took_part(tmp_path):
     """A site that was away takes the newest model, and never a part of a round."""
-    files, changes = Files(str(tmp_path)), [Change(site, 1, 0, 0.0, 1) for site in "bc"]
+    files, changes = Files(str(tmp_path)), [Change(site, 1, 0, 0.0, 4) for site in "bc"]
+    _, outer = courier_of(files, "a", 0, Bucket(str(tmp_path)))
     for number in range(32):
         for change in changes:
             files.announce(0, number, change.site)
-            files.write(0, number, change, b"x")
+            files.write(0, number, change, b"1234")
         files.close(0, number, changes)
         if number % 10 == 9:
-            files.save(0, number + 1, {"outer_model": torch.ones(2)})
+            files.save(0, number + 1, outer.state | {"outer_model": torch.ones(1)})
     for number, kept in ((0, []), (9, []), (10, changes)):
         assert files.look(0, number).changes == kept
         assert files.closed(0, number) == changes
     (tmp_path / "part-0" / "0" / "000012" / changes[0].name).unlink()
     for number in (3, 12):
-        away = Courier(files, "a", [number], Bucket(str(tmp_path)), [8])
+        away, _ = courier_of(files, "a", number, Bucket(str(tmp_path)))
         away.look(0)
         skipped = away.take(0)
         assert isinstance(skipped, Skipped)
-        assert (skipped.number, skipped.model["outer_model"].tolist()) == (30, [1, 1])
-        assert away.take(0) == Closed(30, changes, [b"x", b"x"])
+        assert (skipped.number, skipped.model["outer_model"].tolist()) == (30, [1])
+        assert away.take(0) == Closed(30, changes, [b"1234"] * 2)
 
 
 def check_rounds(seen):
@@ -383,6 +420,25 @@ def test_the_model_of_all_has_the_last_steps(tmp_path, caplog):
         assert ("too few others" in caplog.text) != has_them
 
 
+@pytest.mark.slow
+@pytest.mark.usefixtures("alone")
+def test_a_site_waits_for_its_last_round_if_sending_takes_longer_than_the_grace(
+    tmp_path, monkeypatch, caplog
+):
+    def slowly(act):
+        return lambda *arguments: time.sleep(0.2) or act(*arguments)
+
+    model = nn.Linear(2, 1)
+    optimizer = joined(tmp_path, model)
+    for name in ("write", "look"):
+        monkeypatch.setattr(Files, name, slowly(getattr(Files, name)))
+    take_step(model, optimizer)
+    trained = model.weight.clone()
+    optimizer.average()
+    torch.testing.assert_close(model.weight, trained)
+    assert "too few others" not in caplog.text
+
+
 @pytest.mark.usefixtures("alone")
 def test_a_site_ends_although_the_bucket_is_away(tmp_path, monkeypatch):
     def away(*_):
@@ -407,22 +463,151 @@ def alone():
     dist.destroy_process_group()
 
 
-@pytest.mark.usefixtures("alone")
-def test_a_run_with_another_model_is_refused(tmp_path):
-    def site(size):
-        model = nn.Linear(size, 1)
-        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-        return decentral.wrap(model, optimizer, "diloco", over=str(tmp_path), period=5)
+def joined(place, model, kind=torch.optim.SGD):
+    """The optimizer of a site in this process."""
+    over = Bucket(str(place), grace_s=0)
+    return decentral.wrap(model, kind(model.parameters(), lr=0.1), "local_sgd", over=over, period=5)
 
-    site(2).close()
-    with pytest.raises(UserError, match="a run at this place already, and the model is"):
-        site(3)
-    normalised = nn.BatchNorm1d(2)
-    optimizer = torch.optim.SGD(normalised.parameters(), lr=0.1)
+
+def take_step(model, optimizer):
+    optimizer.zero_grad()
+    model(torch.ones(1, 2)).sum().backward()
+    optimizer.step()
+
+
+def layers(names="ab", size=2, frozen=1.0):
+    model = nn.ModuleDict({name: nn.Linear(size, 1, bias=False) for name in names})
+    model.frozen = nn.Parameter(torch.tensor([frozen]), requires_grad=False)
+    return model
+
+
+@pytest.mark.usefixtures("alone")
+@pytest.mark.parametrize(
+    ("other", "difference"),
+    [
+        (lambda: layers(size=3), r"parameter 0 is a.weight .* \[1, 2\] there but .* \[1, 3\] here"),
+        (lambda: layers("ba"), "parameter 0 is a.weight .* there but b.weight"),
+        (lambda: layers().double(), "parameter 0 is .*float32.* there but .*float64"),
+        (lambda: layers(frozen=2.0), "the checksum of the frozen weights"),
+    ],
+)
+def test_a_site_with_another_model_is_refused(tmp_path, other, difference):
+    for _ in range(2):
+        joined(tmp_path, layers()).close()
+    with pytest.raises(UserError, match=f"a run at this place already, and {difference}"):
+        joined(tmp_path, other())
+
+
+@pytest.mark.usefixtures("alone")
+@pytest.mark.parametrize(
+    ("name", "content", "said"),
+    [
+        ("run.json", b"[]", "does not describe a run"),
+        ("run.json", json.dumps({"format": 2}).encode(), "has format 2"),
+        ("start", b"text", "holds no tensors"),
+        ("start", bytes(2 * 10**6), "more than 1000012 bytes"),
+        ("start", save_tensors({"model": torch.ones(1)}), "other tensors"),
+        ("start", save_tensors({"model": torch.full((3,), math.nan)}), "not finite"),
+        ("part-0/models/000010", save_tensors({"other": torch.ones(3)}), "other tensors"),
+    ],
+    ids=range(7),
+)
+def test_a_site_does_not_join_a_run_with_broken_files(tmp_path, name, content, said):
+    joined(tmp_path, nn.Linear(2, 1)).close()
+    (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+    (tmp_path / name).write_bytes(content)
+    with pytest.raises(UserError, match=f"over: cannot join the run .*{said}"):
+        joined(tmp_path, nn.Linear(2, 1))
+
+
+@pytest.mark.parametrize("url", ["s3://key:secret@bucket/run", "az://bucket/run?sig=secret"])
+def test_a_url_with_credentials_is_refused_and_not_shown(url):
+    with pytest.raises(UserError, match="without a password") as error:
+        Files(url)
+    assert "secret" not in str(error.value)
+
+
+@pytest.mark.usefixtures("alone")
+def test_what_sites_cannot_do_is_refused(tmp_path):
     with pytest.raises(UserError, match="buffers: stay at each site"):
-        decentral.wrap(normalised, optimizer, "diloco", over=str(tmp_path), period=5)
+        joined(tmp_path, nn.BatchNorm1d(2))
+    model = nn.Linear(2, 1)
+    optimizer = joined(tmp_path, model)
     with pytest.raises(UserError, match="the bucket has the model"):
-        decentral.save(tmp_path / "own", nn.Linear(2, 1), site(2))
+        decentral.save(tmp_path / "own", model, optimizer)
+    model.bias.requires_grad_(False)
+    with pytest.raises(UserError, match="some were frozen, unfrozen or added"):
+        take_step(model, optimizer)
+    optimizer.close()
+    with pytest.raises(UserError, match="has left the run"):
+        take_step(model, optimizer)
+    free = pytest.importorskip("schedulefree").SGDScheduleFree
+    with pytest.raises(UserError, match="over: a schedule-free optimizer"):
+        joined(tmp_path, nn.Linear(2, 1), free)
+
+
+@pytest.mark.usefixtures("alone")
+def test_a_site_that_starts_again_keeps_its_optimizer_and_takes_the_model_of_all(tmp_path):
+    model = nn.Linear(2, 1)
+    optimizer = joined(tmp_path, model, torch.optim.Adam)
+    take_step(model, optimizer)
+    trained = model.weight.clone()
+    optimizer.average()  # which contributes this step
+    again = nn.Linear(2, 1)
+    own = torch.optim.Adam(again.parameters(), lr=0.1)
+    own.load_state_dict(optimizer.state_dict())
+    joined(tmp_path, again, lambda *_, lr: own).close()
+    assert own.state[again.weight]["exp_avg"].tolist() == [pytest.approx([0.1, 0.1])]
+    torch.testing.assert_close([model.weight, again.weight], [trained] * 2)
+
+
+@pytest.mark.usefixtures("alone")
+def test_over_takes_the_path_of_a_folder(tmp_path):
+    model = nn.Linear(2, 1)
+    own = torch.optim.SGD(model.parameters(), lr=0.1)
+    decentral.wrap(model, own, "diloco", over=tmp_path, period=5).close()
+    assert is_bucket(str(tmp_path))
+
+
+def in_a_trainer(rank, folder, steps, resumes):
+    """Trains with the callback alone at a site, or without. Returns the model at the end."""
+    from transformers import Trainer, TrainingArguments
+
+    import decentral.hf
+
+    class Regression(nn.Linear):
+        def forward(self, x, labels):
+            return {"loss": (super().forward(x) - labels).square().mean()}
+
+    torch.manual_seed(0)
+    model = Regression(2, 1)
+    data = [{"x": x, "labels": x[:1]} for x in torch.randn(16, 2)]
+    over = Bucket(f"{folder}/bucket", grace_s=0, delay=0)
+    callbacks = [decentral.hf.Average("local_sgd", period=4, over=over)] * (resumes is not None)
+    arguments = TrainingArguments(
+        f"{folder}/out",
+        max_steps=steps,
+        save_steps=3,
+        learning_rate=0.1,
+        lr_scheduler_type="constant",
+        per_device_train_batch_size=16,
+        use_cpu=True,
+        disable_tqdm=True,
+    )
+    Trainer(model, arguments, train_dataset=data, callbacks=callbacks).train(resumes)
+    return model.weight.flatten().tolist()
+
+
+@pytest.mark.system
+def test_a_trainer_at_a_site_saves_resumes_and_contributes_its_last_steps(tmp_path):
+    """One site alone with local_sgd trains as without decentral."""
+    pytest.importorskip("transformers")
+    [plain] = run_on_ranks(1, in_a_trainer, tmp_path / "plain", 11, None)
+    run_on_ranks(1, in_a_trainer, tmp_path, 6, False)
+    [resumed] = run_on_ranks(1, in_a_trainer, tmp_path, 11, True)
+    assert resumed == pytest.approx(plain, abs=1e-5)
+    files = Files(str(tmp_path / "bucket"))
+    assert [files.closed(0, number)[0].steps for number in range(4)] == [4, 2, 4, 1]
 
 
 @pytest.mark.usefixtures("alone")

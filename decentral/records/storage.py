@@ -44,26 +44,27 @@ class Storage:
     """A folder with a path or URL. Files in it are named `folder/file`.
 
     `url` is what the user wrote, `address` also works from another working directory. Raises
-    UserError if fsspec does not know the protocol, or if the package for it is missing.
+    UserError if fsspec does not know the protocol, or if the package for it is missing. `key` names
+    the option that has the URL, for such errors.
     """
 
-    def __init__(self, url: str | Path):
-        self.url = str(url)
+    def __init__(self, url: str | Path, key: str = KEY):
+        self.url, self._key = str(url), key
         if "::" in self.url:  # chained file systems may run code from a file
-            raise UserError(f"must be one URL, without ::; got {self.url!r}", KEY)
+            raise UserError(f"must be one URL, without ::; got {self.url!r}", key)
         try:
             self._fs, root = fsspec.core.url_to_fs(self.url)
         except ImportError as error:
-            raise UserError(f"{self.url} needs a package that is not here: {error}", KEY) from None
+            raise UserError(f"{self.url} needs a package that is not here: {error}", key) from None
         except Exception as error:  # each file system has exceptions of its own
             raise UserError(
                 f"must be a path, or a URL that fsspec knows, such as s3://bucket/run; got"
                 f" {self.url!r} ({error})",
-                KEY,
+                key,
             ) from None
         self._is_local = isinstance(self._fs, LocalFileSystem)
         if not self._is_local and any(letter in root for letter in "*?["):
-            raise UserError(f"must be a URL without * ? [; got {self.url!r}", KEY)
+            raise UserError(f"must be a URL without * ? [; got {self.url!r}", key)
         self._root = root.rstrip("/")
         self.address = self._fs.unstrip_protocol(self._root)
 
@@ -119,10 +120,13 @@ class Storage:
                     return False
             raise StorageError(f"cannot write {self.at(name)}: {_reason(error)}") from error
 
-    def read(self, name: str, written: Written | None = None) -> bytes:
-        """The content of a file. Raises StorageError if it is unreadable, or not as `written`."""
+    def read(self, name: str, written: Written | None = None, most: int | None = None) -> bytes:
+        """The content of a file. Raises StorageError if it is unreadable, not as `written`, or
+        longer than `most` bytes."""
         with self._open(name) as file:
-            content = _reading(name, file.read)
+            content = _reading(name, lambda: file.read(-1 if most is None else most + 1))
+        if most is not None and len(content) > most:
+            raise StorageError(f"{name} has more than {most} bytes")
         if written is not None and hashlib.sha256(content).hexdigest() != written.sha256:
             raise StorageError(f"{written.name} is not what was written")
         return content
@@ -209,7 +213,7 @@ class Storage:
             self.write(name, lambda sink: sink.write(name.encode()))
             yield name
         except StorageError as error:
-            raise UserError(f"{error}; use another place", KEY) from None
+            raise UserError(f"{error}; use another place", self._key) from None
         finally:
             with suppress(StorageError):  # it was not written
                 self.remove(name)

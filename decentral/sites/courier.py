@@ -13,6 +13,7 @@ from torch import Tensor
 from decentral.records.storage import StorageError
 from decentral.sites import Bucket
 from decentral.sites.files import Change, Files
+from decentral.sites.outer import OuterModel
 
 log = logging.getLogger(__name__)
 
@@ -38,14 +39,16 @@ class Courier:
     """Of one site.
 
     numbers: the round that each part of the model is in. Each has rounds of its own.
-    sizes: of the outer model of each part, in bytes.
+    parts: of the outer model. Files of another size are not read, and do not count.
+
+    `looked` is the time at which its last complete look into the bucket began.
     """
 
     def __init__(
-        self, files: Files, site: str, numbers: list[int], over: Bucket, sizes: Sequence[int]
+        self, files: Files, site: str, numbers: list[int], over: Bucket, parts: Sequence[OuterModel]
     ):
         self.files, self.site, self.numbers, self._over = files, site, numbers, over
-        self._sizes = sizes
+        self._parts = parts
         self._closed: list[deque[Closed | Skipped]] = [deque() for _ in numbers]
         self._since: list[float | None] = [None for _ in numbers]  # when the quorum was there
         # What this site has sent last of each part: the round, the name, and the message.
@@ -54,6 +57,7 @@ class Courier:
         self._last: Future[None] | None = None  # change that was sent
         self._stopped = threading.Event()
         self._warned = False
+        self.looked = 0.0
 
     def start(self) -> None:
         """Look into the bucket from now on, in a thread."""
@@ -122,13 +126,15 @@ class Courier:
         for part in range(len(self.numbers)):
             while self._advance(part, now):
                 pass
+        self.looked = now
 
     def _advance(self, part: int, now: float) -> bool:
         """Whether there may be more to do at once."""
-        number = self.numbers[part]
+        number, size = self.numbers[part], self._parts[part].message_size
         folder = self.files.look(part, number)
+        there = [change for change in folder.changes if change.size == size]
         if not folder.is_closed:
-            if len(folder.changes) < self._over.quorum:
+            if len(there) < self._over.quorum:
                 self._since[part] = None
                 return False
             if (since := self._since[part]) is None:
@@ -136,10 +142,10 @@ class Courier:
             awaited = folder.coming - {change.site for change in folder.changes}
             if now - since < self._over.wait_s(len(awaited)):
                 return False
-            self.files.close(part, number, folder.changes)
+            self.files.close(part, number, there)
             return True  # another site may have closed it, with other changes
-        changes = self.files.closed(part, number)
-        if not {change.name for change in changes} <= {change.name for change in folder.changes}:
+        changes = [change for change in self.files.closed(part, number) if change.size == size]
+        if not {change.name for change in changes} <= {change.name for change in there}:
             return self._skip(part, number)
         own_number, own, message = self._own[part]
         messages = [
@@ -156,7 +162,7 @@ class Courier:
         newest = self.files.newest(part)
         if newest is None or newest <= number:
             raise StorageError(f"round {number} of part {part} has lost changes that count")
-        model = self.files.saved(part, newest, self._sizes[part])
+        model = self.files.saved(part, newest, self._parts[part].state)
         self._closed[part].append(Skipped(newest, model))
         self._since[part], self.numbers[part] = None, newest
         return True

@@ -10,7 +10,8 @@
 
 Each file is created only if it is absent, and is never changed. So there is one answer to the
 question who counts, without a server and without a vote. Of old rounds only `closed.json` stays.
-What is read was written by others: sizes and names are checked, and nothing is unpickled.
+Others wrote what is read here. So its size, names, dtypes and numbers are checked, and nothing is
+unpickled.
 """
 
 import json
@@ -24,6 +25,7 @@ from safetensors.torch import save as save_tensors
 from torch import Tensor
 
 from decentral.errors import UserError
+from decentral.network.comm import all_finite
 from decentral.records.storage import Storage, StorageError
 from decentral.sites import SITE
 
@@ -34,6 +36,9 @@ CHANGE = re.compile(
 )
 REMOVABLE = re.compile(rf"{CHANGE.pattern}|{SITE.pattern}{re.escape(COMES)}")
 HEADER = 10**6  # bytes that a file of tensors may have beside them
+MOST_JSON = 2**24  # bytes
+KEPT = 20  # rounds before the newest saved model that a slow site may still need
+CREDENTIALS = re.compile(r"://[^/@]*:[^@]*@|://.*\?")  # a password, or a query with a signature
 
 
 class Change(NamedTuple):
@@ -51,11 +56,6 @@ class Change(NamedTuple):
     @property
     def name(self) -> str:
         return f"{self.site}_{self.steps}_{self.tokens}_{self.loss:.4f}_{self.size}"
-
-    @property
-    def weight(self) -> float:
-        """More for more data, and for larger batches."""
-        return self.tokens**2 / self.steps if self.tokens else self.steps
 
     @classmethod
     def named(cls, name: object) -> "Change | None":
@@ -75,10 +75,16 @@ class Folder(NamedTuple):
 
 
 class Files:
-    """Those at a URL. Raises UserError if there is no way to them."""
+    """Those at a URL. Raises UserError if there is no way to them; `key` names the option."""
 
-    def __init__(self, url: str):
-        self._storage = Storage(url)
+    def __init__(self, url: str, key: str = "over"):
+        if CREDENTIALS.search(url):  # messages and reports show the URL
+            raise UserError(
+                "must be a URL without a password or a query; put credentials where the client of"
+                " the storage looks for them, such as AWS_SECRET_ACCESS_KEY",
+                key,
+            )
+        self._storage = Storage(url, key)
 
     def check(self) -> None:
         """Raise UserError if files cannot be created, or if an old one would be overwritten."""
@@ -99,8 +105,13 @@ class Files:
         return self._storage.create(ABOUT, content.encode())
 
     def about(self) -> dict[str, Any]:
-        """Raises StorageError if there is no run."""
-        return self._json(ABOUT)
+        """What `begin` has written. Raises StorageError if there is no run of this format."""
+        about = self._json(ABOUT)
+        if not isinstance(about, dict) or not isinstance(about.get("format"), int):
+            raise StorageError(f"{ABOUT} does not describe a run")
+        if (found := about.pop("format")) != FORMAT:
+            raise StorageError(f"the run has format {found}, and this decentral knows {FORMAT}")
+        return about
 
     def start(self, model: dict[str, Tensor]) -> None:
         """Write the model that all start from, unless there is one."""
@@ -109,9 +120,9 @@ class Files:
     def starts(self) -> bool:
         return START in self._storage.files()
 
-    def started(self, size: int) -> dict[str, Tensor]:
-        """That model; `size`: its bytes."""
-        return self._tensors(START, self._storage.files()[START], size)
+    def started(self, like: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        """That model. It must have the names, shapes and dtypes of `like`."""
+        return self._tensors(START, like)
 
     def look(self, part: int, number: int) -> Folder:
         """What there is of a round."""
@@ -127,7 +138,7 @@ class Files:
         self._storage.create(f"{_place(part, number)}/{change.name}", message)
 
     def read(self, part: int, number: int, change: Change) -> bytes:
-        return self._storage.read(f"{_place(part, number)}/{change.name}")
+        return self._storage.read(f"{_place(part, number)}/{change.name}", most=change.size)
 
     def close(self, part: int, number: int, changes: list[Change]) -> bool:
         """Let these count, unless another site has closed the round already."""
@@ -138,7 +149,7 @@ class Files:
         """Who counts in a closed round. Their changes may have been removed since."""
         names = self._json(f"{_place(part, number)}/{CLOSED}")
         found = map(Change.named, names if isinstance(names, list) else [])
-        return sorted(change for change in found if change)
+        return sorted({change.name: change for change in found if change}.values())
 
     def save(self, part: int, number: int, state: dict[str, Tensor]) -> None:
         """Write the outer model before a round, and remove what nobody needs now: older models, and
@@ -159,31 +170,36 @@ class Files:
         """The newest round with an outer model; None: only the start has one."""
         return max(self._models(part), default=None)
 
-    def saved(self, part: int, number: int, size: int) -> dict[str, Tensor]:
-        """The state that `save` has written; `size`: its bytes."""
-        return self._tensors(_model(part, number), self._models(part).get(number, 0), size)
+    def saved(self, part: int, number: int, like: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        """The state that `save` has written. It must have the names, shapes and dtypes of
+        `like`."""
+        return self._tensors(_model(part, number), like)
 
-    def _models(self, part: int) -> dict[int, int]:
-        """The rounds with an outer model, and its bytes."""
-        files = self._storage.files(f"part-{part}/models")
-        return {int(name): size for name, size in files.items() if name.isdecimal()}
+    def _models(self, part: int) -> list[int]:
+        """The rounds with an outer model."""
+        return [int(n) for n in self._storage.files(f"part-{part}/models") if n.isdecimal()]
 
-    def _tensors(self, name: str, there: int, size: int) -> dict[str, Tensor]:
-        if there > size + HEADER:
-            raise StorageError(f"{name} has {there} bytes, and {size} are expected")
+    def _tensors(self, name: str, like: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        size = sum(tensor.nbytes for tensor in like.values())
         try:
-            return load_tensors(self._storage.read(name))
+            found = load_tensors(self._storage.read(name, most=size + HEADER))
         except SafetensorError as error:
             raise StorageError(f"{name} holds no tensors: {error}") from error
+        if _kinds(found) != _kinds(like):
+            raise StorageError(f"{name} holds other tensors than this model has")
+        if not all(map(all_finite, found.values())):
+            raise StorageError(f"{name} has numbers that are not finite")
+        return found
 
     def _json(self, name: str) -> Any:
         try:
-            return json.loads(self._storage.read(name))
-        except ValueError as error:
+            return json.loads(self._storage.read(name, most=MOST_JSON))
+        except (ValueError, RecursionError) as error:
             raise StorageError(f"{name} is no JSON") from error
 
 
-KEPT = 20  # rounds before the newest saved model that a slow site may still need
+def _kinds(tensors: Mapping[str, Tensor]) -> dict[str, object]:
+    return {name: (tensor.shape, tensor.dtype) for name, tensor in tensors.items()}
 
 
 def _place(part: int, number: int) -> str:

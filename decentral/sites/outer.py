@@ -7,9 +7,10 @@ each part of the model:
     phi'  <- outer step with the gradient sum_j w_j Q(d_j) / sum_j w_j         when the round closes
     theta <- theta + phi' - reference
 
-Q is a code with few bits. The weights w_j are the steps, or tokens^2 / steps. The reference is
-theta as it was when it was sent, so that what was trained since then is kept. If the change came
-too late to count, the reference is the old phi: nothing is lost, and the next round gets it.
+Q is a code with few bits. The weights w_j are tokens^2 / steps, or the steps if a site does not
+tell its tokens. The reference is theta as it was when it was sent, so that what was trained since
+then is kept. If the change came too late to count, the reference is the old phi: nothing is lost,
+and the next round gets it.
 
 If everyone counts and waits, this is DiLoCo. The weights and the quorum are those of Decoupled
 DiLoCo (2026, arXiv 2604.21428).
@@ -86,19 +87,19 @@ class Turn:
 
 
 class OuterModel:
-    """A part of the outer model, the same at all sites. All tensors are flat, [M], on the CPU."""
+    """A part of the outer model, the same at all sites. All tensors are flat, [M], on the CPU.
+
+    message_size: the bytes of a change.
+    """
 
     def __init__(self, plan: Plan, place: slice, x: Tensor):
         self._plan, self._start = plan, place.start
         self.state = plan.outer.start(x[place])
+        self.message_size = message_size(plan, self.phi)
 
     @property
     def phi(self) -> Tensor:
         return self.state["outer_model"]
-
-    def state_size(self) -> int:
-        """Bytes of the state."""
-        return sum(value.numel() * value.element_size() for value in self.state.values())
 
     def step(self, changes: Sequence[Change], messages: Sequence[Tensor]) -> None:
         """Take the outer step of a round. Changes that are not finite or have a wrong size do not
@@ -115,13 +116,12 @@ class OuterModel:
         self, changes: Sequence[Change], messages: Sequence[Tensor]
     ) -> Iterator[tuple[float, Tensor]]:
         """The weights and values of changes that count."""
-        size, clips = message_size(self._plan, self.phi), self._plan.clips
-        values = (
-            (change.weight, decoded(self._plan, message, self.phi))
-            for change, message in zip(changes, messages, strict=True)
-            if len(message) == size
+        clips, values = self._plan.clips, map(self._decoded, messages)
+        found = (
+            (weight, value)
+            for weight, value in zip(weights_of(changes), values, strict=True)
+            if value is not None and is_finite(value)
         )
-        found = ((weight, value) for weight, value in values if is_finite(value))
         if clips is None:
             yield from found
             return
@@ -129,6 +129,28 @@ class OuterModel:
         if together:
             clips.together([value for _, value in together], self._start)
         yield from ((weight, value) for weight, value in together if is_finite(value))
+
+    def _decoded(self, message: Tensor) -> Tensor | None:
+        """The change in a message, or None if it is no such message."""
+        if len(message) != self.message_size:
+            return None
+        if self._plan.wire is None:
+            return message.view(self.phi.dtype)
+        try:
+            return self._plan.wire.decode(message, self.phi)
+        except (IndexError, RuntimeError):  # it names a place that the model does not have
+            return None
+
+
+def weights_of(changes: Sequence[Change]) -> list[float]:
+    """How much each change counts: more for more data, and for larger batches.
+
+    The largest is 1, so that sums do not overflow.
+    """
+    by_tokens = all(change.tokens for change in changes)
+    weights = [c.tokens**2 / c.steps if by_tokens else c.steps for c in changes]
+    largest = max(weights, default=1)
+    return [weight / largest for weight in weights]
 
 
 class OwnPart:
@@ -175,15 +197,10 @@ class OwnPart:
             self.unsent.zero_()
 
 
-def decoded(plan: Plan, message: Tensor, phi: Tensor) -> Tensor:
-    """The change that a message has."""
-    return message.view(phi.dtype) if plan.wire is None else plan.wire.decode(message, phi)
-
-
 def message_size(plan: Plan, phi: Tensor) -> int:
     """Bytes of a message."""
     if plan.wire is None:
-        return phi.numel() * phi.element_size()
+        return phi.nbytes
     return plan.wire.encode(phi, torch.zeros((), dtype=torch.int64)).numel()
 
 

@@ -15,7 +15,7 @@ def watch_sites(
 ) -> None:
     """Show the rounds of the first part of the model, until the user stops. Calls `wait` before it
     looks again. Raises UserError if there is no run."""
-    files, before = Files(url), set[str]()
+    files, before = Files(url, "DIR"), set[str]()
     try:
         files.about()
     except StorageError as error:

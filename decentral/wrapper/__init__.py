@@ -16,6 +16,7 @@ numbers of processes. Of the optimizer that `wrap` returns, `optimizer.py` has t
 from collections.abc import Mapping, Sequence
 from datetime import timedelta
 from functools import partial
+from pathlib import Path
 from typing import Any, Literal
 
 import torch
@@ -47,7 +48,7 @@ def wrap(
     topology: str | Mapping[str, Any] | None = None,
     *,
     mesh: DeviceMesh | dist.ProcessGroup | None = None,
-    over: str | Bucket | None = None,
+    over: str | Path | Bucket | None = None,
     buffers: Literal["average", "local"] = "average",
     outer_device: torch.device | str | None = None,
     pace: Literal["equal", "by_speed"] = "equal",
@@ -130,7 +131,7 @@ def wrap(
             comm_of(islands, None, alone),
             islands,
             plan=plan_of(chosen, trained.layout, trained.module),
-            over=Bucket(over) if isinstance(over, str) else over,
+            over=over if isinstance(over, Bucket) else Bucket(str(over)),
             about=about(checked.same, trained),
             seed=seed,
             average_buffers=False,

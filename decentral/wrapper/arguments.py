@@ -133,6 +133,12 @@ def check(
             refuse(method_errors(config, chosen, in_wrap=True))
             is_free = any(map(is_schedule_free, bare))
             refuse(wrap_errors(config, chosen, len(islands.own), outer_device, is_free))
+            if is_site and is_free:
+                raise UserError(
+                    "a schedule-free optimizer has a second model, which sites do not exchange; use"
+                    " another optimizer",
+                    "over",
+                )
             if is_site:
                 given = {"topology": topology, "mesh": mesh, "outer_device": outer_device}
                 refuse(site_errors(config, chosen, given))

@@ -19,13 +19,14 @@ from decentral.draws import hash64
 from decentral.errors import UserError
 from decentral.network.comm import all_finite
 from decentral.network.peer import PeerComm
+from decentral.records.storage import StorageError
 from decentral.sites import SITE, Bucket
 from decentral.sites.courier import Courier, Skipped
 from decentral.sites.files import Change, Files
 from decentral.sites.outer import OuterModel, OwnPart, Plan
 from decentral.training.host_threads import host_threads, own_cores
 from decentral.wrapper.islands import Islands
-from decentral.wrapper.model import UserModel, number_of
+from decentral.wrapper.model import UserModel, fingerprints, plain_name
 from decentral.wrapper.optimizer import AveragingOptimizer
 
 log = logging.getLogger(__name__)
@@ -33,7 +34,8 @@ log = logging.getLogger(__name__)
 SAVE_EVERY = 10  # rounds between two copies of the outer model, from which new sites start
 IN_BUCKET = (
     "the bucket has the model, so there is nothing to save or load; call wrap again, and the site"
-    " goes on from there. `with optimizer.averaged():` has the model to keep"
+    " goes on from there. `with optimizer.averaged():` has the model to keep. Load the state of"
+    " your optimizer before wrap"
 )
 START_S = 60.0  # how long others wait for the site that has begun the run to write its model
 
@@ -45,9 +47,15 @@ def be_alone() -> None:
 
 
 def about(same: Mapping[str, Any], model: UserModel) -> dict[str, Any]:
-    """What must be the same at all sites: the method, and the names and shapes of the model."""
-    method = {key: value for key, value in same.items() if key.startswith("algorithm")}
-    return json.loads(json.dumps(method, default=str)) | {"the model": number_of(model.named)}
+    """What must be the same at all sites: the method, the parameters in the order in which they are
+    sent, and the values of frozen ones. All processes of a site must call this."""
+    found = {key: value for key, value in same.items() if key.startswith("algorithm")}
+    for number, (name, p) in enumerate(model.named.items()):
+        found[f"parameter {number}"] = f"{plain_name(name)} {p.dtype} {[*p.shape]}"
+    frozen = [p for p in model.module.parameters() if not p.requires_grad]
+    marks = fingerprints(frozen, model.parameters.device, model.carriers)
+    found["the checksum of the frozen weights"] = int(marks.sum())
+    return json.loads(json.dumps(found, default=str))
 
 
 class Progress:
@@ -85,6 +93,7 @@ class SiteOptimizer(AveragingOptimizer):
         about: Mapping[str, Any],
         **options: Any,
     ):
+        self._has_joined = self._is_closed = False
         alone = algorithms.local(Never(), "")
         super().__init__(optimizers, model, alone, comm, None, islands, by_speed=False, **options)
         self._plan, self._over = plan, over
@@ -94,9 +103,13 @@ class SiteOptimizer(AveragingOptimizer):
         self._progress = [Progress() for _ in self._turns]
         self._sent: list[tuple[Progress, Change] | None] = [None for _ in self._turns]
         self._model.gather()
-        if self._leads:
-            self._join(over, about)
+        try:
+            if self._leads:
+                self._join(over, about)
+        except StorageError as error:
+            raise UserError(f"cannot join the run at {over.url}: {error}", "over") from None
         self._model.scatter()
+        self._has_joined = True
 
     def _join(self, over: Bucket, about: Mapping[str, Any]) -> None:
         """Begin the run, or take over the newest outer model, and the rounds since then."""
@@ -113,11 +126,10 @@ class SiteOptimizer(AveragingOptimizer):
         for number, place in enumerate(plan.places):
             newest = files.newest(number)
             if newest is not None:
-                size = self._outer[number].state_size()
-                self._restart(number, newest, files.saved(number, newest, size))
+                state = files.saved(number, newest, self._outer[number].state)
+                self._restart(number, newest, state)
             x[place] = self._outer[number].phi.to(x)
-        sizes = [part.state_size() for part in self._outer]
-        self._courier = Courier(files, self.site, [*self._rounds], over, sizes)
+        self._courier = Courier(files, self.site, [*self._rounds], over, self._outer)
         self._courier.look(time.monotonic())
         for number, place in enumerate(plan.places):
             self._take(number, x[place])
@@ -140,8 +152,13 @@ class SiteOptimizer(AveragingOptimizer):
         """Take a step with the gradient that `backward` has left.
 
         loss, tokens: of this step's batch. They are shown with each round, and sites with more
-        tokens count for more. All sites must tell their tokens, or none.
+        tokens count for more. If a site does not tell its tokens, all count by their steps.
         """
+        if self._is_closed:
+            raise UserError(
+                "this site has left the run by close() or average(); call them after the last step,"
+                " and evaluate earlier inside `with optimizer.averaged():`"
+            )
         self._check_weights()
         before = self.steps
         result = super().step(closure, loss=loss)
@@ -155,6 +172,9 @@ class SiteOptimizer(AveragingOptimizer):
     def close(self) -> None:
         """Contribute what is left, and wait for its round, so that the model of all sites has it.
         Call it at the end of the loop, on each process of the site."""
+        if self._is_closed:
+            return
+        self._is_closed = True
         self._model.gather()
         if self._leads:
             if not self._finish(self._model.parameters):
@@ -165,20 +185,30 @@ class SiteOptimizer(AveragingOptimizer):
             self._courier.finish()
         self._model.scatter()
 
+    def average(self) -> None:
+        """`close`, and replace the model by that of all sites."""
+        self.close()
+        super().average()
+
     def _finish(self, x: Tensor) -> bool:
         """Contribute what is left of x, and take its rounds. Returns whether all were closed."""
-        heard = time.monotonic()
+        courier, over = self._courier, self._over
+        heard = active = time.monotonic()  # when a round was closed, and when one made progress
         while True:
+            looked, now = courier.looked, time.monotonic()
             for number, place in enumerate(self._plan.places):
-                heard = time.monotonic() if self._courier.has_closed(number) else heard
+                if courier.has_closed(number):
+                    heard = active = now
                 self._take(number, x[place])
                 if not self._turns[number].is_sent and self._progress[number].trained:
                     self._contribute(number, x[place])
             waiting = [number for number, turn in enumerate(self._turns) if turn.is_sent]
             if not waiting:
                 return True
-            is_going_on = self._courier.is_sending or any(map(self._courier.is_closing, waiting))
-            if time.monotonic() - heard > self._over.wait_s(is_going_on) + self._over.look_s:
+            if courier.is_sending or any(map(courier.is_closing, waiting)):
+                active = now
+            lacks_quorum = looked > active + over.grace_s + over.look_s
+            if lacks_quorum or now > heard + over.patience_s + over.grace_s + over.look_s:
                 return False
             time.sleep(0.02)
 
@@ -189,6 +219,14 @@ class SiteOptimizer(AveragingOptimizer):
         self._check_weights()
         super().restart()
 
+    def _follow_changes(self) -> None:
+        if self._model.has_changed(self.param_groups):
+            raise UserError(
+                "all sites must train the same parameters from the first step to the last, but"
+                " some were frozen, unfrozen or added; start a new run for them, at another place",
+                "over",
+            )
+
     def _check_weights(self) -> None:
         """Raise UserError if others were loaded: all sites would get the change to them."""
         try:
@@ -197,14 +235,16 @@ class SiteOptimizer(AveragingOptimizer):
             raise UserError(f"other weights were loaded into the model, but {IN_BUCKET}") from None
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Refused, for the same reason."""
-        raise UserError(IN_BUCKET)
+        """Refused, for the same reason. A state that was loaded before `wrap` is kept."""
+        if self._has_joined:
+            raise UserError(IN_BUCKET)
+        super().load_state_dict(state_dict)
 
     def consensus_distance(self) -> float:
         raise UserError("sites do not know each other's models; remove it")
 
     @torch.no_grad()
-    def _average(self) -> list[Tensor]:
+    def replace_by_mean(self) -> list[Tensor]:
         """Replace the model by the outer model, which is the same at all sites."""
         own = self.copy_model()
         outer = [torch.cat([part.phi for part in self._outer])] if self._leads else own[:1]
@@ -317,7 +357,7 @@ def _begin(files: Files, about: Mapping[str, Any], x: Tensor) -> Tensor:
     is_first = files.begin(about)
     found = files.about()
     for key in dict.fromkeys([*about, *found]):
-        if key != "format" and found.get(key) != about.get(key):
+        if found.get(key) != about.get(key):
             raise UserError(
                 f"there is a run at this place already, and {key} is {found.get(key)} there but"
                 f" {about.get(key)} here; use the same arguments and model, or another place",
@@ -328,4 +368,4 @@ def _begin(files: Files, about: Mapping[str, Any], x: Tensor) -> Tensor:
         time.sleep(0.2)
     if not files.starts():
         files.start({"model": x})
-    return files.started(x.numel() * x.element_size())["model"]
+    return files.started({"model": x})["model"]

@@ -148,7 +148,7 @@ class WorkerState(torch.optim.Optimizer):
         schedule-free optimizer, call `train` first.
         """
         self.eval()
-        self._average()
+        self.replace_by_mean()
 
     @contextmanager
     def averaged(self) -> Iterator[None]:
@@ -157,7 +157,7 @@ class WorkerState(torch.optim.Optimizer):
         Evaluate or save it there. All workers must enter; each gets its own model back at the end.
         """
         with self._user_optimizers.evaluating():
-            own = self._average()
+            own = self.replace_by_mean()
             try:
                 yield
             finally:
@@ -197,7 +197,7 @@ class WorkerState(torch.optim.Optimizer):
         return [flat for flat in (self._model.parameters, self._model.buffers) if flat.numel()]
 
     @torch.no_grad()
-    def _average(self) -> list[Tensor]:
+    def replace_by_mean(self) -> list[Tensor]:
         """Replace the model by the mean. Returns copies of what it was, like `_flat`."""
         own = self.copy_model()
         means = self._together(

@@ -30,14 +30,12 @@ def read(url: str) -> Sites:
     Raises UserError if there is no run, or no closed round.
     """
     try:
-        files, parts = Files(url), list[list[list[Change]]]()
+        files, parts = Files(url, "DIR"), list[list[list[Change]]]()
         about = files.about()
         while rounds := _closed_rounds(files, len(parts)):
             parts.append(rounds)
     except StorageError as error:
         raise UserError(f"{url} has no run of sites: {error}", "DIR") from None
-    except UserError as error:  # it names a key of a config
-        raise UserError(error.message, "DIR") from None
     if not parts:
         raise UserError(f"no round of {url} is closed yet; try again later", "DIR")
 
