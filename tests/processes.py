@@ -19,7 +19,7 @@ import torch
 import torch.distributed as dist
 
 PATIENCE_S = 120.0
-MOST_CALLS = 50  # of one process, because its garbage stays
+CLEAN_S = 3.0  # for a process to collect the garbage of a call
 IMPORTED = ["pytest", "pandas", "torch._dynamo", "decentral.engines.member", "decentral.wrapper"]
 
 
@@ -38,7 +38,13 @@ class _Process:
         self._process = context.Process(target=_serve, args=(theirs,), daemon=True)
         self._process.start()
         theirs.close()
-        self.calls = 0
+
+    def is_clean(self) -> bool:
+        """Whether it has collected the garbage of its last call, and can take the next one."""
+        try:
+            return self.connection.poll(CLEAN_S) and self.connection.recv()
+        except (EOFError, OSError):
+            return False
 
     def end(self) -> None:
         self._process.kill()
@@ -65,12 +71,8 @@ def run_on_ranks(
 
     `function` must be importable; an error on any rank is raised here with its traceback.
     """
-    if any(process.calls == MOST_CALLS for process in _PROCESSES):
-        _end_all()
     while len(_PROCESSES) < n:
         _PROCESSES.append(_Process())
-    for process in _PROCESSES[:n]:
-        process.calls += 1
     port, deadline = free_port(), time.monotonic() + timeout_s
     ranks = {process.connection: rank for rank, process in enumerate(_PROCESSES[:n])}
     results: dict[int, Any] = {}
@@ -93,6 +95,8 @@ def run_on_ranks(
     except BaseException:  # the other ranks may wait forever
         _end_all()
         raise
+    if not all(process.is_clean() for process in _PROCESSES[:n]):
+        _end_all()
     return [results[rank] for rank in range(n)]
 
 
@@ -102,8 +106,13 @@ def _end_all() -> None:
 
 
 def _serve(connection: Connection) -> None:
-    # Garbage may hold a group with an exchange that was given up. To destroy it can take minutes.
+    """Answer calls, and collect garbage between them.
+
+    Each old group has a thread that wakes up a hundred times a second, so groups must go. But to
+    destroy one whose exchange was given up can take minutes. Then the caller ends this process.
+    """
     gc.disable()
+    gc.freeze()
     torch.set_num_threads(1)
     while True:
         try:
@@ -111,6 +120,8 @@ def _serve(connection: Connection) -> None:
         except EOFError:
             return
         connection.send(_answer(*call))
+        gc.collect()
+        connection.send(True)
 
 
 def _answer(rank, n, port, function, arguments):
