@@ -76,6 +76,8 @@ class Coordinator:
         self._loss = MeanLoss()  # since the last record
         self._started = time.perf_counter()  # each evaluation moves it by its own duration
         self._seconds_before = 0.0  # of the run before it was resumed
+        self._sent = 0  # bytes, by all workers so far
+        self._sent_by_gone = 0  # of these, by workers that a resumed run does not have
 
     def run(self) -> Iterator[Record | None]:
         """Run to the end, yielding after each segment: its record, or None if it has none. The
@@ -138,7 +140,7 @@ class Coordinator:
             row = int(np.argmin(report.not_finite_at))
             worker, step = self._engine.members[row], int(report.not_finite_at[row])
             self._note_not_finite(f"the loss of worker {worker} is not finite at step {step}")
-        self.step = report.stop
+        self.step, self._sent = report.stop, self._sent_by_gone + report.bytes_sent
         steps, loss = report.stop - start, mean_of_finite(report.loss)
         self._loss.add(loss, steps)
         self._planner.count(steps, loss)
@@ -165,7 +167,7 @@ class Coordinator:
             "consensus_distance": consensus_distance(report.deviation),
             "period": self._planner.period,
             "lr": report.lr,
-            "bytes_sent": report.bytes_sent,
+            "bytes_sent": self._sent,
             "time_s": self._seconds_before + (report.ended or time.perf_counter()) - self._started,
             "sim_time_s": self._clock.time_s,
             # Without workers that died before they had reported their figures.
@@ -230,6 +232,7 @@ class Coordinator:
             "pace": self._planner.pace,
             "seconds": self._seconds_before + time.perf_counter() - self._started,
             "recorded": asdict(self._loss),
+            "bytes_sent": self._sent,
         }
 
     def restore(self, state: dict[str, Any], load: Callable[[], None]) -> None:
@@ -242,6 +245,9 @@ class Coordinator:
             self._set_pace(tuple(state["pace"]))
         self.step, self._seconds_before = state["step"], state["seconds"]
         self._loss = MeanLoss(**state["recorded"])
+        known = self._engine.bytes_sent()
+        self._sent = max(state["bytes_sent"], known)
+        self._sent_by_gone = self._sent - known
 
 
 def _compute_s(experiment: Experiment, engine: Engine) -> np.ndarray:

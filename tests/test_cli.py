@@ -410,6 +410,12 @@ def test_topology_says_what_each_method_costs_and_how_long_its_transient_stage_i
     assert shown == [f"{cost:.3g}", *expected]
 
 
+def test_topology_warns_of_columns_that_it_does_not_know(capsys, place, caplog):
+    (place / "pings.csv").write_text("source,target,Ping (ms)\na,b,120\nb,c,3\n")
+    assert "25,557,032 numbers" in call(capsys, "topology", "pings.csv")
+    assert "does not know the columns ping_ms of pings.csv" in caplog.text
+
+
 def test_topology_says_what_the_theory_does_not_hold_for(capsys, place):
     said = call(capsys, "topology", "star", "-n", "5", "--weights", "uniform")
     assert "│ needs doubly stochastic weights │" in said

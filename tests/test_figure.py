@@ -154,16 +154,18 @@ def test_panels_are_in_the_users_order_with_the_methods_that_have_no_topology(sw
     assert "--where topology.name=null" in told[0]
 
 
-def test_evaluations_of_workers_that_jump_are_named(quick, tmp_path):
+@pytest.mark.parametrize(
+    ("period", "expected"), [(8, ["some"]), (10, ["each"]), (7, []), (1, []), (None, [])]
+)
+def test_evaluations_of_workers_just_after_an_average_are_named(quick, tmp_path, period, expected):
     """If all average every 8 steps, their models are the same after 40 steps, but not after 20."""
-    own = {"eval_accuracy": 0.5, "eval_accuracy_worst": 0.4, "period": 8}
+    own = {"eval_accuracy": 0.5, "eval_accuracy_worst": 0.4, "period": period}
     rows = [record(step, 1.0) | own for step in (20, 40)]
-    method = {"name": "local_sgd", "period": 8}
-    write_run(tmp_path / "run", quick, rows, algorithm=method, record={"evaluate_every": 20})
-    for column, lines in (("eval_accuracy", 0), ("eval_accuracy_worst", 1)):
+    write_run(tmp_path / "run", quick, rows)
+    for column, words in (("eval_accuracy", []), ("eval_accuracy_worst", expected)):
         told = []
         decentral.figure(tmp_path, y=column, say=told.append)
-        assert [line.endswith("a multiple of 8") for line in told] == [True] * lines
+        assert [line.split(": ")[1].split()[0] for line in told] == words
 
 
 def test_an_axis_of_files_has_their_names_or_the_users_texts(quick, tmp_path):

@@ -493,6 +493,10 @@ def test_a_launched_run_is_a_run(launch, tmp_path, capsys, monkeypatch):
     assert call("launch", "--resume=run", "steps=12")[0] == 0
     assert runs.read(Path("run")).columns["loss"].tolist() == [3.5, 7.5, 11.5]
     assert "done at step 12" in call("watch", "run")[1].out
+    # The bytes of workers that are gone stay, and new workers begin with none.
+    for workers, steps in ((1, 16), (2, 20)):
+        assert call("launch", "--resume=run", f"--workers={workers}", f"steps={steps}")[0] == 0
+    assert (runs.read(Path("run")).columns["bytes_sent"] / 64).tolist() == [1, 2, 3, 3, 4]
     Path("run/config.yaml").unlink()  # as the first release of `launch` left it
     assert "FILE.py:FUNCTION --workers 2 --resume run" in call("launch", "--resume=run")[1].err
     assert "--workers: say how many" in call("launch", "own.py:train")[1].err

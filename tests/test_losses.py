@@ -544,15 +544,16 @@ def test_engines_agree_under_faults(cluster, quick, case):
 
 
 @pytest.mark.slow
-def test_a_run_on_ray_resumes_with_another_number_of_workers(cluster, quick, tmp_path):
+@pytest.mark.parametrize("workers", [2, 4])
+def test_a_run_on_ray_resumes_with_another_number_of_workers(cluster, quick, tmp_path, workers):
     """It gives the simulator's run, which test_membership.py compares with a hand-written loop."""
     results = {}
     for engine in ("sim", "ray"):
         config = quick | {"engine": engine, "workers": 3, "checkpoint": {"every": 12}, "steps": 12}
         decentral.run(config, out=tmp_path / engine)
-        results[engine] = decentral.resume(tmp_path / engine, workers=4, steps=24).metrics
+        results[engine] = decentral.resume(tmp_path / engine, workers=workers, steps=24).metrics
         state = tmp_path / engine / "checkpoints/step-00000024/coordinator.json"
-        assert json.loads(state.read_text())["members"] == [0, 1, 2, 3]
-    for column in ("loss", "consensus_distance", "workers"):
+        assert json.loads(state.read_text())["members"] == [*range(workers)]
+    for column in ("loss", "consensus_distance", "workers", "bytes_sent"):
         a, b = results["sim"][column], results["ray"][column]
         np.testing.assert_allclose(a, b, rtol=1e-9, err_msg=column)

@@ -1,5 +1,6 @@
 """Which runs a report shows, and which keys its labels show."""
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -9,6 +10,7 @@ from decentral.errors import UserError
 from decentral.tools.report.choice import choose
 from decentral.tools.report.labels import shortened
 from decentral.tools.report.runs import Run
+from decentral.tools.report.sweeps import in_order
 
 
 @pytest.fixture
@@ -38,6 +40,16 @@ def runs(quick):
 )
 def test_runs_are_chosen_by_name_and_config(runs, only, where, left):
     assert [run.path.name for run in choose(runs, only, where)] == left.split()
+
+
+def test_runs_of_a_sweep_are_in_the_order_of_its_table(runs, tmp_path):
+    """So the first method is the baseline, whatever its name."""
+    (tmp_path / "compare.yaml").touch()
+    (tmp_path / "table.csv").write_text("method,directory\nb,points/third\na,points/second\n")
+    alone, *others = runs
+    points = [replace(run, path=tmp_path / "points" / run.path) for run in others]
+    ordered = in_order([*points, alone])
+    assert [run.path.name for run in ordered] == ["third", "second", "first"]
 
 
 def test_a_topology_from_a_file_has_the_name_of_the_file(quick):

@@ -63,13 +63,14 @@ def test_the_report_says_who_is_missing(bucket, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     call(capsys, "report", bucket, "--no-figures")
     page = (tmp_path / "report" / "report.html").read_text()  # not in the bucket
+    assert "4 rounds closed so far" in page
     table = page[page.index("<h2>Sites</h2>") :]
     head = "".join(f'<th scope="col">{name}</th>' for name in ("round", "cloud", "home", "office"))
     assert head in table
     for rounds, *cells in (
-        ("0 to 1", "4 to 6", "10", "5"),
-        ("2", "–", "10", "5"),
-        ("3", "4", "10", "5"),
+        ("1 to 2", "4 to 6", "10", "5"),
+        ("3", "–", "10", "5"),
+        ("4", "4", "10", "5"),
     ):
         told = "\n".join(f"<td>{cell}</td>" for cell in cells)
         assert f'<th scope="row">{rounds}</th>\n{told}' in table
@@ -98,5 +99,5 @@ def test_a_loss_that_no_site_tells_is_left_out(tmp_path):
 def test_a_place_without_rounds_is_refused(tmp_path):
     with pytest.raises(UserError, match=r"no round of .* is closed yet"):
         runs.read_all([write_rounds(tmp_path)], print)
-    with pytest.raises(UserError, match="has no run of sites"):
+    with pytest.raises(UserError, match="no site has started at"):
         runs.read_all([f"file://{tmp_path}/other"], print)

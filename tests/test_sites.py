@@ -394,8 +394,8 @@ def test_watch_tells_who_is_missing(tmp_path):
     with pytest.raises(KeyboardInterrupt):
         watch_sites(str(tmp_path), said.append, wait)
     assert said == [
-        "round 0: 2 sites, 20 steps, 1,000 tokens, loss 2.5",
-        "round 1: 1 site, 10 steps, 500 tokens, loss 2.5; without b",
+        "round 1: 2 sites, 20 steps, 1,000 tokens, loss 2.5",
+        "round 2: 1 site, 10 steps, 500 tokens, loss 2.5; without b",
     ]
 
 
@@ -502,7 +502,7 @@ def test_a_site_with_another_model_is_refused(tmp_path, other, difference):
 @pytest.mark.parametrize(
     ("name", "content", "said"),
     [
-        ("run.json", b"[]", "does not describe a run"),
+        ("run.json", b"[]", "has no run of sites"),
         ("run.json", json.dumps({"format": 2}).encode(), "has format 2"),
         ("start", b"text", "holds no tensors"),
         ("start", bytes(2 * 10**6), "more than 1000012 bytes"),
@@ -516,7 +516,7 @@ def test_a_site_does_not_join_a_run_with_broken_files(tmp_path, name, content, s
     joined(tmp_path, nn.Linear(2, 1)).close()
     (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
     (tmp_path / name).write_bytes(content)
-    with pytest.raises(UserError, match=f"over: cannot join the run .*{said}"):
+    with pytest.raises(UserError, match=f"over: .*{said}"):
         joined(tmp_path, nn.Linear(2, 1))
 
 

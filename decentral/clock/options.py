@@ -1,7 +1,5 @@
 """The settings of the simulated clock, from a config."""
 
-import logging
-from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -17,8 +15,7 @@ from decentral.errors import UserError
 from decentral.network.comm import consecutive_groups
 from decentral.network.faults import Faults
 from decentral.topology import Topology, read
-
-log = logging.getLogger(__name__)
+from decentral.topology.describe import warn_of_unknown_columns
 
 
 def clock_options(
@@ -109,10 +106,8 @@ def _cluster(config: Config, topology: Topology | None) -> nx.Graph | None:
     if file is None:
         if topology is None:
             return None
-        graph = topology.graphs[0]
-        if columns := graph.graph.get("unknown_columns"):  # the topology may need no others
-            _warn_of_columns(topology.name, ", ".join(columns))
-        return graph
+        warn_of_unknown_columns(topology)
+        return topology.graphs[0]
     graph = read(file, "network.file")
     if columns := graph.graph.get("unknown_columns"):
         raise UserError(
@@ -132,17 +127,6 @@ def _cluster(config: Config, topology: Topology | None) -> nx.Graph | None:
             "network.file",
         )
     return graph
-
-
-@cache
-def _warn_of_columns(name: str, columns: str) -> None:
-    """Once for each file, because a sweep has many runs with it."""
-    log.warning(
-        "warning: the simulated clock does not know the columns %s of %s; it takes latencies from"
-        " latency_ms, and bandwidths from bandwidth_gbps",
-        columns,
-        name,
-    )
 
 
 def _compute_scale(cluster: nx.Graph | None, n: int) -> np.ndarray:

@@ -34,6 +34,10 @@ class Engine(Protocol):
         """The numbers of the workers that are running, sorted."""
         ...
 
+    def bytes_sent(self) -> int:
+        """What the next report has if the workers send nothing more."""
+        ...
+
     def step_seconds(self) -> np.ndarray:
         """Measured seconds of a local step of each worker, [n]. Changes no state."""
         ...

@@ -130,6 +130,9 @@ class Member:
             return error
         return None
 
+    def bytes_sent(self) -> int:
+        return self._trained.comm.bytes_sent
+
     # What all workers do together.
 
     def run(self, plan: Sequence[Segment]) -> tuple[list[Report], StepError | None]:

@@ -89,6 +89,10 @@ class RayEngine(Engine):
     def absent(self) -> dict[str, int]:
         return self._crew.absent
 
+    def bytes_sent(self) -> int:
+        self._sent |= {worker: sum(of) for worker, of in self._on_all("bytes_sent").items()}
+        return self._sent_before + sum(self._sent.values())
+
     def step_seconds(self) -> np.ndarray:
         seconds = {worker: max(of) for worker, of in self._on_all("step_seconds").items()}
         mean = float(np.mean([*seconds.values()]))  # for workers that are yet to come

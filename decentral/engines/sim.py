@@ -98,6 +98,9 @@ class Simulator(Engine):
         finally:
             torch.set_num_threads(before)
 
+    def bytes_sent(self) -> int:
+        return self.replica.comm.bytes_sent
+
     def step_seconds(self) -> np.ndarray:
         experiment, device = self._experiment, self._experiment.config.sim.device
         model = FlatModel(copy.deepcopy(experiment.task.model), experiment.dtype, device)

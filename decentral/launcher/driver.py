@@ -73,7 +73,7 @@ class Driver:
             for island, message in crew.turn():
                 kind = message.pop("kind")
                 if kind == "begin":
-                    self._records.begin(**message)
+                    self._records.begin(island.life, **message)
                 else:
                     self._records.add(island.life, **message)
             members = [island.life for island in crew.workers.values() if island.has_state]

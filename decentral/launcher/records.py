@@ -25,15 +25,26 @@ class Records:
         # By step and the life of a worker: the bytes that it has sent, and its numbers.
         self._logged: dict[int, dict[str, tuple[int, Mapping[str, float]]]] = {}
         self._sent: dict[str, int] = {}  # until the last record, also by workers that were lost
+        self._sent_at_start: dict[str, int] = {}  # more than 0 in a resumed run
+        self._recorded_at_start = 0  # bytes in the last record before that
         self._last: Record | None = None
         self._step = -1  # of the last record; -1: nobody trains yet
         self._started = self._began = time.monotonic()
 
-    def begin(self, step: int, steps: int, chosen: Mapping[str, Any], parameters: int) -> None:
-        """A worker trains from `step` to `steps`.
+    def begin(
+        self,
+        life: str,
+        step: int,
+        steps: int,
+        sent: int,
+        chosen: Mapping[str, Any],
+        parameters: int,
+    ) -> None:
+        """A worker trains from `step` to `steps`, and has sent so many bytes before.
 
         chosen: what its loop has chosen, by the key of a config.
         """
+        self._sent_at_start.setdefault(life, sent)
         is_first = self._step < 0
         if not is_first and steps <= self.config.steps:
             return
@@ -48,6 +59,7 @@ class Records:
         if rows:
             self._last = rows[-1]
             self._began -= self._last["time_s"] or 0
+            self._recorded_at_start = self._last.get("bytes_sent") or 0
         self._loggers = Loggers(build(self.config, self._out), self._watcher.say)
         self._loggers.start(step)
 
@@ -100,6 +112,8 @@ class Records:
 
     def _write(self, newest: int, absent: Mapping[str, int]) -> None:
         """Write the records up to the step `newest`."""
+        # By workers that a resumed run does not have.
+        sent_by_gone = max(0, self._recorded_at_start - sum(self._sent_at_start.values()))
         for step in sorted(step for step in self._logged if step <= newest):
             self._step, of = step, self._logged.pop(step)
             self._sent |= {life: sent for life, (sent, _) in of.items()}
@@ -110,7 +124,7 @@ class Records:
                 record[name] = math.fsum(numbers) / len(numbers) if finite else None
             record |= {
                 "step": step,
-                "bytes_sent": sum(self._sent.values()),
+                "bytes_sent": sent_by_gone + sum(self._sent.values()),
                 "time_s": time.monotonic() - self._began,
                 "workers": len(of),
                 **absent,

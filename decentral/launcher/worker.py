@@ -97,8 +97,9 @@ class Worker:
             saving = begin_saving() if saves_now() else None
         elif request.resumes:
             load(request.checkpoint, optimizer.module, optimizer, **others)
+        self._count_bytes(optimizer)
         if self.process == 0:
-            about = describe(optimizer)
+            about = describe(optimizer) | {"sent": self._sent}
             self._launched.line.say(kind="begin", step=optimizer.steps, steps=steps, **about)
         batches, idle = source.batches(self._drawn + own, stride, config.seed), 0
         while optimizer.steps < steps and not optimizer.stops:
@@ -140,7 +141,7 @@ class Worker:
     def _record(self, optimizer: LaunchedOptimizer) -> None:
         """Tell the driver what was logged in this step, with what the run itself records."""
         if not self._is_over:  # later, not all processes need to come here
-            self._sent = int(optimizer.islands.sum(torch.tensor(optimizer.bytes_sent)))
+            self._count_bytes(optimizer)
         if self.process:
             return
         period, lr = optimizer.period, optimizer.param_groups[0]["lr"]
@@ -148,6 +149,9 @@ class Worker:
         self._logged, step = {}, optimizer.steps
         numbers = {name: float(value) for name, value in values.items()}
         self._launched.line.say(kind="log", step=step, sent=self._sent, values=numbers)
+
+    def _count_bytes(self, optimizer: LaunchedOptimizer) -> None:
+        self._sent = int(optimizer.islands.sum(torch.tensor(optimizer.bytes_sent)))
 
     def state_dict(self) -> dict[str, Any]:
         """Where the worker is in the data."""

@@ -213,7 +213,10 @@ class Storage:
             self.write(name, lambda sink: sink.write(name.encode()))
             yield name
         except StorageError as error:
-            raise UserError(f"{error}; use another place", self._key) from None
+            check = (
+                "" if self._is_local else "check the credentials and that the bucket exists, or "
+            )
+            raise UserError(f"{error}; {check}use another place", self._key) from None
         finally:
             with suppress(StorageError):  # it was not written
                 self.remove(name)

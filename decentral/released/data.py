@@ -69,8 +69,10 @@ PARTITIONS: dict[str, Callable[..., list[Tensor]]] = {"dirichlet_5bfc166": diric
 def coordinator_state(content: State, latest: int) -> State:
     """The content of a checkpoint's coordinator.json, in the `latest` format if it is of a release.
 
-    If 5bfc166 wrote it, its config is empty: the run directory has it.
+    If 5bfc166 wrote it, its config is empty: the run directory has it. Releases up to da9c37b saved
+    no total of bytes, only what each worker has sent.
     """
+    content = {"bytes_sent": 0} | content
     try:
         return content if "format" in content else _with_format(content, latest)
     except (AttributeError, KeyError, TypeError, ValueError):  # it is of no release

@@ -84,7 +84,7 @@ class Files:
                 " the storage looks for them, such as AWS_SECRET_ACCESS_KEY",
                 key,
             )
-        self._storage = Storage(url, key)
+        self._storage, self._key = Storage(url, key), key
 
     def check(self) -> None:
         """Raise UserError if files cannot be created, or if an old one would be overwritten."""
@@ -105,12 +105,22 @@ class Files:
         return self._storage.create(ABOUT, content.encode())
 
     def about(self) -> dict[str, Any]:
-        """What `begin` has written. Raises StorageError if there is no run of this format."""
-        about = self._json(ABOUT)
+        """What `begin` has written. Raises UserError if there is no run of this format."""
+        url, key = self._storage.url, self._key
+        try:
+            about = self._json(ABOUT) if ABOUT in self._storage.files() else None
+        except StorageError as error:
+            raise UserError(f"{error}; check the URL and the credentials", key) from None
+        if about is None:
+            raise UserError(f"no site has started at {url} yet; check the URL, or try later", key)
         if not isinstance(about, dict) or not isinstance(about.get("format"), int):
-            raise StorageError(f"{ABOUT} does not describe a run")
+            raise UserError(f"{url} has no run of sites; use another place", key)
         if (found := about.pop("format")) != FORMAT:
-            raise StorageError(f"the run has format {found}, and this decentral knows {FORMAT}")
+            raise UserError(
+                f"{url} has format {found}, but this version reads {FORMAT}; use the same version"
+                " of decentral at all sites",
+                key,
+            )
         return about
 
     def start(self, model: dict[str, Tensor]) -> None:

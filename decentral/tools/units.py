@@ -39,7 +39,8 @@ def written_with_spread(values: Sequence[float], unit: str = "number", typical: 
     typical: a standard deviation that sets the places instead, the same for all cells of a table.
     """
     mean, spread = float(np.mean(values)), deviation(values)
-    if not spread > 1e-12 * abs(mean):
+    like_others = typical and len(values) > 1 and abs(mean) >= 1e-3
+    if not (spread > 1e-12 * abs(mean) or like_others):
         return written(mean, unit)
     factor, name = scale(mean, unit)
     mean, spread = mean / factor, spread / factor

@@ -3,8 +3,6 @@
 import time
 from collections.abc import Callable, Iterator
 
-from decentral.errors import UserError
-from decentral.records.storage import StorageError
 from decentral.sites.files import Change, Files
 
 POLL_S = 2.0
@@ -16,13 +14,10 @@ def watch_sites(
     """Show the rounds of the first part of the model, until the user stops. Calls `wait` before it
     looks again. Raises UserError if there is no run."""
     files, before = Files(url, "DIR"), set[str]()
-    try:
-        files.about()
-    except StorageError as error:
-        raise UserError(f"{url} has no run of sites: {error}", "DIR") from None
+    files.about()
     for number, changes in _rounds(files, wait):
         sites = {change.site for change in changes}
-        say(line(number, changes, sorted(before - sites)))
+        say(line(number + 1, changes, sorted(before - sites)))
         before = sites
 
 

@@ -1,6 +1,8 @@
 """All figures of a topology at once, ready for JSON: what `decentral topology` prints."""
 
+import logging
 import math
+from functools import cache
 from typing import Any
 
 import numpy as np
@@ -17,6 +19,8 @@ from decentral.topology.theory import (
     step_cost_s,
     transient_steps,
 )
+
+log = logging.getLogger(__name__)
 
 GAMMAS = (0.9, 0.99)  # for which effective neighbours are given
 SCALAR_BITS = 32  # of a float32 parameter
@@ -72,13 +76,18 @@ def describe(
     }
     if topology.period > 1:
         figures["beta_random"] = min(beta_random(topology), 1.0) if doubly else None
+    warn_of_unknown_columns(topology)
     edges = [data for graph in topology.graphs for *_, data in graph.edges(data=True)]
     latency_ms = max((e.get("latency_ms", latency_ms) for e in edges), default=latency_ms)
     rates = (e.get("bandwidth_gbps", bandwidth_gbps) for e in edges)
     bandwidth_gbps = min(rates, default=bandwidth_gbps)
     theta = SCALAR_BITS / (bandwidth_gbps * 1e9)
     cost = step_cost_s(parameters, int(degrees.max()), topology.n, theta, latency_ms * 1e-3, period)
-    figures |= {"latency_ms": latency_ms, "bandwidth_gbps": bandwidth_gbps}
+    figures |= {
+        "parameters": parameters,
+        "latency_ms": latency_ms,
+        "bandwidth_gbps": bandwidth_gbps,
+    }
     figures |= {"period": period, "step_cost_s": cost}
     if not doubly:
         theory = "spectral_gap effective_neighbours c_beta d_beta transient_steps transient_s"
@@ -95,6 +104,23 @@ def describe(
         "transient_steps": {method: _times(order, 1) for method, order in steps.items()},
         "transient_s": {method: _times(order, cost[method]) for method, order in steps.items()},
     }
+
+
+def warn_of_unknown_columns(topology: Topology) -> None:
+    """Warn if a table of links has columns, but none with latencies or bandwidths."""
+    if columns := topology.graphs[0].graph.get("unknown_columns"):
+        _warn_of_columns(topology.name, ", ".join(columns))
+
+
+@cache
+def _warn_of_columns(name: str, columns: str) -> None:
+    """Once for each file, because a sweep has many runs with it."""
+    log.warning(
+        "warning: the simulated clock does not know the columns %s of %s; it takes latencies from"
+        " latency_ms, and bandwidths from bandwidth_gbps",
+        columns,
+        name,
+    )
 
 
 def _times(order: Transient, factor: float) -> dict[str, float | None]:

@@ -181,6 +181,8 @@ def plot(topology: Topology, path: str | Path) -> None:
     graphs = topology.graphs[:PANELS]
     steps = [replace(drawn, links=_links(graph, graph, drawn.workers)) for graph in graphs]
     shown = f", first {PANELS} of {topology.period} graphs" if topology.period > PANELS else ""
+    if any(link.label for step in steps for link in step.links):
+        shown += "\nnumbers on links: Gbit/s"
     figure = Figure(layout="constrained")
     draw(
         figure,

@@ -126,7 +126,8 @@ def _named_columns(rows: list[Row]) -> tuple[list[str], list[Row]]:
             for name, field in zip(names, fields, strict=True):
                 if name.startswith(("latency", "bandwidth")) and name not in MEASURES:
                     raise ValueError(
-                        f"line {line}: the column {field} must be one of {', '.join(MEASURES)}"
+                        f"line {line}: the column {field} must be one of {', '.join(MEASURES)},"
+                        " with its numbers in milliseconds or in Gbit/s (Mbit/s / 1000)"
                     )
             ends = dict(zip(pair, ("source", "target"), strict=True))
             return [ends.get(name, name) for name in names], rows[place + 1 :]

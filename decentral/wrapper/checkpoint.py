@@ -214,6 +214,8 @@ def load(
     averaging.load_state_dict({"state": rest["state"], "param_groups": rest["param_groups"]})
     if len(islands.workers) > about["workers"]:
         averaging.take_mean_of_others(is_new)
+    if is_new:
+        averaging.forget_bytes_sent()  # those of the worker whose state it has loaded
     for name, other in others.items():
         if name not in rest["others"]:
             raise UserError(f"{path} has no state of {name}; save it too", name)

@@ -330,7 +330,7 @@ class LaunchedOptimizer(AveragingOptimizer):
         trained = {*self._model.named.values()}
         for parameter in (p for group in self.param_groups for p in group["params"]):
             parameter.requires_grad_(parameter in trained)
-        self._comm.bytes_sent = 0
+        self.forget_bytes_sent()
         load_extra_state(module, rest["model"])
         for name, other in self._others.items():
             other.load_state_dict(rest["others"][name])

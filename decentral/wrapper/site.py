@@ -340,7 +340,7 @@ class SiteOptimizer(AveragingOptimizer):
             elif sent is not None and not counts:
                 self._progress[number].restore(sent[0])
             names = [change.site for change in closed.changes]
-            log.info("Round %d of part %d: %s", closed.number, number, ", ".join(names))
+            log.info("Round %d of part %d: %s", closed.number + 1, number, ", ".join(names))
             if (closed.number + 1) % SAVE_EVERY == 0 and names[:1] == [self.site]:
                 state = {name: value.clone() for name, value in part.state.items()}
                 self._courier.save(number, closed.number + 1, state)

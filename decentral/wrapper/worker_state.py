@@ -130,6 +130,9 @@ class WorkerState(torch.optim.Optimizer):
         """Bytes that this process has sent to other workers for the method."""
         return self._comm.bytes_sent
 
+    def forget_bytes_sent(self) -> None:
+        self._comm.bytes_sent = 0
+
     def train(self) -> None:
         """Call this before you train with a schedule-free optimizer."""
         self._user_optimizers.set_mode(True)

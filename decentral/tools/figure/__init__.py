@@ -26,7 +26,6 @@ from decentral.tools.figure.selection import (
     choose_runs,
     known_columns,
     result_of,
-    warn_of_own_models,
 )
 from decentral.tools.figure.table import table
 from decentral.tools.report import (
@@ -165,7 +164,7 @@ def figure(
     if y not in known and any(y in run.columns for group in made for run in group.runs):
         raise UserError(f"no run has a finite {y}", "--y")
     y_axis = choose(known, y, "--y", "column")
-    warn_of_own_models(made, y_axis.column, say)
+    columns.warn_of_own_models(made, [y_axis.column], say)
     arranged = parts.arrange(made, by, panels, x if x in keys else None, found.picked)
 
     listed = sweeps.order(every_run)

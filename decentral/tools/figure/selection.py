@@ -1,6 +1,5 @@
 """What a figure or a table is made of: runs, their columns, and texts that the user may replace."""
 
-import math
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
@@ -44,26 +43,6 @@ def choose_runs(
     chosen = choice.choose(every_run, only, where, say)
     best, picked = sweeps.without_others(chosen, keys)
     return Chosen(every_run, groups.group(best, say), picked, wanted)
-
-
-def warn_of_own_models(made: Sequence[Group], column: str, say: Callable[[str], None]) -> None:
-    """Say if workers' own models are sometimes evaluated just after an average of all workers, when
-    they are the same, and sometimes not."""
-    if not columns.is_of_own_models(column):
-        return
-    jumping = {}
-    for group in made:
-        every = groups.value_of(group.config, "record.evaluate_every")
-        recorded = {period for run in group.runs for period in run.columns.get("period", ())}
-        periods = [int(period) for period in recorded if math.isfinite(period)]
-        if len(periods) == 1 and every is not None and every % periods[0]:
-            jumping[group.label] = periods[0]
-    if jumping:
-        say(
-            f"{', '.join(jumping)}: some evaluations come just after an average of all workers,"
-            " when all have the same model, and some do not. For a smooth curve, let"
-            f" record.evaluate_every be a multiple of {math.lcm(*jumping.values())}"
-        )
 
 
 class Texts:

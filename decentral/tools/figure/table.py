@@ -12,9 +12,8 @@ from decentral.tools.figure.selection import (
     choose_runs,
     known_columns,
     result_of,
-    warn_of_own_models,
 )
-from decentral.tools.report import grids, sweeps
+from decentral.tools.report import columns, grids, sweeps
 from decentral.tools.report.groups import Group
 from decentral.tools.report.tables import Table
 
@@ -46,7 +45,7 @@ def table(
         if key not in keys:
             choose(parts.differing(found.groups), key, option, "key")
     result = result_of(choose(known, y, "--y", "column"), target, found.groups)
-    warn_of_own_models(found.groups, result.name, say)
+    columns.warn_of_own_models(found.groups, [result.name], say)
     arranged = parts.arrange(found.groups, group, None, x, found.picked)
     order = [*only, *sweeps.order(found.every_run)]
     arranged.sort(key=lambda part: parts.place_in(order, part.group.method))

@@ -21,7 +21,7 @@ from decentral.tools.report import (
     sweeps,
     tables,
 )
-from decentral.tools.report.columns import parse_targets
+from decentral.tools.report.columns import parse_targets, warn_of_own_models
 
 __all__ = ["write"]
 
@@ -69,7 +69,7 @@ def write(
         noted.append(line)
         say(line)
 
-    all_runs = runs.read_all(directories, note)
+    all_runs = sweeps.in_order(runs.read_all(directories, note))
     found = choice.choose(all_runs, only, where, note)
     filters = ", ".join([*only, *where])
     chosen = f"{len(found)} of {len(all_runs)} runs: {filters}" if filters else ""
@@ -78,6 +78,7 @@ def write(
         others, key = len(found) - len(best), min(picked)
         note(f"runs without the sweep's best {key}: {others}; to see all, --where '{key}=*'")
     grouped = groups.group(best, note, sweeps.methods(all_runs))
+    warn_of_own_models(grouped, columns, note)
     if len(grouped) > looks.MOST:
         note(f"there are {len(grouped)} curves, of which only {looks.MOST} can look different")
     # Chosen before the groups are ranked. A baseline that was the best by chance would make others

@@ -4,13 +4,14 @@ A report shows every numeric column. Those in TITLES have a better title than th
 """
 
 import math
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 
 import numpy as np
 
 from decentral.errors import UserError
 from decentral.tools.report.groups import Group
+from decentral.tools.report.runs import Run
 
 TITLES = {
     "loss": "training loss",
@@ -76,6 +77,42 @@ def is_of_own_models(column: str) -> bool:
     """Whether a column is about the workers' own models, and not about their mean."""
     of, _, end = column.rpartition("_")
     return end == "workers" or (end in ENDS and f"{of}_workers" in TITLES)
+
+
+def warn_of_own_models(
+    groups: Sequence[Group], shown: Collection[str], say: Callable[[str], None]
+) -> None:
+    """Say if workers' own models are evaluated just after an average of all workers, when they are
+    the same. shown: the columns that the user has asked for."""
+    if not any(map(is_of_own_models, shown)):
+        return
+    always, sometimes = [], []
+    for group in groups:
+        evaluations = [found for run in group.runs for found in _just_averaged(run)]
+        if any(evaluations):
+            (always if all(evaluations) else sometimes).append(group.label)
+    if always:
+        say(
+            f"{', '.join(always)}: each evaluation comes just after an average of all workers, so"
+            " the worst worker is as good as the mean model. To see the workers before this"
+            " average, end the run one step earlier"
+        )
+    if sometimes:
+        say(
+            f"{', '.join(sometimes)}: some evaluations come just after an average of all workers,"
+            " when all have the same model, and some do not. So their curves jump"
+        )
+
+
+def _just_averaged(run: Run) -> list[bool]:
+    """For each evaluation, whether it follows a global average. Empty unless the run has one period
+    of several steps."""
+    periods = {*run.columns.get("period", ())}
+    period = periods.pop() if len(periods) == 1 else math.nan
+    own = [values for name, values in run.columns.items() if is_of_own_models(name)]
+    if not (own and 1 < period < math.inf):
+        return []
+    return (run.columns["step"][~np.isnan(own[0])] % period == 0).tolist()
 
 
 def measured(groups: Sequence[Group], asked: Collection[str] = ()) -> list[str]:

@@ -35,7 +35,7 @@ def read(url: str) -> Sites:
         while rounds := _closed_rounds(files, len(parts)):
             parts.append(rounds)
     except StorageError as error:
-        raise UserError(f"{url} has no run of sites: {error}", "DIR") from None
+        raise UserError(f"cannot read the run at {url}: {error}", "DIR") from None
     if not parts:
         raise UserError(f"no round of {url} is closed yet; try again later", "DIR")
 

@@ -39,6 +39,17 @@ def order(runs: Sequence[Run]) -> list[str]:
     return list(found)
 
 
+def in_order(runs: Sequence[Run]) -> list[Run]:
+    """The runs, with those of a sweep in the order of its table."""
+    places = cache(lambda sweep: {name: place for place, name in enumerate(_names(sweep))})
+    keys, first = [], {}
+    for number, run in enumerate(runs):
+        sweep = _sweep(run)
+        place = 0 if sweep is None else places(sweep).get(run.path.name, len(runs))
+        keys.append((first.setdefault(sweep or run.path, number), place, number))
+    return [runs[number] for *_, number in sorted(keys)]
+
+
 def without_others(runs: Sequence[Run], asked: Collection[str]) -> tuple[list[Run], set[str]]:
     """The runs with the best values of `compare.pick`, and the keys for which it has chosen them.
 

@@ -235,7 +235,7 @@ def differences(figures: Figures, column: Column) -> Table:
 def attendance(run: Run) -> Table:
     """The steps of each site in each round. Rounds in a row with the same sites are together."""
     sites, rows = sorted({site for steps in run.rounds for site in steps}), []
-    for present, same in groupby(enumerate(run.rounds), key=lambda item: item[1].keys()):
+    for present, same in groupby(enumerate(run.rounds, 1), key=lambda item: item[1].keys()):
         numbers, steps = zip(*same, strict=True)
         cells = [_range([of[site] for of in steps]) if site in present else "–" for site in sites]
         rows.append([_range(numbers), *cells])
