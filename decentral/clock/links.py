@@ -66,6 +66,7 @@ class Links:
         self._default = default
         self._nodes = nodes
         self._graph = cluster
+        self._paths: dict[tuple[int, int], Link] = {}  # that were searched
         self.cables: dict[tuple[int, int], Link] = {}
         if cluster is not None:
             self.cables = {(u, v): self._edge(cluster, u, v) for u, v in messages_of(cluster)}
@@ -104,9 +105,11 @@ class Links:
             return self._nodes.link
         if self._graph is None:
             return self._default
-        path = nx.shortest_path(self._graph, i, j, weight=lambda u, v, _: self.cables[u, v][0])
-        cables = [self.cables[edge] for edge in itertools.pairwise(path)]
-        return sum(latency for latency, _ in cables), min(bandwidth for _, bandwidth in cables)
+        if (i, j) not in self._paths:
+            path = nx.shortest_path(self._graph, i, j, weight=lambda u, v, _: self.cables[u, v][0])
+            latencies, rates = zip(*map(self.cables.__getitem__, itertools.pairwise(path)), strict=True)
+            self._paths[i, j] = sum(latencies), min(rates)
+        return self._paths[i, j]
 
     def hop(self, i: int, j: int, link: Link) -> Hop:
         return self._of(link, is_near=self.share_node(i, j))

@@ -225,25 +225,27 @@ def _asynchronous(experiment: Experiment, clock: Clock, size: int) -> tuple[Step
     matchings = Matchings(topology.graphs[0], experiment.config.seed)
     matchings.partners = cache(matchings.partners)  # it repeats the same rounds
     steps = max(MEETINGS_STEPS, math.ceil(MEETINGS / n))
-    compute_s_of, one_way_s = cache(clock.compute_s_of), cache(clock.link_s)
+    compute_s_at, one_way_s = cache(lambda m: clock.compute_s_at(m).tolist()), cache(clock.link_s)
 
     @cache
     def seconds(*parts: str) -> float:
         bytes_ = size if "neighbours" in parts else 0
 
         def compute_s(worker: int, step: int) -> float:
-            return compute_s_of(worker, step) if "compute" in parts else 0.0
+            return compute_s_at(step)[worker] if "compute" in parts else 0.0
 
+        @cache
         def link_s(i: int, j: int) -> float:
             if "latency" not in parts:
                 return 0.0
             return max(one_way_s(i, j, bytes_), one_way_s(j, i, bytes_))
 
         queue = EventQueue(matchings, rule.exchanges, compute_s, link_s)
-        queue.run(steps)
-        began = queue.time_s
-        queue.run(2 * steps)
-        return (queue.time_s - began) / steps
+        ends = []
+        for step in range(1, 2 * steps + 1):  # one by one: long lists of events slow Python down
+            queue.run(step)
+            ends.append(queue.time_s)
+        return (ends[-1] - ends[steps - 1]) / steps
 
     def step_s(*parts: str) -> float:
         return seconds(*(part for part in parts if part != "everyone"))  # they never average
