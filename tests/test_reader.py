@@ -1,5 +1,6 @@
 """Batches depend only on seed, worker and step."""
 
+import pickle
 import random
 
 import numpy as np
@@ -65,6 +66,12 @@ def test_tensors_in_memory_need_no_seeds():
     x = torch.arange(6).view(3, 2)
     (taken,) = read((x,), torch.tensor([[2, 0]]), lambda: pytest.fail("nothing draws"))
     assert taken.tolist() == [[[4, 5], [0, 1]]]
+
+
+def test_a_sampler_can_be_sent_to_another_process():
+    own = sampler([1])
+    drawn = own.indices(3)
+    assert torch.equal(pickle.loads(pickle.dumps(own)).indices(3), drawn)
 
 
 @pytest.mark.system

@@ -4,7 +4,6 @@ A batch depends only on (seed, worker, step), also if a Dataset draws random num
 of torch, numpy and Python are seeded before each worker's samples are read.
 """
 
-import functools
 import itertools
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Literal
@@ -68,7 +67,8 @@ class Sampler:
         ]
         # Steps to draw at once: this takes hardly longer than to draw one.
         self._at_once = max(1, SHUFFLE_BLOCK // (self._workers * batch_size))
-        self._draw_once = functools.lru_cache(KEPT)(self._draw)
+        # By their number. A dictionary, because processes that read ahead get a pickled sampler.
+        self._blocks: dict[int, Tensor] = {}
 
     def _set_seeds(self, seed: int, workers: Sequence[int], part: tuple[int, int]) -> None:
         self._part = part
@@ -87,7 +87,11 @@ class Sampler:
     def indices(self, step: int) -> Tensor:
         """Dataset indices of the batches of `step`, int64 [workers, batch]: this process's part."""
         number, place = divmod(step, self._at_once)
-        return self._draw_once(number * self._at_once)[place]
+        if number not in self._blocks:
+            if len(self._blocks) == KEPT:
+                del self._blocks[next(iter(self._blocks))]
+            self._blocks[number] = self._draw(number * self._at_once)
+        return self._blocks[number][place]
 
     def _draw(self, step: int) -> Tensor:
         """The batches of `_at_once` steps from `step` on, [steps, workers, batch]."""
