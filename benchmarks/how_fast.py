@@ -11,8 +11,8 @@ counts the steps of all workers in a second, with
 
     python benchmarks/how_fast.py --out benchmarks/results/how_fast.json
 
-The simulator, the loop and gossipy take turns, and the other two follow. Rates are medians; that of
-Decent-DP is a mean. Packages that are missing are left out.
+All take turns, except Decent-DP, which follows. Rates are medians; that of Decent-DP is a mean.
+Packages that are missing are left out.
 """
 
 import copy
@@ -25,7 +25,8 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
-from contextlib import redirect_stdout
+from contextlib import ExitStack, redirect_stdout
+from functools import partial
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
 from typing import Annotated, Any
@@ -53,7 +54,7 @@ CONFIG: dict[str, Any] = {
     "topology": {"name": "ring"},
 }
 MOST_PROCESSES = 8  # that Decent-DP may start
-TURN_S = 1.0
+TURN_S = 0.3
 
 Steps = Callable[[], None]  # trains all workers for so many steps
 
@@ -70,10 +71,7 @@ def main(
     for model in models or ["mlp", "cnn"]:
         for n in workers or [8, 64, 256]:
             for used in dict.fromkeys([1, len(cores)]):
-                rates = measure(model, n, used, seconds)
-                if model == "mlp" and is_installed("jax"):
-                    command = [PROGRAMS / "with_jax.py", str(n), str(seconds)]
-                    rates["JAX script"] = n * rate_of(command, cores[:used])
+                rates = measure(model, n, cores[:used], seconds)
                 if n <= MOST_PROCESSES and is_installed("decent_dp"):
                     rates["Decent-DP"] = rate_of_processes(model, n, cores[:used], seconds)
                 cell = {"model": model, "workers": n, "cores": used}
@@ -90,9 +88,10 @@ def is_installed(package: str) -> bool:
     return importlib.util.find_spec(package) is not None
 
 
-def measure(model: str, n: int, cores: int, seconds: float) -> dict[str, float]:
-    """Steps of all workers in a second, for each system in this process."""
-    torch.set_num_threads(cores)
+def measure(model: str, n: int, cores: list[int], seconds: float) -> dict[str, float]:
+    """Steps of all workers in a second, for each system that takes turns."""
+    torch.set_num_threads(len(cores))
+    os.sched_setaffinity(0, cores)  # the same for all systems: cores may differ in speed
     experiment = build(load(CONFIG | {"workers": n, "task": TASKS[model]}))
     count = max(8, 512 // n)  # several steps, so that caches are warm
     systems = {
@@ -101,6 +100,16 @@ def measure(model: str, n: int, cores: int, seconds: float) -> dict[str, float]:
     }
     if is_installed("gossipy"):
         systems["gossipy"] = with_gossipy(experiment, count)
+    with ExitStack() as processes:
+        if model == "mlp" and is_installed("jax"):
+            script = start([PROGRAMS / "with_jax.py", str(n), str(count)], cores)
+            systems["JAX script"] = partial(ask, processes.enter_context(script))
+        times = in_turns(systems, seconds)
+    return {name: n * count / statistics.median(taken) for name, taken in times.items()}
+
+
+def in_turns(systems: dict[str, Steps], seconds: float) -> dict[str, list[float]]:
+    """The seconds of many calls of each system."""
     times: dict[str, list[float]] = {name: [] for name in systems}
     for run in systems.values():  # to warm up
         run()
@@ -113,7 +122,7 @@ def measure(model: str, n: int, cores: int, seconds: float) -> dict[str, float]:
                 began = time.perf_counter()
                 run()
                 times[name].append(time.perf_counter() - began)
-    return {name: n * count / statistics.median(taken) for name, taken in times.items()}
+    return times
 
 
 def loop(experiment: Experiment, count: int) -> Steps:
@@ -186,19 +195,28 @@ def with_gossipy(experiment: Experiment, count: int) -> Steps:
 def rate_of_processes(model: str, n: int, cores: list[int], seconds: float) -> float:
     """Steps of all workers in a second with Decent-DP."""
     launcher = ["-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={n}"]
-    return n * rate_of([*launcher, PROGRAMS / "with_decent_dp.py", model, str(seconds)], cores)
+    with start([*launcher, PROGRAMS / "with_decent_dp.py", model, str(seconds)], cores) as process:
+        return n * float(process.communicate()[0].split()[-1])
 
 
-def rate_of(command: list[str | Path], cores: list[int]) -> float:
-    """The last number that a Python program prints, which runs on these cores."""
-    done = subprocess.run(
+def start(command: list[str | Path], cores: list[int]) -> "subprocess.Popen[str]":
+    """Start a Python program on these cores."""
+    return subprocess.Popen(
         ["taskset", "-c", ",".join(map(str, cores)), sys.executable, *command],
         env={**os.environ, "OMP_NUM_THREADS": "1", "PYTHONPATH": os.pathsep.join(sys.path)},
-        capture_output=True,
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
         text=True,
-        check=True,
     )
-    return float(done.stdout.split()[-1])
+
+
+def ask(process: "subprocess.Popen[str]") -> None:
+    """Send a line to a program, and wait for its answer."""
+    assert process.stdin is not None
+    assert process.stdout is not None
+    print(file=process.stdin, flush=True)
+    if not process.stdout.readline():
+        raise SystemExit(f"{process.args} has ended")
 
 
 def table(rows: list[dict[str, Any]]) -> Table:

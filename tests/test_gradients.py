@@ -230,6 +230,25 @@ def ends(forward, x):
     return found
 
 
+@pytest.mark.parametrize(
+    "options",
+    [
+        {},
+        {"weight": torch.arange(1.0, 6.0).double(), "ignore_index": 2},
+        {"reduction": "none"},
+        {"label_smoothing": 0.1},
+    ],
+)
+@pytest.mark.parametrize("as_shares", [False, True])
+def test_a_stacked_cross_entropy_is_torchs(options, as_shares):
+    scores = torch.randn(3, 7, 5, dtype=torch.float64, requires_grad=True)
+    target = torch.arange(7) % 5
+    if as_shares:
+        target, options = torch.rand(7, 5).double(), options | {"ignore_index": -100}
+    expected, own = ends(lambda x: nn.functional.cross_entropy(x, target, **options), scores)
+    torch.testing.assert_close(own, expected, rtol=1e-12, atol=1e-12)
+
+
 def images_with_ties():
     """Images with equal values and one NaN, [3, 2, 8, 7, 9]."""
     x = torch.randn(3, 2, 8, 7, 9, generator=torch.Generator().manual_seed(0)).round(decimals=0)

@@ -1,22 +1,22 @@
 """What a researcher would write by hand for how_fast.py: workers on a ring, in one jitted function.
 
-    python with_jax.py WORKERS SECONDS
+    python with_jax.py WORKERS STEPS
 
-Prints how many steps all workers take in a second. The model, the batch size and the optimizer are
-those of the other systems, and the samples are random: their values do not change the speed.
+For each line of its input, it takes so many steps and prints a line. The model, the batch size and
+the optimizer are those of the other systems. The samples are random: their values do not change the
+speed.
 """
 
 import sys
-import time
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 
 INPUTS, HIDDEN, CLASSES, SAMPLES, BATCH = 64, 256, 10, 1437, 32
-LR, MOMENTUM, STEPS = 0.05, 0.9, 100  # so many steps in each call
+LR, MOMENTUM = 0.05, 0.9
 
-workers, seconds = int(sys.argv[1]), float(sys.argv[2])
+workers, steps = map(int, sys.argv[1:])
 draws = np.random.default_rng(0)
 x = jnp.asarray(draws.standard_normal((SAMPLES, INPUTS), np.float32))
 y = jnp.asarray(draws.integers(0, CLASSES, SAMPLES))
@@ -42,7 +42,7 @@ def weights(*shape):
 
 
 def train(state):
-    samples = draws.integers(0, SAMPLES, (STEPS, workers, BATCH))
+    samples = draws.integers(0, SAMPLES, (steps, workers, BATCH))
     state, losses = run(state, samples)
     losses.block_until_ready()
     return state
@@ -50,10 +50,7 @@ def train(state):
 
 run = jax.jit(lambda state, samples: jax.lax.scan(step, state, samples), donate_argnums=0)
 models = weights(INPUTS, HIDDEN), weights(HIDDEN), weights(HIDDEN, CLASSES), weights(CLASSES)
-state = train((models, jax.tree.map(jnp.zeros_like, models)))  # compiles, too
-times, end = [], time.perf_counter() + seconds
-while not times or time.perf_counter() < end:
-    began = time.perf_counter()
+state = models, jax.tree.map(jnp.zeros_like, models)
+for _ in sys.stdin:
     state = train(state)
-    times.append(time.perf_counter() - began)
-print(STEPS / np.median(times))
+    print(flush=True)

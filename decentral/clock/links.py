@@ -107,7 +107,9 @@ class Links:
             return self._default
         if (i, j) not in self._paths:
             path = nx.shortest_path(self._graph, i, j, weight=lambda u, v, _: self.cables[u, v][0])
-            latencies, rates = zip(*map(self.cables.__getitem__, itertools.pairwise(path)), strict=True)
+            latencies, rates = zip(
+                *map(self.cables.__getitem__, itertools.pairwise(path)), strict=True
+            )
             self._paths[i, j] = sum(latencies), min(rates)
         return self._paths[i, j]
 
