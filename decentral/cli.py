@@ -3,6 +3,8 @@
 Commands import what they need when they run, because importing torch takes seconds.
 """
 
+import atexit
+import gc
 import logging
 import sys
 
@@ -28,6 +30,7 @@ for part in running, results, advice:  # the order in --help
 
 def main(arguments: list[str] | None = None) -> None:
     """Run the command line. Errors that the user can repair are shown without a traceback."""
+    atexit.register(gc.freeze)  # or Python looks for garbage in torch for half a second at the end
     logging.basicConfig(level=logging.WARNING, format="%(message)s", stream=sys.stderr)
     try:
         # It handles its own usage errors, and Ctrl-C, and exits.

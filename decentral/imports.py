@@ -13,5 +13,9 @@ def without_garbage_collection() -> Iterator[None]:
     try:
         yield
     finally:
+        if not gc.get_freeze_count():
+            # This makes all objects old. As young ones, the next collections would look at them.
+            gc.freeze()
+            gc.unfreeze()
         if was_on:
             gc.enable()

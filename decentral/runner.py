@@ -21,6 +21,7 @@ from decentral.engines.engine import Engine
 from decentral.engines.sim import Simulator
 from decentral.errors import RunError, UserError
 from decentral.experiment import Experiment
+from decentral.imports import without_garbage_collection
 from decentral.output import Output, WrittenOutput
 from decentral.preflight import prepare
 from decentral.records import data_files, run_directory
@@ -226,7 +227,8 @@ def _execute(
 def _engine(experiment: Experiment, watcher: Watcher) -> Engine:
     if experiment.config.engine == "sim":
         return Simulator(experiment)
-    from decentral.engines.ray import RayEngine  # importing ray is slow
+    with without_garbage_collection():
+        from decentral.engines.ray import RayEngine  # importing ray is slow
 
     return RayEngine(experiment, watcher.say)
 
