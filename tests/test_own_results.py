@@ -18,13 +18,13 @@ UNEQUAL = {"task.partition": {"kind": "dirichlet", "alpha": 0.1}}
 def test_test_samples_have_the_mix_of_the_training_data():
     labels = torch.arange(3).repeat(100)  # 100 of each class
     counts = torch.tensor([[10, 0, 0], [5, 5, 0], [1, 1, 2]])
-    chosen = with_own_mix(labels, counts, torch.arange(3), seed=0)
+    chosen = with_own_mix(labels, counts, torch.arange(3), seed=0, most=1000)
     assert chosen is not None
     mixes = [np.bincount(labels[row], minlength=3).tolist() for row in chosen]
     assert mixes == [[100, 0, 0], [50, 50, 0], [25, 25, 50]]
     assert all(len(row.unique()) == 100 for row in chosen)
     missing = torch.tensor([[1, 0, 0, 1]])
-    assert with_own_mix(labels, missing, torch.arange(4), seed=0) is None
+    assert with_own_mix(labels, missing, torch.arange(4), seed=0, most=1000) is None
 
 
 @pytest.mark.parametrize("sizes", [(20, 20), (10, 30)])
@@ -53,6 +53,16 @@ def test_own_figures_by_hand(sizes):
     assert rows.own_loss.tolist() == pytest.approx(losses, rel=1e-5)
     assert last.own_accuracy_worst == pytest.approx(min(own))
     assert last.own_accuracy_workers == pytest.approx(sum(own) / 2)
+
+
+def test_equal_models_have_equal_results_on_the_whole_test_set(quick):
+    """Digits have 360 test samples."""
+    config = quick | {"algorithm": {"name": "parallel_sgd"}, "topology": None, "steps": 3}
+    part, whole = (decentral.run(config, **{"record.worker_test_samples": n}) for n in (90, 360))
+    accuracy = whole.metrics.eval_accuracy.iloc[-1]
+    assert whole.workers.eval_accuracy.tolist() == pytest.approx([accuracy] * 4)
+    assert part.workers.eval_accuracy.nunique() > 1
+    assert part.workers.eval_accuracy.mean() == pytest.approx(accuracy)
 
 
 @pytest.mark.slow

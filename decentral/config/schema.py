@@ -218,6 +218,9 @@ class RecordConfig(Keys):
     """Steps between records."""
     evaluate_every: PositiveInt | None = None
     """Steps between evaluations; by default only the last step is evaluated."""
+    worker_test_samples: PositiveInt | None = None
+    """Test samples for the model of each worker; by default 10,000 / `workers`, but at least 100.
+    If the test set is larger, workers get different ones."""
     timeline: PositiveInt | None = None
     """The number of first steps for which `timeline.json` shows who waits for whom."""
 

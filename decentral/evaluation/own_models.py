@@ -31,7 +31,7 @@ def own_figures(
     if task.test is None:
         return {}
     names = ["loss", *task.figures]
-    every = math.ceil(length(task.test) / samples_of_worker(experiment.config.workers))
+    every = math.ceil(length(task.test) / samples_of_worker(experiment.config))
     found = evaluate_workers(model, task, x, buffers, workers, every)
     figures: dict[str, list[float]] = {"workers": [*workers]}
     figures |= {f"eval_{name}": row for name, row in zip(names, found.tolist(), strict=True)}

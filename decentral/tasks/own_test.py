@@ -3,6 +3,7 @@
 import torch
 from torch import Tensor
 
+from decentral.config.schema import Config
 from decentral.draws import hash64, shuffled
 from decentral.tasks.partition import label_counts
 
@@ -10,17 +11,20 @@ _STREAM = int.from_bytes(b"own test", "little")
 LEAST, OF_ALL = 100, 10_000  # test samples of a worker, and of all together, if that is more
 
 
-def samples_of_worker(workers: int) -> int:
-    """How many test samples a worker's own model is tried on. With all of them, an evaluation would
-    take many times as long as that of the averaged model."""
-    return max(LEAST, OF_ALL // workers)
+def samples_of_worker(config: Config) -> int:
+    """How many test samples a worker's own model is tried on. By default not all of them: then an
+    evaluation would take many times as long as that of the averaged model."""
+    return config.record.worker_test_samples or max(LEAST, OF_ALL // config.workers)
 
 
-def with_own_mix(labels: Tensor, counts: Tensor, classes: Tensor, seed: int) -> list[Tensor] | None:
+def with_own_mix(
+    labels: Tensor, counts: Tensor, classes: Tensor, seed: int, most: int
+) -> list[Tensor] | None:
     """For each worker m test samples, int64 [m], in which the classes are as frequent as in its
     training data.
 
     labels: of the test set. counts: training samples of each of the `classes`, [workers, classes].
+    most: the largest m.
 
     None if a test set lacks a class, or if it is too small for the mix of some worker.
     """
@@ -29,7 +33,7 @@ def with_own_mix(labels: Tensor, counts: Tensor, classes: Tensor, seed: int) -> 
         return None
     available = torch.tensor([int((labels == c).sum()) for c in classes.tolist()])
     shares = counts.double() / counts.sum(dim=1, keepdim=True)
-    size = min(samples_of_worker(len(counts)), int((available / shares).min()))
+    size = min(most, int((available / shares).min()))
     if size == 0:
         return None
     # Round the numbers of each class so that they add up to `size`.
