@@ -107,9 +107,8 @@ class Links:
             return self._default
         if (i, j) not in self._paths:
             path = nx.shortest_path(self._graph, i, j, weight=lambda u, v, _: self.cables[u, v][0])
-            latencies, rates = zip(
-                *map(self.cables.__getitem__, itertools.pairwise(path)), strict=True
-            )
+            cables = [self.cables[edge] for edge in itertools.pairwise(path)]
+            latencies, rates = zip(*cables, strict=True)
             self._paths[i, j] = sum(latencies), min(rates)
         return self._paths[i, j]
 

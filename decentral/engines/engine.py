@@ -35,7 +35,7 @@ class Engine(Protocol):
         ...
 
     def bytes_sent(self) -> int:
-        """What the next report has if the workers send nothing more."""
+        """The bytes that the workers have counted so far, as a report has them."""
         ...
 
     def step_seconds(self) -> np.ndarray:

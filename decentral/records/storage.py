@@ -213,10 +213,8 @@ class Storage:
             self.write(name, lambda sink: sink.write(name.encode()))
             yield name
         except StorageError as error:
-            check = (
-                "" if self._is_local else "check the credentials and that the bucket exists, or "
-            )
-            raise UserError(f"{error}; {check}use another place", self._key) from None
+            remedy = "use another place" if self._is_local else "check the URL and the credentials"
+            raise UserError(f"{error}; {remedy}", self._key) from None
         finally:
             with suppress(StorageError):  # it was not written
                 self.remove(name)

@@ -41,7 +41,7 @@ class Courier:
     numbers: the round that each part of the model is in. Each has rounds of its own.
     parts: of the outer model. Files of another size are not read, and do not count.
 
-    `looked` is the time at which its last complete look into the bucket began.
+    `looked` says when the last complete look into the bucket began.
     """
 
     def __init__(

@@ -46,8 +46,8 @@ def methods_table(facts: dict[str, Any]) -> Table:
         title="communication of a step, and steps until speed-up",
         caption=f"For a model of {facts['parameters']:,} numbers (--parameters), if every link were"
         f" the slowest one: {facts['latency_ms']:g} ms and {facts['bandwidth_gbps']:g} Gbit/s."
-        f" Speed-up: {n} workers learn {n} times as fast as one."
-        " This is the order of magnitude, for workers with similar and with different data.",
+        f" Speed-up: {n} workers learn {n} times as fast as one. This is the order of magnitude,"
+        " for workers with similar and with different data.",
     )
     for column in (
         "method",

@@ -64,8 +64,7 @@ class StackedLayers(TorchFunctionMode):
 
 
 def _is_plain_with_few_classes(args: tuple[Any, ...], options: dict[str, Any]) -> bool:
-    """Whether a cross entropy on a CPU has scores [batch, classes], and one class as each
-    target."""
+    """Whether a cross entropy is on a CPU, with scores [batch, classes] and classes as targets."""
     if len(args) != 2 or options.get("label_smoothing"):
         return False
     scores, target = args
