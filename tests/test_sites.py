@@ -103,8 +103,8 @@ class Site:
         return self.error
 
 
-def by_ranks(rank, options):
-    return train(rank, None, 60, **options)
+def by_ranks(rank, options, steps=60):
+    return train(rank, None, steps, **options)
 
 
 @pytest.mark.slow
@@ -117,6 +117,16 @@ def test_if_everyone_counts_and_waits_it_is_the_method_without_a_bucket(method, 
     [(_, expected), *_] = run_on_ranks(3, by_ranks, options)
     for model in models:
         assert model == pytest.approx(expected, abs=1e-12)
+
+
+@pytest.mark.slow
+def test_sites_that_end_within_a_period_have_the_mean_of_their_models(tmp_path):
+    options = {"algorithm": "diloco", "period": 10}
+    over = Bucket(str(tmp_path), quorum=3, grace_s=2, delay=0)
+    sites = [Site(number, over, 23, **options) for number in range(3)]
+    errors = [each.end() for each in sites]
+    [(expected, _), *_] = run_on_ranks(3, by_ranks, options, 23)
+    assert errors == pytest.approx([expected] * 3, abs=1e-12)
 
 
 def two_processes(rank, over, options):
@@ -149,17 +159,28 @@ def test_an_outer_step_by_hand():
     messages = [message, torch.tensor([0.5]).view(torch.uint8)]
     # The outer model becomes 1 - 0.5 (0.2 + 2 * 0.5) / 3 = 0.8. What was trained since is kept.
     old = outer.phi.clone()
-    outer.step(changes, messages)
+    outer.step(0, changes, messages)
     assert outer.phi.item() == pytest.approx(0.8)
     theta = own.follow(torch.tensor([0.7]), old, outer.phi, counts=True)
     assert theta.item() == pytest.approx(0.8 + 0.7 - 0.8)
     # A change that comes too late is not lost: the distance to the outer model stays.
     own.change(torch.tensor([0.5]), outer.phi, key)
     old = outer.phi.clone()
-    outer.step(changes[1:], messages[1:])
+    outer.step(0, changes[1:], messages[1:])
     assert outer.phi.item() == pytest.approx(0.8 - 0.25)
     theta = own.follow(torch.tensor([0.5]), old, outer.phi, counts=False)
     assert theta.item() == pytest.approx(0.55 + 0.5 - 0.8)
+
+
+def test_a_short_round_takes_the_plain_average_and_keeps_the_momentum():
+    method = Plan(diloco(lr=1.0, momentum=0.5), 10, [slice(0, 1)])
+    outer, seen = OuterModel(method, slice(0, 1), torch.zeros(1)), []
+    for number, (steps, change) in enumerate([(10, 1.0), (2, 0.25), (10, 1.0)]):
+        message = torch.tensor([change]).view(torch.uint8)
+        outer.step(number, [Change("a", steps, 0, 0.0, 4)], [message])
+        seen.append(outer.phi.item())
+    # The momentum is 1, stays so, and becomes 0.5 + 1.
+    assert seen == [-(1 + 0.5), -1.5 - 0.25, -1.75 - (1 + 0.5 * 1.5)]
 
 
 @pytest.mark.parametrize("clips", [None, 3.0])
@@ -170,7 +191,7 @@ def test_what_is_wrong_does_not_count(clips):
     changes = [Change(name, 1, 0, 0.0, 8) for name in "abc"]
     sound, broken = torch.tensor([1.0, 2.0]), torch.tensor([math.nan, 1.0])
     short = torch.zeros(5, dtype=torch.uint8)
-    outer.step(changes, [sound.view(torch.uint8), broken.view(torch.uint8), short])
+    outer.step(0, changes, [sound.view(torch.uint8), broken.view(torch.uint8), short])
     assert outer.phi.tolist() == [-1, -2]
     assert OwnPart(method, outer.phi).change(broken, outer.phi, torch.tensor(0)) is None
 
@@ -180,7 +201,7 @@ def test_a_message_that_names_places_outside_of_the_model_does_not_count():
     outer = OuterModel(method, slice(0, 4), torch.zeros(4))
     sound = OwnPart(method, outer.phi).change(torch.tensor([0, 2.0, 3, 0]), outer.phi, None)
     changes = [Change(name, 1, 0, 0.0, len(sound)) for name in "ab"]
-    outer.step(changes, [sound, torch.full_like(sound, 60)])
+    outer.step(0, changes, [sound, torch.full_like(sound, 60)])
     assert outer.phi.tolist() == [0, 2, 3, 0]
 
 

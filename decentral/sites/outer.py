@@ -12,6 +12,9 @@ tell its tokens. The reference is theta as it was when it was sent, so that what
 then is kept. If the change came too late to count, the reference is the old phi: nothing is lost,
 and the next round gets it.
 
+A round is short if no site has trained for a whole period, as when a site ends. Then phi' is the
+plain average: a full step along the momentum would go too far, and no later round might correct it.
+
 If everyone counts and waits, this is DiLoCo. The weights and the quorum are those of Decoupled
 DiLoCo (2026, arXiv 2604.21428).
 """
@@ -101,15 +104,20 @@ class OuterModel:
     def phi(self) -> Tensor:
         return self.state["outer_model"]
 
-    def step(self, changes: Sequence[Change], messages: Sequence[Tensor]) -> None:
-        """Take the outer step of a round. Changes that are not finite or have a wrong size do not
-        count."""
+    def step(self, number: int, changes: Sequence[Change], messages: Sequence[Tensor]) -> None:
+        """Take the outer step of the round `number`. Changes that are not finite or have a wrong
+        size do not count."""
         total, weight = torch.zeros_like(self.phi), 0.0
         for each, value in self._sound(changes, messages):
             total.add_(value, alpha=each)
             weight += each
-        if weight:
-            new = self.phi - total / weight
+        if not weight:
+            return
+        new = self.phi - total / weight
+        # Fragments have their first turn early, but there is no momentum yet.
+        if number > 0 and max(change.steps for change in changes) < self._plan.period:
+            self.phi.copy_(new)
+        else:
             self._plan.outer.step(new, self.state, 1.0)
 
     def _sound(

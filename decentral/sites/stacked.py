@@ -84,7 +84,8 @@ class SiteReplicas(StackedReplicas):
         of_round = sent.get(number, {})
         counted = [i for i in self._counted[part][number] if i in of_round]
         if number + 1 not in models:
-            outer.step([of_round[i][0] for i in counted], [of_round[i][1] for i in counted])
+            changes = [of_round[i][0] for i in counted]
+            outer.step(number, changes, [of_round[i][1] for i in counted])
             models[number + 1] = outer.phi.clone()
         x, own = self._own[worker].x[self._plan.places[part]], self._parts[worker][part]
         counts = worker in counted

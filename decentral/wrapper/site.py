@@ -332,7 +332,7 @@ class SiteOptimizer(AveragingOptimizer):
             self._rounds[number] += 1
             counts = sent is not None and any(c.name == sent[1].name for c in closed.changes)
             old, messages = part.phi.clone(), [bytes_of(each) for each in closed.messages]
-            part.step(closed.changes, messages)
+            part.step(closed.number, closed.changes, messages)
             was_finite = all_finite(x)
             x.copy_(own.follow(x.cpu(), old, part.phi, counts))
             if not was_finite:  # then x is the outer model now
