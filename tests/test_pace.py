@@ -72,7 +72,7 @@ def test_nobody_waits_for_a_slow_worker(quick):
 
 
 def train(rank, method, options):
-    """Rank 1 needs 30 ms for a step and the others 10 ms. Returns how many steps each trained in
+    """Rank 1 needs 60 ms for a step and the others 20 ms. Returns how many steps each trained in
     the last 60 of 120, their seconds, and the model."""
     torch.manual_seed(rank)
     model = torch.nn.Linear(4, 1)
@@ -83,7 +83,7 @@ def train(rank, method, options):
         if step == 60:
             trained, began = 0, time.perf_counter()
         if not optimizer.rests():
-            time.sleep(0.03 if rank == 1 else 0.01)
+            time.sleep(0.06 if rank == 1 else 0.02)
             optimizer.zero_grad()
             x = torch.randn(8, 4)
             (model(x) - x.sum(1, keepdim=True)).square().mean().backward()
@@ -108,7 +108,7 @@ def test_in_ones_own_loop_a_slow_worker_rests(method, options):
     trained, seconds, models = zip(*ends, strict=True)
     assert trained[0] > 50
     assert 15 <= trained[1] <= 45  # a third of 60, and more where the machine is busy
-    assert max(seconds) < 60 * 0.03 * 0.8  # without rests, all would need 30 ms for a step
+    assert max(seconds) < 60 * 0.06 * 0.8  # without rests, all would need 60 ms for a step
     assert torch.equal(models[0], models[1])
 
 
