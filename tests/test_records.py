@@ -690,10 +690,10 @@ def test_a_checkpoint_with_other_keys_has_another_format(small, tmp_path):
     """If this fails, raise FORMAT in checkpoints.py, and change the keys here."""
     decentral.run(small, out=tmp_path)
     state = torch.load(tmp_path / "checkpoints/step-00000020/workers.pt", weights_only=True)
-    coordinator = "averaged away batches clock config drawn format members pace queue"
+    coordinator = "averaged away batches bytes_sent clock config drawn format members pace queue"
     workers = "anchor buffers bytes_sent counters history members optimizer scheduler state x"
     keys = " ".join(sorted(coordinator_of(tmp_path, 20))), " ".join(sorted(state))
-    assert (FORMAT, *keys) == (3, f"{coordinator} recorded schedule seconds step version", workers)
+    assert (FORMAT, *keys) == (4, f"{coordinator} recorded schedule seconds step version", workers)
 
 
 @pytest.mark.slow

@@ -69,24 +69,25 @@ PARTITIONS: dict[str, Callable[..., list[Tensor]]] = {"dirichlet_5bfc166": diric
 def coordinator_state(content: State, latest: int) -> State:
     """The content of a checkpoint's coordinator.json, in the `latest` format if it is of a release.
 
-    If 5bfc166 wrote it, its config is empty: the run directory has it. Releases up to da9c37b saved
-    no total of bytes, only what each worker has sent.
+    If 5bfc166 wrote it, its config is empty: the run directory has it.
     """
-    content = {"bytes_sent": 0} | content
     try:
-        return content if "format" in content else _with_format(content, latest)
+        content = content if "format" in content else _as_format_3(content)
     except (AttributeError, KeyError, TypeError, ValueError):  # it is of no release
         return content
+    if content["format"] == 3:  # of da9c37b, where only the workers knew the bytes
+        return content | {"format": latest, "bytes_sent": 0}
+    return content
 
 
-def _with_format(content: State, latest: int) -> State:
+def _as_format_3(content: State) -> State:
     queue = content["queue"]
     if queue is not None:  # all workers waited for each other at the end of a segment
         begun, now = queue["begun"], [queue["time_s"]] * len(queue["begun"])
         total = sum(begun)
         queue = {"of_each": begun, "started": total, "finished": total, "time_s": queue["time_s"]}
         queue |= {"free": now, "ready": now, "ahead": [], "planned": 0}
-    added = {"format": latest, "version": "0.1.0", "config": {}, "pace": None}
+    added = {"format": 3, "version": "0.1.0", "config": {}, "pace": None}
     return content | added | {"queue": queue, "schedule": schedule_state(content["schedule"])}
 
 
