@@ -165,7 +165,8 @@ def make(workers, seed):
         tied = nn.Linear(6, 6)
         tied.weight = first.weight
         frozen = nn.Linear(6, 6).requires_grad_(False)
-        model = nn.Sequential(first, nn.BatchNorm1d(6), tied, frozen, nn.Tanh(), last)
+        norm = nn.BatchNorm1d(6)  # one layer in two places
+        model = nn.Sequential(first, norm, tied, frozen, nn.Tanh(), norm, last)
     return Task(model, nn.functional.cross_entropy, (x, y), (x, y))
 """
 

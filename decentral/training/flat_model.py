@@ -63,6 +63,7 @@ class FlatModel:
     def __init__(self, module: nn.Module, dtype: torch.dtype, device: str = "cpu"):
         self.module = module.to(device=device, dtype=dtype).train()
         self.caller = _Caller(self.module)
+        self._slots = _slots(self.module)
         self.dtype = dtype
         self.device = device
         self.takes_vmap: bool | None = None  # None until StackedGradient has tried
@@ -84,8 +85,10 @@ class FlatModel:
         function: Callable[[nn.Module], T],
     ) -> T:
         """function(module), where the module has these parameters and buffers, not its own."""
-        tensors = {f"module.{name}": tensor for name, tensor in (parameters | buffers).items()}
-        return functional_call(self.caller, tensors, (function,))
+        given = parameters | buffers
+        tensors = {slot: given[name] for slot, name in self._slots.items() if name in given}
+        # To tie them, torch would replace those of a shared layer twice, and not restore them.
+        return functional_call(self.caller, tensors, (function,), tie_weights=False)
 
     def cast(self, batch: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
         """Move a batch to the model's device, and its floating-point tensors to its dtype."""
@@ -119,7 +122,8 @@ class FlatModel:
     def state_dict(self, x: Tensor, buffers: Tensor, counters: dict[str, Tensor]) -> dict[str, Any]:
         """The module's state_dict on the CPU, with the values of x, buffers and counters."""
         views = self.parameters.views(x) | self.buffers.views(buffers) | counters
-        tied = {id(p): views[name] for name, p in self.module.named_parameters() if name in views}
+        named = *self.module.named_parameters(), *self.module.named_buffers()
+        tied = {id(tensor): views[name] for name, tensor in named if name in views}
         state = {}
         for name, own in self.module.state_dict(keep_vars=True).items():
             value = views[name] if name in views else tied.get(id(own))
@@ -130,6 +134,18 @@ class FlatModel:
 def trained_parts(module: nn.Module) -> dict[str, Tensor]:
     """The parameters that train: of sharded ones, the parts of this process."""
     return {name: local(p) for name, p in module.named_parameters() if p.requires_grad}
+
+
+def _slots(module: nn.Module) -> dict[str, str]:
+    """For each attribute that holds a parameter or buffer, by its name in `_Caller`: the first name
+    of that tensor. Layers may share a tensor, and a layer may be in the module several times."""
+    names = {id(t): name for name, t in (*module.named_parameters(), *module.named_buffers())}
+    return {
+        slot: names[id(tensor)]
+        for prefix, layer in module.named_modules(prefix="module")
+        for named in (layer.named_parameters, layer.named_buffers)
+        for slot, tensor in named(prefix, recurse=False, remove_duplicate=False)
+    }
 
 
 class _Caller(nn.Module):
