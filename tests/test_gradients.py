@@ -19,11 +19,8 @@ from decentral.tasks import Sampler, Task
 from decentral.tasks.models import cnn, mlp, resnet, vgg11
 from decentral.training.flat_model import FlatModel, Layout
 from decentral.training.module_gradient import ModuleGradient
-from decentral.training.stacked_gradient import (
-    CHUNK_WORKERS_WITH_CONVOLUTIONS,
-    StackedGradient,
-    workers_at_once,
-)
+from decentral.training.pass_sizes import CHUNK_WORKERS_WITH_CONVOLUTIONS, workers_at_once
+from decentral.training.stacked_gradient import StackedGradient
 from decentral.training.stacked_layers import StackedLayers
 
 SAMPLES, BATCH = 40, 6
@@ -217,12 +214,12 @@ POOLS = {
 }
 
 
-def ends(forward, x):
+def ends(forward, x, least_target=-math.inf):
     """The output of a stacked model and its gradient with respect to x: by torch, and by
     StackedLayers.
     """
     found = []
-    for context in (contextlib.nullcontext(), StackedLayers()):
+    for context in (contextlib.nullcontext(), StackedLayers(least_target)):
         with context:
             output = vmap(forward)(x)
         weights = torch.arange(output.numel(), dtype=output.dtype).reshape(output.shape)
@@ -235,17 +232,21 @@ def ends(forward, x):
     [
         {},
         {"weight": torch.arange(1.0, 6.0).double(), "ignore_index": 2},
+        {"ignore_index": 0},
         {"reduction": "none"},
         {"label_smoothing": 0.1},
     ],
 )
 @pytest.mark.parametrize("as_shares", [False, True])
-def test_a_stacked_cross_entropy_is_torchs(options, as_shares):
+@pytest.mark.parametrize("least_target", [-math.inf, 0])
+def test_a_stacked_cross_entropy_is_torchs(options, as_shares, least_target):
     scores = torch.randn(3, 7, 5, dtype=torch.float64, requires_grad=True)
     target = torch.arange(7) % 5
     if as_shares:
         target, options = torch.rand(7, 5).double(), options | {"ignore_index": -100}
-    expected, own = ends(lambda x: nn.functional.cross_entropy(x, target, **options), scores)
+    expected, own = ends(
+        lambda x: nn.functional.cross_entropy(x, target, **options), scores, least_target
+    )
     torch.testing.assert_close(own, expected, rtol=1e-12, atol=1e-12)
 
 

@@ -1,6 +1,7 @@
 """Recorded passes give the bits of the model's own code, and none replaces code of a user."""
 
 import functools
+import itertools
 
 import pytest
 import torch
@@ -8,17 +9,30 @@ from torch import nn
 from torch.nn import functional as F
 
 from decentral.tasks import Sampler, Task
-from decentral.training import recorded_pass
+from decentral.training import recorded_pass, replay, small_products
 from decentral.training.flat_model import FlatModel
+from decentral.training.recorded_pass import Fixed
+from decentral.training.recording import record
+from decentral.training.replay import Replay
 from decentral.training.stacked_gradient import StackedGradient
 
-WORKERS, SAMPLES, BATCH, STEPS = 3, 40, 6, 8
+WORKERS, SAMPLES, BATCH, STEPS = 5, 40, 32, 8
 
 MODELS = {
     "layers": lambda: nn.Sequential(nn.Linear(6, 5), nn.ReLU(), nn.LayerNorm(5), nn.Linear(5, 3)),
     "buffers": lambda: nn.Sequential(nn.Linear(6, 5), nn.BatchNorm1d(5), nn.Linear(5, 3)),
     "random numbers": lambda: nn.Sequential(nn.Linear(6, 5), nn.Dropout(0.5), nn.Linear(5, 3)),
     "frozen": lambda: nn.Sequential(nn.Linear(6, 5).requires_grad_(False), nn.Linear(5, 3)),
+    "products for numpy": lambda: nn.Sequential(
+        nn.Linear(6, 256), nn.ReLU(), nn.Linear(256, 32), nn.GELU(), nn.Linear(32, 3)
+    ),
+    "shared weight": lambda: nn.Sequential(*[nn.Linear(6, 6), nn.Tanh()] * 2, nn.Linear(6, 3)),
+    "attention": lambda: nn.Sequential(
+        nn.Unflatten(1, (3, 2)),
+        nn.TransformerEncoderLayer(2, 1, 8, batch_first=True),
+        nn.Flatten(),
+        nn.Linear(6, 3),
+    ),
 }
 
 
@@ -26,7 +40,7 @@ class Own(nn.Linear):
     """A model of a user."""
 
 
-def gradients(task, monkeypatch, records=True, steps=STEPS, **options):
+def gradients(task, monkeypatch, records=True, chunk=WORKERS, rows=None, **options):
     """All that `steps` passes leave behind, and the recordings."""
     monkeypatch.setattr(recorded_pass, "CALLS_BEFORE", 3 if records else -1)
     torch.manual_seed(0)
@@ -35,9 +49,10 @@ def gradients(task, monkeypatch, records=True, steps=STEPS, **options):
     gradient = StackedGradient(
         FlatModel(task.model, torch.float32), task, sampler, WORKERS, **options
     )
-    seen = []
-    for step in range(steps):
-        seen += [gradient(step), gradient.value.clone(), gradient.buffers.clone()]
+    seen, gradient.chunk = [], chunk
+    for step in range(STEPS):
+        losses = gradient(step) if rows is None else gradient.for_workers(rows, [step] * len(rows))
+        seen += [losses, gradient.value.clone(), gradient.buffers.clone()]
         gradient.parameters -= 0.1 * gradient.value
     seen += gradient.counters.values()
     recorded = gradient._recorded
@@ -50,18 +65,30 @@ def task_of(model, loss=F.cross_entropy):
     return Task(model, loss, (inputs, torch.randint(0, 3, (SAMPLES,), generator=draws)))
 
 
-@pytest.mark.parametrize("accumulate", [1, 2])
+@pytest.mark.parametrize(
+    "options", [{}, {"accumulate": 2}, {"chunk": 2}, {"rows": [3, 0]}], ids=str
+)
 @pytest.mark.parametrize("name", MODELS)
-def test_recorded_passes_give_the_same_bits(name, accumulate, monkeypatch):
+def test_recorded_passes_give_the_same_bits(name, options, monkeypatch):
     torch.manual_seed(0)
     task = task_of(MODELS[name]())
-    seen, recorded = gradients(task, monkeypatch, accumulate=accumulate)
-    assert recorded is not None
-    assert len(recorded) == 1
-    assert recorded[0] is not None
-    expected, none = gradients(task, monkeypatch, records=False, accumulate=accumulate)
+    seen, recorded = gradients(task, monkeypatch, **options)
+    assert recorded
+    assert None not in recorded
+    expected, none = gradients(task, monkeypatch, records=False, **options)
     assert not none
     assert all(map(torch.equal, seen, expected))
+
+
+@pytest.mark.parametrize("ignored", [0, 9])
+def test_recorded_passes_read_the_samples_that_a_dataset_gives(ignored, monkeypatch):
+    task = task_of(MODELS["layers"]())
+    inputs, targets = task.train.tensors
+    targets[:ignored] = -100
+    own = Task(task.model, task.loss, torch.utils.data.StackDataset(inputs, targets))
+    expected, _ = gradients(own, monkeypatch, records=False, chunk=3)
+    assert all(map(torch.equal, gradients(own, monkeypatch, chunk=3)[0], expected))
+    torch.testing.assert_close(gradients(task, monkeypatch, chunk=3)[0], expected)
 
 
 def hooked():
@@ -95,13 +122,125 @@ def test_code_of_a_user_runs_each_time(task, monkeypatch):
     assert gradients(task, monkeypatch)[1] is None
 
 
-def test_what_needs_the_value_of_a_tensor_is_not_recorded():
-    def scaled(x):
-        return (x * float(x.sum()),)
+def recorded(do, *tensors, places=()):
+    return recorded_pass._record(do, Fixed(places=places), tensors)
 
-    assert recorded_pass._record(scaled, (torch.ones(2),)) is None
+
+def test_what_needs_the_value_of_a_tensor_is_not_recorded():
+    assert recorded(lambda x: (x * float(x.sum()),), torch.ones(2)) is None
 
 
 def test_what_would_give_other_numbers_is_not_recorded():
     factors = iter(range(10))
-    assert recorded_pass._record(lambda x: (x * next(factors),), (torch.ones(2),)) is None
+    assert recorded(lambda x: (x * next(factors),), torch.ones(2)) is None
+
+
+def test_what_changes_a_tensor_of_its_own_is_not_recorded():
+    count = torch.zeros(())
+    assert recorded(lambda x: (x * count.add_(1).sign(),), torch.ones(2)) is None
+
+
+def filled(x):
+    """It starts as a constant, which is read before and after it changes."""
+    total = torch.ones_like(x)
+    before = total * 3
+    total[0] += x[1]
+    return before + x, total * 2
+
+
+def read_again(x):
+    y = x * 2
+    return y.relu() + y, y
+
+
+def read_across(x):
+    y = x * 2
+    return (y + y.T,)
+
+
+def summed_twice(x):
+    total = (x * 2).sum(1)
+    return total * 2, x.sum(0), total
+
+
+@pytest.mark.parametrize(
+    "do",
+    [
+        filled,
+        read_again,
+        read_across,
+        summed_twice,
+        lambda x: (x.relu(), x + 1, x),
+        lambda x: ((x * 2)[:1] + x, (x > 0) * x),
+        lambda x: (x.sum(0),) * 2,
+        lambda x: (x[None].bmm(x[None]).mT,),
+        lambda x: x.exp().t_().max(0),
+    ],
+)
+@pytest.mark.parametrize("placed", [False, True])
+def test_a_recording_holds_for_other_numbers(do, placed):
+    first, *later = torch.randn(3, 4, 4, generator=torch.Generator().manual_seed(0))
+    places = tuple(map(torch.empty_like, (t.contiguous() for t in do(first)))) if placed else ()
+    again, fixed = recorded(do, first, places=places), Fixed(places=places)
+    for x in later:
+        found = again(fixed, (x,))
+        assert all(map(torch.equal, places or found, do(x)))
+
+
+def test_a_recording_uses_its_memory_again():
+    def long(x):
+        for _ in range(20):
+            x = x.softmax(0).relu() + 1
+        return (x,)
+
+    blocks = Replay(record(long, (torch.randn(5),)))._blocks
+    assert len(blocks) == 60
+    assert len({block.data_ptr() for block in blocks.values()}) == 2
+
+
+def factors(by_columns, gaps, inner=24):
+    draws = torch.Generator().manual_seed(0)
+    a, b = torch.randn(3, 20, inner, generator=draws), torch.randn(3, inner, 32, generator=draws)
+    a, b = (x.mT.contiguous().mT if turn else x for x, turn in zip((a, b), by_columns, strict=True))
+    return a, b, torch.zeros(3, 21, 32)[:, :20] if gaps else torch.zeros(3, 20, 32)
+
+
+@pytest.mark.parametrize("by_columns", list(itertools.product((False, True), repeat=2)))
+@pytest.mark.parametrize("gaps", [False, True])
+def test_each_way_of_numpy_multiplies(by_columns, gaps):
+    a, b, out = factors(by_columns, gaps, inner=25)
+    ways = small_products.ways_of_numpy(a, b, out)
+    assert len(ways) == 6
+    for way in ways:
+        out.zero_()
+        for call in way(a, b, out):
+            call()
+        torch.testing.assert_close(out, a @ b)
+
+
+@pytest.mark.parametrize("is_exact", [False, True])
+def test_the_fastest_product_is_taken_only_if_it_has_the_bits_of_torch(is_exact, monkeypatch):
+    def way(a, b, out):
+        def call():
+            out.copy_(a.bmm(b) if is_exact else a.double().bmm(b.double()))
+
+        return [call]
+
+    def seconds(calls):
+        measured(calls)
+        return float(isinstance(calls[0], functools.partial))  # torch's way takes longer
+
+    measured = small_products._seconds
+    monkeypatch.setattr(small_products, "ways_of_numpy", lambda *tensors: [way])
+    monkeypatch.setattr(small_products, "_seconds", seconds)
+    assert (small_products.fastest_product(*factors((False, True), True)) is way) == is_exact
+
+
+def test_recorded_passes_do_not_warn_of_what_is_not_finite(monkeypatch):
+    def with_numpy(a, b, out):
+        return small_products.ways_of_numpy(a, b, out)[0]
+
+    monkeypatch.setattr(replay, "fastest_product", with_numpy)
+    a, b = torch.ones(2, 2, 20, 20)
+    again = recorded(lambda a, b: (a.bmm(b),), a, b)
+    assert again(Fixed(), (a * 1e30, b * 1e30))[0].isinf().all()

@@ -27,9 +27,10 @@ from decentral.training.asynchronous import AsynchronousRule, StackedReplicas
 from decentral.training.flat_model import FlatModel
 from decentral.training.joining import change_workers, rows_of
 from decentral.training.module_gradient import ModuleGradient
+from decentral.training.pass_sizes import PASS_BYTES
 from decentral.training.replica import Replica
 from decentral.training.segment import Report, Segment
-from decentral.training.stacked_gradient import PASS_BYTES, StackedGradient
+from decentral.training.stacked_gradient import StackedGradient
 
 log = logging.getLogger(__name__)
 

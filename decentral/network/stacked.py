@@ -8,7 +8,6 @@ import numpy as np
 import torch
 from scipy.sparse import csr_array
 from torch import Tensor
-from torch.nn.functional import embedding_bag
 
 from decentral.network.comm import (
     BLOCK_BYTES,
@@ -279,9 +278,8 @@ class _Product:
         # sparse product is faster.
         if self._sparse is not None:
             return torch.mm(self._sparse, x)
-        return embedding_bag(
-            self._columns, x, self._starts, mode="sum", per_sample_weights=self._weights
-        )
+        bags = torch.embedding_bag(x, self._columns, self._starts, per_sample_weights=self._weights)
+        return bags[0]
 
 
 def _sparse(ends: Tensor, columns: Tensor, weights: Tensor) -> Tensor:

@@ -1,6 +1,7 @@
 """What a task is, and how its data is read: as tensors in memory or as a Dataset."""
 
 import inspect
+import math
 import re
 from collections.abc import Callable, Mapping, Sequence, Sized
 from dataclasses import dataclass, field, replace
@@ -178,6 +179,12 @@ def narrowed(task: Task, dtype: torch.dtype) -> Task:
 
 def in_memory(data: Data) -> bool:
     return _tensors(data) is not None
+
+
+def least_target(data: Data) -> float:
+    """The least class of data in memory; minus infinity if its targets are no classes."""
+    tensors = _tensors(data)
+    return int(tensors[-1].min()) if tensors and tensors[-1].dtype == torch.int64 else -math.inf
 
 
 def length(data: Data) -> int:

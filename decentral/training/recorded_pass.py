@@ -1,35 +1,26 @@
-"""Runs the passes of small models without Python: their tensor operations are recorded once.
+"""Runs the passes of small models without their Python code: they are recorded once.
 
 With 8 workers and a small model, Python, vmap and autograd take longer than the sums.
 """
 
 import logging
-import warnings
 from collections import Counter
-from collections.abc import Callable
-from operator import getitem
-from typing import Any, TypeAlias
+from collections.abc import Hashable
+from dataclasses import dataclass
 
+import numpy as np
 import torch
-from torch import Tensor, fx, nn
-from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils._pytree import tree_map
-from torch.utils.weak import WeakTensorKeyDictionary
+from torch import nn
 
 from decentral.tasks import Task
+from decentral.training.recording import Function, Tensors, record
+from decentral.training.replay import Replay
+from decentral.training.small_products import Call
 
 log = logging.getLogger(__name__)
 
-Tensors: TypeAlias = tuple[Tensor, ...]
-Function: TypeAlias = Callable[..., Tensors]
-
 CALLS_BEFORE = 50  # of a kind: to record one takes as long as about 40 calls save
 MOST_RECORDINGS = 8
-SHAPES = {
-    getattr(torch.ops.aten, name).default
-    for name in ("alias", "detach", "expand", "view", "_unsafe_view")
-}  # operations that change no number
-RUNS = 3  # to compare: torch changes a recording when it runs for the first and second time
 
 
 def is_known(task: Task, model: nn.Module) -> bool:
@@ -45,6 +36,21 @@ def is_known(task: Task, model: nn.Module) -> bool:
     return packages <= {"torch", "decentral"}
 
 
+@dataclass(eq=False)
+class Fixed:
+    """The tensors that many calls share: the first arguments, and places for the last results."""
+
+    arguments: Tensors = ()
+    places: Tensors = ()
+
+    def call(self, do: Function, others: Tensors) -> Tensors:
+        """`do(*arguments, *others)`. Its last results are copied to the places too."""
+        results = do(*self.arguments, *others)
+        if self.places:
+            torch._foreach_copy_(self.places, results[-len(self.places) :])
+        return results
+
+
 class RecordedPasses:
     """Calls functions that turn tensors into new ones, and change nothing else.
 
@@ -53,34 +59,55 @@ class RecordedPasses:
     """
 
     def __init__(self) -> None:
-        self._calls: Counter[object] = Counter()
-        self._recorded: dict[object, Function | None] = {}
+        self._calls: Counter[Hashable] = Counter()
+        self._recorded: dict[Hashable, _Recorded | None] = {}
 
-    def __call__(self, do: Function, tensors: Tensors) -> Tensors:
-        """`do(*tensors)`. Calls with tensors of the same shapes must pass the same `do`."""
-        key = tuple((tensor.shape, tensor.stride(), tensor.dtype) for tensor in tensors)
-        recorded = self._recorded.get(key)
+    def __call__(self, do: Function, fixed: Fixed, others: Tensors) -> Tensors:
+        """`fixed.call(do, others)`. The results are valid until the next call.
+
+        Calls whose `others` have the same shapes must pass the same `do`.
+        """
+        kind = len(fixed.places), *[(tensor.shape, tensor.dtype) for tensor in others]
+        recorded = self._recorded.get(kind)
         if recorded is not None:
-            return recorded(*tensors)
-        self._calls[key] += 1
-        if self._calls[key] == CALLS_BEFORE and len(self._recorded) < MOST_RECORDINGS:
-            self._recorded[key] = _record(do, tensors)
-        return do(*tensors)
+            return recorded(fixed, others)
+        # Copies, as a recording has: where a tensor starts may change how it is rounded.
+        others = tuple(tensor.clone() for tensor in others)
+        self._calls[kind] += 1
+        if self._calls[kind] == CALLS_BEFORE and len(self._recorded) < MOST_RECORDINGS:
+            self._recorded[kind] = _record(do, fixed, others)
+        return fixed.call(do, others)
 
 
-def _record(do: Function, tensors: Tensors) -> Function | None:
+class _Recorded:
+    """The operations of `fixed.call(do, others)`, for these tensors or ones like them."""
+
+    def __init__(self, do: Function, fixed: Fixed, others: Tensors):
+        self._others = tuple(tensor.clone() for tensor in others)
+        self._replay = Replay(record(do, (*fixed.arguments, *self._others)))
+        self._bound: dict[Fixed, tuple[list[Call], Tensors]] = {}
+
+    def __call__(self, fixed: Fixed, others: Tensors) -> Tensors:
+        if fixed not in self._bound:
+            self._bound[fixed] = self._replay.bind((*fixed.arguments, *self._others), fixed.places)
+        calls, results = self._bound[fixed]
+        for own, given in zip(self._others, others, strict=True):
+            own.copy_(given)
+        with np.errstate(all="ignore"):
+            for call in calls:
+                call()
+        return results
+
+
+def _record(do: Function, fixed: Fixed, others: Tensors) -> _Recorded | None:
     """What gives the same as `do` for such tensors, if torch can record that."""
     generator = torch.default_generator
     before = generator.get_state()
-
-    def run(function: Function) -> Tensors:
-        generator.set_state(before)
-        return *function(*tensors), generator.get_state()
-
     try:
-        expected = run(do)
-        recorded = _without_python(_operations(do, tensors), tensors)
-        if all(all(map(torch.equal, run(recorded), expected)) for _ in range(RUNS)):
+        expected = *do(*fixed.arguments, *others), generator.get_state()
+        recorded = _Recorded(do, fixed, others)
+        generator.set_state(before)
+        if all(map(torch.equal, (*recorded(fixed, others), generator.get_state()), expected)):
             return recorded
         log.info("recorded passes would give other numbers")
     except Exception as error:  # of torch, or of a model that needs the value of a tensor
@@ -88,71 +115,3 @@ def _record(do: Function, tensors: Tensors) -> Function | None:
     finally:
         generator.set_state(before)
     return None
-
-
-def _operations(do: Function, tensors: Tensors) -> fx.GraphModule:
-    with (recorder := _Recorder(tensors)):
-        results = do(*tensors)
-    return recorder.program(results)
-
-
-def _without_python(operations: fx.GraphModule, tensors: Tensors) -> Function:
-    with warnings.catch_warnings():
-        # torch advises to compile instead. That takes half a minute, and gives other bits.
-        warnings.simplefilter("ignore", DeprecationWarning)
-        try:
-            traced = torch.jit.trace(operations, tensors, check_trace=False)
-            return torch.jit.freeze(traced, optimize_numerics=False).forward
-        except Exception:  # it does not know all operations, nor the newest versions of Python
-            return operations
-
-
-class _Recorder(TorchDispatchMode):
-    """Writes down each tensor operation inside `with`, also those of vmap and of autograd."""
-
-    def __init__(self, arguments: Tensors):
-        super().__init__()
-        self._graph, self._constants = fx.Graph(), nn.Module()
-        self._nodes = WeakTensorKeyDictionary()  # of the tensors that are still there
-        for number, tensor in enumerate(arguments):
-            self._nodes[tensor] = self._graph.placeholder(f"argument_{number}")
-
-    @classmethod
-    def _should_skip_dynamo(cls) -> bool:
-        return False  # else torch first imports its compiler, which takes more than a second
-
-    def __torch_dispatch__(
-        self,
-        func: Callable[..., Any],
-        types: Any,
-        args: tuple[Any, ...] = (),
-        kwargs: dict[str, Any] | None = None,
-    ) -> Any:
-        if func is torch.ops.aten._local_scalar_dense.default:
-            raise RuntimeError("the model needs the value of a tensor")
-        found = func(*args, **(kwargs or {}))
-        if func in SHAPES and found.shape == args[0].shape and found.stride() == args[0].stride():
-            self._nodes[found] = self._node(args[0])  # nothing to do, as often under vmap
-            return found
-        node = self._graph.call_function(func, *tree_map(self._node, (args, kwargs or {})))
-        if isinstance(found, Tensor):
-            self._nodes[found] = node
-        else:
-            for place, part in enumerate(found):
-                if isinstance(part, Tensor):
-                    self._nodes[part] = self._graph.call_function(getitem, (node, place))
-        return found
-
-    def _node(self, value: Any) -> Any:
-        if not isinstance(value, Tensor):
-            return value
-        if value not in self._nodes:  # a constant; a copy, in case that the function changes it
-            name = f"constant_{len(self._graph.nodes)}"
-            self._constants.register_buffer(name, value.detach().clone())
-            self._nodes[value] = self._graph.call_method("clone", (self._graph.get_attr(name),))
-        return self._nodes[value]
-
-    def program(self, results: Tensors) -> fx.GraphModule:
-        self._graph.output(tuple(map(self._node, results)))
-        self._graph.eliminate_dead_code()  # what nobody uses would keep its memory until the end
-        return fx.GraphModule(self._constants, self._graph).eval()

@@ -8,11 +8,12 @@ from collections.abc import Callable, Sequence
 from typing import Any, Literal
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.autograd.graph import saved_tensors_hooks
 from torch.func import vmap
 
-from decentral.tasks import Sampler, Task, read
+from decentral.tasks import Sampler, Task, fetch, read
+from decentral.tasks.task import in_memory, least_target
 from decentral.training.cuda_graph import CudaGraphs
 from decentral.training.flat_model import FlatModel
 from decentral.training.gradients import (
@@ -23,31 +24,16 @@ from decentral.training.gradients import (
 )
 from decentral.training.measurements import squared_norm
 from decentral.training.parallel_passes import ParallelPasses
-from decentral.training.recorded_pass import RecordedPasses, Tensors, is_known
+from decentral.training.pass_sizes import THREAD_BYTES, has_convolutions, workers_at_once
+from decentral.training.recorded_pass import Fixed, RecordedPasses, is_known
+from decentral.training.recording import Tensors
 from decentral.training.segment import Batches
 from decentral.training.stacked_layers import StackedLayers
 
 log = logging.getLogger(__name__)
 
 Mode = Literal["set", "add", "none"]  # what to do with the gradient of a micro-batch
-
-# How many workers one pass takes is limited by the bytes that autograd keeps for all of them, and
-# by the largest tensor among these. With more workers a pass would hardly get cheaper per worker,
-# and would no longer fit the processor's caches. The limits are constants, not timed at the start
-# of a run: who shares a pass changes dropout and rounding, so two runs with one seed would differ.
-# benchmarks/simulator_rate.py compares with half and twice as many workers.
-PASS_BYTES = {"cpu": 2**27, "cuda": 2**33}
-TENSOR_BYTES = {"cpu": 5 * 2**22, "cuda": 2**33}
-# A recorded pass starts fast, so there may be more of them: each takes as many workers as fit into
-# the processor's caches, but at least LEAST_RECORDED.
-RECORDED_BYTES, LEAST_RECORDED = 2**23, 16
-# Memory that a pass needs for each thread. With less work, threads mostly wait for each other. If
-# another program needs a core, the run then takes three times as long.
-THREAD_BYTES = 2**22
-# Stacked convolutions become one grouped convolution, which is slow with many groups: on an H200,
-# 64 at once take a third of the time of four times 16 (benchmarks/gpu_rate.py). On a CPU,
-# smaller passes run side by side: threads share them evenly, also if another program needs a core.
-CHUNK_WORKERS_WITH_CONVOLUTIONS = {"cpu": 16, "cuda": 64}
+NOTHING_FIXED = Fixed()
 # More passes keep a GPU busy without a CUDA graph, and a graph's memory grows with each.
 MOST_PASSES_OF_A_GRAPH = 64
 
@@ -89,19 +75,24 @@ class StackedGradient:
         self.buffers = model.b.repeat(n, 1)
         self.value = torch.zeros_like(self.parameters)
         self._parameters = model.parameters.views(self.parameters)
-        self._gradients = model.parameters.views(self.value)
+        self._gradients = tuple(model.parameters.views(self.value).values())
         self.counters = {
             name: counter.expand(n, *counter.shape).clone()
             for name, counter in model.counters().items()
         }
         self._buffers = model.buffers.views(self.buffers) | self.counters
+        self._models = *self._parameters.values(), *self._buffers.values()
+        self._fixed: dict[tuple[int, int, Mode], Fixed] = {}
+        self._convolves = has_convolutions(model)
+        records = model.device == "cpu" and not self._convolves and is_known(task, model.module)
+        # Recorded passes read their own samples from data in memory. Their batch is then indices.
+        self._passes_read = records and in_memory(task.train)
+        self._least_target = least_target(task.train) if self._passes_read else -math.inf
         if model.takes_vmap is None:
             model.takes_vmap = self._takes_vmap()
             if model.takes_vmap and autocast is not None:
                 log.warning("autocast rounds otherwise under vmap, so workers run one by one")
         self.chunk = 1  # workers in one pass
-        self._convolves = has_convolutions(model)
-        records = model.device == "cpu" and not self._convolves and is_known(task, model.module)
         if model.takes_vmap and autocast is None:
             self.chunk = workers_at_once(model, n, records)
             kept_mb = model.pass_bytes / 1e6
@@ -152,7 +143,8 @@ class StackedGradient:
 
     def __call__(self, step: int) -> Tensor:
         self.parameters.grad = self.value
-        self._square.zero_()
+        if self.measures:
+            self._square.zero_()
         losses = [self._pass(micro, mode) for micro, mode in self._micros(step)]
         if self.measures:
             self.variance = gradient_variance(self._square, self.value, len(losses))
@@ -193,48 +185,56 @@ class StackedGradient:
             return self._passes(batch, mode, rows)
         return self._graphs(lambda b: self._passes(b, mode), batch, (mode, self.measures))
 
-    def _passes(
-        self, batch: tuple[Tensor, ...], mode: Mode, rows: Sequence[int] | None = None
-    ) -> Tensor:
+    def _passes(self, batch: Tensors, mode: Mode, rows: Sequence[int] | None = None) -> Tensor:
         """Do the work of `_pass` on a batch that has been read."""
-        starts = range(0, len(batch[0]), self.chunk)
-        passes = [
-            functools.partial(self._one_pass, batch, mode, rows, slice(start, start + self.chunk))
-            for start in starts
-        ]
+        count = batch[0].shape[0]
+        if count <= self.chunk and self._parallel is None:
+            return self._one_pass(batch, mode, 0 if rows is None else rows, self._model)
+        passes = []
+        for start in range(0, count, self.chunk):
+            taken = slice(start, start + self.chunk)
+            own, workers = _rows(batch, taken), start if rows is None else rows[taken]
+            passes.append(functools.partial(self._one_pass, own, mode, workers))
         if self._parallel is not None:
             return torch.cat(self._parallel(passes))
         return torch.cat([each(self._model) for each in passes])
 
     def _one_pass(
-        self,
-        batch: tuple[Tensor, ...],
-        mode: Mode,
-        rows: Sequence[int] | None,
-        taken: slice,
-        model: FlatModel,
+        self, batch: Tensors, mode: Mode, workers: int | Sequence[int], model: FlatModel
     ) -> Tensor:
-        """The part of `_passes` for the rows `taken` of the batch, with a model for this thread."""
-        where = taken if rows is None else rows[taken]  # rows of the parameters
-        models = (*self._parameters.values(), *self._buffers.values())
-        tensors = (*(view[where] for view in models), *(tensor[taken] for tensor in batch))
+        """The part of `_passes` for some workers, with a model for this thread.
+
+        workers: their rows, or the first of consecutive rows.
+        """
+        if isinstance(workers, int):
+            where, others = slice(workers, workers + self.chunk), batch
+            fixed = self._fixed_of(where, mode)
+        else:
+            where, others = workers, (*_rows(self._models, workers), *batch)
+            fixed = NOTHING_FIXED
         compute = functools.partial(self._compute, model, mode != "none")
         if self._recorded is None or mode == "none":
-            loss, *found = compute(*tensors)
+            loss, *found = fixed.call(compute, others)
         else:
-            loss, *found = self._recorded(compute, tensors)
+            loss, *found = self._recorded(compute, fixed, others)
         after, parts = found[: len(self._buffers)], found[len(self._buffers) :]
-        if mode == "set" and rows is None:
-            torch._foreach_copy_([view[where] for view in self._gradients.values()], parts)
-        elif mode != "none":
-            for view, part in zip(self._gradients.values(), parts, strict=True):
+        if mode != "none" and not fixed.places:
+            for view, part in zip(self._gradients, parts, strict=True):
                 view[where] = part if mode == "set" else view[where] + part
         if self.measures:
             for part in parts:
                 self._square[where] += squared_norm(part.flatten(1))
         for view, buffer in zip(self._buffers.values(), after, strict=True):
             view[where] = buffer
-        return loss
+        return loss.clone()
+
+    def _fixed_of(self, where: slice, mode: Mode) -> Fixed:
+        """The models of consecutive workers, and the places of their gradients if these are set."""
+        key = where.start, where.stop, mode
+        if key not in self._fixed:
+            places = _rows(self._gradients, where) if mode == "set" else ()
+            self._fixed[key] = Fixed(_rows(self._models, where), places)
+        return self._fixed[key]
 
     def _compute(self, model: FlatModel, differentiates: bool, *tensors: Tensor) -> Tensors:
         """Of parameters, buffers and a batch: the losses, the new buffers, and the gradients."""
@@ -249,7 +249,7 @@ class StackedGradient:
         }
         with torch.set_grad_enabled(differentiates):
             named = dict(zip(self._parameters, parameters, strict=True))
-            loss = self._losses(model, named, buffers, tensors[ends[1] :])
+            loss = self._losses(model, named, buffers, self._samples(tensors[ends[1] :]))
             total = loss.sum()
         gradients = ()
         if differentiates:
@@ -268,8 +268,14 @@ class StackedGradient:
             return torch.stack([each[m][row] for m, row in zip(micro, rows, strict=True)])
 
         sampler = self.sampler
+        if self._passes_read:
+            return (drawn(sampler.indices),)
         seeds = functools.partial(drawn, sampler.sample_seeds)
         return self._model.cast(read(self._task.train, drawn(sampler.indices), seeds))
+
+    def _samples(self, batch: Tensors) -> Tensors:
+        """The samples of what `_batch` has returned."""
+        return self._model.cast(fetch(self._task.train, *batch)) if self._passes_read else batch
 
     def _losses(
         self,
@@ -292,7 +298,7 @@ class StackedGradient:
         # Made anew each time: as an attribute it would form a reference cycle with this object,
         # and keep n models in memory until the garbage collector runs.
         vmapped = vmap(functools.partial(self._loss, model), randomness="different")
-        with StackedLayers():
+        with StackedLayers(self._least_target):
             return vmapped(*arguments)
 
     def _loss(
@@ -322,7 +328,7 @@ class StackedGradient:
             saved.append(weakref.ref(tensor))
             return tensor
 
-        batch = tuple(tensor[:1].clone() for tensor in self._batch(0))
+        batch = tuple(tensor[:1].clone() for tensor in self._samples(self._batch(0)))
         try:
             with torch.enable_grad(), saved_tensors_hooks(save, lambda tensor: tensor):
                 loss = self._stacked(self._model, parameters, buffers, batch)
@@ -340,25 +346,5 @@ class StackedGradient:
         return True
 
 
-def workers_at_once(model: FlatModel, n: int, records: bool = False) -> int:
-    """How many of n workers one pass computes; it depends on the task and the batch size only.
-
-    As many as fit into PASS_BYTES and TENSOR_BYTES, but at most CHUNK_WORKERS_WITH_CONVOLUTIONS
-    for a model with convolutions, and at least one. The n workers are divided evenly.
-
-    records: whether passes are recorded.
-    """
-    device = model.device
-    most = min(
-        PASS_BYTES[device] // max(1, model.pass_bytes),
-        TENSOR_BYTES[device] // max(1, model.tensor_bytes),
-    )
-    if has_convolutions(model):
-        most = min(most, CHUNK_WORKERS_WITH_CONVOLUTIONS[device])
-    if records:
-        most = min(most, max(LEAST_RECORDED, RECORDED_BYTES // max(1, model.pass_bytes)))
-    return math.ceil(n / math.ceil(n / max(1, most)))
-
-
-def has_convolutions(model: FlatModel) -> bool:
-    return any(isinstance(m, nn.modules.conv._ConvNd) for m in model.module.modules())
+def _rows(tensors: Tensors, where: slice | Sequence[int]) -> Tensors:
+    return tuple(tensor[where] for tensor in tensors)

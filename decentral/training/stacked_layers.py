@@ -13,6 +13,7 @@ from torch.overrides import TorchFunctionMode
 
 LEAST_CHANNELS_LAST = 4  # channels from which a CPU pools faster with the channels last in memory
 RELUS = (nn.functional.relu, torch.relu, Tensor.relu)
+IGNORE_INDEX = -100  # torch's default
 FEW_CLASSES = 16  # fewer do not fill a vector of the processor
 
 
@@ -23,10 +24,13 @@ class StackedLayers(TorchFunctionMode):
       layout of W. Otherwise it is transposed, and copying it takes longer than computing it.
     - Max pooling comes before a ReLU instead of after it, so the ReLU has fewer numbers.
     - The softmax of a cross entropy with few classes takes many samples at once, not many classes.
+
+    least_target: no target is below it. A cross entropy then need not look for ignored ones.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, least_target: float = -math.inf) -> None:
         super().__init__()
+        self._least_target = least_target
         self._rectified: tuple[Tensor, Tensor] | None = None  # input and output of the last ReLU
 
     def __torch_function__(
@@ -46,8 +50,10 @@ class StackedLayers(TorchFunctionMode):
             return result.T
         if func is nn.functional.cross_entropy and _is_plain_with_few_classes(args, options):
             scores, target = args
-            rest = {name: value for name, value in options.items() if name != "label_smoothing"}
-            return nn.functional.nll_loss(scores.T.log_softmax(0).T, target, **rest)
+            logs, ignored = scores.T.log_softmax(0), options.get("ignore_index", IGNORE_INDEX)
+            if ignored < self._least_target:
+                return logs.gather(0, target.unsqueeze(0)).sum() / -len(target)
+            return nn.functional.nll_loss(logs.T, target, ignore_index=ignored)
         if func in RELUS and not any(options.values()) and len(args) == 1 and _has_channels(*args):
             (x,) = args
             self._rectified = x, func(x)
@@ -64,13 +70,15 @@ class StackedLayers(TorchFunctionMode):
 
 
 def _is_plain_with_few_classes(args: tuple[Any, ...], options: dict[str, Any]) -> bool:
-    """Whether a cross entropy is on a CPU, with scores [batch, classes] and classes as targets."""
-    if len(args) != 2 or options.get("label_smoothing"):
+    """Whether a cross entropy is a plain mean on a CPU, of scores [batch, classes] and classes."""
+    others = (options.get(name) for name in ("weight", "size_average", "reduce"))
+    if len(args) != 2 or any(option is not None for option in others):
+        return False
+    if options.get("label_smoothing") or options.get("reduction", "mean") != "mean":
         return False
     scores, target = args
-    return (
-        scores.is_cpu and scores.dim() == 2 and scores.shape[1] < FEW_CLASSES and target.dim() == 1
-    )
+    few = scores.is_cpu and scores.dim() == 2 and scores.shape[1] < FEW_CLASSES
+    return few and target.dtype == torch.int64 and target.shape == scores.shape[:1]
 
 
 def _has_channels(x: Tensor) -> bool:
