@@ -19,6 +19,7 @@ from decentral.engines.ray import RayEngine
 from decentral.engines.sim import Simulator
 from decentral.experiment import build
 from decentral.tasks.models import build_model
+from decentral.training.recorded_pass import CALLS_BEFORE
 from decentral.training.replica import Replica
 
 pytestmark = pytest.mark.slow
@@ -343,14 +344,15 @@ def test_the_simulator_takes_only_threads_that_the_work_is_worth(quick, monkeypa
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("model", "side", "workers"),
+    ("model", "side", "workers", "steps"),
     [
-        ({"name": "mlp", "hidden": [256]}, 8, 33),
-        ({"name": "cnn"}, 8, 16),  # in one pass
-        pytest.param({"name": "resnet", "depth": 8}, 32, 5, marks=pytest.mark.system),  # in several
+        ({"name": "mlp", "hidden": [256]}, 8, 130, CALLS_BEFORE),  # most passes are replayed
+        # The first passes run in turn, and then side by side.
+        ({"name": "cnn"}, 8, 16, 2),  # in one pass
+        pytest.param({"name": "resnet", "depth": 8}, 32, 5, 2, marks=pytest.mark.system),
     ],
 )
-def test_the_simulator_computes_the_same_with_any_number_of_cores(model, side, workers):
+def test_the_simulator_computes_the_same_with_any_number_of_cores(model, side, workers, steps):
     def images(workers, seed):
         draws = torch.Generator().manual_seed(0)
         x = torch.randn(320, 1, side, side, generator=draws)
@@ -360,7 +362,7 @@ def test_the_simulator_computes_the_same_with_any_number_of_cores(model, side, w
 
     config = {
         "workers": workers,
-        "steps": 2,  # the first passes run in turn, and then side by side
+        "steps": steps,
         "task": {"name": images, "batch_size": 32},
         "optimizer": {"name": "sgd", "lr": 0.1, "momentum": 0.9},
         "algorithm": {"name": "gossip_pga", "period": 2},

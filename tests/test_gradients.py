@@ -250,6 +250,14 @@ def test_a_stacked_cross_entropy_is_torchs(options, as_shares, least_target):
     torch.testing.assert_close(own, expected, rtol=1e-12, atol=1e-12)
 
 
+@pytest.mark.parametrize(
+    "forward", [lambda x: x[1:] @ x[0], lambda x: x[0] @ x[1:].T, lambda x: torch.matmul(x, x.T)]
+)
+def test_a_stacked_product_is_torchs(forward):
+    expected, own = ends(forward, torch.randn(3, 7, 5, dtype=torch.float64, requires_grad=True))
+    torch.testing.assert_close(own, expected, rtol=1e-12, atol=1e-12)
+
+
 def images_with_ties():
     """Images with equal values and one NaN, [3, 2, 8, 7, 9]."""
     x = torch.randn(3, 2, 8, 7, 9, generator=torch.Generator().manual_seed(0)).round(decimals=0)

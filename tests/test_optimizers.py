@@ -62,6 +62,8 @@ def built(quick, **overrides):
     ("name", "options"),
     [
         ("sgd", {"momentum": 0.9, "nesterov": True, "weight_decay": 0.01}),
+        ("sgd", {"momentum": 0.5, "dampening": 0.3, "maximize": True}),
+        ("sgd", {}),
         ("adam", {"weight_decay": 0.01}),
         ("adamw", {"amsgrad": True}),
     ],

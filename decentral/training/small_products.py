@@ -20,9 +20,9 @@ Call: TypeAlias = Callable[[], object]
 # For batches of matrices a, b and out: the calls that compute out = a b.
 Product: TypeAlias = Callable[[Tensor, Tensor, Tensor], list[Call]]
 
-# Multiplications in the product of two matrices. Below the least there is little to gain, and two
-# ways could agree by chance. Above the most, OpenBLAS starts threads of its own.
-LEAST_WORK = 2**12
+# Multiplications in a batch. With fewer there is little to gain, and ways could agree by chance.
+LEAST_WORK = 2**15
+# Multiplications in the product of two matrices. With more, OpenBLAS starts threads of its own.
 MOST_WORK = 100**3 if torch.backends.cpu.get_cpu_capability() == "AVX512" else 2**18
 TRIALS = 4
 ALIGNMENT = 64  # bytes, of new tensors. MKL may round otherwise if a matrix starts in between.
@@ -42,7 +42,8 @@ def fastest_product(a: Tensor, b: Tensor, out: Tensor) -> Product:
     whole = out.new_empty(out.shape)
     plain = partial(_with_torch, None if layout(out) == layout(whole) else whole)
     work = a.shape[1] * a.shape[2] * b.shape[2]
-    if a.dtype not in (torch.float32, torch.float64) or not LEAST_WORK <= work <= MOST_WORK:
+    is_worth_trying = len(a) * work >= LEAST_WORK and work <= MOST_WORK
+    if not is_worth_trying or a.dtype not in (torch.float32, torch.float64):
         return plain
     a, b, out = map(_like, (a, b, out))
     calls = {way: way(a, b, out) for way in (plain, *ways_of_numpy(a, b, out))}

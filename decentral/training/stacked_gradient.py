@@ -106,7 +106,7 @@ class StackedGradient:
     def threads_worth(self, allowed: int) -> int:
         """As many threads as the work is worth, but no more than `allowed`.
 
-        The results do not depend on it.
+        The results do not depend on it, unless a pass has a single worker.
         """
         most = allowed
         if self._model.pass_bytes:  # without vmap it is not known

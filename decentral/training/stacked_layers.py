@@ -13,6 +13,7 @@ from torch.overrides import TorchFunctionMode
 
 LEAST_CHANNELS_LAST = 4  # channels from which a CPU pools faster with the channels last in memory
 RELUS = (nn.functional.relu, torch.relu, Tensor.relu)
+PRODUCTS = (torch.matmul, Tensor.matmul, Tensor.__matmul__)
 IGNORE_INDEX = -100  # torch's default
 FEW_CLASSES = 16  # fewer do not fill a vector of the processor
 
@@ -22,6 +23,7 @@ class StackedLayers(TorchFunctionMode):
 
     - A linear layer computes (W X' + b)' instead of X W' + b. The gradient of W then has the memory
       layout of W. Otherwise it is transposed, and copying it takes longer than computing it.
+    - A matrix times a vector is computed as (w' X')'. On a CPU it is up to four times as fast.
     - Max pooling comes before a ReLU instead of after it, so the ReLU has fewer numbers.
     - The softmax of a cross entropy with few classes takes many samples at once, not many classes.
 
@@ -48,6 +50,9 @@ class StackedLayers(TorchFunctionMode):
             if bias and bias[0] is not None:
                 result = result + bias[0].unsqueeze(1)
             return result.T
+        if func in PRODUCTS and not options and _is_matrix_and_vector(*args):
+            matrix, vector = args
+            return torch.mm(vector.unsqueeze(0), matrix.T).squeeze(0)
         if func is nn.functional.cross_entropy and _is_plain_with_few_classes(args, options):
             scores, target = args
             logs, ignored = scores.T.log_softmax(0), options.get("ignore_index", IGNORE_INDEX)
@@ -67,6 +72,10 @@ class StackedLayers(TorchFunctionMode):
                 pooled = _max_pool2d(x, *window, **options)
                 return nn.functional.threshold(pooled, -math.inf, -math.inf)
         return func(*args, **options)
+
+
+def _is_matrix_and_vector(a: Tensor, b: Any) -> bool:
+    return a.is_cpu and a.dim() == 2 and isinstance(b, Tensor) and b.dim() == 1
 
 
 def _is_plain_with_few_classes(args: tuple[Any, ...], options: dict[str, Any]) -> bool:
