@@ -9,6 +9,7 @@ from typing import NamedTuple
 import networkx as nx
 import numpy as np
 
+from decentral.clock.paths import Paths
 from decentral.network.distance import IDLE_S, carried, connections_for, halvings, slow_start_s
 
 Link = tuple[float, float]  # seconds of latency, and bytes a second
@@ -65,11 +66,12 @@ class Links:
         self.n = n
         self._default = default
         self._nodes = nodes
-        self._graph = cluster
-        self._paths: dict[tuple[int, int], Link] = {}  # that were searched
+        self._paths: Paths | None = None
+        self._searched: dict[tuple[int, int], Link] = {}
         self.cables: dict[tuple[int, int], Link] = {}
         if cluster is not None:
             self.cables = {(u, v): self._edge(cluster, u, v) for u, v in messages_of(cluster)}
+            self._paths = Paths(cluster, {ends: link[0] for ends, link in self.cables.items()})
         farthest_s = max((latency_s for latency_s, _ in self.cables.values()), default=default[0])
         is_measured = cluster is not None and "all_reduce_gbps" in cluster.graph
         # What `measure` calls latency is an exchange of small messages. It takes a round trip,
@@ -103,14 +105,13 @@ class Links:
         """From i to j on the path of least latency over the cables, if there is a cluster graph."""
         if self._nodes is not None and self.share_node(i, j):
             return self._nodes.link
-        if self._graph is None:
+        if self._paths is None:
             return self._default
-        if (i, j) not in self._paths:
-            path = nx.shortest_path(self._graph, i, j, weight=lambda u, v, _: self.cables[u, v][0])
-            cables = [self.cables[edge] for edge in itertools.pairwise(path)]
+        if (i, j) not in self._searched:
+            cables = [self.cables[edge] for edge in itertools.pairwise(self._paths.between(i, j))]
             latencies, rates = zip(*cables, strict=True)
-            self._paths[i, j] = sum(latencies), min(rates)
-        return self._paths[i, j]
+            self._searched[i, j] = sum(latencies), min(rates)
+        return self._searched[i, j]
 
     def hop(self, i: int, j: int, link: Link) -> Hop:
         return self._of(link, is_near=self.share_node(i, j))
