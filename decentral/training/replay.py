@@ -23,8 +23,8 @@ aten = torch.ops.aten
 # Operations for which torch has no form with `out`, or one that copies.
 WITH_OUT: dict[OpOverload, Callable[..., Call]] = {
     aten.relu.default: lambda x, out: partial(torch.clamp_min, x, 0, out=out),
-    aten.clone.default: lambda x, out, **layout: partial(out.copy_, x),
-    aten._to_copy.default: lambda x, out, **layout: partial(out.copy_, x),
+    aten.clone.default: lambda x, out, **options: partial(out.copy_, x),
+    aten._to_copy.default: lambda x, out, **options: partial(out.copy_, x),
 }
 
 
