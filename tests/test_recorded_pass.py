@@ -137,7 +137,8 @@ def test_what_would_give_other_numbers_is_not_recorded():
 
 def test_what_changes_a_tensor_of_its_own_is_not_recorded():
     count = torch.zeros(())
-    assert recorded(lambda x: (x * count.add_(1).sign(),), torch.ones(2)) is None
+    with pytest.raises(RuntimeError, match="a tensor of its own"):
+        record(lambda x: (x * count.add_(1),), (torch.ones(2),))
 
 
 def filled(x):
@@ -158,9 +159,9 @@ def read_across(x):
     return (y + y.T,)
 
 
-def summed_twice(x):
-    total = (x * 2).sum(1)
-    return total * 2, x.sum(0), total
+def product_read_again(x):
+    product = x[None].bmm(x[None])
+    return product + 1, product
 
 
 @pytest.mark.parametrize(
@@ -169,7 +170,7 @@ def summed_twice(x):
         filled,
         read_again,
         read_across,
-        summed_twice,
+        product_read_again,
         lambda x: (x.relu(), x + 1, x),
         lambda x: ((x * 2)[:1] + x, (x > 0) * x),
         lambda x: (x.sum(0),) * 2,
