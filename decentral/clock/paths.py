@@ -9,8 +9,8 @@ import numpy as np
 from scipy.sparse import csr_array
 from scipy.sparse.csgraph import dijkstra
 
-LEAST_CABLES = 500  # that networkx may look at, also in a small graph
-SLOWER = 30  # networkx takes about so many times as long for a cable as scipy
+LEAST_CABLES = 500  # networkx may always look at this many
+SLOWER = 30  # networkx takes about this many times as long for a cable as scipy
 
 
 class _TooFar(Exception):

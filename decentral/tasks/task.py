@@ -182,7 +182,7 @@ def in_memory(data: Data) -> bool:
 
 
 def least_target(data: Data) -> float:
-    """The least class of data in memory; minus infinity if its targets are no classes."""
+    """The least class of data in memory; minus infinity if its targets are not classes."""
     tensors = _tensors(data)
     return int(tensors[-1].min()) if tensors and tensors[-1].dtype == torch.int64 else -math.inf
 

@@ -87,7 +87,7 @@ class FlatModel:
         """function(module), where the module has these parameters and buffers, not its own."""
         given = parameters | buffers
         tensors = {slot: given[name] for slot, name in self._slots.items() if name in given}
-        # To tie them, torch would replace those of a shared layer twice, and not restore them.
+        # With tie_weights, torch replaces the tensors of a shared layer twice, and loses its own.
         return functional_call(self.caller, tensors, (function,), tie_weights=False)
 
     def cast(self, batch: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
@@ -137,8 +137,10 @@ def trained_parts(module: nn.Module) -> dict[str, Tensor]:
 
 
 def _slots(module: nn.Module) -> dict[str, str]:
-    """For each attribute that holds a parameter or buffer, by its name in `_Caller`: the first name
-    of that tensor. Layers may share a tensor, and a layer may be in the module several times."""
+    """Map each attribute of `_Caller` that holds a parameter or buffer to that tensor's first name.
+
+    Layers may share a tensor. A layer that is in the module several times counts once.
+    """
     names = {id(t): name for name, t in (*module.named_parameters(), *module.named_buffers())}
     return {
         slot: names[id(tensor)]

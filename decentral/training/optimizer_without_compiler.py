@@ -41,7 +41,7 @@ def without_compiler(kind: type[torch.optim.Optimizer]) -> type[torch.optim.Opti
 
 
 def _took_fused_step(sgd: torch.optim.Optimizer) -> bool:
-    """Take a step of fused SGD if it has one tensor on a CPU, and this is not the first.
+    """Take a step if fused SGD has one tensor on a CPU, and its momentum exists already.
 
     torch would first sort the tensors by device: with a small model that is 4% of a whole step.
     """

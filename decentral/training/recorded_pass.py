@@ -71,7 +71,7 @@ class RecordedPasses:
         recorded = self._recorded.get(kind)
         if recorded is not None:
             return recorded(fixed, others)
-        # Copies, as a recording has: where a tensor starts may change how it is rounded.
+        # A recording works on copies, so this does too: the address can change the rounding.
         others = tuple(tensor.clone() for tensor in others)
         self._calls[kind] += 1
         if self._calls[kind] == CALLS_BEFORE and len(self._recorded) < MOST_RECORDINGS:

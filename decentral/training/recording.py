@@ -1,6 +1,6 @@
 """Writes down the tensor operations of a function, and the memory that each reads and writes.
 
-A view is no operation here: it only says where a tensor lies in some memory. replay.py runs a
+Views are not recorded as operations: they only say where a tensor lies in memory. replay.py runs a
 recording again.
 """
 
@@ -38,7 +38,7 @@ class View:
     dtype: torch.dtype
 
     def tensor(self, block: UntypedStorage, shift: int = 0) -> Tensor:
-        """The tensor that lies so in `block`, but `shift` elements further on."""
+        """This view of `block`, moved by `shift` elements."""
         empty = torch.empty(0, dtype=self.dtype)
         return empty.set_(block, self.offset + shift, self.shape, self.stride)
 
@@ -46,7 +46,7 @@ class View:
 class Operation(NamedTuple):
     """A call of `function`, with a `View` for each tensor.
 
-    made: for each of its results the view of new memory, or None if it has none.
+    made: the view of each result, or None for a result that needs no new memory.
     changed: the memory that it overwrites.
     """
 
@@ -74,7 +74,7 @@ class Recording(NamedTuple):
 def record(do: Function, tensors: Tensors) -> Recording:
     """The operations of `do(*tensors)` that its results need, without those that give constants.
 
-    Raises RuntimeError if the operations may be others in the next call.
+    Raises RuntimeError if the next call may need other operations.
     """
     recorder = _Recorder()
     arguments = [recorder.view(tensor, is_constant=False) for tensor in tensors]
@@ -111,7 +111,7 @@ class _Recorder(TorchDispatchMode):
         return False  # else torch first imports its compiler, which takes more than a second
 
     def view(self, tensor: Tensor, is_constant: bool = True) -> View:
-        """is_constant: of memory that is seen for the first time, such as a frozen weight."""
+        """Where `tensor` lies. Memory that was not seen before counts as constant by default."""
         block = tensor.untyped_storage()
         new = Memory(block.nbytes(), block if is_constant else None)
         memory = self._memory.setdefault(StorageWeakRef(block), new)

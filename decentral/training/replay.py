@@ -29,7 +29,7 @@ WITH_OUT: dict[OpOverload, Callable[..., Call]] = {
 
 
 class Replay:
-    """A recording with memory for all that it computes. Its bindings share this memory."""
+    """A recording with memory for all that it computes. All results of `bind` share it."""
 
     def __init__(self, recording: Recording):
         self._recording = recording
@@ -39,7 +39,8 @@ class Replay:
     def bind(self, arguments: Tensors, places: Tensors) -> tuple[list[Call], Tensors]:
         """The calls for these arguments, and the tensors that have the results afterwards.
 
-        arguments: like those of the recording. Those that share memory have the same distances.
+        arguments: like those of the recording. If several share memory, they must be as far
+            apart as they were there.
         places: tensors for the last results.
         """
         recording = self._recording
@@ -81,7 +82,7 @@ class Replay:
 
 
 def _plan_memory(recording: Recording) -> dict[Memory, UntypedStorage]:
-    """A block for all that operations make. Blocks are used again soon, so they stay in caches."""
+    """Give each new tensor a block of memory. Blocks are reused soon, so they stay in caches."""
     last = {view.memory: at for at, each in enumerate(recording.operations) for view in each.given}
     last |= {view.memory: len(recording.operations) for view in recording.results}
     blocks: dict[Memory, UntypedStorage] = {}
@@ -125,7 +126,7 @@ def _call(
         return partial(function, *args, **kwargs)
     if function in WITH_OUT:
         return WITH_OUT[function](*args, **kwargs, out=out[0])
-    # Forms for several results are rarely used, and that of batch normalisation is wrong.
+    # Only for one result: with `out`, torch's batch normalisation gives wrong numbers.
     form = _form_with_out(function) if len(out) == 1 else None
     if form is None:
         return partial(_call_and_copy, partial(function, *args, **kwargs), out)

@@ -25,11 +25,12 @@ LEAST_WORK = 2**15
 # Multiplications in the product of two matrices. With more, OpenBLAS starts threads of its own.
 MOST_WORK = 100**3 if torch.backends.cpu.get_cpu_capability() == "AVX512" else 2**18
 TRIALS = 4
-ALIGNMENT = 64  # bytes, of new tensors. MKL may round otherwise if a matrix starts in between.
+# New tensors start at a multiple of this many bytes. MKL may round differently at other addresses.
+ALIGNMENT = 64
 
 
 def layout(x: Tensor) -> Hashable:
-    """All about a batch of matrices that may decide how its products are rounded."""
+    """The properties of a batch of matrices that can change how its products are rounded."""
     starts = {matrix.data_ptr() % ALIGNMENT for matrix in x[:ALIGNMENT]}
     return x.shape, x.stride(), x.dtype, frozenset(starts)
 
@@ -39,8 +40,7 @@ def fastest_product(a: Tensor, b: Tensor, out: Tensor) -> Product:
 
     numpy may warn of what is not finite, so make its calls inside `np.errstate`.
     """
-    whole = out.new_empty(out.shape)
-    plain = partial(_with_torch, None if layout(out) == layout(whole) else whole)
+    plain = partial(_with_torch, out.new_empty(out.shape))
     work = a.shape[1] * a.shape[2] * b.shape[2]
     is_worth_trying = len(a) * work >= LEAST_WORK and work <= MOST_WORK
     if not is_worth_trying or a.dtype not in (torch.float32, torch.float64):
@@ -66,16 +66,16 @@ def ways_of_numpy(a: Tensor, b: Tensor, out: Tensor) -> list[Product]:
     return [
         partial(_with_numpy, (copy_of_a, copy_of_b), second_half)
         for copy_of_a, copy_of_b, second_half in itertools.product(*choices)
-        # OpenBLAS has no small kernel for an a that lies row by row, and a b that does not.
+        # OpenBLAS has no small kernel if a is row-major and b is column-major.
         if _by_rows(b) == (copy_of_b is None) or _by_rows(a) != (copy_of_a is None)
     ]
 
 
-def _with_torch(whole: Tensor | None, a: Tensor, b: Tensor, out: Tensor) -> list[Call]:
-    """whole: memory for the result if `out` does not lie as that of torch.bmm does."""
-    if whole is None:
+def _with_torch(spare: Tensor, a: Tensor, b: Tensor, out: Tensor) -> list[Call]:
+    """spare: takes the result first if `out` has gaps or is not aligned, so the bits stay."""
+    if out.is_contiguous() and out.data_ptr() % ALIGNMENT == 0:
         return [partial(torch.bmm, a, b, out=out)]
-    return [partial(torch.bmm, a, b, out=whole), partial(out.copy_, whole)]
+    return [partial(torch.bmm, a, b, out=spare), partial(out.copy_, spare)]
 
 
 def _with_numpy(
@@ -87,8 +87,9 @@ def _with_numpy(
 ) -> list[Call]:
     """The calls of one way of numpy.
 
-    copies: for a and for b, memory in another order to which it is copied first, or None.
-    second_half: memory to add up each half of a sum by itself, as MKL does with long ones, or None.
+    copies: for a and for b, an array with the other memory order to copy it to first, or None.
+    second_half: if given, each sum is computed in two halves, as MKL does with long sums. This
+        array takes the second half.
     """
     pairs = list(zip(copies, (a.numpy(), b.numpy()), strict=True))
     calls: list[Call] = [partial(np.copyto, to, given) for to, given in pairs if to is not None]
@@ -109,7 +110,7 @@ def _by_rows(x: Tensor) -> bool:
 
 
 def _turned(x: Tensor) -> np.ndarray:
-    """Memory for matrices like x: column by column if x lies row by row, and the reverse."""
+    """Memory for matrices like x, in the other order: row-major or column-major."""
     return (x.new_empty(x.mT.shape).mT if _by_rows(x) else x.new_empty(x.shape)).numpy()
 
 

@@ -85,7 +85,7 @@ class StackedGradient:
         self._fixed: dict[tuple[int, int, Mode], Fixed] = {}
         self._convolves = has_convolutions(model)
         records = model.device == "cpu" and not self._convolves and is_known(task, model.module)
-        # Recorded passes read their own samples from data in memory. Their batch is then indices.
+        # If the data is in memory, a recorded pass gets indices, and reads the samples itself.
         self._passes_read = records and in_memory(task.train)
         self._least_target = least_target(task.train) if self._passes_read else -math.inf
         if model.takes_vmap is None:
