@@ -1,12 +1,10 @@
 """All workers of the simulator in one process: W times [n, D], and means over rows."""
 
-import warnings
 from collections.abc import Sequence
 from functools import cached_property, partial
 
 import numpy as np
 import torch
-from scipy.sparse import csr_array
 from torch import Tensor
 
 from decentral.network.comm import (
@@ -26,6 +24,7 @@ from decentral.network.comm import (
     summed_bytes,
 )
 from decentral.network.mixing import Mixing, PerMatrix
+from decentral.network.products import Product
 
 # Of each row in a block: shorter pieces of memory, far apart, are slow to read.
 LEAST_ROW_BYTES = 2**10
@@ -53,7 +52,7 @@ class StackedComm(Comm):
     ):
         super().__init__(n, mixing)
         self._dtype, self._device = accumulation_dtype(dtype), device
-        self._product = partial(_Product, dtype=self._dtype, device=device)
+        self._product = partial(Product, dtype=self._dtype, device=device)
         self._products = PerMatrix(self._product, mixing.matrices if mixing else ())
         self._last_step, self._call = -1, 0  # the last mixing, and its number within the step
         self._groups = [torch.from_numpy(members).to(device) for members in groups]
@@ -87,6 +86,10 @@ class StackedComm(Comm):
         if self._mixing.delays:
             x.copy_(self._mix_late(x.to(self._dtype), step))
             return
+        ring = product.ring_for(x)
+        if ring is not None and all_finite(x):
+            ring.mix_(x)
+            return
         if self._must_mend(x):
             x.copy_(self._mended(product, x.to(self._dtype)))
             return
@@ -98,7 +101,7 @@ class StackedComm(Comm):
         """Whether some of x is not finite, and the method allows to leave that out."""
         return self._mixing.mends and not all_finite(x)
 
-    def _mended(self, product: "_Product", x: Tensor) -> Tensor:
+    def _mended(self, product: Product, x: Tensor) -> Tensor:
         """W x, without what is not finite."""
         finite = x.isfinite()
         total = product.of(torch.where(finite, x, 0))
@@ -110,7 +113,7 @@ class StackedComm(Comm):
             self.mended = broken if self.mended is None else self.mended | broken
         return mend(x, total, weight)
 
-    def _count_messages(self, message: Tensor, step: int) -> "_Product":
+    def _count_messages(self, message: Tensor, step: int) -> Product:
         """Count the messages of a step, and return the product with its W."""
         product, size = self._products(self._mixing.matrix(step)), nbytes(message) // self.n
         self._count("neighbours", step, size, product.messages * size)
@@ -258,32 +261,3 @@ class StackedComm(Comm):
         owner, other = owner[order].astype(np.int64), other[order]
         back = np.lexsort((owner, other))
         return torch.from_numpy(owner).to(self._device), torch.from_numpy(back).to(self._device)
-
-
-class _Product:
-    """Products with a mixing matrix W, in which `messages` are sent."""
-
-    def __init__(self, W: csr_array, dtype: torch.dtype, device: str):
-        entries = W.tocoo()
-        self.messages = int(np.count_nonzero(entries.row != entries.col))
-        self._columns = torch.from_numpy(W.indices.astype(np.int64)).to(device)
-        ends = torch.from_numpy(W.indptr.astype(np.int64)).to(device)
-        self._starts = ends[:-1]
-        self._weights = torch.from_numpy(W.data).to(device, dtype)
-        self._sparse = None if device == "cpu" else _sparse(ends, self._columns, self._weights)
-
-    def of(self, x: Tensor) -> Tensor:
-        """W x."""
-        # On CPUs weighted sums of rows are several times faster than a sparse product. On GPUs the
-        # sparse product is faster.
-        if self._sparse is not None:
-            return torch.mm(self._sparse, x)
-        bags = torch.embedding_bag(x, self._columns, self._starts, per_sample_weights=self._weights)
-        return bags[0]
-
-
-def _sparse(ends: Tensor, columns: Tensor, weights: Tensor) -> Tensor:
-    n = len(ends) - 1
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # torch calls the format a beta
-        return torch.sparse_csr_tensor(ends, columns, weights, (n, n), check_invariants=False)
