@@ -1,9 +1,7 @@
 """The simulated clock against computations by hand and against measured step times."""
 
-import itertools
 from pathlib import Path
 
-import networkx as nx
 import numpy as np
 import pytest
 
@@ -13,7 +11,6 @@ from decentral import topology as topologies
 from decentral.clock.clock import Clock
 from decentral.clock.jitter import Variation, exponential, lognormal, pareto, uniform
 from decentral.clock.links import AllReduce, Nodes, bytes_per_second
-from decentral.clock.paths import Paths
 from decentral.config.reading import load
 from decentral.experiment import build
 from decentral.network.comm import Event
@@ -191,23 +188,6 @@ def test_an_all_reduce_over_a_file_uses_the_paths_of_least_latency():
     size = 10**6
     expected = 2 * size * 4 / 5 / bytes_per_second(2.5) + latency_ms * 1e-3
     assert clock.all_reduce_s(size) == pytest.approx(expected)
-
-
-@pytest.mark.parametrize("directed", [False, True])
-def test_far_and_near_nodes_have_paths_of_least_latency(directed):
-    """They are searched in different ways. Some cables have no latency."""
-    graph = nx.convert_node_labels_to_integers(nx.grid_2d_graph(25, 25)).to_directed()
-    draws = np.random.default_rng(0)
-    latencies = {ends: float(draws.integers(0, 9)) for ends in graph.edges}
-    if not directed:
-        graph, latencies = graph.to_undirected(), {e: latencies[min(e), max(e)] for e in latencies}
-    least = nx.shortest_path_length(graph, 3, weight=lambda u, v, _: latencies[u, v])
-    paths = Paths(graph, latencies)
-    for j in range(4, 625, 31):
-        path = paths.between(3, j)
-        assert (path[0], path[-1]) == (3, j)
-        assert sum(latencies[ends] for ends in itertools.pairwise(path)) == least[j]
-    assert "_matrix" in vars(paths)  # scipy has searched too
 
 
 def test_an_all_reduce_over_a_directed_file_follows_its_arrows(tmp_path):

@@ -81,3 +81,10 @@ def test_a_ring_with_unsorted_entries_is_not_used():
     backwards = [part.reshape(16, 3)[:, ::-1].ravel() for part in (W.data, W.indices)]
     unsorted = csr_array((*backwards, W.indptr))
     assert Product(unsorted, torch.float32, "cpu").ring_for(rows(16)) is None
+
+
+@pytest.mark.parametrize("entry", [(3, 5), (5, 3), (15, 1), (0, 8)])
+def test_a_matrix_with_a_farther_entry_is_no_ring(entry):
+    W = ring_of(16).toarray()
+    W[entry] = 0.1
+    assert Product(csr_array(W), torch.float32, "cpu").ring_for(rows(16)) is None

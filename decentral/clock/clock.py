@@ -140,7 +140,7 @@ class Clock:
 
     def link_s(self, i: int, j: int, size: int) -> float:
         """Seconds that `size` bytes take from worker i to worker j on an idle link."""
-        hop = self._links.hop(i, j, self._links.direct(i, j))
+        hop = self._links.hop(i, j, self._links.direct([(i, j)])[0])
         return hop.latency_s + size * self._on_wire * hop.byte_s
 
     def bucket_s(self, worker: int, size: int) -> float:

@@ -9,10 +9,8 @@ from typing import NamedTuple
 import networkx as nx
 import numpy as np
 
-from decentral.clock.paths import Paths
+from decentral.clock.paths import Link, Pair, Paths
 from decentral.network.distance import IDLE_S, carried, connections_for, halvings, slow_start_s
-
-Link = tuple[float, float]  # seconds of latency, and bytes a second
 
 
 @dataclass(frozen=True)
@@ -67,11 +65,11 @@ class Links:
         self._default = default
         self._nodes = nodes
         self._paths: Paths | None = None
-        self._searched: dict[tuple[int, int], Link] = {}
-        self.cables: dict[tuple[int, int], Link] = {}
+        self._searched: dict[Pair, Link] = {}
+        self.cables: dict[Pair, Link] = {}
         if cluster is not None:
             self.cables = {(u, v): self._edge(cluster, u, v) for u, v in messages_of(cluster)}
-            self._paths = Paths(cluster, {ends: link[0] for ends, link in self.cables.items()})
+            self._paths = Paths(cluster, self.cables)
         farthest_s = max((latency_s for latency_s, _ in self.cables.values()), default=default[0])
         is_measured = cluster is not None and "all_reduce_gbps" in cluster.graph
         # What `measure` calls latency is an exchange of small messages. It takes a round trip,
@@ -97,21 +95,24 @@ class Links:
             bandwidth = bytes_per_second(edge["bandwidth_gbps"])
         return latency_s, bandwidth
 
-    def direct(self, i: int, j: int) -> Link:
-        """From i to j: their own cable if the graph has one, or else as `between`."""
-        return self.cables.get((i, j)) or self.between(i, j)
+    def direct(self, pairs: Sequence[Pair]) -> list[Link]:
+        """For each pair (i, j), their own cable if the graph has one, or else as `between`."""
+        others = iter(self.between([pair for pair in pairs if pair not in self.cables]))
+        return [self.cables.get(pair) or next(others) for pair in pairs]
 
-    def between(self, i: int, j: int) -> Link:
-        """From i to j on the path of least latency over the cables, if there is a cluster graph."""
-        if self._nodes is not None and self.share_node(i, j):
-            return self._nodes.link
-        if self._paths is None:
-            return self._default
-        if (i, j) not in self._searched:
-            cables = [self.cables[edge] for edge in itertools.pairwise(self._paths.between(i, j))]
-            latencies, rates = zip(*cables, strict=True)
-            self._searched[i, j] = sum(latencies), min(rates)
-        return self._searched[i, j]
+    def between(self, pairs: Sequence[Pair]) -> list[Link]:
+        """For each pair (i, j), the path of least latency from i to j, if there is a cluster graph.
+
+        Many pairs in one call take much less time than a call for each.
+        """
+        near = self._nodes.link if self._nodes else self._default
+        if self._paths is not None:
+            new = [ij for ij in pairs if ij not in self._searched and not self.share_node(*ij)]
+            self._searched.update(zip(new, self._paths.between(new), strict=True))
+        return [
+            near if self.share_node(i, j) else self._searched.get((i, j), self._default)
+            for i, j in pairs
+        ]
 
     def hop(self, i: int, j: int, link: Link) -> Hop:
         return self._of(link, is_near=self.share_node(i, j))
@@ -146,10 +147,9 @@ class Links:
         n = len(members)
         if n == 1:
             return 0.0
-        hops = []
-        for i, j in itertools.pairwise([*members, members[0]]):
-            latency_s, bandwidth = self.between(i, j)
-            hops.append(self.hop(i, j, (latency_s, bandwidth / (n - 1))))
+        pairs = _around(members)
+        shared = [(latency_s, bandwidth / (n - 1)) for latency_s, bandwidth in self.between(pairs)]
+        hops = [self.hop(i, j, link) for (i, j), link in zip(pairs, shared, strict=True)]
         slowest, farthest = max(hop.byte_s for hop in hops), max(hop.latency_s for hop in hops)
         return size * slowest + farthest + self._slow_start_s(size, hops, halved)
 
@@ -162,7 +162,7 @@ class Links:
         n = len(ring)
         if n == 1:
             return 0.0
-        hops = [self._hop(i, j, reached) for i, j in zip(ring, ring[1:] + ring[:1], strict=True)]
+        hops = self._hops(_around(ring), reached)
         slowest = max(hop.byte_s for hop in hops)
         latencies = [hop.latency_s for hop in hops]
         spared = min(a + b for a, b in zip(latencies, latencies[1:] + latencies[:1], strict=True))
@@ -175,7 +175,7 @@ class Links:
         while stride < len(members):
             senders = range(stride, len(members), 2 * stride)
             for pairs in ([(i, i - stride) for i in senders], [(i - stride, i) for i in senders]):
-                hops = [self._hop(members[i], members[j], reached) for i, j in pairs]
+                hops = self._hops([(members[i], members[j]) for i, j in pairs], reached)
                 seconds += max(hop.latency_s + size * hop.byte_s for hop in hops)
                 seconds += self._slow_start_s(size, hops, halved)
             stride *= 2
@@ -183,18 +183,21 @@ class Links:
 
     def _broadcast_s(self, size: float, chain: list[int]) -> float:
         """Down a chain in small pieces: size / bandwidth + the latency of its hops."""
-        links = [self.between(i, j) for i, j in itertools.pairwise(chain)]
+        links = self.between(list(itertools.pairwise(chain)))
         if not links:
             return 0.0
         slowest = min(bandwidth for _, bandwidth in links)
         return size / slowest + sum(latency_s for latency_s, _ in links)
 
-    def _hop(self, i: int, j: int, reached: float | None) -> Hop:
-        """A hop of an all-reduce. `reached`: its bandwidth between nodes, if it was measured."""
-        hop = self.hop(i, j, self.between(i, j))
-        if reached is not None and not self.share_node(i, j):
-            return hop._replace(byte_s=1 / reached)
-        return hop
+    def _hops(self, pairs: Sequence[Pair], reached: float | None) -> list[Hop]:
+        """Hops of an all-reduce. `reached`: its bandwidth between nodes, if it was measured."""
+        hops = []
+        for (i, j), link in zip(pairs, self.between(pairs), strict=True):
+            hop = self.hop(i, j, link)
+            if reached is not None and not self.share_node(i, j):
+                hop = hop._replace(byte_s=1 / reached)
+            hops.append(hop)
+        return hops
 
     def _slow_start_s(self, size: float, hops: Sequence[Hop], halved: int) -> float:
         """The longest delay of messages that start together after a pause."""
@@ -225,7 +228,7 @@ class GossipStep:
         ends = members[np.array(messages_of(graph), dtype=np.int64).reshape(-1, 2)]
         messages = [(int(u), int(v)) for u, v in ends]
         self.senders, self.receivers = ends[:, 0], ends[:, 1]
-        edges = np.array([links.direct(u, v) for u, v in messages]).reshape(-1, 2)
+        edges = np.array(links.direct(messages)).reshape(-1, 2)
         self._latency_s, self._bandwidth = edges[:, 0], edges[:, 1]
         inside = np.array([links.share_node(u, v) for u, v in messages], dtype=np.int64)
         self._round_trip_s = links.latencies * self._latency_s * (1 - inside)
@@ -292,7 +295,11 @@ class GossipStep:
         return start, sent, sent + self._latency_s
 
 
-def messages_of(graph: nx.Graph) -> list[tuple[int, int]]:
+def _around(ring: list[int]) -> list[Pair]:
+    return list(itertools.pairwise([*ring, ring[0]]))
+
+
+def messages_of(graph: nx.Graph) -> list[Pair]:
     edges = list(graph.edges())
     return edges if graph.is_directed() else edges + [(v, u) for u, v in edges]
 

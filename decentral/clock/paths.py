@@ -1,52 +1,161 @@
-"""Paths of least latency over the cables of a cluster, for links.py."""
+"""Paths of least latency over the cables of a cluster, for links.py.
+
+An all-reduce needs a path for each worker. One search for each would take minutes in a large graph,
+so many paths are searched together, in two ways. Both are exact.
+
+- `_Meeting` searches from both ends. That is fast for near nodes, and in random graphs, where all
+  nodes are a few hops apart.
+- `_through_cuts` searches from a few nodes that most paths must cross. That is fast on maps.
+"""
 
 import itertools
-from collections.abc import Mapping
+import math
+from collections.abc import Mapping, Sequence
 from functools import cached_property
 
 import networkx as nx
 import numpy as np
-from scipy.sparse import csr_array
-from scipy.sparse.csgraph import dijkstra
 
-LEAST_CABLES = 500  # networkx may always look at this many
-SLOWER = 30  # networkx takes about this many times as long for a cable as scipy
+from decentral.clock.cables import Cables
 
+Link = tuple[float, float]  # seconds of latency, and bytes a second
+Pair = tuple[int, int]
 
-class _TooFar(Exception):
-    pass
+FEW_CABLES = 2_000  # up to so many, networkx searches each path by itself
+# A search from both ends gives up after so many hops. It may always look at LEAST_CABLES.
+MOST_HOPS, LEAST_CABLES = 32, 300
+MAP_CUT = 4  # a map of n nodes has a cut of at most this many times sqrt(n)
+CABLES_AT_ONCE = 2**23  # that the searches of `_Meeting` could look at; this limits their memory
+# A cable counts as at least this, so that no path takes a detour over cables without latency.
+LEAST_LATENCY_S = 1e-12
 
 
 class Paths:
-    """Finds paths between the nodes 0 .. n-1 of a connected graph.
+    """Finds paths between the nodes 0 .. n-1 of a connected graph, whose edges are `cables`."""
 
-    networkx searches from both ends and stops where they meet, which is fast for near nodes. scipy
-    always searches the whole graph, but in compiled code. It takes over when that is cheaper.
-    """
+    def __init__(self, graph: nx.Graph, cables: Mapping[Pair, Link]):
+        self._graph, self._cables = graph, cables
 
-    def __init__(self, graph: nx.Graph, latencies: Mapping[tuple[int, int], float]):
-        self._graph, self._latencies = graph, latencies
+    def between(self, pairs: Sequence[Pair]) -> list[Link]:
+        """For each pair, the latency and the bandwidth of a path of least latency."""
+        if len(self._cables) <= FEW_CABLES or not pairs:
+            return [self._with_networkx(i, j) for i, j in pairs]
+        cables, ends = self._arrays, np.array(pairs)
+        # Without a small cut, a pair that the meeting gives up needs a search of the whole graph.
+        is_like_a_map = len(cables.cut) <= MAP_CUT * math.sqrt(cables.n)
+        most = LEAST_CABLES if is_like_a_map else len(cables)
+        at_once = self._meeting.pairs_at_once
+        batches = (ends[k : k + at_once] for k in range(0, len(ends), at_once))
+        links = np.concatenate([self._meeting.search(batch, most) for batch in batches])
+        far = np.isinf(links[:, 0])
+        if far.any():
+            links[far] = _through_cuts(cables, ends[far])
+        return [(latency, bandwidth) for latency, bandwidth in links.tolist()]
 
-    def between(self, i: int, j: int) -> list[int]:
-        """The nodes on a path of least latency from i to j."""
-        seen, most = itertools.count(), max(LEAST_CABLES, len(self._latencies) // SLOWER)
-
-        def latency(u: int, v: int, attributes: object) -> float:
-            if next(seen) > most:
-                raise _TooFar
-            return self._latencies[u, v]
-
-        try:
-            return nx.shortest_path(self._graph, i, j, weight=latency)
-        except _TooFar:
-            _, before = dijkstra(self._matrix, indices=i, return_predecessors=True)
-        path = [j]
-        while path[-1] != i:
-            path.append(int(before[path[-1]]))
-        return path[::-1]
+    def _with_networkx(self, i: int, j: int) -> Link:
+        path = nx.shortest_path(self._graph, i, j, weight=lambda u, v, _: self._cables[u, v][0])
+        links = (self._cables[ends] for ends in itertools.pairwise(path))
+        latencies, bandwidths = zip(*links, strict=True)
+        return sum(latencies), min(bandwidths)
 
     @cached_property
-    def _matrix(self) -> csr_array:
-        starts, ends = np.array(list(self._latencies), dtype=np.int32).T
-        latencies = np.array(list(self._latencies.values()), dtype=np.float64)
-        return csr_array((latencies, (starts, ends)), shape=(len(self._graph),) * 2)
+    def _arrays(self) -> Cables:
+        ends, links = np.array(list(self._cables)), np.array(list(self._cables.values()), float)
+        links[:, 0] = np.maximum(links[:, 0], LEAST_LATENCY_S)
+        return Cables(len(self._graph), ends, links, not self._graph.is_directed())
+
+    @cached_property
+    def _meeting(self) -> "_Meeting":
+        return _Meeting(self._arrays)
+
+
+class _Meeting:
+    """Searches from both ends of many pairs, one hop in each round, until the searches have met.
+
+    Its tables have 2n places for each pair: 2v for node v in the search from the pair's start, and
+    2v + 1 in the search from its end. So `place ^ 1` is the same node in the other search.
+    """
+
+    def __init__(self, cables: Cables):
+        self._cables = cables.with_reversed()
+        self.pairs_at_once = max(1, min(cables.n, CABLES_AT_ONCE // len(self._cables)))
+        size = self.pairs_at_once * self._cables.n
+        self._latency = np.full(size, np.inf)  # the least that is known; infinite between searches
+        self._last_cable = np.empty(size, dtype=np.int32)  # of the path with that latency
+
+    def search(self, pairs: np.ndarray, most_cables: int) -> np.ndarray:
+        """The links [k, 2] of pairs [k, 2]. The latency is infinite where the search gave up."""
+        k, width, first = len(pairs), self._cables.n, self._cables.first
+        places = (width * np.arange(k)[:, None] + 2 * pairs + [0, 1]).ravel()
+        self._latency[places], self._last_cable[places] = 0, -1
+        least, met_at, looked_at = np.full(k, np.inf), np.zeros(k, dtype=np.int64), np.zeros(k)
+        reached = [places]
+        while len(places) and len(reached) <= MOST_HOPS:
+            pair, latency = places // width, self._latency[places]
+            total = latency + self._latency[places ^ 1]
+            met = np.flatnonzero(total < least[pair])
+            np.minimum.at(least, pair[met], total[met])
+            met = met[total[met] == least[pair[met]]]
+            met_at[pair[met]] = places[met]
+            near = np.flatnonzero(2 * latency < least[pair])  # each search needs half a path only
+            places, pair = places[near], pair[near]
+            node = places - pair * width
+            counts = first[node + 1] - first[node]
+            looked_at += np.bincount(pair, counts, k)
+            places = self._hop(places, node, counts * (looked_at <= most_cables)[pair])
+            reached.append(places)
+        least[looked_at > most_cables] = least[places // width] = np.inf
+        bandwidth, has_met = np.zeros(k), np.isfinite(least)
+        bandwidth[has_met] = self._bandwidth_to(met_at[has_met, None] ^ [0, 1]).min(axis=1)
+        self._latency[np.concatenate(reached)] = np.inf
+        return np.stack([least, bandwidth], axis=1)
+
+    def _hop(self, places: np.ndarray, node: np.ndarray, counts: np.ndarray) -> np.ndarray:
+        """Follow `counts` cables from each place. Returns the places that got a better path."""
+        cables, before = self._cables, np.cumsum(counts) - counts
+        cable = np.repeat(cables.first[node] - before, counts) + np.arange(counts.sum())
+        to = np.repeat(places - node, counts) + cables.end[cable]
+        latency = np.repeat(self._latency[places], counts) + cables.latency[cable]
+        known = self._latency[to]
+        np.minimum.at(self._latency, to, latency)
+        best = np.flatnonzero((latency < known) & (latency == self._latency[to]))
+        to, cable = to[best], cable[best]
+        self._last_cable[to] = cable
+        return to[self._last_cable[to] == cable]  # of equal paths, one is kept
+
+    def _bandwidth_to(self, places: np.ndarray) -> np.ndarray:
+        """The bandwidth of the path on which its search has reached each place."""
+        cables, bandwidth = self._cables, np.full(places.shape, np.inf)
+        while (goes_on := (cable := self._last_cable[places]) >= 0).any():
+            np.minimum(bandwidth, cables.bandwidth[cable], out=bandwidth, where=goes_on)
+            places = places + goes_on * (cables.start[cable] - cables.end[cable])
+        return bandwidth
+
+
+def _through_cuts(cables: Cables, pairs: np.ndarray) -> np.ndarray:
+    """The links [k, 2] of pairs [k, 2].
+
+    A path either crosses a node of the cut, or stays in one of the parts that the cut leaves. One
+    search from each node of the cut covers the first case for all pairs. Each part is cut again.
+    """
+    links = np.full((len(pairs), 2), np.inf)
+    # Each has some cables, the ends of pairs with the numbers of nodes there, and their rows.
+    remaining = [(cables, pairs, np.arange(len(pairs)))]
+    while remaining:
+        cables, pairs, rows = remaining.pop()
+        (start, end), back = pairs.T, cables.reversed()
+        cut = min(np.unique(start), cables.cut, key=len)  # each path crosses its own start, too
+        for node in cut.tolist():
+            onward = cables.paths_from(node)
+            to_node = onward if back is cables else back.paths_from(node)
+            latency = to_node[0][start] + onward[0][end]
+            better = np.flatnonzero(latency < links[rows, 0])
+            links[rows[better], 0] = latency[better]
+            links[rows[better], 1] = np.minimum(to_node[1][start[better]], onward[1][end[better]])
+        parts = cables.parts_without(cut)
+        common = np.where(parts[start] == parts[end], parts[start], -1)
+        for part in np.unique(common[common >= 0]):
+            nodes, inside = parts == part, common == part
+            numbers = np.cumsum(nodes) - 1
+            remaining.append((cables.within(nodes), numbers[pairs[inside]], rows[inside]))
+    return links
