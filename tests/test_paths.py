@@ -115,6 +115,19 @@ def test_an_all_reduce_of_1600_workers_searches_few_times(graph, most, monkeypat
     assert len(roots) <= most
 
 
+def cut_of(graph):
+    ends = np.array(graph.to_directed().edges)
+    return Cables(len(graph), ends, np.ones(ends.shape), is_symmetric=True).cut.tolist()
+
+
 def test_a_star_is_cut_at_its_centre():
-    ends = np.array(nx.star_graph(60).to_directed().edges)
-    assert Cables(61, ends, np.ones(ends.shape), is_symmetric=True).cut.tolist() == [0]
+    assert cut_of(nx.star_graph(60)) == [0]
+
+
+@pytest.mark.parametrize("name", GRAPHS)
+def test_a_cut_leaves_no_large_part(name):
+    """Otherwise the graph would be cut again as often as it has nodes."""
+    graph = shuffled(GRAPHS[name]())
+    n = len(graph)
+    graph.remove_nodes_from(cut_of(graph))
+    assert all(len(part) <= 2 * n / 3 for part in nx.connected_components(graph))

@@ -63,12 +63,21 @@ class Cables:
 
     @cached_property
     def cut(self) -> np.ndarray:
-        """Nodes that cut the graph near its middle: all at some number of hops from a far node."""
+        """Nodes without which no connected part has more than two thirds of the graph.
+
+        They are all nodes at some number of hops from a far one.
+        """
         hops = self._hops_from(int(self._hops_from(0).argmax()))
         sizes = np.bincount(hops)
         low, high = np.searchsorted(np.cumsum(sizes), [self.n / 3, 2 * self.n / 3])
-        low = max(0, low - 1)  # in a star, the centre is one hop before most nodes
-        return np.flatnonzero(hops == low + sizes[low : high + 1].argmin())
+        cut = np.flatnonzero(hops == low + sizes[low : high + 1].argmin())
+        # In a star, the centre is one hop before these, and cuts it too.
+        earlier = np.flatnonzero(hops == low - 1)
+        if 0 < len(earlier) < len(cut):
+            parts = self.parts_without(earlier)
+            if np.bincount(parts[parts >= 0]).max() <= 2 * self.n / 3:
+                return earlier
+        return cut
 
     def _hops_from(self, root: int) -> np.ndarray:
         return dijkstra(self._matrix, directed=False, indices=root, unweighted=True).astype(int)

@@ -9,7 +9,6 @@ so many paths are searched together, in two ways. Both are exact.
 """
 
 import itertools
-import math
 from collections.abc import Mapping, Sequence
 from functools import cached_property
 
@@ -24,7 +23,6 @@ Pair = tuple[int, int]
 FEW_CABLES = 2_000  # up to so many, networkx searches each path by itself
 # A search from both ends gives up after so many hops. It may always look at LEAST_CABLES.
 MOST_HOPS, LEAST_CABLES = 32, 300
-MAP_CUT = 4  # a map of n nodes has a cut of at most this many times sqrt(n)
 CABLES_AT_ONCE = 2**23  # that the searches of `_Meeting` could look at; this limits their memory
 # A cable counts as at least this, so that no path takes a detour over cables without latency.
 LEAST_LATENCY_S = 1e-12
@@ -41,9 +39,10 @@ class Paths:
         if len(self._cables) <= FEW_CABLES or not pairs:
             return [self._with_networkx(i, j) for i, j in pairs]
         cables, ends = self._arrays, np.array(pairs)
-        # Without a small cut, a pair that the meeting gives up needs a search of the whole graph.
-        is_like_a_map = len(cables.cut) <= MAP_CUT * math.sqrt(cables.n)
-        most = LEAST_CABLES if is_like_a_map else len(cables)
+        # A meeting may take as long as the pair's share of `_through_cuts` would. That searches the
+        # graph about twice for each node of its cut, each time as long as `whole` cables take here.
+        searches, whole = min(2 * len(cables.cut), len(pairs)), 2 * cables.n + len(cables) // 20
+        most = LEAST_CABLES + searches * whole // len(pairs)
         at_once = self._meeting.pairs_at_once
         batches = (ends[k : k + at_once] for k in range(0, len(ends), at_once))
         links = np.concatenate([self._meeting.search(batch, most) for batch in batches])
