@@ -22,8 +22,8 @@ GRAPHS = {
 }
 # The limits of the search from both ends, which decide how many pairs are left for the other way.
 WAYS = {
-    "meeting": {"MOST_HOPS": 1000, "LEAST_CABLES": 10**6},
-    "cuts": {"MOST_HOPS": 0},
+    "bidirectional": {"MOST_HOPS": 1000, "LEAST_CABLES": 10**6},
+    "separators": {"MOST_HOPS": 0},
     "few hops": {"MOST_HOPS": 4},
     "few cables": {"LEAST_CABLES": 40},
 }
@@ -115,19 +115,19 @@ def test_an_all_reduce_of_1600_workers_searches_few_times(graph, most, monkeypat
     assert len(roots) <= most
 
 
-def cut_of(graph):
+def separator_of(graph):
     ends = np.array(graph.to_directed().edges)
-    return Cables(len(graph), ends, np.ones(ends.shape), is_symmetric=True).cut.tolist()
+    return Cables(len(graph), ends, np.ones(ends.shape), is_symmetric=True).separator.tolist()
 
 
-def test_a_star_is_cut_at_its_centre():
-    assert cut_of(nx.star_graph(60)) == [0]
+def test_the_centre_separates_a_star():
+    assert separator_of(nx.star_graph(60)) == [0]
 
 
 @pytest.mark.parametrize("name", GRAPHS)
-def test_a_cut_leaves_no_large_part(name):
-    """Otherwise the graph would be cut again as often as it has nodes."""
+def test_a_separator_leaves_no_large_part(name):
+    """Otherwise the graph would be divided as often as it has nodes."""
     graph = shuffled(GRAPHS[name]())
     n = len(graph)
-    graph.remove_nodes_from(cut_of(graph))
+    graph.remove_nodes_from(separator_of(graph))
     assert all(len(part) <= 2 * n / 3 for part in nx.connected_components(graph))

@@ -62,7 +62,7 @@ class Cables:
         return latency, bandwidth
 
     @cached_property
-    def cut(self) -> np.ndarray:
+    def separator(self) -> np.ndarray:
         """Nodes without which no connected part has more than two thirds of the graph.
 
         They are all nodes at some number of hops from a far one.
@@ -70,14 +70,14 @@ class Cables:
         hops = self._hops_from(int(self._hops_from(0).argmax()))
         sizes = np.bincount(hops)
         low, high = np.searchsorted(np.cumsum(sizes), [self.n / 3, 2 * self.n / 3])
-        cut = np.flatnonzero(hops == low + sizes[low : high + 1].argmin())
-        # In a star, the centre is one hop before these, and cuts it too.
+        level = np.flatnonzero(hops == low + sizes[low : high + 1].argmin())
+        # In a star, the centre is one hop before these, and separates it too.
         earlier = np.flatnonzero(hops == low - 1)
-        if 0 < len(earlier) < len(cut):
+        if 0 < len(earlier) < len(level):
             parts = self.parts_without(earlier)
             if np.bincount(parts[parts >= 0]).max() <= 2 * self.n / 3:
                 return earlier
-        return cut
+        return level
 
     def _hops_from(self, root: int) -> np.ndarray:
         return dijkstra(self._matrix, directed=False, indices=root, unweighted=True).astype(int)

@@ -3,9 +3,9 @@
 An all-reduce needs a path for each worker. One search for each would take minutes in a large graph,
 so many paths are searched together, in two ways. Both are exact.
 
-- `_Meeting` searches from both ends. That is fast for near nodes, and in random graphs, where all
-  nodes are a few hops apart.
-- `_through_cuts` searches from a few nodes that most paths must cross. That is fast on maps.
+- `_Bidirectional` searches from both ends. That is fast for near nodes, and in random graphs, where
+  all nodes are a few hops apart.
+- `_through_separators` searches from a few nodes that most paths must cross. That is fast on maps.
 """
 
 import itertools
@@ -20,10 +20,10 @@ from decentral.clock.cables import Cables
 Link = tuple[float, float]  # seconds of latency, and bytes a second
 Pair = tuple[int, int]
 
-FEW_CABLES = 2_000  # up to so many, networkx searches each path by itself
-# A search from both ends gives up after so many hops. It may always look at LEAST_CABLES.
+FEW_CABLES = 2_000  # with at most this many, networkx searches each path by itself
+# A search from both ends gives up after this many hops. It may always look at LEAST_CABLES.
 MOST_HOPS, LEAST_CABLES = 32, 300
-CABLES_AT_ONCE = 2**23  # that the searches of `_Meeting` could look at; this limits their memory
+CABLES_AT_ONCE = 2**23  # limits the memory of the searches from both ends that run together
 # A cable counts as at least this, so that no path takes a detour over cables without latency.
 LEAST_LATENCY_S = 1e-12
 
@@ -39,16 +39,17 @@ class Paths:
         if len(self._cables) <= FEW_CABLES or not pairs:
             return [self._with_networkx(i, j) for i, j in pairs]
         cables, ends = self._arrays, np.array(pairs)
-        # A meeting may take as long as the pair's share of `_through_cuts` would. That searches the
-        # graph about twice for each node of its cut, each time as long as `whole` cables take here.
-        searches, whole = min(2 * len(cables.cut), len(pairs)), 2 * cables.n + len(cables) // 20
-        most = LEAST_CABLES + searches * whole // len(pairs)
-        at_once = self._meeting.pairs_at_once
+        # A search from both ends gives up when it has cost as much as a pair costs with separators.
+        # Those need about two searches of the whole graph for each node of the first separator.
+        searches = min(2 * len(cables.separator), len(pairs))
+        cost = 2 * cables.n + len(cables) // 20  # of one, in cables of a search from both ends
+        most = LEAST_CABLES + searches * cost // len(pairs)
+        at_once = self._bidirectional.pairs_at_once
         batches = (ends[k : k + at_once] for k in range(0, len(ends), at_once))
-        links = np.concatenate([self._meeting.search(batch, most) for batch in batches])
+        links = np.concatenate([self._bidirectional.search(batch, most) for batch in batches])
         far = np.isinf(links[:, 0])
         if far.any():
-            links[far] = _through_cuts(cables, ends[far])
+            links[far] = _through_separators(cables, ends[far])
         return [(latency, bandwidth) for latency, bandwidth in links.tolist()]
 
     def _with_networkx(self, i: int, j: int) -> Link:
@@ -64,11 +65,11 @@ class Paths:
         return Cables(len(self._graph), ends, links, not self._graph.is_directed())
 
     @cached_property
-    def _meeting(self) -> "_Meeting":
-        return _Meeting(self._arrays)
+    def _bidirectional(self) -> "_Bidirectional":
+        return _Bidirectional(self._arrays)
 
 
-class _Meeting:
+class _Bidirectional:
     """Searches from both ends of many pairs, one hop in each round, until the searches have met.
 
     Its tables have 2n places for each pair: 2v for node v in the search from the pair's start, and
@@ -131,27 +132,29 @@ class _Meeting:
         return bandwidth
 
 
-def _through_cuts(cables: Cables, pairs: np.ndarray) -> np.ndarray:
+def _through_separators(cables: Cables, pairs: np.ndarray) -> np.ndarray:
     """The links [k, 2] of pairs [k, 2].
 
-    A path either crosses a node of the cut, or stays in one of the parts that the cut leaves. One
-    search from each node of the cut covers the first case for all pairs. Each part is cut again.
+    A path either crosses the separator, or stays in one of the parts that remain without it. One
+    search from each node of the separator covers the first case for all pairs. Then each part is
+    treated in the same way.
     """
     links = np.full((len(pairs), 2), np.inf)
-    # Each has some cables, the ends of pairs with the numbers of nodes there, and their rows.
+    # For each part: its cables, its pairs in its own numbering, and their rows in `links`.
     remaining = [(cables, pairs, np.arange(len(pairs)))]
     while remaining:
         cables, pairs, rows = remaining.pop()
         (start, end), back = pairs.T, cables.reversed()
-        cut = min(np.unique(start), cables.cut, key=len)  # each path crosses its own start, too
-        for node in cut.tolist():
+        # With few pairs, it is cheaper to search from their starts.
+        separator = min(np.unique(start), cables.separator, key=len)
+        for node in separator.tolist():
             onward = cables.paths_from(node)
             to_node = onward if back is cables else back.paths_from(node)
             latency = to_node[0][start] + onward[0][end]
             better = np.flatnonzero(latency < links[rows, 0])
             links[rows[better], 0] = latency[better]
             links[rows[better], 1] = np.minimum(to_node[1][start[better]], onward[1][end[better]])
-        parts = cables.parts_without(cut)
+        parts = cables.parts_without(separator)
         common = np.where(parts[start] == parts[end], parts[start], -1)
         for part in np.unique(common[common >= 0]):
             nodes, inside = parts == part, common == part

@@ -13,7 +13,7 @@ from torch import Tensor
 ROWS, MOST_COLUMNS = 4, 10_000
 # With a smaller x, `Ring` gains nothing.
 LEAST_WORKERS, LEAST_COLUMNS, LEAST_NUMBERS = 2 * ROWS, 8_000, 2**20
-# Only for such processors does OpenBLAS have fast kernels for small matrices.
+# OpenBLAS has fast kernels for small matrices on these processors only.
 HAS_KERNELS = torch.backends.cpu.get_cpu_capability() == "AVX512"
 
 
