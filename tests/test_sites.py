@@ -34,11 +34,14 @@ from decentral.training.flat_model import Layout
 TASK = torch.randn(8, 1, dtype=torch.float64, generator=torch.Generator().manual_seed(1))
 
 
-def train(number, over, steps, pause_s=0.0, broken=(), tell=None, shards=False, **options):
+def train(
+    number, over, steps, pause_s=0.0, broken=(), tell=None, shards=False, start=None, **options
+):
     """A regression at one site: the error of the common model at the end, and its weights.
 
     broken: steps in which the loss is NaN. tell: gets the number of each round, and its model.
     shards: whether the processes of the site share the model by FSDP.
+    start: a barrier to wait at before the first step.
     """
     torch.manual_seed(0)
     torch.set_num_threads(1)
@@ -48,6 +51,8 @@ def train(number, over, steps, pause_s=0.0, broken=(), tell=None, shards=False, 
     optimizer = torch.optim.SGD(model.parameters(), lr=0.02)
     optimizer = decentral.wrap(model, optimizer, over=over, **options)
     draws, told = torch.Generator().manual_seed(number), -1
+    if start is not None:
+        start.wait(120)
     for step in range(steps):
         inputs = torch.randn(32, 8, generator=draws, dtype=torch.float64)
         loss = (model(inputs) - inputs @ TASK).square().mean()

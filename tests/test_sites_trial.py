@@ -10,6 +10,7 @@ import time
 
 import pytest
 import s3
+from processes import new_context
 from test_sites import Site, check_rounds
 
 from decentral import Bucket
@@ -20,12 +21,15 @@ URL = "s3://sites/run"
 @pytest.mark.system
 @pytest.mark.skipif(s3.why_not() is not None, reason=str(s3.why_not()))
 def test_no_round_is_lost(tmp_path):
+    # The task is learnt within one round. A site that joined during that round would learn it a
+    # second time, and the common model would overshoot: see the limits in docs/sites.md.
+    start = new_context().Barrier(5)
     with s3.server(tmp_path) as environment:
 
-        def site(number, name, steps, pause_s, broken=()):
+        def site(number, name, steps, pause_s, broken=(), start=start):
             over = Bucket(URL, grace_s=4, patience_s=10, site=name)
             options = {"algorithm": "local_sgd", "period": 50, "environment": environment}
-            return Site(number, over, steps, pause_s, broken, tells=True, **options)
+            return Site(number, over, steps, pause_s, broken, tells=True, start=start, **options)
 
         stay = [
             site(0, "fast", 1500, 0.02),
@@ -33,9 +37,10 @@ def test_no_round_is_lost(tmp_path):
             site(2, "slow", 300, 0.08),
         ]
         killed = site(3, "killed", 10**6, 0.02)
+        start.wait(120)
         time.sleep(15)
         killed.process.kill()
-        stay.append(site(4, "late", 500, 0.02))
+        stay.append(site(4, "late", 500, 0.02, start=None))
         seen = [each.rounds() for each in (*stay, killed)]
         told = watched(environment, max(seen[0]))
     assert check_rounds(seen) > 5
