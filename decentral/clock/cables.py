@@ -1,4 +1,4 @@
-"""The cables of a cluster as arrays, and what paths.py computes for all of them at once."""
+"""The cables of a cluster as arrays, with the graph operations that paths.py needs."""
 
 from functools import cached_property
 
@@ -38,13 +38,13 @@ class Cables:
         return Cables(2 * self.n, ends, np.tile(self._links, (2, 1)), self._is_symmetric)
 
     def within(self, nodes: np.ndarray) -> "Cables":
-        """The cables between some nodes, bool [n]. These get new numbers, in the same order."""
+        """The cables between some nodes, bool [n]. The nodes are numbered anew, in their order."""
         kept, numbers = nodes[self.start] & nodes[self.end], np.cumsum(nodes) - 1
         ends, links = numbers[self._ends[kept]], self._links[kept]
         return Cables(int(numbers[-1]) + 1, ends, links, self._is_symmetric)
 
     def parts_without(self, nodes: np.ndarray) -> np.ndarray:
-        """For each node, the number of its connected part if `nodes` are gone. These have -1."""
+        """Number the connected parts that remain without `nodes`, [n]. Removed nodes get -1."""
         parts = np.zeros(self.n, dtype=np.int64)
         parts[nodes] = -1
         others = parts == 0
@@ -63,15 +63,15 @@ class Cables:
 
     @cached_property
     def separator(self) -> np.ndarray:
-        """Nodes without which no connected part has more than two thirds of the graph.
+        """Nodes that split the graph into parts of at most two thirds of its size.
 
-        They are all nodes at some number of hops from a far one.
+        They are one level of a breadth-first search that starts at the edge of the graph.
         """
         hops = self._hops_from(int(self._hops_from(0).argmax()))
         sizes = np.bincount(hops)
         low, high = np.searchsorted(np.cumsum(sizes), [self.n / 3, 2 * self.n / 3])
         level = np.flatnonzero(hops == low + sizes[low : high + 1].argmin())
-        # In a star, the centre is one hop before these, and separates it too.
+        # The level before may be smaller and split the graph too, as the centre of a star does.
         earlier = np.flatnonzero(hops == low - 1)
         if 0 < len(earlier) < len(level):
             parts = self.parts_without(earlier)

@@ -96,7 +96,7 @@ class Links:
         return latency_s, bandwidth
 
     def direct(self, pairs: Sequence[Pair]) -> list[Link]:
-        """For each pair (i, j), their own cable if the graph has one, or else as `between`."""
+        """For each pair (i, j), its cable. A pair without a cable gets its link from `between`."""
         others = iter(self.between([pair for pair in pairs if pair not in self.cables]))
         return [self.cables.get(pair) or next(others) for pair in pairs]
 

@@ -24,7 +24,7 @@ FEW_CABLES = 2_000  # with at most this many, networkx searches each path by its
 # A search from both ends gives up after this many hops. It may always look at LEAST_CABLES.
 MOST_HOPS, LEAST_CABLES = 32, 300
 CABLES_AT_ONCE = 2**23  # limits the memory of the searches from both ends that run together
-# A cable counts as at least this, so that no path takes a detour over cables without latency.
+# Each cable gets at least this latency, so that no path takes a detour that costs nothing.
 LEAST_LATENCY_S = 1e-12
 
 
@@ -39,10 +39,11 @@ class Paths:
         if len(self._cables) <= FEW_CABLES or not pairs:
             return [self._with_networkx(i, j) for i, j in pairs]
         cables, ends = self._arrays, np.array(pairs)
-        # A search from both ends gives up when it has cost as much as a pair costs with separators.
-        # Those need about two searches of the whole graph for each node of the first separator.
+        # A search from both ends gives up once separators would have been cheaper. They need about
+        # two searches of the whole graph for each node of the first separator.
         searches = min(2 * len(cables.separator), len(pairs))
-        cost = 2 * cables.n + len(cables) // 20  # of one, in cables of a search from both ends
+        # One such search takes as long as a search from both ends needs for this many cables.
+        cost = 2 * cables.n + len(cables) // 20
         most = LEAST_CABLES + searches * cost // len(pairs)
         at_once = self._bidirectional.pairs_at_once
         batches = (ends[k : k + at_once] for k in range(0, len(ends), at_once))
@@ -80,11 +81,11 @@ class _Bidirectional:
         self._cables = cables.with_reversed()
         self.pairs_at_once = max(1, min(cables.n, CABLES_AT_ONCE // len(self._cables)))
         size = self.pairs_at_once * self._cables.n
-        self._latency = np.full(size, np.inf)  # the least that is known; infinite between searches
-        self._last_cable = np.empty(size, dtype=np.int32)  # of the path with that latency
+        self._latency = np.full(size, np.inf)  # of the best path so far; reset after a search
+        self._last_cable = np.empty(size, dtype=np.int32)  # of that path
 
     def search(self, pairs: np.ndarray, most_cables: int) -> np.ndarray:
-        """The links [k, 2] of pairs [k, 2]. The latency is infinite where the search gave up."""
+        """Each pair's latency and bandwidth, [k, 2]. The latency is infinite if it gave up."""
         k, width, first = len(pairs), self._cables.n, self._cables.first
         places = (width * np.arange(k)[:, None] + 2 * pairs + [0, 1]).ravel()
         self._latency[places], self._last_cable[places] = 0, -1
@@ -124,7 +125,7 @@ class _Bidirectional:
         return to[self._last_cable[to] == cable]  # of equal paths, one is kept
 
     def _bandwidth_to(self, places: np.ndarray) -> np.ndarray:
-        """The bandwidth of the path on which its search has reached each place."""
+        """The bandwidth of the best path to each place."""
         cables, bandwidth = self._cables, np.full(places.shape, np.inf)
         while (goes_on := (cable := self._last_cable[places]) >= 0).any():
             np.minimum(bandwidth, cables.bandwidth[cable], out=bandwidth, where=goes_on)
@@ -133,7 +134,7 @@ class _Bidirectional:
 
 
 def _through_separators(cables: Cables, pairs: np.ndarray) -> np.ndarray:
-    """The links [k, 2] of pairs [k, 2].
+    """Each pair's latency and bandwidth, [k, 2].
 
     A path either crosses the separator, or stays in one of the parts that remain without it. One
     search from each node of the separator covers the first case for all pairs. Then each part is

@@ -13,7 +13,7 @@ from torch import Tensor
 ROWS, MOST_COLUMNS = 4, 10_000
 # With a smaller x, `Ring` gains nothing.
 LEAST_WORKERS, LEAST_COLUMNS, LEAST_NUMBERS = 2 * ROWS, 8_000, 2**20
-# OpenBLAS has fast kernels for small matrices on these processors only.
+# Whether OpenBLAS has fast kernels for small matrices on this processor.
 HAS_KERNELS = torch.backends.cpu.get_cpu_capability() == "AVX512"
 
 
@@ -56,7 +56,7 @@ class Product:
 
 
 class Ring:
-    """A W whose row i uses only the rows i-1, i and i+1 of a ring, as dense blocks of a few rows.
+    """The mixing matrix of a ring, as small dense blocks. Row i uses only the rows i-1, i, i+1.
 
     Each block of x is overwritten while it is still in the processor's cache. That takes up to
     40% less time than `Product.of` and a copy. numpy multiplies the blocks, with one thread.

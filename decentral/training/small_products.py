@@ -16,6 +16,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from decentral.network.products import HAS_KERNELS
+
 Call: TypeAlias = Callable[[], object]
 # For batches of matrices a, b and out: the calls that compute out = a b.
 Product: TypeAlias = Callable[[Tensor, Tensor, Tensor], list[Call]]
@@ -23,7 +25,7 @@ Product: TypeAlias = Callable[[Tensor, Tensor, Tensor], list[Call]]
 # Multiplications in a batch. With fewer there is little to gain, and ways could agree by chance.
 LEAST_WORK = 2**15
 # Multiplications in the product of two matrices. With more, OpenBLAS starts threads of its own.
-MOST_WORK = 100**3 if torch.backends.cpu.get_cpu_capability() == "AVX512" else 2**18
+MOST_WORK = 100**3 if HAS_KERNELS else 2**18
 TRIALS = 4
 # New tensors start at a multiple of this many bytes. MKL may round differently at other addresses.
 ALIGNMENT = 64
