@@ -70,7 +70,11 @@ SMALL = {
     ],
 }
 NEEDS_HOSTS = {
-    "clock_against_reality": ["--rate", "1000", "--records", "2", "--hidden", "8"],
+    # Each method starts eight workers on Ray. One of these has global averages, and one has none.
+    "clock_against_reality": [
+        *("--rate", "1000", "--records", "2", "--hidden", "8"),
+        *("--method", "gossip_pga, ring", "--method", "streaming_diloco"),
+    ],
     "exchange": ["--rate", "1000", "--megabytes", "0.01", "--rounds", "1"],
     "sites": [
         *("--seconds", "20", "--step-ms", "10", "--period", "20"),
