@@ -70,7 +70,7 @@ SMALL = {
     ],
 }
 NEEDS_HOSTS = {
-    # Each method starts eight workers on Ray. One of these has global averages, and one has none.
+    # Two methods only, because each starts eight workers on Ray.
     "clock_against_reality": [
         *("--rate", "1000", "--records", "2", "--hidden", "8"),
         *("--method", "gossip_pga, ring", "--method", "streaming_diloco"),

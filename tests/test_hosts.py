@@ -109,7 +109,6 @@ for step in range(11):
     optimizer.step()
 dist.barrier()  # until the others have the last message, a part of it may wait in the socket
 print(optimizer.bytes_sent, int(card.read_text()) - before, len(warnings))
-dist.barrier()
 """
 
 
