@@ -107,7 +107,7 @@ for step in range(11):
     optimizer.zero_grad()
     model(torch.randn(4, 1000)).square().mean().backward()
     optimizer.step()
-dist.barrier()  # until the others have the last message, a part of it may wait in the socket
+dist.barrier()  # the last message may still be in the socket, where the card has not counted it
 print(optimizer.bytes_sent, int(card.read_text()) - before, len(warnings))
 """
 
