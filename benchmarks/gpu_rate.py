@@ -338,7 +338,8 @@ def ways(experiment: Experiment, seconds: float) -> list[dict[str, Any]]:
             )
             del graphs
     if DEVICE == "cuda" and seconds > 60 and experiment.config.task.options["model"] == "mlp":
-        gradient._stacked = torch.compile(gradient._stacked)  # type: ignore[assignment]
+        stacked = gradient._stacked
+        stacked.vmapped = torch.compile(stacked.vmapped)
         try:
             found["compiled"] = best_pass(lambda: gradient._passes(batch, "set"))
         except Exception as error:  # torch raises what it likes

@@ -4,7 +4,6 @@ The coordinator asks its `Planner` for the next segment, lets the engine run it,
 clock and makes the record. `Membership` handles workers that are lost or join.
 """
 
-import copy
 import logging
 import math
 import time
@@ -33,6 +32,7 @@ from decentral.sites import Bucket
 from decentral.sites.outer import message_size
 from decentral.training.asynchronous import AsynchronousRule
 from decentral.training.measurements import consensus_distance, mean_of_finite
+from decentral.training.module_copies import cast_module, copy_module
 from decentral.training.pace import pace_of
 from decentral.training.segment import Report, Segment
 
@@ -121,7 +121,7 @@ class Coordinator:
     def average_model(self) -> nn.Module:
         """The mean of the workers' models."""
         state = self._engine.average_model()
-        model = copy.deepcopy(self._experiment.task.model).to(self._experiment.dtype)
+        model = cast_module(copy_module(self._experiment.task.model), self._experiment.dtype)
         model.load_state_dict(state)
         return model
 

@@ -37,3 +37,8 @@ class StepError(RuntimeError):
 
     def __reduce__(self) -> tuple[Any, ...]:
         return StepError, (self.rank, self.step, self.reason)
+
+
+def first_line(error: BaseException) -> str:
+    """The first line of an error's message, to be quoted in a message of decentral."""
+    return str(error).strip().split("\n")[0]

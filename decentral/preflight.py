@@ -1,9 +1,10 @@
 """Checks that need the model. They run once, before anything starts."""
 
-import copy
 import math
 import time
 import warnings
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 import psutil
 import torch
@@ -15,8 +16,11 @@ from decentral.evaluation.objective import Objective, split
 from decentral.experiment import DTYPES, Experiment, build
 from decentral.network.comm import accumulation_dtype
 from decentral.tasks import fetch, length
+from decentral.tasks.generators import forked_generators
 from decentral.training.flat_model import FlatModel
+from decentral.training.module_copies import copy_module
 from decentral.training.module_gradient import ModuleGradient
+from decentral.training.snapshot import restoring
 
 
 def prepare(config: Config) -> Experiment:
@@ -27,9 +31,10 @@ def prepare(config: Config) -> Experiment:
     """
     experiment = build(config)
     _check_memory(experiment)
-    _try_first_batch(experiment)
-    if config.diagnostics is not None and config.diagnostics.curvature:
-        _try_curvature(experiment)
+    with forked_generators(), restoring(loss=experiment.task.loss):
+        _try_first_batch(experiment)
+        if config.diagnostics is not None and config.diagnostics.curvature:
+            _try_curvature(experiment)
     return experiment
 
 
@@ -58,12 +63,12 @@ def _check_memory(experiment: Experiment) -> None:
 
 def _try_first_batch(experiment: Experiment) -> None:
     name = experiment.config.task.name
-    model = FlatModel(copy.deepcopy(experiment.task.model), experiment.dtype)
+    model = FlatModel(copy_module(experiment.task.model), experiment.dtype)
     autocast = experiment.config.gradient.autocast
     gradient = ModuleGradient(model, experiment.task, experiment.sampler([0]), autocast=autocast)
     started = time.perf_counter()
     try:
-        with torch.random.fork_rng(devices=[]), warnings.catch_warnings():
+        with warnings.catch_warnings(), _noticing_gradients(experiment.task.model) as reached:
             # mse_loss and others only warn if they compare each output with each target.
             warnings.filterwarnings("error", "Using a target size")
             loss = gradient(0)
@@ -71,6 +76,13 @@ def _try_first_batch(experiment: Experiment) -> None:
         raise UserError(
             f"{name} fails on its first batch: {error_with_line(error)}", "task.name"
         ) from error
+    if reached and experiment.config.engine == "sim":
+        raise UserError(
+            f"the simulator trains copies of the model, but a pass of {name} uses {reached[0]} of"
+            " the original, through a closure or a global variable; write the loss as"
+            " loss(model, batch), and use methods in place of a module's lambdas",
+            "task.name",
+        )
     if loss.dim() != 0:
         shape = tuple(loss.shape)
         raise UserError(f"the loss of {name} must be a scalar; its shape is {shape}", "task.name")
@@ -78,6 +90,20 @@ def _try_first_batch(experiment: Experiment) -> None:
         raise UserError(f"the loss of {name} is {loss.item()} at the start", "task.name")
     experiment.batch_s = time.perf_counter() - started
     _try_metrics(experiment, model)
+
+
+@contextmanager
+def _noticing_gradients(module: torch.nn.Module) -> Iterator[list[str]]:
+    """Afterwards the list has the names of the parameters that got a gradient inside."""
+    named, reached = dict(module.named_parameters()), []
+    before = {name: parameter.grad for name, parameter in named.items()}
+    module.zero_grad()
+    try:
+        yield reached
+    finally:
+        reached += [name for name, parameter in named.items() if parameter.grad is not None]
+        for name, parameter in named.items():
+            parameter.grad = before[name]
 
 
 def _try_metrics(experiment: Experiment, model: FlatModel) -> None:
@@ -92,7 +118,7 @@ def _try_metrics(experiment: Experiment, model: FlatModel) -> None:
     model.module.eval()
     for metric in task.figures:
         try:
-            with torch.random.fork_rng(devices=[]), torch.no_grad():
+            with torch.no_grad():
                 value = task.compute(model.module, batch, [metric])[0]
         except Exception as error:
             raise UserError(
@@ -107,14 +133,12 @@ def _try_metrics(experiment: Experiment, model: FlatModel) -> None:
 
 def _try_curvature(experiment: Experiment) -> None:
     dtype = accumulation_dtype(experiment.dtype)
-    model = FlatModel(copy.deepcopy(experiment.task.model), dtype)
+    model = FlatModel(copy_module(experiment.task.model), dtype)
     model.module.eval()
     samples = experiment.sampler([0]).indices(0).flatten()
     try:
-        with torch.random.fork_rng(devices=[]):
-            Objective(model, experiment.task, model.b, split(samples)).hessian_product(
-                model.x, torch.ones_like(model.x)
-            )
+        objective = Objective(model, experiment.task, model.b, split(samples))
+        objective.hessian_product(model.x, torch.ones_like(model.x))
     except Exception as error:
         raise UserError(
             f"torch cannot compute second derivatives of {experiment.config.task.name}:"

@@ -29,6 +29,7 @@ from decentral.records.notebook import default_watcher, result_of
 from decentral.records.progress import Watcher, summary_rows, summary_title
 from decentral.records.summary import summary_of
 from decentral.released import data, programs
+from decentral.tasks.generators import forked_generators
 
 if TYPE_CHECKING:
     import pandas
@@ -187,8 +188,7 @@ def _execute(
         output = Output(config, watcher.say)
     else:
         output = WrittenOutput(config, watcher.say, out, resumes)
-    devices = [torch.cuda.current_device()] if config.sim.device == "cuda" else []
-    with torch.random.fork_rng(devices), closing(_engine(experiment, watcher)) as engine:
+    with forked_generators(config.sim.device), closing(_engine(experiment, watcher)) as engine:
         coordinator = Coordinator(experiment, engine, watcher.say, programs.evaluate_of(watcher))
         status = "failed"
         try:

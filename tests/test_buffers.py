@@ -1,10 +1,12 @@
-"""BatchNorm's statistics: averaged with the model, local, or recomputed."""
+"""Buffers: statistics are averaged with the model, local, or recomputed. Constants stay."""
 
 import copy
+from functools import partial
 
 import numpy as np
 import pytest
 import torch
+from processes import run_on_ranks
 from torch import nn
 
 import decentral
@@ -16,7 +18,9 @@ from decentral.evaluation.averaged_model import recalibrated, recalibration_batc
 from decentral.evaluation.own_models import evaluate_workers
 from decentral.experiment import build
 from decentral.tasks import Task, fetch, length
+from decentral.training.buffer_averages import BufferAverages
 from decentral.training.flat_model import FlatModel
+from decentral.training.joining import blank_state, with_zeros
 
 N, SAMPLES, D = 3, 60, 6 * 5 + 5 + 5 + 5 + 5 * 3 + 3 + 3 + 3
 
@@ -202,3 +206,107 @@ class Counting(nn.Linear):
 def test_a_model_keeps_its_extra_state():
     model = FlatModel(Counting(2, 1), torch.float64)
     assert model.state_dict(model.x, model.b, {})["_extra_state"] == {"seen": [3]}
+
+
+# --- what all workers have alike ---
+
+
+class Constants(nn.Linear):
+    """Masks, numbers whose mean is rounded, a count that all have alike, and a running mean."""
+
+    def __init__(self):
+        super().__init__(6, 3)
+        self.register_buffer("masks", torch.tensor([0, -torch.inf, torch.finfo().min, torch.nan]))
+        self.register_buffer("numbers", torch.arange(1, 40) / 7)
+        self.register_buffer("calls", torch.tensor(0.0))
+        self.register_buffer("mean", torch.zeros(6))
+
+    def forward(self, x):
+        if self.training:
+            self.calls += 1
+            self.mean.lerp_(x.mean(0), 0.5)
+        return super().forward(x)
+
+
+def constants(workers, seed):
+    return Task(Constants(), nn.functional.cross_entropy, data(), data())
+
+
+def assert_constant(model):
+    for name in ("masks", "numbers"):
+        now, then = model.get_buffer(name), Constants().get_buffer(name)
+        torch.testing.assert_close(now, then.to(now), rtol=0, atol=0, equal_nan=True)
+
+
+SENDING = {
+    "parallel_sgd": {},
+    "gossip_sgd": {"wire": {"name": "int8"}},
+    "gossip_cta": {},
+    "sgp": {},
+    "streaming_diloco": {"period": 4, "fragments": 2, "delay": 1},
+    "hierarchical_sgd": {"period": 8, "group_period": 2, "groups": 2},
+    "ad_psgd": {},
+}
+
+
+def constant_config(name, workers=7):
+    return {
+        "workers": workers,
+        "steps": 9,
+        "task": {"name": "test_buffers:constants", "batch_size": 4},
+        "optimizer": {"name": "sgd", "lr": 0.1},
+        "algorithm": {"name": name, **SENDING[name]},
+        "topology": {"name": "ring"},
+        "network": {"compute_ms": 1},
+    }
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", SENDING)
+def test_what_all_workers_have_alike_keeps_its_bits(name):
+    faults = [{"kind": "kill", "worker": 1, "step": 2}, {"kind": "join", "worker": 1, "step": 5}]
+    model = decentral.run(constant_config(name) | {"faults": faults * (name != "ad_psgd")}).model
+    assert_constant(model)
+    assert model.calls == 9 or name == "ad_psgd"
+    assert (model.mean - 0.5).abs().max() < 1.5
+
+
+def wrapped_constants(rank, name):
+    model = Constants()
+    method = {"name": name, **SENDING[name]}
+    topology = "ring" if name in ("gossip_sgd", "gossip_cta", "sgp") else None
+    optimizer = decentral.wrap(model, torch.optim.SGD(model.parameters(), 0.1), method, topology)
+    for _ in range(9):
+        optimizer.zero_grad()
+        model(torch.full((2, 6), float(rank))).sum().backward()
+        optimizer.step()
+        assert_constant(model)
+    optimizer.average()
+    assert_constant(model)
+    return model.calls.item(), model.mean[0].item()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", [*SENDING][:-1])
+def test_it_keeps_its_bits_in_a_loop_with_wrap(name):
+    for calls, mean in run_on_ranks(3, wrapped_constants, name):
+        assert calls == 9
+        assert mean == pytest.approx(1, abs=0.01)
+
+
+def test_a_worker_that_joins_gets_the_buffers_that_no_mean_gives(config):
+    task = Task(nn.Sequential(Constants(), nn.BatchNorm1d(3)), nn.functional.cross_entropy, data())
+    task.model.register_buffer("order", torch.arange(5))
+    simulator, _ = finished(config, task={"name": task})
+    state = with_zeros(blank_state(simulator.replica))
+    assert state["counters"]["order"][0].tolist() == [0, 1, 2, 3, 4]
+    assert state["buffers"].isinf().any()
+
+
+def test_a_buffer_that_is_infinite_on_some_workers_only_is_left_out_of_the_result_or_refused():
+    averages = BufferAverages(torch.full((3, 2), torch.inf))
+    buffers = torch.tensor([[1, torch.inf], [torch.inf, torch.inf], [3, torch.inf]])
+    mean = partial(torch.mean, dim=0, keepdim=True)
+    assert averages.mean(buffers, mean, 3)[0].tolist() == [2, torch.inf]
+    with pytest.raises(decentral.UserError, match="infinite on some workers and not on others"):
+        averages.average(buffers, mean, 3)

@@ -48,4 +48,4 @@ class Choco(StepRule):
         public += self.compressor.decode(message, x)
         heard += replica.comm.mix(message, replica.step, lambda m: self.compressor.decode(m, x))
         x.add_(heard - public, alpha=self.consensus_step)
-        replica.mix_(replica.shared_buffers)
+        replica.average_buffers()

@@ -80,4 +80,4 @@ class ConsensusBased(StepRule):
             xi = normal(hash64(replica.key(), 1), size, x.dtype)
             direction.sub_(length * xi, alpha=self.noise / math.sqrt(lr))
         replica.descend(direction)
-        average_(replica.shared_buffers)
+        replica.average_buffers(average_)

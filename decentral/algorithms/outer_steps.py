@@ -262,10 +262,9 @@ class OuterSteps(StepRule):
         replica.state.pop(f"message_{part}", None)
         own = replica.x[self._places(replica, part)]
         own.mul_(self.keep).add_(new.to(own.device), alpha=1 - self.keep)
-        buffers = replica.shared_buffers
-        if part == self.fragments - 1 and buffers.numel():
+        if part == self.fragments - 1:
             mixed = replica.comm.mix if self._neighbours else replica.comm.mean
-            buffers.copy_(mixed(buffers, replica.step))
+            replica.average_buffers(lambda buffers: buffers.copy_(mixed(buffers, replica.step)))
 
     def _average(self, replica: Replica, part: int) -> Tensor:
         """What has arrived for a part: the average change, or the average model of neighbours."""

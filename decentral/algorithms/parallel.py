@@ -22,5 +22,5 @@ class Parallel(StepRule):
 
     def step(self, replica: Replica) -> None:
         replica.descend(replica.mean_gradient())
-        replica.mean_(replica.shared_buffers)
+        replica.average_buffers(replica.mean_)
         replica.average()

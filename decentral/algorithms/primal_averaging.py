@@ -79,7 +79,7 @@ class PrimalAveraging(StepRule):
             replica.average()
         else:
             replica.record(x)
-            replica.mix_(replica.shared_buffers)
+            replica.average_buffers()
 
 
 def _between(first: float, last: float, progress: float) -> float:

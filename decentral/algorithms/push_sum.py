@@ -35,10 +35,10 @@ class PushSum(StepRule):
         z.mul_(weight)  # x, until the division below
         local_step()
         replica.record(z / weight)
-        buffers = replica.shared_buffers
-        mass = torch.cat([z, weight * buffers, weight], dim=-1)
-        replica.mix_(mass)
-        x, sums, held = mass.split([z.shape[-1], buffers.shape[-1], 1], dim=-1)
-        weight.copy_(held)
-        torch.div(x, weight, out=z)
-        torch.div(sums, weight, out=buffers)
+        with replica.buffer_message() as buffers:
+            mass = torch.cat([z, weight * buffers, weight], dim=-1)
+            replica.mix_(mass)
+            x, sums, held = mass.split([z.shape[-1], buffers.shape[-1], 1], dim=-1)
+            weight.copy_(held)
+            torch.div(x, weight, out=z)
+            torch.div(sums, weight, out=buffers)

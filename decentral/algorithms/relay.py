@@ -49,4 +49,4 @@ class Relay(StepRule):
         n = comm.n
         x.copy_(((n - count) * x + total) / n)
         state["heard"] = heard
-        replica.mix_(replica.shared_buffers)
+        replica.average_buffers()

@@ -57,7 +57,7 @@ class ZerothOrder(StepRule):
         for r in range(self.directions):
             gradient.addcmul_(slope[..., r, None], self.direction(replica, r))
         replica.descend(gradient.div_(self.directions))
-        replica.mean_(replica.shared_buffers)
+        replica.average_buffers(replica.mean_)
         replica.average()
 
     def direction(self, replica: Replica, r: int) -> Tensor:

@@ -18,7 +18,7 @@ from decentral.config.user_code import user_traceback
 from decentral.engines.state_files import Writing
 from decentral.engines.worker_parts import WorkerParts
 from decentral.errors import StepError, UserError, WorkerError
-from decentral.evaluation.averaged_model import averaged_buffers, averaged_figures
+from decentral.evaluation.averaged_model import averaged_buffers, averaged_figures, mean_of_workers
 from decentral.evaluation.diagnostics import diagnostics_of
 from decentral.evaluation.own_models import own_figures
 from decentral.experiment import Experiment
@@ -253,11 +253,7 @@ class Member:
         return self._meetings.round_trips()
 
     def _mean(self) -> tuple[Tensor, Tensor]:
-        comm, replica = self._joined, self._trained
-        x, buffers = (
-            comm.mean(tensor, self._step, counted=False) if tensor.numel() else tensor
-            for tensor in (replica.x, replica.buffers)
-        )
+        x, buffers = mean_of_workers(self._trained, self._step)
         if self._is_first:  # the others need no averaged model
             buffers = averaged_buffers(self._model, self._experiment, x, buffers)
         return x, buffers

@@ -1,9 +1,9 @@
 """The simulator: all workers in one process, stacked along the first axis of every tensor."""
 
-import copy
 import ctypes
 import logging
 import sys
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
@@ -15,7 +15,7 @@ from torch import Tensor
 from decentral.engines.engine import Engine
 from decentral.engines.state_files import Writing, all_written
 from decentral.engines.timing import step_seconds
-from decentral.evaluation.averaged_model import averaged_buffers, averaged_figures
+from decentral.evaluation.averaged_model import averaged_buffers, averaged_figures, mean_of_workers
 from decentral.evaluation.diagnostics import diagnostics_of
 from decentral.evaluation.own_models import own_figures
 from decentral.experiment import Experiment
@@ -26,11 +26,14 @@ from decentral.sites.stacked import SiteReplicas
 from decentral.training.asynchronous import AsynchronousRule, StackedReplicas
 from decentral.training.flat_model import FlatModel
 from decentral.training.joining import change_workers, rows_of
+from decentral.training.module_copies import copy_module
 from decentral.training.module_gradient import ModuleGradient
 from decentral.training.pass_sizes import PASS_BYTES
 from decentral.training.replica import Replica
 from decentral.training.segment import Report, Segment
+from decentral.training.snapshot import restoring
 from decentral.training.stacked_gradient import StackedGradient
+from decentral.training.worker_modules import WorkerModules
 
 log = logging.getLogger(__name__)
 
@@ -45,31 +48,32 @@ class Simulator(Engine):
         keep_freed_memory()
         self._experiment = experiment
         self._model = FlatModel(
-            copy.deepcopy(experiment.task.model), experiment.dtype, experiment.config.sim.device
+            copy_module(experiment.task.model), experiment.dtype, experiment.config.sim.device
         )
         self._diagnostics = diagnostics_of(experiment, experiment.config.sim.device)
         self._writing: Writing | None = None
         self._members = tuple(range(experiment.config.workers))
-        self.replica = self._replicas()
+        self.replica = self._replicas(None)
 
     @property
     def members(self) -> tuple[int, ...]:
         return self._members
 
-    def _replicas(self) -> Replica | StackedReplicas:
-        """The members' replicas in their initial state."""
+    def _replicas(self, modules: WorkerModules | None) -> Replica | StackedReplicas:
+        """The members' replicas in their initial state, with the `modules` that they had."""
         experiment, config = self._experiment, self._experiment.config
         n = len(self.members)
         sampler = experiment.sampler(list(self.members), self.members)
         algorithm = experiment.algorithm
         groups = consecutive_groups(n, algorithm.schedule.groups)
-        gradient = StackedGradient(
+        self._gradient = gradient = StackedGradient(
             self._model,
             experiment.task,
             sampler,
             n,
             **config.gradient.model_dump(),
             cuda_graph=config.sim.cuda_graph,
+            modules=modules,
         )
         self._threads = config.sim.threads or gradient.threads_worth(torch.get_num_threads())
         self._step_threads = gradient.use_threads(self._threads)
@@ -104,13 +108,14 @@ class Simulator(Engine):
 
     def step_seconds(self) -> np.ndarray:
         experiment, device = self._experiment, self._experiment.config.sim.device
-        model = FlatModel(copy.deepcopy(experiment.task.model), experiment.dtype, device)
+        model = FlatModel(copy_module(experiment.task.model), experiment.dtype, device)
         options = experiment.config.gradient.model_dump()
         gradient = ModuleGradient(model, experiment.task, experiment.sampler([0]), **options)
-        with self._using_threads():
+        with self._using_threads(), restoring(loss=experiment.task.loss):
             return np.full(experiment.config.workers, step_seconds(experiment, gradient))
 
     def run(self, segment: Segment, ahead: Sequence[Segment] = ()) -> Report:
+        self._gradient.begin_segment()
         with self._using_threads(self._step_threads):
             return self.replica.run(segment.of_workers(self.members))
 
@@ -122,7 +127,9 @@ class Simulator(Engine):
         some = next(iter(place.values()))  # a worker whose counters the new ones take
         rows = torch.tensor([place.get(worker, some) for worker in members], device=device)
         self._members = tuple(members)
-        replica = self._replicas()
+        if (modules := self._gradient.modules) is not None:
+            modules.keep([worker for worker in members if worker not in new])
+        replica = self._replicas(modules)
         assert isinstance(replica, Replica)
         # Messages that are in flight when workers leave or join are lost.
         replica.load_state_dict(rows_of(state, rows, len(before)) | {"history": {}})
@@ -135,13 +142,24 @@ class Simulator(Engine):
 
     def renumber(self, members: Sequence[int]) -> None:
         self._members = tuple(members)
-        self.replica = self._replicas()
+        self.replica = self._replicas(self._gradient.modules)
 
     def evaluate(self) -> tuple[dict[str, float], dict[str, list[float]]]:
-        own = self.replica.x, self.replica.buffers
         with self._using_threads():
-            values = averaged_figures(self._model, self._experiment, *self._mean())
-            return values, own_figures(self._model, self._experiment, *own, self.members)
+            mean = self._mean()
+            values = averaged_figures(self._gradient.model_of(0), self._experiment, *mean)
+            return values, self._own_figures()
+
+    def _own_figures(self) -> dict[str, list[float]]:
+        """Evaluate the workers' own models: together, unless their modules differ."""
+        n, figures = len(self.members), defaultdict(list)
+        at_once = n if self._gradient.is_uniform else 1
+        for row in range(0, n, at_once):
+            model, rows = self._gradient.model_of(row), slice(row, row + at_once)
+            own = self.replica.x[rows], self.replica.buffers[rows], self.members[rows]
+            for name, values in own_figures(model, self._experiment, *own).items():
+                figures[name] += values
+        return dict(figures)
 
     def diagnose(self, step: int) -> dict[str, float]:
         assert self._diagnostics is not None, "asked for"
@@ -150,7 +168,7 @@ class Simulator(Engine):
 
     def average_model(self) -> dict[str, Tensor]:
         first = {name: counter[0] for name, counter in self.replica.counters.items()}
-        return self._model.state_dict(*self._mean(), first)
+        return self._gradient.model_of(0).state_dict(*self._mean(), first)
 
     def save(self, storage: Storage, folder: str) -> None:
         state = self.replica.state_dict() | {"members": list(self.members)}
@@ -172,9 +190,9 @@ class Simulator(Engine):
 
     def _mean(self) -> tuple[Tensor, Tensor]:
         replica = self.replica
-        x = replica.common if isinstance(replica, SiteReplicas) else replica.x.mean(dim=0)
-        buffers = replica.buffers.mean(dim=0)
-        return x, averaged_buffers(self._model, self._experiment, x, buffers)
+        x, buffers = mean_of_workers(replica, replica.step)
+        x, buffers = replica.common if isinstance(replica, SiteReplicas) else x[0], buffers[0]
+        return x, averaged_buffers(self._gradient.model_of(0), self._experiment, x, buffers)
 
 
 def keep_freed_memory() -> None:

@@ -6,6 +6,7 @@ import time
 import torch
 
 from decentral.experiment import Experiment
+from decentral.tasks.generators import forked_generators
 from decentral.training.module_gradient import ModuleGradient
 
 WARM_UP = 2
@@ -19,7 +20,7 @@ def step_seconds(experiment: Experiment, gradient: ModuleGradient) -> float:
     stepper = experiment.make_optimizer([x])
     x.grad = gradient.value
     seconds = []
-    with torch.random.fork_rng(devices=[]):
+    with forked_generators():
         for step in range(WARM_UP + REPEATS):
             start = time.perf_counter()
             for _ in range(evaluations):

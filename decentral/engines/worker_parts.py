@@ -1,6 +1,7 @@
 """Makes the parts of one worker of a cluster: its sampler, gradient and replica."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 
 import torch
@@ -12,10 +13,11 @@ from decentral.network.peer import PeerComm
 from decentral.tasks import Sampler
 from decentral.training.asynchronous import AsynchronousRule
 from decentral.training.asynchronous_peer import PeerReplica
-from decentral.training.flat_model import FlatModel
+from decentral.training.flat_model import FlatModel, copy_tensors
 from decentral.training.module_gradient import ModuleGradient
 from decentral.training.replica import Replica
 from decentral.training.segment import Batches
+from decentral.training.snapshot import restoring
 
 
 @dataclass(frozen=True)
@@ -69,11 +71,8 @@ class WorkerParts:
 
     def step_seconds(self) -> float:
         """Median seconds of a local step. Changes nothing."""
-        counters = {name: counter.clone() for name, counter in self.model.counters().items()}
-        seconds = step_seconds(self.experiment, self.gradient(self.sampler(), readers=0))
-        for name, counter in self.model.counters().items():
-            counter.copy_(counters[name])
-        return seconds
+        with self._as_a_trial():
+            return step_seconds(self.experiment, self.gradient(self.sampler(), readers=0))
 
     def rehearse(self, step: int, members: Sequence[int] | None, batches: Batches | None) -> None:
         """Compute the gradient of a step and discard it.
@@ -83,4 +82,14 @@ class WorkerParts:
         """
         gradient = self.gradient(self.sampler(members))
         gradient.batches = batches or gradient.batches
-        gradient(step)
+        with self._as_a_trial():
+            gradient(step)
+
+    @contextmanager
+    def _as_a_trial(self) -> Iterator[None]:
+        """Undo what passes change in the module and the loss."""
+        counters = [*self.model.counters().values()]
+        before = [counter.clone() for counter in counters]  # a snapshot copies nothing of a GPU
+        with restoring(model=self.model.module, loss=self.experiment.task.loss):
+            yield
+        copy_tensors(before, counters)

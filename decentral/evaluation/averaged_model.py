@@ -11,12 +11,13 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from torch.optim.swa_utils import update_bn
 
 from decentral.draws import hash64, shuffled
-from decentral.errors import UserError
+from decentral.errors import UserError, first_line
 from decentral.experiment import Experiment
-from decentral.network.comm import accumulation_dtype
 from decentral.tasks import Data, Task, fetch, length
+from decentral.tasks.generators import seed_generators
+from decentral.training.asynchronous import AsynchronousReplica
 from decentral.training.flat_model import FlatModel
-from decentral.training.gradients import seed_generators
+from decentral.training.replica import Replica
 
 log = logging.getLogger(__name__)
 
@@ -27,6 +28,16 @@ _STREAM = int.from_bytes(b"recalibr", "little")
 # much larger passes, a ResNet takes three times as long.
 PASS_BYTES = 2**28
 MOST = 2**18
+
+
+def mean_of_workers(replica: Replica | AsynchronousReplica, step: int) -> tuple[Tensor, Tensor]:
+    """The mean of the workers' parameters and float buffers, without those that are not finite.
+
+    Both broadcast against the replica's own. All workers call this, and it is not counted.
+    """
+    comm = replica.comm
+    mean = partial(comm.mean, step=step, counted=False)
+    return mean(replica.x), replica.buffer_averages.mean(replica.buffers, mean, comm.n)
 
 
 def averaged_figures(
@@ -78,7 +89,7 @@ def means(
     at_once = min(MOST, max(BATCH, room))
     size = max(BATCH, at_once // models)
     every = torch.arange(len(x), device=x.device)
-    sums = torch.zeros(len(names), len(x), dtype=torch.float64, device=x.device)
+    sums = torch.zeros(2, len(names), len(x), dtype=torch.float64, device=x.device)  # and weights
     model.module.eval()
     try:
         for number, indices in enumerate(samples.split(size, dim=-1)):
@@ -88,11 +99,13 @@ def means(
             for rows in every.split(max(1, at_once // count)):
                 if not is_shared:
                     batch = model.cast(fetch(data, indices[rows.cpu()]))
-                found = _figures(model, task, names, x[rows], buffers[rows], batch, is_shared)
-                sums[:, rows] += found.to(sums) * count
+                own = x[rows], buffers[rows]
+                values, weights = _figures(model, task, names, *own, batch, is_shared)
+                sums[0, :, rows] += torch.where(weights > 0, values * weights, 0)
+                sums[1, :, rows] += weights
     finally:
         model.module.train()
-    return sums.cpu() / samples.shape[-1]
+    return (sums[0] / sums[1]).cpu()
 
 
 def _figures(
@@ -104,27 +117,26 @@ def _figures(
     batch: tuple[Tensor, ...],
     is_shared: bool,
 ) -> Tensor:
-    """The same as `means`, on one batch of all models, or on one of each: [names, m]."""
+    """`Task.evaluate` on one batch of all models, or on one of each: [2, names, m]."""
 
     def of(x: Tensor, buffers: Tensor, batch: tuple[Tensor, ...]) -> Tensor:
-        values = model(
+        return model(
             model.parameters.views(x),
             model.buffers.views(buffers),
-            partial(task.compute, batch=batch, names=names),
+            partial(task.evaluate, batch=batch, names=names),
         )
-        return torch.stack([value.to(accumulation_dtype(x.dtype)) for value in values])
 
     with torch.no_grad():
         if model.takes_vmap and model.evaluates_stacked and len(x) > 1:
             try:
                 places = 0, 0, None if is_shared else 0
-                return vmap(of, places, out_dims=1, randomness="different")(x, buffers, batch)
+                return vmap(of, places, out_dims=2, randomness="different")(x, buffers, batch)
             except (RuntimeError, NotImplementedError) as error:
-                reason = str(error).strip().split("\n")[0]
+                reason = first_line(error)
                 log.warning("vmap cannot take a metric, so models are tested in turn: %s", reason)
                 model.evaluates_stacked = False
         batches = [batch if is_shared else tuple(part[i] for part in batch) for i in range(len(x))]
-        return torch.stack([*map(of, x, buffers, batches)], dim=1)
+        return torch.stack([*map(of, x, buffers, batches)], dim=2)
 
 
 def averaged_buffers(model: FlatModel, experiment: Experiment, x: Tensor, mean: Tensor) -> Tensor:

@@ -4,7 +4,6 @@ Both engines call this for the averaged model. It does not change the run: rando
 only on (seed, step), and it works on a copy of the model, in float32 or float64.
 """
 
-import copy
 import logging
 import math
 from collections.abc import Callable, Iterable, Iterator
@@ -21,8 +20,10 @@ from decentral.evaluation.objective import Objective, fixed_sample, split
 from decentral.experiment import Experiment
 from decentral.network.comm import accumulation_dtype
 from decentral.tasks import Sampler
+from decentral.tasks.generators import forked_generators
 from decentral.training.flat_model import FlatModel
 from decentral.training.measurements import squared_norm
+from decentral.training.module_copies import copy_module
 
 log = logging.getLogger(__name__)
 
@@ -44,7 +45,7 @@ class Diagnostics:
         self._task = experiment.task
         self._seed = config.seed
         dtype = accumulation_dtype(experiment.dtype)
-        self._model = FlatModel(copy.deepcopy(experiment.task.model), dtype, device)
+        self._model = FlatModel(copy_module(experiment.task.model), dtype, device)
         self._model.module.eval()
         # Batches have the size of a step's, and are drawn in the same way.
         batch = config.task.batch_size * config.gradient.accumulate
@@ -63,7 +64,7 @@ class Diagnostics:
         """The columns for the model x [D] with buffers [B], after `step` steps."""
         device, config, figures = self._model.device, self._config, {}
         x, buffers = x.to(self._model.dtype), buffers.to(self._model.dtype)
-        with torch.random.fork_rng([torch.cuda.current_device()] if device != "cpu" else []):
+        with forked_generators(device):
             if config.gradient_norms is not None:
                 gradients = self._gradients(step, x, buffers, config.gradient_norms.batches)
                 norms = gradient_norms(gradients)._asdict()

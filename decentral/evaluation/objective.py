@@ -14,8 +14,8 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from decentral.draws import hash64, shuffled
 from decentral.tasks import Task, fetch
+from decentral.tasks.generators import seed_generators
 from decentral.training.flat_model import FlatModel
-from decentral.training.gradients import seed_generators
 
 PASS = 512  # samples in a pass, at most: this limits the memory for activations
 _STREAM = int.from_bytes(b"sampled", "little")

@@ -2,13 +2,16 @@
 
 import torch
 from torch import Tensor
+from torch.nn.parameter import is_lazy
 
+from decentral.config.objects import ObjectName
 from decentral.config.options import bind, choose
 from decentral.config.schema import TaskConfig
-from decentral.config.user_code import call_named
+from decentral.config.user_code import call_named, import_function
 from decentral.errors import UserError
 from decentral.released import data
 from decentral.tasks import PARTITIONS, TASKS
+from decentral.tasks.generators import forked_generators, seed_generators
 from decentral.tasks.partition import hold_out
 from decentral.tasks.stream import Stream
 from decentral.tasks.task import Task, labels, length
@@ -17,11 +20,17 @@ from decentral.tasks.task import Task, labels, length
 def build_task(chosen: TaskConfig, workers: int, seed: int) -> Task:
     """The task that `chosen` names: from a built-in function, the user's own, or an object.
 
+    The generators of torch, Python and NumPy are seeded with `seed` for the function.
     Raises UserError if it fails, or returns no task that can be trained.
     """
     name, beside = chosen.name, tuple(TaskConfig.model_fields)
     try:
-        task = call_named(TASKS, name, chosen.options, "task", beside, workers=workers, seed=seed)
+        if ":" in name and not isinstance(name, ObjectName):
+            import_function(name, "task.name")  # first, because an import may seed or draw too
+        with forked_generators():
+            seed_generators(seed)
+            given = {"workers": workers, "seed": seed}
+            task = call_named(TASKS, name, chosen.options, "task", beside, **given)
     except Exception as error:
         if isinstance(error, MemoryError) or "allocate memory" in str(error):
             raise UserError(
@@ -33,6 +42,13 @@ def build_task(chosen: TaskConfig, workers: int, seed: int) -> Task:
         raise UserError(f"{name} must be or return a decentral.Task; got {task!r:.80}", "task.name")
     if not any(p.requires_grad for p in task.model.parameters()):
         raise UserError(f"the model of {name} has no parameter that trains", "task.name")
+    for key, parameter in task.model.named_parameters():
+        if is_lazy(parameter):
+            told = f"the parameter {key} of {name} has no shape yet; call the model once on a batch"
+            raise UserError(f"{told} before you make the Task", "task.name")
+        if parameter.requires_grad and parameter.is_complex():
+            told = f"parameters must be real, and {key} of {name} is complex; keep it as a real one"
+            raise UserError(f"{told}, and use torch.view_as_complex in forward", "task.name")
     return task
 
 

@@ -14,7 +14,8 @@ from torch.utils.data import DataLoader, Dataset
 
 from decentral.draws import SHUFFLE_BLOCK, hash64, shuffled, uniform_index
 from decentral.errors import UserError
-from decentral.tasks.stream import MOST_SAMPLES, seed_process
+from decentral.tasks.generators import seed_generators
+from decentral.tasks.stream import MOST_SAMPLES
 from decentral.tasks.task import Data, fetch, in_memory
 
 # These keep draws independent of other uses of the same seed.
@@ -48,7 +49,6 @@ class Sampler:
     ):
         self.sampling = sampling
         self.batch_size = batch_size
-        self._workers = len(workers)
         self._set_seeds(seed, workers, part)
         # Workers with shards of the same size are always at the same place in an epoch.
         rows: dict[int, list[int]] = {}
@@ -66,19 +66,20 @@ class Sampler:
             for members in rows.values()
         ]
         # Steps to draw at once: this takes hardly longer than to draw one.
-        self._at_once = max(1, SHUFFLE_BLOCK // (self._workers * batch_size))
+        self._at_once = max(1, SHUFFLE_BLOCK // (len(workers) * batch_size))
         # By their number. A dictionary, because processes that read ahead get a pickled sampler.
         self._blocks: dict[int, Tensor] = {}
 
     def _set_seeds(self, seed: int, workers: Sequence[int], part: tuple[int, int]) -> None:
         self._part = part
         own = (part[0],) if part[0] else ()  # the first process draws as if it were alone
-        self._seed = int(hash64(_DROPOUT, seed, workers[0], *own))
+        self.workers = [*workers]
+        self._seeds: list[int] = hash64(_DROPOUT, seed, torch.tensor(workers), *own).tolist()
         self._sample_seeds = hash64(_SAMPLES, seed, torch.tensor(workers), *own)
 
-    def seed(self, step: int) -> int:
-        """A seed for dropout and the like at `step`, from the first of `workers`."""
-        return (self._seed + step) % 2**63
+    def seed(self, step: int, row: int = 0) -> int:
+        """A seed for dropout and the like at `step`, of the worker at this place of `workers`."""
+        return (self._seeds[row] + step) % 2**63
 
     def sample_seeds(self, step: int) -> Tensor:
         """Seeds for random numbers of a Dataset, such as augmentations, int64 [workers]."""
@@ -95,7 +96,7 @@ class Sampler:
 
     def _draw(self, step: int) -> Tensor:
         """The batches of `_at_once` steps from `step` on, [steps, workers, batch]."""
-        drawn = torch.empty(self._at_once, self._workers, self.batch_size, dtype=torch.int64)
+        drawn = torch.empty(self._at_once, len(self.workers), self.batch_size, dtype=torch.int64)
         for group in self._groups:
             draw = group.shuffle if self.sampling == "shuffle" else group.replace
             drawn[:, group.rows] = draw(step, self._at_once, self.batch_size)
@@ -170,7 +171,7 @@ def read(data: Data, indices: Tensor, seeds: Callable[[], Tensor]) -> tuple[Tens
         return fetch(data, indices)
     batches = []
     for own, seed in zip(indices, seeds().tolist(), strict=True):
-        seed_process(seed)
+        seed_generators(seed)
         batches.append(fetch(data, own))
     return tuple(torch.stack(part) for part in zip(*batches, strict=True))
 

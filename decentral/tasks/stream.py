@@ -1,17 +1,20 @@
 """Training samples that workers read in order, because they do not fit into memory."""
 
 import itertools
-import random
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
-import numpy as np
 import torch
-from torch import Tensor
 from torch.utils.data import Dataset
 
 from decentral.draws import hash64
 from decentral.errors import UserError
+from decentral.tasks.generators import (
+    States,
+    generator_states,
+    seed_generators,
+    set_generator_states,
+)
 
 MOST_SAMPLES = 2**40  # of one worker; sample k of worker i has the index i * MOST_SAMPLES + k
 _EPOCHS = int.from_bytes(b"streams", "little")  # apart from other uses of the same seed
@@ -73,7 +76,7 @@ class Stream(Dataset[Any]):
         """The samples of a worker, epoch after epoch."""
         for epoch in itertools.count():
             seed = int(hash64(_EPOCHS, self._seed, worker, epoch))
-            seed_process(seed)
+            seed_generators(seed)
             count = 0
             for count, sample in enumerate(self._read(worker, epoch), start=1):
                 if epoch == 0 and count == 1:
@@ -96,13 +99,6 @@ class Stream(Dataset[Any]):
             )
 
 
-def seed_process(seed: int) -> None:
-    """Seed the random numbers of torch, Python and NumPy in this process."""
-    torch.default_generator.manual_seed(seed)
-    random.seed(seed)
-    np.random.seed(seed % 2**32)
-
-
 def _equal(a: Sequence[Any], b: Sequence[Any]) -> bool:
     pairs = [(torch.as_tensor(x), torch.as_tensor(y)) for x, y in zip(a, b, strict=False)]
     return len(a) == len(b) and all(
@@ -116,31 +112,20 @@ class _Reading:
     def __init__(self, samples: Iterator[Sequence[Any]]):
         self.place = 0
         self._samples = samples
-        self._inside: tuple[Tensor, Any, Any] | None = None  # the generators' states
+        self._inside: States | None = None
 
     def take(self, places: Sequence[int]) -> list[Sequence[Any]]:
         """The samples at these places, which rise and are not before `place`. The generators of the
         process go on afterwards as if nothing had been read."""
-        outside = _generators()
+        outside = generator_states()
         if self._inside is not None:
-            _set_generators(self._inside)
+            set_generator_states(self._inside)
         found = []
         try:
             for place in places:
                 found.append(next(itertools.islice(self._samples, place - self.place, None)))
                 self.place = place + 1
         finally:
-            self._inside = _generators()
-            _set_generators(outside)
+            self._inside = generator_states()
+            set_generator_states(outside)
         return found
-
-
-def _generators() -> tuple[Tensor, Any, Any]:
-    """The states of the random numbers of torch, Python and NumPy."""
-    return torch.default_generator.get_state(), random.getstate(), np.random.get_state()
-
-
-def _set_generators(states: tuple[Tensor, Any, Any]) -> None:
-    torch.default_generator.set_state(states[0])
-    random.setstate(states[1])
-    np.random.set_state(states[2])

@@ -13,6 +13,7 @@ from torch.utils.data import Dataset, TensorDataset
 
 from decentral.errors import UserError
 from decentral.tasks.stream import Stream
+from decentral.tasks.weights import WeightedMeans
 
 Data: TypeAlias = Dataset[Any] | tuple[Tensor, ...]
 """Samples: a map-style Dataset of tuples, or a tuple of tensors whose first axis is the sample.
@@ -40,6 +41,7 @@ class Task:
         splits the data.
     accuracy: the fraction of the batch that is right, a function like `loss`. By default it is
         top-1 accuracy if the loss takes an output and the targets are integers, and none otherwise.
+        It leaves out negative targets, and those that the loss's cross entropy ignores.
     metrics: what else to evaluate, by name: functions like `loss`. `{"error": f}` gives the columns
         `eval_error` and so on, as for accuracy.
     optimum: the parameters with the smallest mean loss of all workers, flat [D], if known.
@@ -103,19 +105,47 @@ class Task:
         model: Callable[..., Any],
         batch: Sequence[Tensor],
         names: Sequence[str] = ("loss",),
+        instead: Mapping[str, Figure] | None = None,
     ) -> list[Tensor]:
         """The loss, or the `figures` with these names, of a batch. The model runs once for all that
-        take its output."""
+        take its output. `instead`: functions that replace some of the figures."""
         *inputs, target = batch
         output, found = None, []
         for name in names:
-            figure = self.loss if name == "loss" else self.figures[name]
+            figure = self.loss if name == "loss" else (self.figures | dict(instead or {}))[name]
             if name in self.take_model:
                 found.append(figure(model, tuple(batch)))
             else:
                 output = model(*inputs) if output is None else output
                 found.append(figure(output, target))
         return found
+
+    def evaluate(
+        self, model: Callable[..., Any], batch: Sequence[Tensor], names: Sequence[str]
+    ) -> Tensor:
+        """What `compute` returns, and the weight of each among other batches: float64 [2, names].
+
+        The weight is the number of samples, unless a cross entropy or the default accuracy leaves
+        targets out or weighs them. The loss must come first: accuracy ignores what it ignores.
+        """
+        means, target, correct = WeightedMeans(), batch[-1], {}
+
+        def accuracy(output: Tensor, target: Tensor) -> Tensor:
+            return top1(output, target, means.ignore_index)
+
+        if self.accuracy is top1:
+            correct = {"accuracy": accuracy}
+        with means:
+            values = self.compute(model, batch, names, correct)
+        samples, pairs = torch.tensor(len(target), device=target.device), []
+        for name, value in zip(names, values, strict=True):
+            weight = means.weight_of(value)
+            if name in correct:
+                weight = _is_labelled(target, means.ignore_index).sum()
+            pairs.append(
+                torch.stack([value.double(), (samples if weight is None else weight).double()])
+            )
+        return torch.stack(pairs, dim=1)
 
 
 def _takes_model(figure: Figure) -> bool:
@@ -126,15 +156,23 @@ def _takes_model(figure: Figure) -> bool:
         return False
 
 
-def top1(output: Tensor, target: Tensor) -> Tensor:
-    """The fraction of targets (class indices [...]) where output [..., classes] is largest."""
+def top1(output: Tensor, target: Tensor, ignore_index: int = -100) -> Tensor:
+    """The fraction of targets (class indices [...]) where output [..., classes] is largest.
+
+    Negative targets and `ignore_index` are padding, and do not count.
+    """
     if output.shape[:-1] != target.shape:
         raise UserError(
             "top-1 accuracy needs an output with the target's shape and a last axis of classes;"
             f" got output {list(output.shape)} for target {list(target.shape)}."
             " Give the Task an accuracy of its own"
         )
-    return (output.argmax(dim=-1) == target).to(torch.float32).mean()
+    labelled = _is_labelled(target, ignore_index)
+    return ((output.argmax(dim=-1) == target) & labelled).sum() / labelled.sum()
+
+
+def _is_labelled(target: Tensor, ignore_index: int) -> Tensor:
+    return (target >= 0) & (target != ignore_index)
 
 
 def fetch(data: Data, indices: Tensor) -> tuple[Tensor, ...]:
@@ -181,10 +219,16 @@ def in_memory(data: Data) -> bool:
     return _tensors(data) is not None
 
 
-def least_target(data: Data) -> float:
-    """The least class of data in memory; minus infinity if its targets are not classes."""
+def targets(data: Data) -> Tensor | None:
+    """The targets of data in memory, if they are classes."""
     tensors = _tensors(data)
-    return int(tensors[-1].min()) if tensors and tensors[-1].dtype == torch.int64 else -math.inf
+    return tensors[-1] if tensors and tensors[-1].dtype == torch.int64 else None
+
+
+def least_target(data: Data) -> float:
+    """The least of the `targets`; minus infinity if there are none."""
+    classes = targets(data)
+    return -math.inf if classes is None else int(classes.min())
 
 
 def length(data: Data) -> int:

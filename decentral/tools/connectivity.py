@@ -27,6 +27,7 @@ from decentral.preflight import prepare
 from decentral.records.run_directory import open_file
 from decentral.records.storage import StorageError
 from decentral.states import load_safely
+from decentral.tasks.generators import forked_generators
 from decentral.tools.matching import chain_of
 from decentral.training.flat_model import FlatModel
 
@@ -112,8 +113,9 @@ def connectivity(
     at = [number / (points - 1) for number in range(points)]
     found = []
     for t in at:
-        x, buffers = torch.lerp(a.x, b.x, t), torch.lerp(a.buffers, b.buffers, t)
-        with torch.random.fork_rng(devices=[]):
+        x = torch.lerp(a.x, b.x, t)
+        buffers = torch.where(a.buffers == b.buffers, a.buffers, a.buffers.lerp(b.buffers, t))
+        with forked_generators():
             buffers = recalibrated(model, task, x, buffers, batches)
         found.append(evaluate(model, task, x, buffers))
     distance = torch.linalg.vector_norm(a.x.double() - b.x.double()).item()

@@ -7,6 +7,7 @@ asynchronous_peer.py, on a worker of a cluster.
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -16,6 +17,7 @@ from decentral.network.comm import Comm
 from decentral.network.matchings import Matchings
 from decentral.network.stacked import StackedComm
 from decentral.released import data
+from decentral.training.buffer_averages import BufferAverages, with_change
 from decentral.training.interfaces import Gradient
 from decentral.training.measurements import Measurements
 from decentral.training.rule import Rule
@@ -125,6 +127,7 @@ class AsynchronousReplica:
     ):
         self.x = gradient.parameters.clone()
         self.buffers = gradient.buffers.clone()
+        self.buffer_averages = BufferAverages(self.buffers)
         self.anchor = self.x.clone() if watches_drift else None  # as in Replica
         self.counters = gradient.counters
         self.state = rule.state(self.x)
@@ -146,11 +149,17 @@ class AsynchronousReplica:
         self._own = [OwnModel(*row, make_optimizer([row[0]])) for row in rows]
 
     def finish(
-        self, worker: int, loss: Tensor, gradient: Tensor, change: Tensor, number: int, time: float
+        self,
+        worker: int,
+        loss: Tensor,
+        gradient: Tensor,
+        buffers: tuple[Tensor, Tensor],
+        number: int,
+        time: float,
     ) -> None:
         """Let the rule use a worker's gradient; `number` counts the gradients of all workers.
 
-        change: what the gradient's forward pass has added to the buffers.
+        buffers: before and after the gradient's forward pass.
         """
         own, finished = self._own[worker], self._finished.view(-1)
         self._measured.add_loss_of(worker, int(finished[worker]), loss)
@@ -158,7 +167,8 @@ class AsynchronousReplica:
         for group, now in zip(own.optimizer.param_groups, options, strict=True):
             group.update(now)
         self._rule.adapt(own, gradient, time)
-        own.buffers += change
+        if own.buffers.numel():
+            own.buffers.copy_(with_change(own.buffers, *buffers))
         finished[worker] += 1
 
     def meet(self, own: OwnModel, difference: Tensor, time: float) -> None:
@@ -187,9 +197,12 @@ class AsynchronousReplica:
                 self.x.copy_(mean)
                 if self.anchor is not None:
                     self.anchor.copy_(mean)
-                for value in (self.buffers[..., : self._shared], *self.state.values()):
+                of_all = partial(self.comm.mean, step=segment.stop - 1)
+                shared = self.buffers[..., : self._shared]
+                shared.copy_(self.buffer_averages.average(shared, of_all, self.comm.n))
+                for value in self.state.values():
                     if value.numel():
-                        value.copy_(self.comm.mean(value, segment.stop - 1))
+                        value.copy_(of_all(value))
         events, self.comm.events = self.comm.events, []
         report = self._measured.report(
             stop=segment.stop,
@@ -283,9 +296,9 @@ class StackedReplicas(AsynchronousReplica):
             losses = gradient.for_workers(self._waiting, self._finished[self._waiting].tolist())
             self._losses[self._waiting] = losses.to(self._losses)
             self._waiting.clear()
-        change = gradient.buffers[worker] - self._before[worker]
+        buffers = self._before[worker], gradient.buffers[worker]
         value, loss = gradient.value[worker], self._losses[worker]
-        self.finish(worker, loss, value, change, moment.other, moment.time)
+        self.finish(worker, loss, value, buffers, moment.other, moment.time)
 
     def state_dict(self) -> dict[str, Any]:
         gradient = self._gradient

@@ -93,8 +93,8 @@ class PeerReplica(AsynchronousReplica):
             loss = gradient(int(self._finished))
             begun = self._begun(segment)
             with self._changing():
-                change = gradient.buffers - before
-                self.finish(0, loss, gradient.value, change, number, begun / n)
+                buffers = before, gradient.buffers
+                self.finish(0, loss, gradient.value, buffers, number, begun / n)
             opened = rounds(begun, n, self._rule.exchanges)
             while self._through < opened - 1 and self._failure is None:
                 self._next.wait(POLL_S)

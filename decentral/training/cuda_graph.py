@@ -13,7 +13,9 @@ from typing import NamedTuple
 import torch
 from torch import Tensor, nn
 
-from decentral.training.host_state import plain_attributes, random_states
+from decentral.errors import first_line
+from decentral.tasks.generators import drawn_since, generator_states
+from decentral.training.snapshot import Snapshot
 
 log = logging.getLogger(__name__)
 
@@ -87,25 +89,25 @@ class CudaGraphs:
             # torch restores neither the stream nor the generator after an error.
             torch.cuda.set_stream(stream)
             generator.graphsafe_set_state(before)
-            self._refuse(_first_line(error))
+            self._refuse(first_line(error))
             return False
         self._graphs[key] = _Graph(graph, static, result)
         return True
 
     def _watched(self, do: Do, arguments: tuple[Tensor, ...]) -> Tensor:
-        drawn, counted = random_states(), plain_attributes(self._modules)
+        drawn, counted = generator_states(), Snapshot(model=self._modules)
         generator = _generator()
         before = generator.get_state()
         try:
             with _waiting_forbidden():
                 result = do(arguments)
         except RuntimeError as error:
-            self._refuse(_first_line(error))  # an error of the model itself is raised again below
+            self._refuse(first_line(error))  # an error of the model itself is raised again below
             generator.set_state(before)
             return do(arguments)
-        if random_states() != drawn:
+        if drawn_since(drawn):
             self._refuse("the model draws on the host, not on the GPU")
-        elif plain_attributes(self._modules) != counted:
+        elif counted.changes():
             self._refuse("the model changes an attribute of its own at each pass")
         return result
 
@@ -118,10 +120,6 @@ class CudaGraphs:
 def _generator() -> torch.Generator:
     """The random number generator of the GPU."""
     return torch.cuda.default_generators[torch.cuda.current_device()]
-
-
-def _first_line(error: Exception) -> str:
-    return str(error).strip().split("\n")[0]
 
 
 @contextmanager

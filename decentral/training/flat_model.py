@@ -3,7 +3,7 @@
 import copy
 import itertools
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, TypeVar
 
 import torch
@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from torch.func import functional_call
 
 from decentral.states import copy_to_host
+from decentral.training.module_copies import cast_module, copy_module
 
 T = TypeVar("T")
 
@@ -61,15 +62,16 @@ class FlatModel:
     """
 
     def __init__(self, module: nn.Module, dtype: torch.dtype, device: str = "cpu"):
-        self.module = module.to(device=device, dtype=dtype).train()
+        self.module = cast_module(module, dtype).to(device).train()
         self.caller = _Caller(self.module)
         self._slots = _slots(self.module)
+        self.reshaped: set[str] = set()  # caches that the module has replaced by larger ones
         self.dtype = dtype
         self.device = device
-        self.takes_vmap: bool | None = None  # None until StackedGradient has tried
+        self.takes_vmap: bool | None = None  # None until stacking_check.py has tried
         self.evaluates_stacked = True  # whether vmap takes the task's metrics too
         # Bytes that autograd keeps for one stacked worker: all, the largest tensor, and per sample.
-        # StackedGradient measures them.
+        # stacking_check.py measures them.
         self.pass_bytes = self.tensor_bytes = self.sample_bytes = 0
         trainable = trained_parts(module)
         floating = {name: b for name, b in module.named_buffers() if b.is_floating_point()}
@@ -85,7 +87,7 @@ class FlatModel:
         function: Callable[[nn.Module], T],
     ) -> T:
         """function(module), where the module has these parameters and buffers, not its own."""
-        given = parameters | buffers
+        given = parameters | {name: b for name, b in buffers.items() if name not in self.reshaped}
         tensors = {slot: given[name] for slot, name in self._slots.items() if name in given}
         # With tie_weights, torch replaces the tensors of a shared layer twice, and loses its own.
         return functional_call(self.caller, tensors, (function,), tie_weights=False)
@@ -105,14 +107,19 @@ class FlatModel:
         """The module's own integer buffers."""
         return {n: b for n, b in self.module.named_buffers() if not b.is_floating_point()}
 
-    def copy(self) -> "FlatModel":
-        """A copy for another thread.
+    def assigned_buffers(self, given: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        """The buffers that a forward pass has put in the place of the `given` ones, by name."""
+        now = {name: self.module.get_buffer(name) for name in given}
+        return {name: buffer for name, buffer in now.items() if buffer is not given[name]}
+
+    def copy(self, shared: Iterable[Tensor] = ()) -> "FlatModel":
+        """A copy for another thread or worker, whose module has the same `shared` tensors.
 
         A call replaces the tensors of the module, so two threads cannot call one model at once.
         """
         copied = copy.copy(self)
-        copied.module = copy.deepcopy(self.module)
-        copied.caller = _Caller(copied.module)
+        copied.module = copy_module(self.module, shared)
+        copied.caller, copied.reshaped = _Caller(copied.module), {*self.reshaped}
         return copied
 
     def sum_parts(self, values: Tensor) -> Tensor:

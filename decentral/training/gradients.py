@@ -62,13 +62,3 @@ def average_and_clip(
     if clip_norm is not None:
         clip_(gradient, clip_norm, sum_parts)
     return losses[0] if len(losses) == 1 else torch.stack(losses).mean(0)
-
-
-def seed_generators(seed: int, device: str) -> None:
-    """Seed the generators that the model uses, for dropout for example.
-
-    torch.manual_seed seeds the generators of all devices, and takes ten times as long.
-    """
-    torch.default_generator.manual_seed(seed)
-    if device != "cpu":
-        torch.cuda.manual_seed(seed)

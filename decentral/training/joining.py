@@ -37,10 +37,11 @@ def blank_state(replica: Replica) -> dict[str, Any]:
     """The state that a joining worker loads before it takes the mean of the others.
 
     Its tensors have a shape and a dtype, but no values: they are on the device "meta". Only single
-    numbers have their values.
+    numbers have their values, and buffers: no mean gives those of integers, nor constants exactly.
     """
     state = replica.state_dict() | {"bytes_sent": 0}
-    return tree_map_only(Tensor, lambda t: t.to("meta") if t.dim() else t, state)
+    blank = tree_map_only(Tensor, lambda t: t.to("meta") if t.dim() else t, state)
+    return blank | {name: state[name] for name in ("buffers", "counters")}
 
 
 def with_zeros(blank: dict[str, Any]) -> dict[str, Any]:

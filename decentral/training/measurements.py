@@ -28,6 +28,7 @@ class Measurements:
         self.moved: Tensor | None = None
         self.gradient_square: Tensor | None = None
         self._loss = torch.zeros(x.shape[:-1], dtype=torch.float64, device=x.device)
+        self._last = torch.zeros_like(self._loss)
         self._not_finite_at = np.full(self._loss.numel(), math.inf)
         self._recent: deque[tuple[int, Tensor]] = deque(maxlen=CHECK_EVERY)  # steps and losses
 
@@ -47,6 +48,11 @@ class Measurements:
     def add_losses(self, step: int, losses: Tensor) -> None:
         self._loss += losses
         self._recent.append((step, losses))
+        self._last = losses
+
+    def repeat_losses(self) -> None:
+        """Count the last losses again, for a step that has computed none."""
+        self._loss += self._last
 
     def add_loss_of(self, worker: int, step: int, loss: Tensor) -> None:
         """Add the loss of one worker, which is at its own `step`."""

@@ -9,14 +9,10 @@ from torch import Tensor
 
 from decentral.network.stopwatch import Stopwatch
 from decentral.tasks import Reader, Sampler, Task
-from decentral.training.flat_model import FlatModel, copy_gradients, copy_tensors
-from decentral.training.gradients import (
-    average_and_clip,
-    gradient_variance,
-    lower_precision,
-    seed_generators,
-)
+from decentral.training.flat_model import FlatModel, copy_gradients
+from decentral.training.gradients import average_and_clip, gradient_variance
 from decentral.training.measurements import squared_norm
+from decentral.training.module_pass import ModulePass
 from decentral.training.segment import Batches
 
 
@@ -49,8 +45,9 @@ class ModuleGradient:
         self._model, self._task = model, task
         self._readers = readers
         self.sampler = sampler
-        self._forward = torch.compile(model.module) if compiled else model.module
-        self._clip_norm, self._autocast = clip_norm, autocast
+        forward = torch.compile(model.module) if compiled else None
+        self._module = ModulePass(model, task, autocast, forward)
+        self._clip_norm = clip_norm
         self.batches, self.measures = Batches(accumulate), False
         self.slowdown: Callable[[int], float] | None = None
         self.variance: Tensor | None = None
@@ -58,13 +55,10 @@ class ModuleGradient:
         self.parameters = model.x.clone()
         self.buffers = model.b.clone()
         self.value = torch.zeros_like(self.parameters)
-        layouts, module = (model.parameters, model.buffers), model.module
-        self._parameters = [module.get_parameter(name) for name in layouts[0].shapes]
-        self._buffers = [module.get_buffer(name) for name in layouts[1].shapes]
-        # Where they are in the flat tensors.
-        self._at = [*layouts[0].views(self.parameters).values()]
-        self._gradient_at = [*layouts[0].views(self.value).values()]
-        self._buffer_at = [*layouts[1].views(self.buffers).values()]
+        # Where the module's tensors are in the flat ones.
+        views = model.parameters.views(self.parameters) | model.buffers.views(self.buffers)
+        self._places = [*views.values()]
+        self._gradient_at = [*model.parameters.views(self.value).values()]
         self.counters = model.counters()
 
     @property
@@ -84,9 +78,7 @@ class ModuleGradient:
         self.parameters.grad = self.value
         self.value.zero_()
         losses, square = [], 0.0
-        self._fill_module()
-        for parameter in self._parameters:
-            parameter.grad = None
+        self._module.load(self._places)
         for micro in self.batches.of(step):
             before = self.value.clone() if self.measures else None
             with torch.enable_grad():
@@ -94,26 +86,21 @@ class ModuleGradient:
                 loss.backward()
             losses.append(loss.detach())
             if before is not None:
-                copy_gradients(self._parameters, self._gradient_at)
+                copy_gradients(self._module.parameters, self._gradient_at)
                 square += squared_norm(self.value - before)
         if not self.measures:
-            copy_gradients(self._parameters, self._gradient_at)
-        copy_tensors(self._buffers, self._buffer_at)
+            copy_gradients(self._module.parameters, self._gradient_at)
+        self._module.store(self._places)
         if self.measures:
             self.variance = gradient_variance(square, self.value, len(losses))
         return average_and_clip(losses, self.value, self._clip_norm, self._model.sum_parts)
 
     def losses(self, step: int) -> Tensor:
         with self.stopwatch, self._slowed(step), torch.no_grad():
-            self._fill_module()
+            self._module.load(self._places)
             losses = [self._loss(micro) for micro in self.batches.of(step)]
-            copy_tensors(self._buffers, self._buffer_at)
+            self._module.store(self._places)
             return torch.stack(losses).mean(0)
-
-    def _fill_module(self) -> None:
-        """Copy parameters and buffers into the module."""
-        flat = [*self._at, *self._buffer_at]
-        copy_tensors(flat, [*self._parameters, *self._buffers])
 
     @contextlib.contextmanager
     def _slowed(self, step: int) -> Iterator[None]:
@@ -132,6 +119,4 @@ class ModuleGradient:
 
     def _loss(self, micro: int) -> Tensor:
         batch = self._model.cast(self._read(micro))
-        seed_generators(self.sampler.seed(micro), self._model.device)
-        with lower_precision(self._autocast, self._model.device):
-            return self._task.compute(self._forward, [part[0] for part in batch])[0]
+        return self._module.loss([part[0] for part in batch], self.sampler.seed(micro))

@@ -13,8 +13,8 @@ from concurrent.futures import ThreadPoolExecutor
 import torch
 from torch import Tensor
 
+from decentral.tasks.generators import drawn_since, generator_states
 from decentral.training.flat_model import FlatModel
-from decentral.training.host_state import plain_attributes, random_states
 
 log = logging.getLogger(__name__)
 
@@ -24,8 +24,7 @@ Pass = Callable[[FlatModel], Tensor]
 class ParallelPasses:
     """Calls passes with a model, in several threads.
 
-    Threads share their random numbers. So if the first passes draw some, or count in an attribute
-    of the model, all passes run in turn.
+    Threads share their random numbers. So if the first passes draw some, all passes run in turn.
     """
 
     def __init__(self, model: FlatModel, threads: int):
@@ -49,11 +48,11 @@ class ParallelPasses:
         return [each(self._model) for each in passes]
 
     def _first(self, passes: Sequence[Pass]) -> list[Tensor]:
-        before = random_states(), plain_attributes(self._model.module)
+        before = generator_states()
         results = self._in_turn(passes)
-        self._allowed = before == (random_states(), plain_attributes(self._model.module))
+        self._allowed = drawn_since(before) is None
         if not self._allowed:
-            log.info("the model draws random numbers or counts, so its passes run in turn")
+            log.info("the model draws random numbers, so its passes run in turn")
         return results
 
     def _at_once(self, passes: Sequence[Pass]) -> list[Tensor]:

@@ -12,10 +12,12 @@ import numpy as np
 import torch
 from torch import nn
 
+from decentral.errors import first_line
 from decentral.tasks import Task
 from decentral.training.recording import Function, Tensors, record
 from decentral.training.replay import Replay
 from decentral.training.small_products import Call
+from decentral.training.snapshot import Snapshot
 
 log = logging.getLogger(__name__)
 
@@ -25,15 +27,17 @@ MOST_RECORDINGS = 8
 
 def is_known(task: Task, model: nn.Module) -> bool:
     """Whether no code of the user runs in a pass: it may do something else each time."""
-    modules = list(model.modules())
-    for m in modules:
-        if "forward" in vars(m) or m._forward_hooks or m._forward_pre_hooks or m._backward_hooks:
-            return False
-    if hasattr(task.loss, "__wrapped__"):  # functools.wraps gives it the name of another module
+    held = Snapshot(model.parameters(), model=model, loss=task.loss, hooks=global_hooks()).values()
+    code = [task, model, task.loss, *filter(callable, held)]  # layers, hooks, activations
+    if any(hasattr(part, "__wrapped__") for part in code):  # it has the name of another module
         return False
-    loss = task.loss if hasattr(task.loss, "__name__") else type(task.loss)
-    packages = {str(part.__module__).split(".")[0] for part in (loss, *map(type, (task, *modules)))}
-    return packages <= {"torch", "decentral"}
+    named = [part if hasattr(part, "__name__") else type(part) for part in code]
+    return {str(part.__module__).split(".")[0] for part in named} <= {"torch", "decentral"}
+
+
+def global_hooks() -> list[object]:
+    """torch's dictionaries of the hooks that run for every module."""
+    return [hooks for name, hooks in vars(nn.modules.module).items() if name.endswith("_hooks")]
 
 
 @dataclass(eq=False)
@@ -111,7 +115,7 @@ def _record(do: Function, fixed: Fixed, others: Tensors) -> _Recorded | None:
             return recorded
         log.info("recorded passes would give other numbers")
     except Exception as error:  # of torch, or of a model that needs the value of a tensor
-        log.info("passes cannot be recorded: %s", str(error).strip().split("\n")[0])
+        log.info("passes cannot be recorded: %s", first_line(error))
     finally:
         generator.set_state(before)
     return None

@@ -5,7 +5,9 @@ and that of every step rule, works on the last axis, so it is the same for both.
 """
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -13,8 +15,10 @@ import torch
 from torch import Tensor
 
 from decentral.draws import hash64
+from decentral.errors import UserError
 from decentral.network.comm import Comm, Event, Finish, Pending
 from decentral.released import data
+from decentral.training.buffer_averages import BufferAverages, with_change
 from decentral.training.clipping import Clipping
 from decentral.training.flat_model import local
 from decentral.training.host_threads import host_threads
@@ -31,6 +35,11 @@ from decentral.training.rule import StepRule
 from decentral.training.segment import Averaging, Report, Segment
 
 log = logging.getLogger(__name__)
+
+REBOUND = (
+    "a step rule must change replica.x in place, and this one gives it another tensor; write"
+    " replica.x.copy_(new), and clone what you need of the old value before"
+)
 
 
 class Replica:
@@ -79,8 +88,9 @@ class Replica:
         name_at: Callable[[int], str] = "number {} of the model".format,
         outer_threads: int | None = None,
     ):
-        self.x = gradient.parameters
+        self._x = gradient.parameters
         self.buffers = gradient.buffers
+        self.buffer_averages = BufferAverages(self.buffers)
         self.counters = gradient.counters
         self.anchor = self.x.clone() if watches_drift or clips is not None else None
         self.state: dict[str, Tensor] = {}  # of the step rule and the outer optimizer, [..., *]
@@ -106,11 +116,22 @@ class Replica:
         self._named: set[int] = set()  # workers that a warning has named
         self._measured = Measurements(self.x)
         self._load = 1.0
+        self._has_loss = False  # whether the present step has one
         self._weights: Tensor | None = None  # of the losses, where workers rest; 0 for those
         self._pending_average: Callable[[], None] | None = None
         self._sent: Tensor | None = None  # memory for the models of a pending average
 
     # For step rules.
+
+    @property
+    def x(self) -> Tensor:
+        """The parameters, [..., D]. The gradient and the optimizer have this same tensor."""
+        return self._x
+
+    @x.setter
+    def x(self, tensor: Tensor) -> None:
+        if tensor is not self._x:  # `replica.x -= v` assigns the same one
+            raise UserError(REBOUND, "algorithm")
 
     def gradient(self) -> Tensor:
         """The gradient at x on this step's batch, [..., D]. The next call overwrites it."""
@@ -147,7 +168,7 @@ class Replica:
 
         Records the consensus distance before. The outer optimizer follows a global average.
         """
-        self._start_average(self.x, self.shared_buffers)()
+        self._start_average(self.x)()
 
     def start_average(self) -> Callable[[], None]:
         """Start to send x, and return a function that finishes `average`.
@@ -155,7 +176,7 @@ class Replica:
         x must not change in between. Buffers may: b_i <- sum_j W(k)_ij b_j + (change of b_i).
         """
         pending, self._pending_average = self._pending_average, None
-        return pending or self._start_average(self.x, self.shared_buffers.clone())
+        return pending or self._start_average(self.x)
 
     def mix_(self, v: Tensor) -> None:
         """v_i <- sum_j W(k)_ij v_j, where the schedule sets W(k).
@@ -169,6 +190,26 @@ class Replica:
         """v_i <- (1/n) sum_j v_j, whatever the schedule says."""
         if v.numel():
             self.comm.start_mean(v, self.step)(v)
+
+    def average_buffers(self, average_: Callable[[Tensor], object] | None = None) -> None:
+        """Average the float buffers alone: as `mix_` does, or by a function such as `mean_`.
+
+        No wire format rounds them: it would change constants, and can make a variance negative.
+        """
+        with self.buffer_message() as message:
+            if average_ is None:
+                self._start_mix(message, exact=True)(message)
+            elif message.numel():
+                average_(message)
+
+    @contextmanager
+    def buffer_message(self) -> Iterator[Tensor]:
+        """The buffers to send, [..., B] or [..., 0]. Replace them by their average, inside."""
+        own = self.shared_buffers
+        message = self.buffer_averages.message(own) if own.numel() else own
+        yield message
+        if own.numel():
+            own.copy_(self.buffer_averages.result(own, message, self.comm.n))
 
     def start_change(self, v: Tensor, step: int, wire: Compressor) -> Pending:
         """Start to send v, rounded by `wire`. The result is sum_j W(step)_ij (Q_j - Q_i)."""
@@ -194,8 +235,10 @@ class Replica:
         return self._gradient.losses(self.step)
 
     def count(self, losses: Tensor) -> None:
-        """Record `losses`, [...], as the training loss of this step."""
-        self._measured.add_losses(self.step, losses)
+        """Count a pass, whose `losses`, [...], are the training loss if it is the step's first."""
+        if not self._has_loss:
+            self._measured.add_losses(self.step, losses)
+            self._has_loss = True
         self.comm.events.append(Event("compute", self.step, 0, self._load))
 
     def record(self, x: Tensor, mean: Tensor | None = None) -> None:
@@ -277,7 +320,14 @@ class Replica:
         last = step == segment.stop - 1
         if segment.measure:
             self._gradient.measures = last
+        self._has_loss, memory = False, self._x.data_ptr()
         self.rule.step(self)
+        if self._x.data_ptr() != memory:
+            raise UserError(REBOUND, "algorithm")
+        if not self._has_loss:
+            self._measured.repeat_losses()
+        if self._measured.deviation is None:  # the rule has not averaged in this step
+            self.record(self._x)
         self._repair()
         if last and segment.global_average:
             self._set_anchor()
@@ -300,7 +350,11 @@ class Replica:
         takes_mean = (new | self.rule.one_model).unsqueeze(-1)
         for tensor in self._own_floats():
             flat = tensor.flatten(self.x.dim() - 1)  # an optimizer may remember whole matrices
-            mean = self.comm.mean_of_others(flat, new.to(flat.device))
+            of_others = partial(self.comm.mean_of_others, new=new.to(flat.device))
+            if tensor is self.buffers:
+                mean = self.buffer_averages.mean(flat, of_others, self.comm.n)
+            else:
+                mean = of_others(flat)
             tensor.copy_(torch.where(takes_mean.to(flat.device), mean, flat).view_as(tensor))
 
     def forget_not_finite(self) -> None:
@@ -315,7 +369,7 @@ class Replica:
         """
         self._prepare_step(segment, segment.start)
         self._sent = self.x.clone() if self._sent is None else self._sent.copy_(self.x)
-        self._pending_average = self._start_average(self._sent, self.shared_buffers.clone())
+        self._pending_average = self._start_average(self._sent)
 
     def discard_pending_average(self) -> None:
         """Finish what `start_average_early` started, and keep the model as it was."""
@@ -448,8 +502,8 @@ class Replica:
             weights = torch.from_numpy(trains(segment.pace, step) / pace)
             self._weights = weights.to(self.x).reshape(self.x.shape[:-1])
 
-    def _start_average(self, x: Tensor, buffers: Tensor) -> Callable[[], None]:
-        """Start to average `x` and `buffers`: the replica's own, or copies of them."""
+    def _start_average(self, x: Tensor) -> Callable[[], None]:
+        """Start to average the buffers and `x`, which is the replica's own or a copy of it."""
         everyone = self.averaging is Averaging.EVERYONE
         if self._clips is not None and self.rule.plain_average:
             assert self.anchor is not None, "kept for this"
@@ -457,12 +511,12 @@ class Replica:
             torch.add(self.anchor, change, out=x)
         if not everyone:  # a global average records the distance itself, without a message
             self.record(x)
-        finish_x, finish_buffers = self._start_mix(x), self._start_mix(buffers)
+        finish_x, finish_buffers = self._start_mix(x), self._start_buffers()
 
         def finish() -> None:
             before = self.x.clone() if self._measured.wants_movement else None
             finish_x(self.x)
-            finish_buffers(self.shared_buffers)
+            finish_buffers()
             if before is not None:
                 counted = ..., self._counted
                 self._measured.moved = squared_distance(self.x[counted], before[counted])
@@ -475,12 +529,29 @@ class Replica:
 
         return finish
 
-    def _start_mix(self, v: Tensor) -> Finish:
-        """Start `mix_`. The result adds the change of v to its argument, which may be v itself."""
+    def _start_buffers(self) -> Callable[[], None]:
+        """Start to average the buffers. The result finishes it, and keeps their change since."""
+        own, averages = self.shared_buffers, self.buffer_averages
+        if self.averaging is Averaging.NOBODY or not own.numel():
+            return lambda: None
+        sent, message = own.clone(), averages.message(own)
+        mix = self._start_mix(message, exact=True)
+
+        def finish() -> None:
+            mix(message)
+            own.copy_(with_change(averages.result(sent, message, self.comm.n), sent, own))
+
+        return finish
+
+    def _start_mix(self, v: Tensor, exact: bool = False) -> Finish:
+        """Start `mix_`. The result adds the change of v to its argument, which may be v itself.
+
+        exact: without the wire format.
+        """
         if self.averaging is Averaging.NOBODY or not v.numel():
             return lambda own: None
         if self.averaging is Averaging.NEIGHBOURS:
-            wire = self._wire
+            wire = None if exact else self._wire
             return self.comm.start_mix_(v, self.step) if wire is None else self._rounded(v, wire)
         everyone = self.averaging is Averaging.EVERYONE
         averaged = self.comm.start_mean(v, self.step, of_group=not everyone)
@@ -517,7 +588,9 @@ class Replica:
         self._measured.choose(segment, last=True)
         self.record(self.x)
         if segment.global_average:
-            for tensor in (self.x, self.shared_buffers, *self.state.values()):
+            self.mean_(self.x)
+            self.average_buffers(self.mean_)
+            for tensor in self.state.values():
                 self.mean_(tensor)
             self._set_anchor()
 

@@ -12,6 +12,7 @@ from torch.distributed.tensor import DTensor
 
 from decentral.states import copy_to_host
 from decentral.training.flat_model import FlatModel, copy_tensors
+from decentral.training.module_copies import cast_module
 
 T = TypeVar("T")
 
@@ -23,7 +24,7 @@ class ShardedModel(FlatModel):
     """
 
     def __init__(self, module: nn.Module, dtype: torch.dtype, device: str = "cpu"):
-        module.to(device=device, dtype=dtype)
+        cast_module(module, dtype).to(device)
         mesh = init_device_mesh(device, (dist.get_world_size(),))
         # The blocks of a deep model one by one, so that only one of them is complete at a time.
         for part in reversed([*module.modules()]):

@@ -3,32 +3,29 @@
 import functools
 import logging
 import math
-import weakref
 from collections.abc import Callable, Sequence
-from typing import Any, Literal
+from dataclasses import replace
+from typing import Literal
 
 import torch
 from torch import Tensor
-from torch.autograd.graph import saved_tensors_hooks
-from torch.func import vmap
 
 from decentral.tasks import Sampler, Task, fetch, read
-from decentral.tasks.task import in_memory, least_target
+from decentral.tasks.generators import seed_torch
+from decentral.tasks.task import in_memory, least_target, targets
 from decentral.training.cuda_graph import CudaGraphs
-from decentral.training.flat_model import FlatModel
-from decentral.training.gradients import (
-    average_and_clip,
-    gradient_variance,
-    lower_precision,
-    seed_generators,
-)
+from decentral.training.flat_model import FlatModel, copy_tensors
+from decentral.training.gradients import average_and_clip, gradient_variance
 from decentral.training.measurements import squared_norm
 from decentral.training.parallel_passes import ParallelPasses
 from decentral.training.pass_sizes import THREAD_BYTES, has_convolutions, workers_at_once
-from decentral.training.recorded_pass import Fixed, RecordedPasses, is_known
+from decentral.training.recorded_pass import Fixed, RecordedPasses, global_hooks, is_known
 from decentral.training.recording import Tensors
 from decentral.training.segment import Batches
-from decentral.training.stacked_layers import StackedLayers
+from decentral.training.snapshot import Snapshot
+from decentral.training.stacked_pass import StackedPass
+from decentral.training.stacking_check import Obstacle, Watch, failed, find_obstacle
+from decentral.training.worker_modules import WorkerModules
 
 log = logging.getLogger(__name__)
 
@@ -42,15 +39,15 @@ class StackedGradient:
     """The gradients of all n workers, [n, D]. All workers start from the same model.
 
     One forward and backward pass, by torch.func.vmap, computes `chunk` workers: see
-    `workers_at_once`. Workers run one by one, each with a plain pass,
+    `workers_at_once`. A pass has a single worker if the model is large, and under autocast: vmap
+    splits a linear layer into a product and a sum, and autocast would round the product only.
 
-    - if the model is large,
-    - if vmap refuses the model; a warning says so,
-    - under autocast: vmap splits a linear layer into a product and a sum, and autocast would round
-      the product only, unlike on a worker of a cluster.
+    If that does not give what plain modules give (stacking_check.py), each worker gets one of
+    `modules`, and a warning says why.
 
     Args:
         cuda_graph: launch all passes of a micro-batch as one CUDA graph, if the model permits it.
+        modules: those of an earlier gradient of the same model, if it had any.
 
     See interfaces.py for the attributes, and gradients.py for the other options.
     """
@@ -65,6 +62,7 @@ class StackedGradient:
         accumulate: int = 1,
         autocast: str | None = None,
         cuda_graph: bool = False,
+        modules: WorkerModules | None = None,
     ):
         self._model, self._task, self.sampler = model, task, sampler
         self._clip_norm, self._autocast = clip_norm, autocast
@@ -84,35 +82,100 @@ class StackedGradient:
         self._models = *self._parameters.values(), *self._buffers.values()
         self._fixed: dict[tuple[int, int, Mode], Fixed] = {}
         self._convolves = has_convolutions(model)
-        records = model.device == "cpu" and not self._convolves and is_known(task, model.module)
+        self._is_known = is_known(task, model.module)
+        records = model.device == "cpu" and not self._convolves and self._is_known
         # If the data is in memory, a recorded pass gets indices, and reads the samples itself.
         self._passes_read = records and in_memory(task.train)
-        self._least_target = least_target(task.train) if self._passes_read else -math.inf
-        if model.takes_vmap is None:
-            model.takes_vmap = self._takes_vmap()
-            if model.takes_vmap and autocast is not None:
-                log.warning("autocast rounds otherwise under vmap, so workers run one by one")
-        self.chunk = 1  # workers in one pass
-        if model.takes_vmap and autocast is None:
-            self.chunk = workers_at_once(model, n, records)
-            kept_mb = model.pass_bytes / 1e6
-            log.info("%d of %d workers at once: each keeps %.3g MB", self.chunk, n, kept_mb)
-        few = n <= MOST_PASSES_OF_A_GRAPH * self.chunk
-        graphs = cuda_graph and few and model.device != "cpu"
-        self._graphs = CudaGraphs(model.module) if graphs else None
+        self._stacked = StackedPass(task, tuple(self._buffers), autocast)
+        self._graphs: CudaGraphs | None = None
         self._parallel: ParallelPasses | None = None
-        self._recorded = RecordedPasses() if records and self.chunk > 1 else None
+        self._recorded: RecordedPasses | None = None
+        self._watches = False  # whether to watch the next pass
+        self.modules, self.chunk = modules, 1  # `chunk`: workers in one pass
+        self._note_options()
+
+        def chunk() -> int:
+            return workers_at_once(model, n, records) if autocast is None else 1
+
+        if model.takes_vmap is None:
+            first = tuple(tensor[:2] for tensor in self._samples(self._batch(0)))
+            model.takes_vmap = True
+            if obstacle := find_obstacle(model, self._stacked, first, chunk):
+                self._use_modules(obstacle)
+            elif autocast is not None:
+                log.warning("autocast rounds otherwise under vmap, so workers run one by one")
+        if self.modules is not None:
+            return
+        self.chunk = chunk()
+        log.info(
+            "%d of %d workers at once: each keeps %.3g MB", self.chunk, n, model.pass_bytes / 1e6
+        )
+        if cuda_graph and n <= MOST_PASSES_OF_A_GRAPH * self.chunk and model.device != "cpu":
+            self._graphs = CudaGraphs(model.module)
+        if records and self.chunk > 1:
+            self._recorded = RecordedPasses()
+
+    def begin_segment(self) -> None:
+        """Call this when the user's code may have run since the last step, as a callback does.
+
+        If the loss or the targets have changed, what was recorded is dropped. The next pass of a
+        user's model or loss is watched, because it may now do what cannot be stacked.
+        """
+        if self.modules is not None:
+            return
+        if self._options.changes():
+            self._note_options()
+            self._is_known &= is_known(self._task, self._model.module)
+            self._recorded = RecordedPasses() if self._recorded and self._is_known else None
+            self._graphs = self._graphs and CudaGraphs(self._model.module)
+        self._watches = not self._is_known
+
+    def model_of(self, row: int) -> FlatModel:
+        """The model with the integer buffers and the Python attributes of one worker.
+
+        It is valid until the next call or pass.
+        """
+        model = self._model
+        if self.modules is not None:
+            model = self.modules.model_of(self.sampler.workers[row])
+        for name, own in self.counters.items():
+            if name not in model.reshaped:
+                model.module.get_buffer(name).copy_(own[row])
+        return model
+
+    @property
+    def is_uniform(self) -> bool:
+        """Whether `model_of` is the same for all workers."""
+        alike = (bool((counter == counter[:1]).all()) for counter in self.counters.values())
+        return self.modules is None and all(alike)
+
+    def _note_options(self) -> None:
+        """Remember what a recorded pass takes for constant."""
+        train = self._task.train
+        self._options = Snapshot(loss=self._task.loss, targets=targets(train), hooks=global_hooks())
+        if self._passes_read:
+            self._stacked = replace(self._stacked, least_target=least_target(train))
+
+    def _use_modules(self, obstacle: Obstacle) -> None:
+        """Give each worker a module of its own from now on."""
+        told = ". Checkpoints have only parameters and buffers" if obstacle.has_state else ""
+        log.warning("workers run one by one, each with its own module: %s%s", obstacle.reason, told)
+        self._model.takes_vmap, self.chunk = False, 1
+        self._graphs = self._parallel = self._recorded = None
+        self.modules = WorkerModules(
+            self._model, self._task, self._autocast, not obstacle.has_state
+        )
 
     def threads_worth(self, allowed: int) -> int:
         """As many threads as the work is worth, but no more than `allowed`.
 
         The results do not depend on it, unless a pass has a single worker.
         """
-        most = allowed
-        if self._model.pass_bytes:  # without vmap it is not known
-            n = len(self.parameters)
-            at_once = n if self._convolves else workers_at_once(self._model, n)
-            most = min(allowed, max(1, round(at_once * self._model.pass_bytes / THREAD_BYTES)))
+        if not self._model.pass_bytes:  # it is not known of a model that vmap cannot take
+            return allowed
+        n = len(self.parameters)
+        at_once = n if self._convolves else workers_at_once(self._model, n)
+        most = min(allowed, max(1, round(at_once * self._model.pass_bytes / THREAD_BYTES)))
         return max(self._side_by_side(most), self._in_a_pass(most)) if self._convolves else most
 
     def use_threads(self, threads: int) -> int:
@@ -130,7 +193,7 @@ class StackedGradient:
 
     def _side_by_side(self, threads: int) -> int:
         """How many of the threads could each run a pass of their own."""
-        if self._model.device != "cpu" or not self._convolves:
+        if self._model.device != "cpu" or not self._convolves or self.modules is not None:
             return 1
         return min(threads, math.ceil(len(self.parameters) / self.chunk))
 
@@ -179,14 +242,60 @@ class StackedGradient:
         Sets `value` to the gradients, or adds them. Returns the losses, [n] or [k].
         """
         batch = self._batch(micro, rows)
+        if self._watches and (losses := self._watched_passes(batch, micro, mode, rows)) is not None:
+            return losses
+        if self.modules is None:
+            return self._stacked_passes(batch, micro, mode, rows)
+        return self._module_passes(self.modules, self._samples(batch), micro, mode, rows)
+
+    def _watched_passes(
+        self, batch: Tensors, micro: int | Sequence[int], mode: Mode, rows: Sequence[int] | None
+    ) -> Tensor | None:
+        """`_stacked_passes` at the start of a step. If they meet an obstacle, they are undone, and
+        the result is None."""
+        changing = self.buffers, self._square, *self.counters.values()
+        before, watch = [tensor.clone() for tensor in changing], Watch(self._model, self._task)
+        self._watches, losses, failure = False, None, None
+        try:
+            losses = self._stacked_passes(batch, micro, mode, rows)
+        except Exception as error:  # one of the model itself comes again with plain modules
+            failure = failed(error)
+        if obstacle := watch.obstacle() or failure:
+            copy_tensors(before, changing)
+            self._use_modules(obstacle)
+            return None
+        return losses
+
+    def _module_passes(
+        self,
+        modules: WorkerModules,
+        batch: Tensors,
+        micro: int | Sequence[int],
+        mode: Mode,
+        rows: Sequence[int] | None,
+    ) -> Tensor:
+        """Do the work of `_pass` with the workers' own modules, and their own random numbers."""
+        losses = []
+        for place, row in enumerate(range(len(self.parameters)) if rows is None else rows):
+            where = slice(row, row + 1)
+            seed = self.sampler.seed(micro if isinstance(micro, int) else micro[place], row)
+            own = _rows(self._models, where), _rows(batch, slice(place, place + 1))
+            found = modules(self.sampler.workers[row], *own, seed, mode != "none")
+            losses.append(self._keep(found, where, mode))
+        return torch.cat(losses)
+
+    def _stacked_passes(
+        self, batch: Tensors, micro: int | Sequence[int], mode: Mode, rows: Sequence[int] | None
+    ) -> Tensor:
+        """Do the work of `_pass` with one module for all workers."""
         first = micro if isinstance(micro, int) else max(micro)
-        seed_generators(self.sampler.seed(first), self._model.device)
+        seed_torch(self.sampler.seed(first), self._model.device)
         if self._graphs is None or rows is not None:
             return self._passes(batch, mode, rows)
         return self._graphs(lambda b: self._passes(b, mode), batch, (mode, self.measures))
 
     def _passes(self, batch: Tensors, mode: Mode, rows: Sequence[int] | None = None) -> Tensor:
-        """Do the work of `_pass` on a batch that has been read."""
+        """Compute a batch that has been read, `chunk` workers at a time."""
         count = batch[0].shape[0]
         if count <= self.chunk and self._parallel is None:
             return self._one_pass(batch, mode, 0 if rows is None else rows, self._model)
@@ -214,11 +323,16 @@ class StackedGradient:
             fixed = NOTHING_FIXED
         compute = functools.partial(self._compute, model, mode != "none")
         if self._recorded is None or mode == "none":
-            loss, *found = fixed.call(compute, others)
+            found = fixed.call(compute, others)
         else:
-            loss, *found = self._recorded(compute, fixed, others)
-        after, parts = found[: len(self._buffers)], found[len(self._buffers) :]
-        if mode != "none" and not fixed.places:
+            found = self._recorded(compute, fixed, others)
+        return self._keep(found, where, "none" if fixed.places else mode)
+
+    def _keep(self, found: Tensors, where: slice | Sequence[int], mode: Mode) -> Tensor:
+        """Store the buffers and gradients that a pass has returned, and return its losses."""
+        loss, first = found[0], 1 + len(self._buffers)
+        after, parts = found[1:first], found[first:]
+        if mode != "none":
             for view, part in zip(self._gradients, parts, strict=True):
                 view[where] = part if mode == "set" else view[where] + part
         if self.measures:
@@ -238,23 +352,8 @@ class StackedGradient:
 
     def _compute(self, model: FlatModel, differentiates: bool, *tensors: Tensor) -> Tensors:
         """Of parameters, buffers and a batch: the losses, the new buffers, and the gradients."""
-        ends = len(self._parameters), len(self._parameters) + len(self._buffers)
-        parameters = [
-            tensor.detach().requires_grad_(differentiates) for tensor in tensors[: ends[0]]
-        ]
-        # A copy, because under vmap BatchNorm does not update buffers with gaps in memory.
-        buffers = {
-            name: tensor.clone()
-            for name, tensor in zip(self._buffers, tensors[slice(*ends)], strict=True)
-        }
-        with torch.set_grad_enabled(differentiates):
-            named = dict(zip(self._parameters, parameters, strict=True))
-            loss = self._losses(model, named, buffers, self._samples(tensors[ends[1] :]))
-            total = loss.sum()
-        gradients = ()
-        if differentiates:
-            gradients = torch.autograd.grad(total, parameters, materialize_grads=True)
-        return loss.detach(), *(buffer.detach() for buffer in buffers.values()), *gradients
+        models, batch = tensors[: len(self._models)], tensors[len(self._models) :]
+        return self._stacked(model, models, self._samples(batch), self.chunk > 1, differentiates)
 
     def _batch(
         self, micro: int | Sequence[int], rows: Sequence[int] | None = None
@@ -276,74 +375,6 @@ class StackedGradient:
     def _samples(self, batch: Tensors) -> Tensors:
         """The samples of what `_batch` has returned."""
         return self._model.cast(fetch(self._task.train, *batch)) if self._passes_read else batch
-
-    def _losses(
-        self,
-        model: FlatModel,
-        parameters: dict[str, Tensor],
-        buffers: dict[str, Tensor],
-        batch: tuple[Tensor, ...],
-    ) -> Tensor:
-        if self.chunk > 1:
-            return self._stacked(model, parameters, buffers, batch)
-        parameters, buffers = (
-            {name: view[0] for name, view in views.items()} for views in (parameters, buffers)
-        )
-        with lower_precision(self._autocast, self._model.device):
-            loss = self._loss(model, parameters, buffers, tuple(tensor[0] for tensor in batch))
-        return loss.unsqueeze(0)
-
-    def _stacked(self, model: FlatModel, *arguments: Any) -> Tensor:
-        """`_loss` of several workers: its arguments have a first axis for them."""
-        # Made anew each time: as an attribute it would form a reference cycle with this object,
-        # and keep n models in memory until the garbage collector runs.
-        vmapped = vmap(functools.partial(self._loss, model), randomness="different")
-        with StackedLayers(self._least_target):
-            return vmapped(*arguments)
-
-    def _loss(
-        self,
-        model: FlatModel,
-        parameters: dict[str, Tensor],
-        buffers: dict[str, Tensor],
-        batch: tuple[Tensor, ...],
-    ) -> Tensor:
-        return model(parameters, buffers, functools.partial(self._task.compute, batch=batch))[0]
-
-    def _takes_vmap(self) -> bool:
-        """Try vmap on one worker's batch, and measure the memory that autograd needs for it.
-
-        Logs the reason if vmap refuses the model.
-        """
-        parameters, buffers = (
-            {name: view[:1].clone() for name, view in views.items()}
-            for views in (self._parameters, self._buffers)
-        )
-        for leaf in parameters.values():
-            leaf.requires_grad_()
-        saved: list[weakref.ref[Tensor]] = []  # weak, because autograd frees some of them early
-
-        def save(tensor: Tensor) -> Tensor:
-            tensor = tensor.detach()  # an operation that saves its output would keep itself alive
-            saved.append(weakref.ref(tensor))
-            return tensor
-
-        batch = tuple(tensor[:1].clone() for tensor in self._samples(self._batch(0)))
-        try:
-            with torch.enable_grad(), saved_tensors_hooks(save, lambda tensor: tensor):
-                loss = self._stacked(self._model, parameters, buffers, batch)
-        except (RuntimeError, NotImplementedError) as error:
-            reason = str(error).strip().split("\n")[0]
-            log.warning("vmap cannot take this model, so workers run one by one: %s", reason)
-            return False
-        blocks = [t.untyped_storage() for t in (ref() for ref in saved) if t is not None]
-        kept = {block.data_ptr(): block.nbytes() for block in blocks}
-        del loss, blocks  # they hold all that autograd kept
-        gradient = self.value[0].nbytes
-        self._model.pass_bytes = sum(kept.values()) + gradient
-        self._model.tensor_bytes = max([gradient, *kept.values()])
-        self._model.sample_bytes = math.ceil(sum(kept.values()) / len(batch[0][0]))
-        return True
 
 
 def _rows(tensors: Tensors, where: slice | Sequence[int]) -> Tensors:

@@ -14,6 +14,7 @@ from torch.overrides import TorchFunctionMode
 LEAST_CHANNELS_LAST = 4  # channels from which a CPU pools faster with the channels last in memory
 RELUS = (nn.functional.relu, torch.relu, Tensor.relu)
 PRODUCTS = (torch.matmul, Tensor.matmul, Tensor.__matmul__)
+VIEWS = (Tensor.view, Tensor.view_as, torch.view_as_complex)
 IGNORE_INDEX = -100  # torch's default
 FEW_CLASSES = 16  # fewer do not fill a vector of the processor
 
@@ -26,6 +27,10 @@ class StackedLayers(TorchFunctionMode):
     - A matrix times a vector is computed as (w' X')'. On a CPU it is up to four times as fast.
     - Max pooling comes before a ReLU instead of after it, so the ReLU has fewer numbers.
     - The softmax of a cross entropy with few classes takes many samples at once, not many classes.
+
+    Results may lie otherwise in memory, so a view that is impossible then becomes a copy. It also
+    mends embeddings: vmap trains the padding row of all workers but the first, and has no sparse
+    gradients.
 
     least_target: no target is below it. A cross entropy then need not look for ignored ones.
     """
@@ -71,7 +76,25 @@ class StackedLayers(TorchFunctionMode):
                 # This threshold changes no number: see `_max_pool2d`.
                 pooled = _max_pool2d(x, *window, **options)
                 return nn.functional.threshold(pooled, -math.inf, -math.inf)
+        if func in VIEWS:
+            try:
+                return func(*args, **options)
+            except RuntimeError:
+                return func(args[0].contiguous(), *args[1:], **options)
+        if func is nn.functional.embedding:
+            return _embedding(*args, **options)
         return func(*args, **options)
+
+
+def _embedding(
+    indices: Tensor, weight: Tensor, padding_idx: int | None = None, **options: Any
+) -> Tensor:
+    """An embedding with dense gradients, in which the padding row gets none."""
+    rows = nn.functional.embedding(indices, weight, **options | {"sparse": False})
+    if padding_idx is None:
+        return rows
+    is_padding = indices == padding_idx % len(weight)
+    return torch.where(is_padding.unsqueeze(-1), rows.detach(), rows)
 
 
 def _is_matrix_and_vector(a: Tensor, b: Any) -> bool:

@@ -203,11 +203,17 @@ class WorkerState(torch.optim.Optimizer):
     def replace_by_mean(self) -> list[Tensor]:
         """Replace the model by the mean. Returns copies of what it was, like `_flat`."""
         own = self.copy_model()
-        means = self._together(
-            "averaged", lambda: [self._comm.mean(flat, self.steps, counted=False) for flat in own]
-        )
-        self.set_model(means)
+        self.set_model(self._together("averaged", lambda: self._means_of(own)))
         return own
+
+    def _means_of(self, own: Sequence[Tensor]) -> list[Tensor]:
+        """The mean over the workers of each of these tensors, which are like `_flat`."""
+        mean = partial(self._comm.mean, step=self.steps, counted=False)
+        averages = self._replica.buffer_averages
+        return [
+            averages.mean(copy, mean, self._comm.n) if flat is self._model.buffers else mean(copy)
+            for flat, copy in zip(self._flat, own, strict=True)
+        ]
 
     @property
     def state(self) -> dict[Tensor, dict[str, Any]]:  # pyright: ignore

@@ -1,0 +1,68 @@
+"""Seeds, saves and restores the global random number generators of torch, Python and NumPy.
+
+A user's task, Dataset, model or loss may draw from any of the three.
+"""
+
+import random
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+import numpy as np
+import torch
+
+States = dict[str, Any]  # by the name of the library; they can be compared with ==
+
+
+def seed_torch(seed: int, device: str = "cpu") -> None:
+    """Seed torch's generators of the CPU and of `device`.
+
+    torch.manual_seed seeds the generators of all devices, and takes ten times as long.
+    """
+    torch.default_generator.manual_seed(seed)
+    if device != "cpu":
+        torch.cuda.manual_seed(seed)
+
+
+def seed_generators(seed: int, device: str = "cpu") -> None:
+    """Seed the generators of torch, Python and NumPy."""
+    seed_torch(seed, device)
+    random.seed(seed)
+    np.random.seed(seed % 2**32)
+
+
+def generator_states() -> States:
+    """The states of the three generators on the host."""
+    kind, key, *rest = np.random.get_state()
+    return {
+        "torch": torch.default_generator.get_state().numpy().tobytes(),
+        "Python": random.getstate(),
+        "NumPy": (kind, np.asarray(key).tobytes(), *rest),
+    }
+
+
+def set_generator_states(states: States) -> None:
+    """Let the generators go on from what `generator_states` has returned."""
+    torch.default_generator.set_state(
+        torch.frombuffer(bytearray(states["torch"]), dtype=torch.uint8)
+    )
+    random.setstate(states["Python"])
+    kind, key, *rest = states["NumPy"]
+    np.random.set_state((kind, np.frombuffer(key, np.uint32), *rest))
+
+
+def drawn_since(states: States, among: Sequence[str] = ("torch", "Python", "NumPy")) -> str | None:
+    """The first of these libraries whose generator has left `states`; None if none has."""
+    now = generator_states()
+    return next((name for name in among if now[name] != states[name]), None)
+
+
+@contextmanager
+def forked_generators(device: str = "cpu") -> Iterator[None]:
+    """Afterwards, the generators of the host and of `device` go on as if nothing had been drawn."""
+    states = generator_states()
+    try:
+        with torch.random.fork_rng([] if device == "cpu" else [torch.cuda.current_device()]):
+            yield
+    finally:
+        set_generator_states(states)

@@ -1,0 +1,48 @@
+"""Copies a user's module and casts it, without losing what it carries."""
+
+import copy
+from collections.abc import Iterable
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from decentral.training.snapshot import Snapshot
+
+
+def copy_module(module: nn.Module, shared: Iterable[Tensor] = ()) -> nn.Module:
+    """A deep copy that has the same `shared` tensors as `module`.
+
+    copy.deepcopy alone drops the hooks and attributes of parameters. It also refuses a tensor that
+    was computed from parameters, as weight normalisation and pruning keep one.
+    """
+    memo: dict[int, Any] = {id(tensor): tensor for tensor in shared}
+    for value in Snapshot(module.parameters(), module=module).values():
+        if isinstance(value, Tensor) and not value.is_leaf:
+            memo[id(value)] = value.detach().clone()
+    copied = copy.deepcopy(module, memo)
+    for old, new in zip(module.parameters(), copied.parameters(), strict=True):
+        if new is not old:
+            vars(new).update(vars(old))
+            before, after = hooks_of(old)
+            for hook in before:
+                new.register_hook(hook)
+            for hook in after:
+                new.register_post_accumulate_grad_hook(hook)
+    return copied
+
+
+def hooks_of(parameter: Tensor) -> tuple[list[Any], list[Any]]:
+    """The hooks that run before and after the gradient of a parameter is accumulated."""
+    before, after = parameter._backward_hooks, parameter._post_accumulate_grad_hooks
+    return [*(before or {}).values()], [*(after or {}).values()]
+
+
+def cast_module(module: nn.Module, dtype: torch.dtype) -> nn.Module:
+    """Cast the real floats of a module in place. `module.to` would make complex buffers real."""
+    casts = {
+        torch.float64: module.double,
+        torch.float32: module.float,
+        torch.bfloat16: module.bfloat16,
+    }
+    return casts[dtype]()
