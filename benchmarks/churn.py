@@ -41,6 +41,7 @@ from decentral.coordinator import Coordinator
 from decentral.engines.sim import Simulator
 from decentral.experiment import Experiment, build
 from decentral.training.replica import Replica
+from decentral.training.worker_modules import WorkerModules
 
 WORKERS = 16
 LOST = 0.05
@@ -142,8 +143,8 @@ class WatchedSimulator(Simulator):
         """The drift in standard deviations, the root mean square over coordinates."""
         return (self.drift.square() / self.variance).mean().sqrt().item()
 
-    def _replicas(self) -> Replica:
-        replica = super()._replicas()
+    def _replicas(self, modules: WorkerModules | None) -> Replica:
+        replica = super()._replicas(modules)
         assert isinstance(replica, Replica)
         topology = self._experiment.topology_of(self.members)
         assert topology is not None

@@ -11,6 +11,8 @@ from torch.nn.utils import prune
 from torch.nn.utils.parametrize import register_parametrization
 from torch.utils.checkpoint import checkpoint
 
+import decentral
+
 WIDTH = 4
 
 
@@ -291,3 +293,12 @@ NOISES = {
     "numpy": (lambda x: x * np.random.beta(1, 1), False),
     "python": (lambda x: x * random.random(), False),
 }
+
+
+def task(workers: int, seed: int, stacks: bool = True) -> decentral.Task:
+    """A model with many of these layers, which does not seed itself."""
+    layers = [Masked(), Centre(), Extremes(), Lookup(padding_idx=0), nn.BatchNorm1d(WIDTH)]
+    if not stacks:
+        layers += [Warms(), Clamps(), Teacher(), Noisy(F.dropout), Noisy(NOISES["numpy"][0])]
+    samples = torch.randn(60, WIDTH), torch.randint(WIDTH, (60,))
+    return decentral.Task(nn.Sequential(linear(), *layers), F.cross_entropy, samples, samples)

@@ -143,6 +143,17 @@ OPTIMIZERS = {
         },
     },
 }
+OWN_MODELS = {
+    "own layers": {
+        "algorithm": {"name": "gossip_cta"},
+        "task": {"name": "own_layers:task", "batch_size": 6},
+    },
+    "own layers in a module for each worker": {
+        "algorithm": {"name": "gossip_pga", "period": 5, "wire": {"name": "int8"}},
+        "task": {"name": "own_layers:task", "stacks": False, "batch_size": 6},
+        "optimizer": {"name": "sgd", "lr": 0.01},
+    },
+}
 ASYNCHRONOUS = ("ad_psgd", "a2cid2")  # the machine decides who meets when: test_asynchronous.py
 
 
@@ -181,7 +192,7 @@ def run_all(rank, configs, ports, _):
 CASES = {
     name: CONFIG | changes | {"algorithm": {"name": name, **options}}
     for name, (options, changes) in METHODS.items()
-} | {name: CONFIG | changes for name, changes in (FAULTS | OPTIMIZERS).items()}
+} | {name: CONFIG | changes for name, changes in (FAULTS | OPTIMIZERS | OWN_MODELS).items()}
 
 
 @pytest.fixture(scope="module")

@@ -65,6 +65,19 @@ def test_engines_agree_over_a_whole_run(cluster, method):
     assert_agree(QUICKSTART, **METHODS[method], **changes)
 
 
+def test_engines_agree_on_a_model_with_python_state_whose_worker_is_replaced(cluster):
+    assert_agree(
+        QUICKSTART,
+        workers=3,
+        steps=12,
+        dtype="float64",
+        task={"name": "own_layers:task", "stacks": False, "batch_size": 6},
+        optimizer={"name": "sgd", "lr": 0.01},
+        faults=[{"kind": "kill", "worker": 1, "step": 6}],
+        **{"record.every": 3, "record.evaluate_every": 3},
+    )
+
+
 def test_engines_agree_on_batches_that_grow(cluster):
     sim, _ = assert_agree(
         QUICKSTART,

@@ -31,8 +31,10 @@ from decentral.records.storage import Storage, StorageError, Written
 from decentral.training.asynchronous_peer import PeerReplica
 from decentral.training.flat_model import FlatModel
 from decentral.training.joining import blank_state, change_workers, with_zeros
+from decentral.training.module_pass import ModulePass
 from decentral.training.replica import Replica
 from decentral.training.segment import Batches, Report, Segment, combine_reports
+from decentral.training.snapshot import Snapshot
 
 AT_THE_END = ("global_average", "record", "watch", "measure", "drift")  # of a segment
 CUT_SHORT = ("moved", "gradient_square", "variance")  # of a report: what nobody can repeat
@@ -68,6 +70,9 @@ class Member:
             kind = ShardedModel
         self._model = kind(experiment.task.model, experiment.dtype, device)
         self._parts = WorkerParts(experiment, number, self._model, part)
+        # A worker that a script lets join again has its old process, and must not remember that.
+        averaged = ModulePass(self._model, experiment.task).tensors
+        self._as_new = Snapshot(averaged, model=self._model.module, loss=experiment.task.loss)
         self._diagnostics = diagnostics_of(experiment, device)
         self._timeout = AdaptiveTimeout(config.patience, config.timeout_s)
         self._replica: Replica | PeerReplica | None = None
@@ -347,6 +352,7 @@ class Member:
             blank = blank_state(replica) if comm.rank == root else None
             blank = comm.share(blank, root, self._step)
             if is_new and blank is not None:
+                self._as_new.restore()
                 replica.load_state_dict(with_zeros(blank))
                 self._step, self._has_begun = meeting.step, True
             new = torch.tensor(is_new, device=self._model.device)
