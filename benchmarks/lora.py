@@ -1,6 +1,6 @@
 """What does fine-tuning with LoRA lose if two workers average only now and then?
 
-    pip install 'decentral[transformers]' peft
+    pip install 'transformers[torch]>=5.0' peft
     python benchmarks/lora.py --text book.txt --out benchmarks/results/lora.json
 
 They have the model, the adapters and the learning rate of examples/lora.py. `parallel_sgd` averages

@@ -1,6 +1,6 @@
 """Does decentral work on your GPUs? Run this first on a machine with 2, 4 or 8 of them.
 
-    pip install 'decentral[transformers]'
+    pip install 'transformers[torch]>=5.0'
     python benchmarks/on_gpus.py
 
 It takes at most 10 minutes, and prints a table to paste into an issue. Each check runs in processes

@@ -6,7 +6,7 @@ result.metrics, result.model, result.summary
 
 from typing import TYPE_CHECKING, Any
 
-from decentral.errors import RunError, StepError, UserError, WorkerError
+from decentral.errors import PeerError, RunError, StepError, UserError, WorkerError
 from decentral.released.programs import add_old_modules
 
 if TYPE_CHECKING:
@@ -21,11 +21,12 @@ if TYPE_CHECKING:
     from decentral.wrapper import wrap
     from decentral.wrapper.checkpoint import load, save
 
-__version__ = "0.2.0"
+__version__ = "0.3.0"
 __all__ = [
     "Bucket",
     "Comparison",
     "Config",
+    "PeerError",
     "Progress",
     "Result",
     "RunError",

@@ -39,6 +39,24 @@ class StepError(RuntimeError):
         return StepError, (self.rank, self.step, self.reason)
 
 
+class PeerError(StepError):
+    """An exchange with other workers has failed, for example because one of them has died.
+
+    peer: the worker at its other end; None for an all-reduce.
+    remaining_s: how much longer the worker would have waited for the others.
+    """
+
+    def __init__(
+        self, rank: int, step: int, peer: int | None, reason: str, remaining_s: float = 0.0
+    ):
+        super().__init__(rank, step, reason)
+        self.peer = peer
+        self.remaining_s = remaining_s
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return PeerError, (self.rank, self.step, self.peer, self.reason, self.remaining_s)
+
+
 def first_line(error: BaseException) -> str:
     """The first line of an error's message, to be quoted in a message of decentral."""
     return str(error).strip().split("\n")[0]

@@ -1,6 +1,6 @@
 """A training loop with Hugging Face Accelerate, and gossip between the processes.
 
-    pip install 'decentral[transformers]'
+    pip install 'transformers[torch]>=5.0'
     torchrun --nproc_per_node 2 examples/accelerated.py
 
 To go on after a stop, add --resume.

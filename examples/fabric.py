@@ -1,6 +1,6 @@
 """A training loop with Lightning Fabric, and gossip between the processes.
 
-    pip install 'decentral[lightning]'
+    pip install 'lightning>=2.5'
     python examples/fabric.py
 
 To go on after a stop, add --resume.

@@ -2,7 +2,7 @@
 
 Three workers of two processes, on one machine without a GPU:
 
-    pip install 'decentral[transformers]'
+    pip install 'transformers[torch]>=5.0'
     decentral launch examples/launched.py:train --workers 3 --processes-per-worker 2 text=book.txt
 
 Kill one of their processes, and look what happens. On a Ray cluster, with 8 GPUs for each worker:

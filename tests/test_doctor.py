@@ -75,7 +75,7 @@ WRONG = {
         seen(versions=VERSIONS | {"decentral": None}),
         B,
         "has no decentral, but most nodes have 0.1.0",
-        "pip install decentral==0.1.0",
+        "install decentral 0.1.0 from the same source",
     ),
     "an address of no interface": (
         seen(interface=None),

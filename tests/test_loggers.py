@@ -89,7 +89,7 @@ def test_a_missing_package_is_named_with_the_command_that_installs_it(
     monkeypatch.delitem(sys.modules, LOGGERS[name][0], raising=False)
     monkeypatch.setitem(sys.modules, package, None)
     config = load(quick | {"loggers": [name], "engine": "ray"})
-    with pytest.raises(UserError, match=rf"{package}.*pip install 'decentral\[{name}\]'"):
+    with pytest.raises(UserError, match=rf"{package}.*-m pip install .*'{name}"):
         build(config, tmp_path)
 
 

@@ -17,6 +17,7 @@ import yaml
 from test_cli import call
 
 import decentral
+from decentral import PeerError
 from decentral.checkpoints import Checkpoints
 from decentral.config.reading import load
 from decentral.coordinator import Coordinator
@@ -25,7 +26,6 @@ from decentral.engines.ray import RayEngine, on_member
 from decentral.errors import WorkerError
 from decentral.experiment import build
 from decentral.network import organizer
-from decentral.network.peer import PeerError
 from decentral.network.timeout import AdaptiveTimeout
 from decentral.records.storage import Storage
 

@@ -9,9 +9,8 @@ from harness import N, Quadratic, replica_of
 from processes import run_on_ranks
 
 import decentral
-from decentral import UserError
+from decentral import PeerError, UserError
 from decentral.algorithms import PRESETS
-from decentral.network.peer import PeerError
 from decentral.training.pace import pace_of, trains
 from decentral.training.segment import Averaging, Segment
 

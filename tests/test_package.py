@@ -2,6 +2,8 @@
 
 import importlib.metadata
 import os
+import re
+import shlex
 import subprocess
 import sys
 import sysconfig
@@ -9,6 +11,8 @@ from pathlib import Path
 
 import pytest
 import yaml
+
+from decentral.imports import install_command
 
 ROOT = Path(__file__).parents[1]
 
@@ -65,3 +69,22 @@ def test_all_files_name_the_same_version():
     citation = yaml.safe_load((ROOT / "CITATION.cff").read_text())
     assert citation["version"] == version
     assert f"\n## {version}, " in (ROOT / "CHANGELOG.md").read_text()
+
+
+def test_no_install_command_asks_the_index_for_decentral_or_for_other_versions_than_it_needs():
+    project = (ROOT / "pyproject.toml").read_text()
+    folders = ("decentral", "docs", "examples", "benchmarks", "launch")
+    files = [*ROOT.glob("*.md"), *(path for name in folders for path in (ROOT / name).rglob("*"))]
+    texts = [path.read_text() for path in files if path.suffix in (".py", ".md", ".ipynb")]
+    commands = [found for text in texts for found in re.findall(r"pip install ([^`\n]*)", text)]
+    assert len(commands) > 20
+    for command in commands:
+        assert not re.match(r"['\"]?decentral", command)
+        for requirement in re.findall(r"'([^' ]+>=[\d.]+)'", command):
+            assert f'"{requirement}"' in project
+
+
+def test_a_message_installs_the_packages_of_an_extra_into_this_python():
+    words = [sys.executable, "-m", "pip", "install"]
+    assert shlex.split(install_command("datasets")) == [*words, "datasets>=4.0", "pillow>=10.0"]
+    assert shlex.split(install_command("ray")) == [*words, "ray[default]>=2.52"]

@@ -13,7 +13,7 @@ from test_cli import call
 
 
 def test_ci_runs_the_test_command_as_it_stands_here():
-    command = one_block(README, "bash", "bin/pytest").strip()
+    command = one_block(README, "bash", "&& pytest").strip()
     assert command in (ROOT / ".ci/run").read_text().splitlines()
 
 
@@ -41,7 +41,7 @@ def approximately(lines):
 
 @pytest.mark.system
 def test_the_quickstart_prints_what_the_readme_shows(tmp_path):
-    command = one_block(README, "bash", "quickstart.yaml\n").split(".venv/bin/decentral ")[-1]
+    command = one_block(README, "bash", "quickstart.yaml\n").split("&& decentral ")[-1]
     process = subprocess.run(
         [sys.executable, "-m", "decentral", *command.split(), "--out", str(tmp_path / "out")],
         cwd=ROOT,

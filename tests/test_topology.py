@@ -697,7 +697,7 @@ def test_without_matplotlib_the_error_says_what_to_install(tmp_path, monkeypatch
         return real(name, *args, **kwargs)
 
     monkeypatch.setattr(builtins, "__import__", without)
-    with pytest.raises(UserError, match=r"pip install 'decentral\[plot\]'"):
+    with pytest.raises(UserError, match=r"-m pip install 'matplotlib>="):
         plot(build(4, "ring"), tmp_path / "ring.png")
 
 

@@ -128,7 +128,7 @@ def test_fastest_weights_are_at_least_as_fast_as_the_others(file):
 
 def test_without_cvxpy_the_error_says_what_to_install(monkeypatch):
     monkeypatch.setitem(sys.modules, "cvxpy", None)
-    with pytest.raises(UserError, match=r"pip install 'decentral\[fastest\]'"):
+    with pytest.raises(UserError, match=r"-m pip install 'cvxpy>="):
         build(4, "ring", weights="fastest")
 
 

@@ -7,13 +7,13 @@ peer.py is one worker, [D], and exchanges tensors with the others. `Replica` cal
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from typing import Any, Literal, NamedTuple, Protocol
+from typing import Literal, NamedTuple, Protocol
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from decentral.errors import StepError
+from decentral.errors import PeerError
 from decentral.network.mixing import Mixing
 
 # How much of a large buffer to process at a time, measured with benchmarks/mixing.py. On a CPU it
@@ -101,23 +101,6 @@ def identity(message: Tensor) -> Tensor:
 # Earlier messages that may still be delivered late: (step, message), the oldest first, for each
 # call of `mix` within a step.
 History = dict[int, list[tuple[int, Tensor]]]
-
-
-class PeerError(StepError):
-    """An exchange failed: `peer` is the worker at its other end, None for an all-reduce.
-
-    remaining_s: how much longer the worker would have waited for the others.
-    """
-
-    def __init__(
-        self, rank: int, step: int, peer: int | None, reason: str, remaining_s: float = 0.0
-    ):
-        super().__init__(rank, step, reason)
-        self.peer = peer
-        self.remaining_s = remaining_s
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return PeerError, (self.rank, self.step, self.peer, self.reason, self.remaining_s)
 
 
 class Left(PeerError):

@@ -13,6 +13,7 @@ import torch.distributed as dist
 from scipy.sparse import csr_array
 from torch import Tensor
 
+from decentral.errors import PeerError
 from decentral.network.comm import (
     BLOCK_BYTES,
     Comm,
@@ -20,7 +21,6 @@ from decentral.network.comm import (
     Decode,
     Finish,
     Left,
-    PeerError,
     Pending,
     PendingMean,
     accumulation_dtype,

@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from decentral.errors import UserError
+from decentral.imports import install_command
 
 
 def load_columns(
@@ -20,7 +21,7 @@ def load_columns(
         import datasets
     except ImportError:
         raise UserError(
-            "data from Hugging Face need a package; pip install 'decentral[datasets]'", "task.data"
+            f"data from Hugging Face need a package; {install_command('datasets')}", "task.data"
         ) from None
     try:
         rows: Any = datasets.load_dataset(path, subset, split=split)

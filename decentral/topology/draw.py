@@ -14,6 +14,7 @@ import networkx as nx
 import numpy as np
 
 from decentral.errors import UserError
+from decentral.imports import install_command
 from decentral.topology.core import Topology
 from decentral.topology.layout import place
 from decentral.topology.theory import beta
@@ -174,7 +175,7 @@ def plot(topology: Topology, path: str | Path) -> None:
         from matplotlib.figure import Figure
     except ImportError as error:
         raise UserError(
-            "a picture needs matplotlib, which is not installed; pip install 'decentral[plot]'"
+            f"a picture needs matplotlib, which is not installed; {install_command('plot')}"
         ) from error
 
     drawn = picture(topology, width=WIDTH if topology.period == 1 else PANEL)

@@ -9,6 +9,7 @@ from scipy.sparse import coo_array, csr_array, identity
 from scipy.sparse.csgraph import connected_components
 
 from decentral.errors import UserError
+from decentral.imports import install_command
 from decentral.topology.core import ROUND_OFF
 
 wrong_weights = partial(UserError, key="topology.weights")
@@ -83,7 +84,7 @@ def max_degree(graph: nx.Graph) -> csr_array:
 
 
 def fastest(graph: nx.Graph) -> csr_array:
-    """The symmetric weights that mix fastest on this graph. Needs `decentral[fastest]`.
+    """The symmetric weights that mix fastest on this graph. Needs cvxpy.
 
     They are the W >= 0 on these links with the smallest ||W - J||_2, for up to 64 workers.
     A convex problem in the weights w of the links: W = I - B diag(w) B', B the incidence matrix,
@@ -103,8 +104,8 @@ def fastest(graph: nx.Graph) -> csr_array:
         import cvxpy  # pyright: ignore[reportMissingImports]
     except ImportError as error:
         raise wrong_weights(
-            "fastest weights need cvxpy, which is not installed; pip install 'decentral[fastest]', "
-            "or use weights: metropolis"
+            "fastest weights need cvxpy, which is not installed; use weights: metropolis, or"
+            f" {install_command('fastest')}"
         ) from error
     ends = np.array(graph.edges(), dtype=np.int64)
     links = np.arange(len(ends))

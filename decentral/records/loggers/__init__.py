@@ -14,6 +14,7 @@ from typing import Any, Protocol
 from decentral.config.options import bind, choose
 from decentral.config.schema import Config
 from decentral.errors import UserError
+from decentral.imports import install_command
 from decentral.records.run_directory import Record, open_file, write_atomically
 
 LOGGERS = {  # module and class
@@ -61,7 +62,7 @@ def build(config: Config, directory: Path | None) -> dict[str, Logger]:
             loggers[name] = kind(config, directory, **options)
         except ModuleNotFoundError as error:
             raise UserError(
-                f"{name} needs the package {error.name}; pip install 'decentral[{name}]'",
+                f"{name} needs the package {error.name}; {install_command(name)}",
                 key,
             ) from None
     return loggers

@@ -50,11 +50,14 @@ def _versions(seen: Seen) -> Iterator[Finding]:
         if not known:
             continue
         usual = known.most_common(1)[0][0]
-        install = "use Python " if package == "python" else f"pip install {package}=="
+        install = {
+            "python": f"use Python {usual}",
+            "decentral": f"install decentral {usual} from the same source as on the other nodes",
+        }.get(package, f"pip install {package}=={usual}")
         for address, version in versions.items():
             if version != usual:
                 has = f"has {package} {version}" if version else f"has no {package}"
-                remedy = f"{install}{usual} there, and start Ray there again"
+                remedy = f"on this node, {install}, and start Ray again"
                 yield Finding(True, address, f"{has}, but most nodes have {usual}", remedy)
 
 

@@ -17,6 +17,7 @@ import numpy as np
 
 from decentral.config.options import choose
 from decentral.errors import UserError
+from decentral.imports import install_command
 from decentral.records.run_directory import atomic
 from decentral.tools.figure import parts
 from decentral.tools.figure.parts import Part
@@ -54,7 +55,7 @@ try:
     from decentral.tools.report import plot
 except ImportError as error:
     raise UserError(
-        "a figure needs matplotlib, which is not installed; pip install 'decentral[plot]'"
+        f"a figure needs matplotlib, which is not installed; {install_command('plot')}"
     ) from error
 
 __all__ = ["figure", "write"]

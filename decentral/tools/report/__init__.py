@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from decentral.errors import UserError
+from decentral.imports import install_command
 from decentral.records.run_directory import write_atomically
 from decentral.tools.report import (
     choice,
@@ -106,7 +107,7 @@ def write(
             except ImportError:
                 note(
                     "PNG and SVG files need matplotlib, which is not installed;"
-                    " pip install 'decentral[plot]'"
+                    f" {install_command('plot')}"
                 )
             else:
                 if len(made) > MOST_DRAWN:
