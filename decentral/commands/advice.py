@@ -2,12 +2,12 @@
 
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 from typer import Argument, Option
 
-from decentral.commands.options import check_types, fields, with_options
+from decentral.commands.plan import plan
 from decentral.commands.shared import (
     AsJson,
     console,
@@ -122,61 +122,10 @@ def doctor(
         raise typer.Exit(1)
 
 
-@app.command(
+app.command(
     epilog="Example: decentral plan --workers 16 --bandwidth-gbps 1 --latency-ms 0.5"
     " --parameters 25.5e6 --compute-ms 146"
-)
-@with_options(fields("tools/plan/options.py"), workers="--workers -n")
-def plan(
-    words: Annotated[
-        list[str] | None,
-        Argument(
-            metavar="[KEY=VALUE ...]",
-            help="With --task: keys of its config, such as task.batch_size=16.",
-        ),
-    ] = None,
-    measure_config: Annotated[
-        Path | None,
-        Option(
-            "--measure",
-            metavar="CONFIG",
-            help="First measure the cluster with the workers and the task of this config, and write"
-            " the result to the --cluster file.",
-        ),
-    ] = None,
-    top: Annotated[int, Option(min=1, help="Rows to show.")] = 12,
-    as_json: AsJson = False,
-    **values: Any,
-) -> None:
-    """Rank methods, topologies and periods by training time on your network.
-
-    With --task and --target, the simulator finds the time to the target. With --epochs or --steps,
-    the rank is by total time. With none of them, it is by the time of a step; of the methods whose
-    step is at most 10% longer than the shortest, the one that needs the fewest steps comes first.
-
-    With --hosts, it plans the training of a language model on machines with slow links, such as
-    decentral plan --hosts 8 --gpus-per-host 8 --wan-gbps 1 --parameters 1.3e9
-    """
-    from decentral.config.reading import parse_overrides
-    from decentral.tools.plan import planning, show_hosts, show_plan
-    from decentral.tools.plan.options import PlanOptions
-
-    options = check_types(PlanOptions, changes=parse_overrides(words or []), **values)
-    find_user_code()
-    if measure_config is not None:
-        from decentral.tools.measure import measure_for_plan
-
-        planning.check(options)  # before the measurement, which takes a minute
-        measure_for_plan(measure_config, options.cluster, say_on_stderr)
-    with errors.status("planning"):  # shown on a terminal only
-        made = planning.plan(options, say_on_stderr)
-    if isinstance(made, planning.HostPlan):
-        print_result(as_json, made.json(), *show_hosts.tables(made, top))
-        return
-    print_result(as_json, made.json(), *show_plan.tables(made, top))
-    if options.write is not None:
-        made.write(options.write)
-        say_on_stderr(f"written to {options.write}")
+)(plan)
 
 
 @app.command(epilog="Example: decentral methods gossip_pga d2")

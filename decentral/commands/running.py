@@ -9,7 +9,6 @@ import typer
 from rich.table import Table
 from typer import Argument, Option
 
-from decentral.commands.options import parameters, with_options
 from decentral.commands.shared import (
     Words,
     console,
@@ -88,7 +87,6 @@ def _summary_table(summary: dict[str, Any]) -> Table:
 @app.command(
     epilog="Example: decentral launch train.py:train --workers 8 --gpus-per-worker 8 --address auto"
 )
-@with_options(parameters("launch", "launcher/__init__.py"))
 @ignoring_closed_output()
 def launch(
     context: typer.Context,
@@ -99,18 +97,67 @@ def launch(
             help="A function that takes a worker, and its other arguments.",
         ),
     ] = None,
+    processes_per_worker: Annotated[
+        int | None,
+        Option(
+            help="Processes that train one model together; by default one for each GPU, or one."
+        ),
+    ] = None,
+    gpus_per_worker: Annotated[
+        float, Option(help="GPUs of each worker; with 0.25, four workers share one.")
+    ] = 0,
+    cpus_per_worker: Annotated[
+        float | None,
+        Option(help="CPUs that Ray reserves for each worker; by default one for each process."),
+    ] = None,
+    sizes: Annotated[
+        list[str],
+        Option(
+            help="How many times the processes, GPUs and CPUs above each worker has, such as 1,2"
+            " if the second of two has twice as many. May be repeated."
+        ),
+    ] = [],
+    address: Annotated[
+        str | None,
+        Option(help="Of a Ray cluster, or auto; by default one is started on this machine."),
+    ] = None,
+    on_worker_failure: Annotated[
+        str,
+        Option(
+            help="If a worker is lost, start another in its place (replace), go on without it"
+            " (shrink), or stop."
+        ),
+    ] = "replace",
+    min_workers: Annotated[
+        int | None,
+        Option(
+            help="Start with as many workers as fit, but at least so many; others join when"
+            " there is room. With fewer the run stops."
+        ),
+    ] = None,
+    save_every: Annotated[
+        int | None, Option(help="Steps between checkpoints; by default one is written at the end.")
+    ] = None,
+    record_every: Annotated[int, Option(help="Steps between records.")] = 10,
+    seed: Annotated[
+        int, Option(help="Of the order of the data, and of each worker's random numbers.")
+    ] = 0,
+    loggers: Annotated[
+        list[str],
+        Option(help="Where records go too, as in a config, such as tensorboard. May be repeated."),
+    ] = [],
     workers: Annotated[int | None, Option(help="Models that train side by side.")] = None,
     out: Annotated[Path | None, Option(help="New run directory; default: runs/NAME-TIME.")] = None,
     resume: Annotated[
         Path | None,
         Option(help="Directory of a run to continue. What you leave out stays as it was."),
     ] = None,
-    **options: Any,
 ) -> None:
     """Run a training loop of your own on workers that may be lost and replaced.
 
     docs/wrapper.md shows how to write it.
     """
+    options = {k: v for k, v in locals().items() if k not in ("context", "words", "out", "resume")}
     if resume is not None and out is not None:
         raise UserError("names the folder already; remove --out", "--resume")
     from decentral.config.reading import parse_overrides
@@ -118,8 +165,6 @@ def launch(
     sources = {name: context.get_parameter_source(name) for name in options}
     typed = [name for name, source in sources.items() if source and source.name == "COMMANDLINE"]
     given = {name: options[name] for name in typed}
-    if workers is not None:
-        given["workers"] = workers
     if "sizes" in given:
         given["sizes"] = parse_overrides([f"sizes=[{','.join(given['sizes'])}]"])["sizes"]
     if "loggers" in given:
@@ -127,7 +172,7 @@ def launch(
             parse_overrides([f"loggers={word}"])["loggers"] for word in given["loggers"]
         ]
     find_user_code()
-    if options["address"] is None:
+    if address is None:
         from decentral.engines.fork_server import LAUNCHED, start_early
 
         start_early(LAUNCHED)

@@ -1,0 +1,183 @@
+"""The command `plan`, which ranks methods for a network. tools/plan has what it does."""
+
+from pathlib import Path
+from typing import Annotated
+
+from typer import Argument, Option
+
+from decentral.commands.shared import AsJson, errors, find_user_code, print_result, say_on_stderr
+
+OF_THE_COMMAND = "words", "measure_config", "top", "as_json"  # the others are options of the plan
+
+
+def plan(
+    words: Annotated[
+        list[str] | None,
+        Argument(
+            metavar="[KEY=VALUE ...]",
+            help="With --task: keys of its config, such as task.batch_size=16.",
+        ),
+    ] = None,
+    cluster: Annotated[
+        Path | None,
+        Option(
+            help="A graph file of the cluster: its workers, and its links with latency and"
+            " bandwidth."
+        ),
+    ] = None,
+    workers: Annotated[
+        int | None,
+        Option(
+            "--workers",
+            "-n",
+            help="Number of workers, if all links are equal and there is no --cluster.",
+        ),
+    ] = None,
+    latency_ms: Annotated[
+        float | None,
+        Option(
+            help="One-way latency of a link. With --cluster: of links for which the file has none."
+        ),
+    ] = None,
+    bandwidth_gbps: Annotated[
+        float | None,
+        Option(help="Bandwidth of a link. With --cluster: of links for which the file has none."),
+    ] = None,
+    all_reduce_gbps: Annotated[
+        float | None,
+        Option(help="Bandwidth that an all-reduce reaches; by default that of a link."),
+    ] = None,
+    all_reduce_ms: Annotated[
+        float | None, Option(help="Measured time of an all-reduce of this model over all workers.")
+    ] = None,
+    exchange_ms: Annotated[
+        float | None, Option(help="Measured time to exchange this model with one neighbour.")
+    ] = None,
+    compute_ms: Annotated[
+        float | None, Option(help="Time that a worker computes for one step.")
+    ] = None,
+    hosts: Annotated[
+        int | None,
+        Option(help="Machines that train a language model. The GPUs of each share one model."),
+    ] = None,
+    gpus_per_host: Annotated[int, Option(help="With --hosts: GPUs in each machine.")] = 8,
+    wan_gbps: Annotated[
+        float | None, Option(help="With --hosts: bandwidth of each machine's link to the others.")
+    ] = None,
+    tokens: Annotated[
+        float | None,
+        Option(help="With --hosts: tokens of the training; by default 20 for each parameter."),
+    ] = None,
+    tokens_per_step: Annotated[
+        float, Option(help="With --hosts: tokens in a step of all machines together.")
+    ] = 1048576,
+    gpu_tflops: Annotated[
+        float,
+        Option(
+            help="With --hosts: peak speed of a GPU; the default is an H100 in bfloat16. Not"
+            " needed with --compute-ms."
+        ),
+    ] = 989,
+    utilization: Annotated[
+        float,
+        Option(
+            help="With --hosts: share of the peak speed that training reaches. Not needed with"
+            " --compute-ms."
+        ),
+    ] = 0.4,
+    price_per_gb: Annotated[
+        float,
+        Option(
+            help="With --hosts: dollars for a GB that leaves a bucket; the default is that of"
+            " Amazon S3 to the internet."
+        ),
+    ] = 0.09,
+    steps: Annotated[
+        int | None, Option(help="Steps of the training. Ranks by their total time.")
+    ] = None,
+    data: Annotated[
+        str, Option(help="Whether the workers' data are similar (iid) or differ (non_iid).")
+    ] = "iid",
+    epochs: Annotated[
+        list[str],
+        Option(
+            help="METHOD=NUMBER: epochs that a method needs to the target, if you know them. May"
+            " be repeated; needs --samples and --batch."
+        ),
+    ] = [],
+    samples: Annotated[int | None, Option(help="Samples in an epoch.")] = None,
+    batch: Annotated[int | None, Option(help="Samples in a step of all workers.")] = None,
+    parameters: Annotated[
+        float | None,
+        Option(help="Number of the model's parameters, such as 25.5e6. Not needed with --task."),
+    ] = None,
+    dtype: Annotated[str, Option(help="Precision of the parameters.")] = "float32",
+    method: Annotated[list[str], Option(help="Consider only this method. May be repeated.")] = [],
+    topology: Annotated[
+        list[str], Option(help="Consider only this topology. May be repeated.")
+    ] = [],
+    period: Annotated[
+        list[int],
+        Option(help="Consider only this number of steps between global averages. May be repeated."),
+    ] = [],
+    task: Annotated[
+        str | None, Option(help="Task to train in a search, or to write a config for.")
+    ] = None,
+    target: Annotated[
+        str | None,
+        Option(help="Search for what reaches this first: accuracy=0.95 or loss=0.2. Needs --task."),
+    ] = None,
+    lr: Annotated[
+        list[float], Option(help="Learning rate to try in the search. May be repeated.")
+    ] = [0.1, 0.3, 1.0],
+    seeds: Annotated[int, Option(help="Seeds to try in the search.")] = 3,
+    max_steps: Annotated[int, Option(help="Steps after which a run of the search ends.")] = 400,
+    every: Annotated[int, Option(help="Steps between evaluations in the search.")] = 5,
+    jobs: Annotated[
+        int | None, Option(help="Processes of the search; by default one for each core.")
+    ] = None,
+    write: Annotated[
+        Path | None, Option(help="File to write the best config to. Needs --task.")
+    ] = None,
+    measure_config: Annotated[
+        Path | None,
+        Option(
+            "--measure",
+            metavar="CONFIG",
+            help="First measure the cluster with the workers and the task of this config, and write"
+            " the result to the --cluster file.",
+        ),
+    ] = None,
+    top: Annotated[int, Option(min=1, help="Rows to show.")] = 12,
+    as_json: AsJson = False,
+) -> None:
+    """Rank methods, topologies and periods by training time on your network.
+
+    With --task and --target, the simulator finds the time to the target. With --epochs or --steps,
+    the rank is by total time. With none of them, it is by the time of a step; of the methods whose
+    step is at most 10% longer than the shortest, the one that needs the fewest steps comes first.
+
+    With --hosts, it plans the training of a language model on machines with slow links, such as
+    decentral plan --hosts 8 --gpus-per-host 8 --wan-gbps 1 --parameters 1.3e9
+    """
+    values = {name: value for name, value in locals().items() if name not in OF_THE_COMMAND}
+    from decentral.config.reading import parse_overrides
+    from decentral.tools.plan import planning, show_hosts, show_plan
+    from decentral.tools.plan.options import checked_options
+
+    options = checked_options(changes=parse_overrides(words or []), **values)
+    find_user_code()
+    if measure_config is not None:
+        from decentral.tools.measure import measure_for_plan
+
+        planning.check(options)  # before the measurement, which takes a minute
+        measure_for_plan(measure_config, options.cluster, say_on_stderr)
+    with errors.status("planning"):  # shown on a terminal only
+        made = planning.plan(options, say_on_stderr)
+    if isinstance(made, planning.HostPlan):
+        print_result(as_json, made.json(), *show_hosts.tables(made, top))
+        return
+    print_result(as_json, made.json(), *show_plan.tables(made, top))
+    if options.write is not None:
+        made.write(options.write)
+        say_on_stderr(f"written to {options.write}")
