@@ -86,10 +86,6 @@ class StackedComm(Comm):
         if self._mixing.delays:
             x.copy_(self._mix_late(x.to(self._dtype), step))
             return
-        ring = product.ring_for(x)
-        if ring is not None and all_finite(x):
-            ring.mix_(x)
-            return
         if self._must_mend(x):
             x.copy_(self._mended(product, x.to(self._dtype)))
             return

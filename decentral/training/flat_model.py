@@ -4,7 +4,7 @@ import copy
 import itertools
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any, TypeAlias, TypeVar
 
 import torch
 from torch import Tensor, nn
@@ -14,6 +14,7 @@ from decentral.states import copy_to_host
 from decentral.training.module_copies import cast_module, copy_module
 
 T = TypeVar("T")
+Tensors: TypeAlias = tuple[Tensor, ...]
 
 
 class Layout:

@@ -9,9 +9,8 @@ from torch import Tensor
 from decentral.errors import UserError
 from decentral.tasks import Task
 from decentral.tasks.generators import seed_generators
-from decentral.training.flat_model import FlatModel, copy_tensors
+from decentral.training.flat_model import FlatModel, Tensors, copy_tensors
 from decentral.training.gradients import lower_precision
-from decentral.training.recording import Tensors
 
 
 class ModulePass:

@@ -5,7 +5,7 @@ With 8 workers and a small model, Python, vmap and autograd take longer than the
 
 import logging
 from collections import Counter
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 from dataclasses import dataclass
 
 import numpy as np
@@ -14,15 +14,15 @@ from torch import nn
 
 from decentral.errors import first_line
 from decentral.tasks import Task
-from decentral.training.recording import Function, Tensors, record
-from decentral.training.replay import Replay
-from decentral.training.small_products import Call
+from decentral.training.flat_model import Tensors, copy_tensors
 from decentral.training.snapshot import Snapshot
 
 log = logging.getLogger(__name__)
 
 CALLS_BEFORE = 50  # of a kind: to record one takes as long as about 40 calls save
 MOST_RECORDINGS = 8
+
+Function = Callable[..., Tensors]
 
 
 def is_known(task: Task, model: nn.Module) -> bool:
@@ -51,7 +51,7 @@ class Fixed:
         """`do(*arguments, *others)`. Its last results are copied to the places too."""
         results = do(*self.arguments, *others)
         if self.places:
-            torch._foreach_copy_(self.places, results[-len(self.places) :])
+            copy_tensors(results[-len(self.places) :], self.places)
         return results
 
 
@@ -87,9 +87,13 @@ class _Recorded:
     """The operations of `fixed.call(do, others)`, for these tensors or ones like them."""
 
     def __init__(self, do: Function, fixed: Fixed, others: Tensors):
+        # Only here, because they need private names of torch, which a later version may lack.
+        from decentral.training.recording import record
+        from decentral.training.replay import Replay
+
         self._others = tuple(tensor.clone() for tensor in others)
         self._replay = Replay(record(do, (*fixed.arguments, *self._others)))
-        self._bound: dict[Fixed, tuple[list[Call], Tensors]] = {}
+        self._bound: dict[Fixed, tuple[list[Callable[[], object]], Tensors]] = {}
 
     def __call__(self, fixed: Fixed, others: Tensors) -> Tensors:
         if fixed not in self._bound:

@@ -6,7 +6,7 @@ recording again.
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, UntypedStorage
@@ -15,8 +15,7 @@ from torch.multiprocessing.reductions import StorageWeakRef
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map_only
 
-Tensors: TypeAlias = tuple[Tensor, ...]
-Function: TypeAlias = Callable[..., Tensors]
+from decentral.training.flat_model import Tensors
 
 
 @dataclass(eq=False)
@@ -71,7 +70,7 @@ class Recording(NamedTuple):
     results: list[View]
 
 
-def record(do: Function, tensors: Tensors) -> Recording:
+def record(do: Callable[..., Tensors], tensors: Tensors) -> Recording:
     """The operations of `do(*tensors)` that its results need, without those that give constants.
 
     Raises RuntimeError if the next call may need other operations.

@@ -15,7 +15,8 @@ from torch import _VF, Tensor, UntypedStorage
 from torch._ops import OpOverload
 from torch.utils._pytree import tree_leaves, tree_map_only
 
-from decentral.training.recording import Memory, Operation, Recording, Tensors, View
+from decentral.training.flat_model import Tensors
+from decentral.training.recording import Memory, Operation, Recording, View
 from decentral.training.small_products import Call, Product, fastest_product, layout
 
 aten = torch.ops.aten

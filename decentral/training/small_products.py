@@ -16,12 +16,12 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from decentral.network.products import HAS_KERNELS
-
 Call: TypeAlias = Callable[[], object]
 # For batches of matrices a, b and out: the calls that compute out = a b.
 Product: TypeAlias = Callable[[Tensor, Tensor, Tensor], list[Call]]
 
+# Whether OpenBLAS has fast kernels for small matrices on this processor.
+HAS_KERNELS = torch.backends.cpu.get_cpu_capability() == "AVX512"
 # Multiplications in a batch. With fewer there is little to gain, and ways could agree by chance.
 LEAST_WORK = 2**15
 # Multiplications in the product of two matrices. With more, OpenBLAS starts threads of its own.

@@ -14,13 +14,12 @@ from decentral.tasks import Sampler, Task, fetch, read
 from decentral.tasks.generators import seed_torch
 from decentral.tasks.task import in_memory, least_target, targets
 from decentral.training.cuda_graph import CudaGraphs
-from decentral.training.flat_model import FlatModel, copy_tensors
+from decentral.training.flat_model import FlatModel, Tensors, copy_tensors
 from decentral.training.gradients import average_and_clip, gradient_variance
 from decentral.training.measurements import squared_norm
 from decentral.training.parallel_passes import ParallelPasses
 from decentral.training.pass_sizes import THREAD_BYTES, has_convolutions, workers_at_once
 from decentral.training.recorded_pass import Fixed, RecordedPasses, global_hooks, is_known
-from decentral.training.recording import Tensors
 from decentral.training.segment import Batches
 from decentral.training.snapshot import Snapshot
 from decentral.training.stacked_pass import StackedPass

@@ -12,9 +12,8 @@ from torch.autograd.graph import saved_tensors_hooks
 from torch.func import vmap
 
 from decentral.tasks import Task
-from decentral.training.flat_model import FlatModel
+from decentral.training.flat_model import FlatModel, Tensors
 from decentral.training.gradients import lower_precision
-from decentral.training.recording import Tensors
 from decentral.training.stacked_layers import StackedLayers
 
 Named = dict[str, Tensor]

@@ -17,10 +17,9 @@ from torch.overrides import TorchFunctionMode
 from decentral.errors import first_line
 from decentral.tasks import Task
 from decentral.tasks.generators import drawn_since, generator_states, seed_generators
-from decentral.training.flat_model import FlatModel
+from decentral.training.flat_model import FlatModel, Tensors
 from decentral.training.module_copies import copy_module, hooks_of
 from decentral.training.module_pass import ModulePass
-from decentral.training.recording import Tensors
 from decentral.training.snapshot import Snapshot, restoring
 from decentral.training.stacked_pass import StackedPass
 

@@ -3,9 +3,8 @@
 from collections.abc import Sequence
 
 from decentral.tasks import Task
-from decentral.training.flat_model import FlatModel
+from decentral.training.flat_model import FlatModel, Tensors
 from decentral.training.module_pass import ModulePass
-from decentral.training.recording import Tensors
 from decentral.training.snapshot import Snapshot
 
 

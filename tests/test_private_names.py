@@ -1,0 +1,97 @@
+"""Private names of torch and Ray: few files use them, and tricks for speed work without them."""
+
+import ast
+import importlib
+import re
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+from runs import same_model
+
+import decentral
+from decentral.training.optimizer_without_compiler import without_compiler
+
+PACKAGE = Path(decentral.__file__).parent
+# Each file, with what it needs them for.
+ALLOWED = {
+    "compatibility.py": "the base class of norms",
+    "engines/ray_cluster.py": "starts a cluster that only this user can reach",
+    "engines/state_files.py": "pytree",
+    "evaluation/averaged_model.py": "the base class of BatchNorm",
+    "network/agreement.py": "the default store",
+    "network/transport.py": "groups of our own, with several connections",
+    "records/loggers/tensorboard.py": "hyperparameters in the run's own file",
+    "states.py": "pytree",
+    "training/flat_model.py": "copies many tensors at once, also shards",
+    "training/joining.py": "pytree",
+    "training/module_copies.py": "the hooks of parameters",
+    "training/optimizer_without_compiler.py": "a trick for speed, with a fallback",
+    "training/pass_sizes.py": "the base class of convolutions",
+    "training/recording.py": "a trick for speed, with a fallback",
+    "training/replay.py": "a trick for speed, with a fallback",
+    "training/snapshot.py": "notices writes into large tensors",
+    "wrapper/checkpoint.py": "pytree",
+    "wrapper/islands.py": "the names of process groups",
+    "wrapper/model.py": "shards, and buffers that are not persistent",
+    "wrapper/optimizer.py": "unscales gradients",
+    "wrapper/user_optimizers.py": "the optimizer of Lightning",
+}
+
+
+def is_private(name):
+    return re.match("_[a-zA-Z]", name) is not None
+
+
+def private_names(tree, own):
+    """Those that a module imports from torch or Ray, or uses on an object of a foreign class."""
+    for node in ast.walk(tree):
+        if isinstance(node, ast.ImportFrom) and node.module.startswith(("torch", "ray")):
+            yield from filter(is_private, [*node.module.split("."), *(a.name for a in node.names)])
+        elif isinstance(node, ast.Attribute) and is_private(node.attr) and node.attr not in own:
+            yield node.attr
+        elif isinstance(node, ast.Call) and ast.unparse(node.func) in ("getattr", "hasattr"):
+            name = getattr(node.args[1], "value", None)
+            if isinstance(name, str) and is_private(name) and name not in own:
+                yield name
+
+
+def defined_names(tree):
+    for node in ast.walk(tree):
+        if isinstance(node, ast.FunctionDef | ast.ClassDef):
+            yield node.name
+        elif isinstance(getattr(node, "ctx", None), ast.Store):
+            if isinstance(node, ast.Name):
+                yield node.id
+            elif isinstance(node, ast.Attribute) and ast.unparse(node.value) == "self":
+                yield node.attr
+
+
+@pytest.mark.slow
+def test_only_these_files_use_private_names():
+    trees = {path: ast.parse(path.read_text()) for path in PACKAGE.rglob("*.py")}
+    own = {name for tree in trees.values() for name in defined_names(tree)}
+    own |= {"_replace", "_asdict", "_fields", "_exit", "_repr_mimebundle_"}  # these are public
+    found = {path for path, tree in trees.items() if any(private_names(tree, own))}
+    assert sorted(str(path.relative_to(PACKAGE)) for path in found) == sorted(ALLOWED)
+
+
+@pytest.mark.slow
+def test_without_the_names_that_replay_needs_a_run_is_the_same(quick, monkeypatch, caplog):
+    monkeypatch.setattr("decentral.training.recorded_pass.CALLS_BEFORE", 2)
+    expected = decentral.run(quick)
+    for name in [name for name in sys.modules if name.endswith((".recording", ".replay"))]:
+        monkeypatch.delitem(sys.modules, name)
+    monkeypatch.delattr(
+        importlib.import_module("torch.utils._python_dispatch"), "TorchDispatchMode"
+    )
+    with caplog.at_level("INFO", "decentral"):
+        assert same_model(decentral.run(quick), expected)
+    assert "passes cannot be recorded: cannot import name 'TorchDispatchMode'" in caplog.text
+
+
+def test_without_the_names_of_its_hooks_an_optimizer_is_torchs_own(monkeypatch):
+    assert without_compiler.__wrapped__(torch.optim.SGD) is not torch.optim.SGD
+    monkeypatch.delattr(sys.modules["torch.optim.optimizer"], "_global_optimizer_pre_hooks")
+    assert without_compiler.__wrapped__(torch.optim.SGD) is torch.optim.SGD
