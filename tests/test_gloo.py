@@ -4,15 +4,17 @@ import os
 import socket
 import struct
 from datetime import timedelta
+from unittest import mock
 
 import pytest
+import torch
 import torch.distributed as dist
 from processes import run_on_ranks
 
 from decentral.network import gloo
 from decentral.network.agreement import default_store
 from decentral.network.own_sockets import SO_MAX_PACING_RATE, OwnSockets
-from decentral.network.transport import Transport, for_distance
+from decentral.network.transport import Transport, connections_of, for_distance, open_group
 
 pytestmark = pytest.mark.skipif(
     not hasattr(os, "SCHED_BATCH"), reason="only Linux has these scheduling policies"
@@ -71,3 +73,19 @@ def test_connections_of_distant_workers_send_no_bursts():
     for opened, unpaced in run_on_ranks(2, unpaced_connections, 0.1):
         assert opened > 1
         assert unpaced == 0
+
+
+def on_two_interfaces(rank: int) -> tuple[list[int], float]:
+    """Connections of groups that ask for 1 and for 3, and a sum over the second."""
+    timeout, total = timedelta(seconds=60), torch.tensor([rank + 1.0])
+    with mock.patch.dict(os.environ, GLOO_SOCKET_IFNAME="lo,lo"):
+        stores = {count: dist.PrefixStore(f"{count}", default_store()) for count in (1, 3)}
+        groups = [open_group(s, rank, 2, timeout, connections=c) for c, s in stores.items()]
+    groups[1].allreduce([total]).wait()
+    dist.barrier()
+    return [connections_of(group) for group in groups], float(total)
+
+
+@pytest.mark.slow
+def test_gloo_connects_on_each_interface_that_the_user_names():
+    assert run_on_ranks(2, on_two_interfaces) == [([2, 3], 3.0)] * 2

@@ -450,12 +450,12 @@ def open_group(
     Its processes meet in `store`. The connections of gloo close once nobody refers to the group;
     those of nccl need its `abort`.
 
-    connections: of gloo, from each process to each other one.
+    connections: of gloo, from each process to each other one; at least one for each interface.
     """
     group = dist.ProcessGroup(store, rank, n)
     options = _Gloo._Options()
-    options._timeout, options._threads = timeout, 2 * connections
-    options._devices = [_device() for _ in range(connections)]
+    devices = _devices(connections)
+    options._timeout, options._threads, options._devices = timeout, 2 * len(devices), devices
     gloo = dist.ProcessGroupGloo(dist.PrefixStore("cpu", store), rank, n, options)
     kinds = dist.ProcessGroup.BackendType
     group._set_default_backend(kinds.GLOO)
@@ -475,12 +475,13 @@ def open_group(
     return group
 
 
-def _device() -> Any:
-    """Where gloo opens connections: as it finds by itself for a group with one."""
-    interface = os.environ.get("GLOO_SOCKET_IFNAME")
-    if interface:
-        return _Gloo.create_device(interface=interface)
-    return _Gloo.create_default_device()
+def _devices(connections: int) -> list[Any]:
+    """Where gloo opens connections: on the interfaces that torch would take, in turn."""
+    names = [name for name in os.environ.get("GLOO_SOCKET_IFNAME", "").split(",") if name]
+    if not names:
+        return [_Gloo.create_default_device() for _ in range(connections)]
+    count = max(connections, len(names))
+    return [_Gloo.create_device(interface=names[n % len(names)]) for n in range(count)]
 
 
 def for_distance(
