@@ -582,9 +582,24 @@ def test_a_site_that_starts_again_keeps_its_optimizer_and_takes_the_model_of_all
     again = nn.Linear(2, 1)
     own = torch.optim.Adam(again.parameters(), lr=0.1)
     own.load_state_dict(optimizer.state_dict())
-    joined(tmp_path, again, lambda *_, lr: own).close()
+    resumed = joined(tmp_path, again, lambda *_, lr: own)
+    resumed.close()
+    assert resumed.steps == 1
     assert own.state[again.weight]["exp_avg"].tolist() == [pytest.approx([0.1, 0.1])]
     torch.testing.assert_close([model.weight, again.weight], [trained] * 2)
+
+
+@pytest.mark.usefixtures("alone")
+def test_a_site_says_that_it_does_not_take_an_outer_momentum(tmp_path, caplog):
+    model = nn.Linear(2, 1)
+    joined(tmp_path / "first", model, torch.optim.Adam).close()  # which opens a group of one
+    worker = decentral.wrap(model, torch.optim.Adam(model.parameters()), "diloco", period=1)
+    take_step(model, worker)
+    own = torch.optim.Adam(model.parameters())
+    own.load_state_dict(worker.state_dict())
+    joined(tmp_path / "second", model, lambda *_, lr: own).close()
+    assert "not what a method has stored in it" in caplog.text
+    assert own.state[model.weight].keys() == {"step", "exp_avg", "exp_avg_sq"}
 
 
 @pytest.mark.usefixtures("alone")

@@ -294,6 +294,8 @@ def test_one_worker_alone_trains_as_the_bare_optimizer_does(group_of_one, make, 
     assert states[1]["param_groups"] == states[0]["param_groups"]
     for state in states[1]["state"].values():  # where the method keeps its own state
         assert state.pop("decentral_progress")[2] == 6, "steps"
+        for key in [key for key in state if key.startswith("decentral_number_")]:
+            del state[key]
     states[1]["state"] = {number: s for number, s in states[1]["state"].items() if s}
     torch.testing.assert_close(states[1]["state"], states[0]["state"], rtol=1e-12, atol=1e-12)
 
@@ -434,6 +436,18 @@ REFUSED: dict[str, dict[str, Any]] = {
         "algorithm": "gossip_sgd",
         "topology": {"name": "ring", "degree": 2},
     },
+    r"^perod: neither wrap nor local_sgd .*did you mean 'period'": {
+        "algorithm": "local_sgd",
+        "period": 2,
+        "perod": None,
+    },
+    "^algorithm.outer.bta: slowmo takes no option": {
+        "algorithm": {"name": "local_sgd", "period": 2, "outer": {"name": "slowmo", "bta": None}},
+    },
+    "^topology.wieghts: ring takes no option": {
+        "algorithm": "gossip_sgd",
+        "topology": {"name": "ring", "wieghts": None},
+    },
     "'ring'": {"algorithm": "gossip_sgd", "topology": "rign"},
     "buffers: must be": {"algorithm": "parallel_sgd", "buffers": "recalibrate"},
     "timeout_s: must be above": {"algorithm": "parallel_sgd", "timeout_s": 0},
@@ -459,6 +473,16 @@ def test_what_does_not_fit_is_refused(group_of_one, told):
     optimizer = options.pop("make")(model)
     with pytest.raises(decentral.UserError, match=told):
         decentral.wrap(model, optimizer, **options)
+
+
+def test_none_leaves_out_an_option_of_any_method(group_of_one):
+    def own(rounds: int | None = 3):
+        return decentral.algorithms.PRESETS["local_sgd"](rounds)
+
+    unset = {"lr": None, "wire": None, "delay": None, "rounds": None}
+    for method, period in ({"name": "diloco", "period": None}, 500), ({"name": own}, 3):
+        model, options = network(), unset if period == 3 else {"delay": None}
+        assert decentral.wrap(model, sgd(model), method, **options).period == period
 
 
 def test_a_wrapper_needs_a_group_of_workers():

@@ -121,6 +121,47 @@ def test_the_extra_state_of_a_module_is_saved(group_of_one, tmp_path):
         decentral.save(tmp_path / "last", model, wrapped(model))
 
 
+class Caching(nn.Linear):
+    """A layer with empty tensors, of which one may grow, and extra state that is a tensor."""
+
+    def __init__(self) -> None:
+        super().__init__(2, 1)
+        self.nothing = nn.Parameter(torch.empty(0, 3))
+        self.register_buffer("unused", torch.empty(0))
+        self.register_buffer("cache", torch.empty(0, dtype=torch.int64))
+        self.seen = torch.empty(0)
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        return super().forward(x) + self.nothing.sum()
+
+    def get_extra_state(self) -> Any:
+        return self.seen
+
+    def set_extra_state(self, state: Any) -> None:
+        self.seen = state
+
+    def _load_from_state_dict(self, state: dict[str, Any], *others: Any) -> None:
+        self.cache = torch.empty_like(state["cache"])
+        super()._load_from_state_dict(state, *others)
+
+
+@pytest.mark.parametrize(("saved", "present"), [(0, 0), (3, 0), (0, 3)])
+def test_empty_tensors_are_saved(group_of_one, tmp_path, saved, present):
+    model, other = Caching(), Caching()
+    optimizers = wrapped(model), wrapped(other)
+    model(torch.ones(2)).backward()
+    optimizers[0].step()
+    model.cache, model.seen = torch.arange(saved), torch.ones(saved)
+    other.cache = torch.arange(present)
+    decentral.save(tmp_path / "last", model, optimizers[0]).result()
+    decentral.load(tmp_path / "last", other, optimizers[1])
+    for each, optimizer in zip((model, other), optimizers, strict=True):
+        optimizer.zero_grad()
+        each(torch.ones(2)).backward()
+        optimizer.step()
+    torch.testing.assert_close(other.state_dict(), model.state_dict(), rtol=0, atol=0)
+
+
 def test_a_kill_at_any_moment_leaves_a_complete_checkpoint(group_of_one, tmp_path, monkeypatch):
     """The folder is copied whenever `save` is about to rename or remove something."""
     model, moments = nn.Linear(2, 1), []

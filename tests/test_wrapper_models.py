@@ -89,24 +89,6 @@ def test_what_would_train_wrongly_is_refused(case):
         assert REFUSED[case] in told
 
 
-def in_ddp(rank):
-    """The same run with a plain model, and with one that a trainer has put into DDP."""
-    ends = []
-    for wrapped in (False, True):
-        model = network()
-        run = nn.parallel.DistributedDataParallel(model) if wrapped else model
-        optimizer = decentral.wrap(run, adamw(model), "local_sgd", period=3)
-        ends.append(train(rank, run, optimizer, 0, 5))
-    return ends
-
-
-def test_ddp_over_the_workers_is_turned_off():
-    ends = run_on_ranks(2, in_ddp)
-    for plain, wrapped in ends:
-        torch.testing.assert_close(wrapped, plain, rtol=1e-12, atol=1e-12)
-    assert not torch.equal(ends[0][0], ends[1][0]), "each follows its own gradients"
-
-
 def clipped(rank, kind, clip, scales=False):
     """The weights after steps that clip the mean of two batches' gradients, and the bytes sent."""
     model = network()

@@ -8,6 +8,7 @@ import torch
 import torch.distributed as dist
 from processes import run_on_ranks
 from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
 
 import decentral
 from decentral import topology as topologies
@@ -169,6 +170,126 @@ def test_fabric_unscales_gradients_if_it_has_the_optimizer(group_of_one):
         wrapped.step()
     fabric.setup_optimizers(wrapped).step()
     torch.testing.assert_close(module.weight, expected.weight - 0.1)
+
+
+def clipped_by(library, wrap):
+    """The weights after steps in mixed precision, with clipping. One step has an infinity."""
+    model, batches = model_and_batches()
+    batches[1, 0, 0] = torch.inf
+    if library == "fabric":
+        fabric = scaled_fabric()
+        model = fabric.setup_module(model)
+        optimizer = fabric.setup_optimizers(wrap(model, torch.optim.SGD(model.parameters(), 0.1)))
+        for batch in batches[:4]:
+            optimizer.zero_grad()
+            fabric.backward(model(batch).square().mean())
+            fabric.clip_gradients(model, optimizer, max_norm=0.1, error_if_nonfinite=False)
+            optimizer.step()
+        return [*model.parameters()]
+    lightning = pytest.importorskip("lightning.pytorch")
+
+    class Module(lightning.LightningModule):
+        def configure_optimizers(self):
+            return wrap(self, torch.optim.SGD(self.parameters(), 0.1))
+
+        def training_step(self, batch, _):
+            return self.model(batch).float().square().mean()
+
+    module, scaler = Module(), torch.amp.GradScaler("cpu", init_scale=64.0)
+    module.model = model
+    precision = lightning.plugins.MixedPrecision("16-mixed", "cpu", scaler)
+    options = {"accelerator": "cpu", "max_epochs": 1, "gradient_clip_val": 0.1, "barebones": True}
+    lightning.Trainer(plugins=precision, **options).fit(module, iter(batches[:4]))
+    return [*model.parameters()]
+
+
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("library", ["fabric", "trainer"])
+def test_lightning_clips_in_mixed_precision_as_without_wrap(group_of_one, library):
+    expected = clipped_by(library, lambda model, optimizer: optimizer)
+    assert not torch.equal(expected[0], model_and_batches()[0].weight)
+    torch.testing.assert_close(clipped_by(library, local_sgd), expected)
+
+
+# Optimizers that communicate by themselves.
+
+
+def zero(parameters, group=None):
+    from torch.distributed.optim import ZeroRedundancyOptimizer
+
+    return ZeroRedundancyOptimizer(parameters, torch.optim.AdamW, group, lr=0.1)
+
+
+def post_local(parameters):
+    from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
+    from torch.distributed.optim import PostLocalSGDOptimizer
+
+    averager = PeriodicModelAverager(4, warmup_steps=1000)
+    return PostLocalSGDOptimizer(torch.optim.AdamW(parameters, lr=0.1), averager)
+
+
+class Reducing(torch.optim.SGD):
+    """Averages gradients in its step, as the optimizers of nanochat do, and holds no group."""
+
+    def step(self, closure=None):
+        for parameter in self.param_groups[0]["params"]:
+            dist.all_reduce(parameter.grad)
+        super().step()
+
+
+def take_steps(model, optimizer, batches):
+    for batch in batches:
+        optimizer.zero_grad()
+        model(batch).square().mean().backward()
+        optimizer.step()
+    return [parameter.detach().clone() for parameter in model.parameters()]
+
+
+def between_workers(rank, make):
+    model, batches = model_and_batches()
+    with pytest.raises(decentral.UserError) as error:
+        take_steps(model, local_sgd(model, make(model.parameters())), batches[rank : rank + 1])
+    return str(error.value)
+
+
+@pytest.mark.parametrize("make", [zero, post_local, Reducing])
+def test_an_optimizer_that_communicates_between_workers_is_refused(make):
+    for told in run_on_ranks(2, between_workers, make):
+        assert "communicates with the ranks [0, 1]; use a plain optimizer" in told
+
+
+def with_one_model(rank, inside, folder):
+    """The weights with AdamW, and with ZeRO that is saved and loaded on the way.
+
+    inside: whether ZeRO is inside each of two workers, or over four that average gradients.
+    """
+    mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("worker", "inside"))
+    group = mesh.get_group("inside") if inside else None
+    options = {"name": "diloco", "period": 2} if inside else "parallel_sgd"
+
+    def begin(make):
+        model = nn.parallel.DistributedDataParallel(model_and_batches()[0], process_group=group)
+        between = mesh["worker"] if inside else None
+        return model, decentral.wrap(model, make(model.parameters()), options, mesh=between)
+
+    batches = model_and_batches()[1] + rank
+    expected = take_steps(*begin(lambda p: torch.optim.AdamW(p, lr=0.1)), batches[:6])
+    first, second, third = (begin(lambda p: zero(p, group)) for _ in range(3))
+    take_steps(*first, batches[:3])
+    decentral.save(folder, *first).result()
+    decentral.load(folder, *second)
+    states = [first[1].state_dict() if rank == 0 else None]
+    dist.broadcast_object_list(states)
+    if rank == 1:
+        with pytest.raises(decentral.UserError, match="needs the state of the same process"):
+            third[1].load_state_dict(states[0])
+    return expected, take_steps(*second, batches[3:6])
+
+
+@pytest.mark.parametrize("inside", [True, False], ids=["inside a worker", "parallel_sgd"])
+def test_zero_trains_and_resumes_where_its_processes_have_one_model(tmp_path, inside):
+    for expected, resumed in run_on_ranks(4, with_one_model, inside, tmp_path / "last"):
+        torch.testing.assert_close(resumed, expected)
 
 
 # Schedule-free optimizers: see UserOptimizers.

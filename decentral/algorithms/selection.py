@@ -2,25 +2,26 @@
 
 import copy
 import inspect
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import lru_cache
 from typing import Any, get_args
 
 from decentral import topology as topologies
 from decentral.algorithms import PRESETS, SCHEDULES, Algorithm, Averaging
-from decentral.algorithms.compression import WIRE
-from decentral.algorithms.outer import choose_outer
+from decentral.algorithms.compression import COMPRESSORS, WIRE
+from decentral.algorithms.outer import OUTER, choose_outer
 from decentral.algorithms.schedules import Never
 from decentral.algorithms.stability import require_stable
 from decentral.config.objects import ObjectName
-from decentral.config.options import bind, call_chosen
-from decentral.config.schema import Config
+from decentral.config.options import UnknownOption, bind, call_chosen
+from decentral.config.schema import Config, TopologyConfig
 from decentral.config.types import AtLeastOne, PositiveInt
-from decentral.config.user_code import call_named
+from decentral.config.user_code import call_named, import_function
 from decentral.errors import UserError
 from decentral.topology import Topology
 from decentral.training.asynchronous import AsynchronousRule
+from decentral.training.optimizers import OPTIMIZERS
 from decentral.training.rule import Requirement, StepRule
 
 PARTS: dict[str, Callable[[Any, str], Any]] = {
@@ -93,6 +94,40 @@ def check_topology(topology: Topology, algorithm: Algorithm) -> None:
             topologies.require_damped(topology, *rule.mixing_momentum, algorithm.name)
         if rule.remembers_averages and isinstance(rule, StepRule):
             require_stable(rule, topology, algorithm.name)
+
+
+def check_unset(config: Config, algorithm: Mapping[str, Any], topology: Any) -> None:
+    """Raise UnknownOption for a misspelt option whose value is None, which a config drops.
+
+    algorithm, topology: as they were given. None leaves an option out, also one of another method
+    or topology, so that one call can serve several of them.
+    """
+    beside = "name", *SHARED, *PARTS
+    _check_unset(algorithm, "algorithm", config.algorithm.name, PRESETS, beside)
+    parts = {**SCHEDULES, **OPTIMIZERS, **OUTER, **COMPRESSORS}
+    for key, part in algorithm.items():
+        if isinstance(part, Mapping) and key in (*PARTS, "compression"):
+            _check_unset(part, f"algorithm.{key}", str(part.get("name")), parts, ("name",))
+    if isinstance(topology, Mapping) and config.topology is not None:
+        name, beside = config.topology.name or "a graph file", [*TopologyConfig.model_fields]
+        _check_unset(topology, "topology", name, topologies.GENERATORS, beside)
+
+
+def _check_unset(
+    options: Mapping[str, Any],
+    key: str,
+    name: str,
+    table: Mapping[str, Callable[..., Any]],
+    beside: Sequence[str],
+) -> None:
+    for option in [option for option, value in options.items() if value is None]:
+        own = name.object if isinstance(name, ObjectName) else table.get(name)
+        if own is None and ":" in name:
+            own = import_function(name, f"{key}.name")
+        known = [*beside, *(inspect.signature(own).parameters if callable(own) else ())]
+        of_others = (inspect.signature(make).parameters for make in table.values())
+        if option not in known and not any(option in names for names in of_others):
+            raise UnknownOption(name, option, known, f"{key}.{option}")
 
 
 def _shared(gossip_period: PositiveInt = 1, clip_changes: AtLeastOne | None = None) -> None:

@@ -9,8 +9,9 @@ zero_grad, backward, step. Each step is a step of a `Replica`, as in `decentral 
 
 `arguments.py` checks what `wrap` gets, `islands.py` finds the processes of each worker, and
 `model.py` copies the model to and from flat tensors. `unequal.py` is for workers with different
-numbers of processes. Of the optimizer that `wrap` returns, `optimizer.py` has the steps, and
-`worker_state.py` all else. `checkpoint.py` saves and loads all workers.
+numbers of processes. `ddp.py` and `collectives.py` keep DDP and the user's optimizer from mixing
+workers. Of the optimizer that `wrap` returns, `optimizer.py` has the steps, and `worker_state.py`
+all else. `checkpoint.py` saves and loads all workers.
 """
 
 from collections.abc import Mapping, Sequence
@@ -30,8 +31,9 @@ from decentral.network.timeout import FixedTimeout
 from decentral.network.transport import Transport
 from decentral.sites import Bucket
 from decentral.sites.outer import plan_of
-from decentral.wrapper.arguments import check, turn_off
+from decentral.wrapper.arguments import check
 from decentral.wrapper.checks import replace_different
+from decentral.wrapper.ddp import turn_off
 from decentral.wrapper.islands import comm_of, open_group, open_lines, open_notices
 from decentral.wrapper.launched import Launched, LaunchedOptimizer
 from decentral.wrapper.model import UserModel
@@ -59,8 +61,9 @@ def wrap(
     """An optimizer that averages `model` with the models of the other workers.
 
     Call it on every process before the first step, with the same method, topology, buffers and
-    seed, and with a model of the same shape. All workers start from the weights of the first. From
-    then on, use only the returned optimizer.
+    seed, and with a model of the same shape. All workers start from the weights of the first,
+    unless the optimizer has loaded the state of a wrapped one: then that run goes on. From then on,
+    use only the returned optimizer.
 
     optimizer: the one that has all parameters that train, or several that share them.
     algorithm, options: as in a config: "gossip_pga", period=8, or {"name": ..., "period": ...}.
@@ -100,12 +103,15 @@ def wrap(
         over is not None,
     )
     chosen, graph, islands = checked.algorithm, checked.topology, checked.islands
+    checked.ddp.confine()
     trained = UserModel(model, checked.parameters, islands.own, islands.carriers)
     common: dict[str, Any] = {
         "seed": seed,
         "average_buffers": buffers == "average",
         "outer_device": outer_device,
         "by_speed": pace == "by_speed",
+        "ddp": checked.ddp,
+        "collectives": checked.collectives,
     }
     if Launched.current is not None:
         return LaunchedOptimizer(
@@ -136,6 +142,8 @@ def wrap(
             seed=seed,
             average_buffers=False,
             outer_device=None,
+            ddp=checked.ddp,
+            collectives=checked.collectives,
         )
     transport = Transport(
         open_lines(islands, device, timeout_s),
@@ -153,8 +161,12 @@ def wrap(
         " batches, put the loop over them into `with optimizer.join():`. Call averaged(), save()"
         " and the like on all workers. For longer pauses, give wrap a larger timeout_s. Details: "
     )
+    tensors = [*model.parameters(), *model.buffers()]
+    if checked.resumes:  # each worker goes on from its own model
+        tensors = [parameter for parameter in model.parameters() if not parameter.requires_grad]
     with comm.doing("wrap"):
         # Often they do not differ, because all have loaded the same weights.
-        tensors = *model.parameters(), *model.buffers()
         replace_different(tensors, partial(comm.copy_of, root=0, step=0), comm, islands.carriers)
-    return AveragingOptimizer(optimizers, trained, chosen, comm, graph, islands, **common)
+    averaging = AveragingOptimizer(optimizers, trained, chosen, comm, graph, islands, **common)
+    averaging.take_loaded_state()
+    return averaging

@@ -12,10 +12,10 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor, Shard
-from torch.nn.parallel import DistributedDataParallel
 
 from decentral.algorithms import Algorithm
 from decentral.algorithms.selection import (
+    check_unset,
     choose_algorithm,
     choose_topology,
     topology_of_members,
@@ -28,10 +28,14 @@ from decentral.errors import UserError
 from decentral.network.agreement import find_disagreement, gather
 from decentral.topology import Topology
 from decentral.training.flat_model import local
+from decentral.wrapper.collectives import Collectives
+from decentral.wrapper.ddp import DataParallel
 from decentral.wrapper.islands import Islands, find_islands, launched_islands, site_islands
 from decentral.wrapper.launched import Launched
 from decentral.wrapper.model import averaged_buffers, plain_name, trained_parameters
 from decentral.wrapper.optimizer import AveragingOptimizer
+from decentral.wrapper.position import steps_of
+from decentral.wrapper.state import loaded_progress
 from decentral.wrapper.user_optimizers import innermost, is_schedule_free, scaler_of
 
 SET_DEVICE = (
@@ -48,6 +52,7 @@ class Checked(NamedTuple):
     topology_of: see `topology_of_members`.
     parameters: that train, by name.
     same: what must be the same on all workers, by its name in an error.
+    resumes: whether the optimizers have loaded the state of a wrapped one already.
     """
 
     algorithm: Algorithm
@@ -57,6 +62,9 @@ class Checked(NamedTuple):
     parameters: dict[str, nn.Parameter]
     islands: Islands
     same: dict[str, Any]
+    ddp: DataParallel
+    collectives: Collectives
+    resumes: bool
 
 
 def check(
@@ -109,6 +117,7 @@ def check(
         groups = [group for optimizer in optimizers for group in optimizer.param_groups]
         parameters = trained_parameters(model, groups)
         _check_sharding(model, islands)
+        ddp = DataParallel(model, islands)
         device = local(next(iter(parameters.values()))).device
         _check_device(device)
         # A method that needs plain SGD needs it for all parameters.
@@ -129,6 +138,7 @@ def check(
             }
         )
         try:
+            check_unset(config, {**named, **options}, topology)
             chosen = choose_algorithm(config)
             refuse(method_errors(config, chosen, in_wrap=True))
             is_free = any(map(is_schedule_free, bare))
@@ -145,11 +155,23 @@ def check(
             graph = choose_topology(config, chosen)
         except UnknownOption as error:
             raise _unknown_argument(error, options) from None
+        one_model = range(dist.get_world_size()) if chosen.rule.averages_gradients else islands.own
+        collectives = Collectives(one_model, device)
+        for optimizer in bare:
+            collectives.check(optimizer)
         common = (
             {"buffers": buffers, "pace": pace}
             | _choices(config, graph)
             | _shapes(model, parameters, islands)
         )
+        loaded = None if is_site else loaded_progress(bare)
+        if loaded is not None:
+            if launched is not None:
+                raise UserError(
+                    "under decentral.launch the run has the state of the method, but the optimizer"
+                    " has loaded that of another run; continue with resume, or load only the model"
+                )
+            common["the step of the optimizer's state"] = steps_of(loaded)
         if chosen.needs_one_lr or chosen.schedule.uses_lr:
             common["the learning rate"] = float(groups[0]["lr"])
     except Exception as error:
@@ -165,8 +187,10 @@ def check(
     tensors = {name: shape for name, shape in common.items() if name.startswith("tensor ")}
     same = {name: value for name, value in common.items() if name not in tensors}
     same["the model"] = hashlib.sha256(repr(tensors).encode()).hexdigest()[:8]
-    topology_of = topology_of_members(config, graph, chosen)
-    return Checked(chosen, graph, config, topology_of, parameters, islands, same)
+    topology_of, resumes = topology_of_members(config, graph, chosen), loaded is not None
+    return Checked(
+        chosen, graph, config, topology_of, parameters, islands, same, ddp, collectives, resumes
+    )
 
 
 def _unknown_argument(error: UnknownOption, options: Mapping[str, Any]) -> UserError:
@@ -226,10 +250,7 @@ def _fingerprint(topology: Topology) -> str:
 
 
 def _check_sharding(model: nn.Module, islands: Islands) -> None:
-    """Check that what torch shards or averages by itself stays within an island.
-
-    DistributedDataParallel over all workers is turned off: averaging is the method's task.
-    """
+    """Check that what torch shards stays within an island."""
     remedy = "give it the processes of one worker alone"
     for name, parameter in model.named_parameters():
         if isinstance(parameter, DTensor):
@@ -247,18 +268,6 @@ def _check_sharding(model: nn.Module, islands: Islands) -> None:
                     f" ranks {ranks}. Use fully_shard alone, with a mesh of one dimension and ranks"
                     " that rise, or give all workers the same number of processes"
                 )
-    for module in model.modules():
-        if not isinstance(module, DistributedDataParallel):
-            continue
-        ranks = dist.get_process_group_ranks(module.process_group)
-        if {*ranks} <= {*islands.own}:
-            continue
-        if len(islands.own) > 1:
-            raise UserError(
-                f"DistributedDataParallel averages over the ranks {ranks}, which are several"
-                f" workers; {remedy}"
-            )
-        turn_off(module)
 
 
 def _check_device(device: torch.device) -> None:
@@ -282,11 +291,6 @@ def _check_gpus(device: torch.device, timeout_s: float) -> None:
                 f"the ranks {ranks[other]} and {rank} use the same GPU, which NCCL does not"
                 f" support; {SET_DEVICE}"
             )
-
-
-def turn_off(model: DistributedDataParallel) -> None:
-    """Let each process keep its own gradients and buffers."""
-    model.require_backward_grad_sync = model.require_forward_param_sync = False
 
 
 def _check_optimizer(given: torch.optim.Optimizer) -> None:

@@ -127,7 +127,9 @@ def save(
     offsets = {name: {"saved_offsets": offset_of(tensor)} for name, tensor in parts.items()}
     copies = {name: local(t).to("cpu", copy=True).contiguous() for name, t in parts.items()}
     rest["others"] = {name: other.state_dict() for name, other in others.items()}
-    own = {"model": rest["model"], "optimizer": (rest["state"], rest["param_groups"])}
+    rest["nested"] = averaging.nested_state()
+    of_optimizer = rest["state"], rest["param_groups"], rest["nested"]
+    own = {"model": rest["model"], "optimizer": of_optimizer}
     check_states(rest["others"] | own)
     rest = copy_to_host(
         rest | {"common": [*common], "left_out": left_out, "random": _random_state()}
@@ -186,11 +188,17 @@ def load(
         rest = load_safely(opened)
     module = unwrapped(model)
     weights = {plain_name(name): value for name, value in module.state_dict().items()}
-    into = {
-        f"model/{name}": value
-        for name, value in weights.items()
-        if isinstance(value, Tensor) and value.dim() and name not in rest["model"]
-    }
+    own, first = _Tensors(source), _Tensors(folder / "worker-0")
+    into = {}
+    for name, value in weights.items():
+        key = f"model/{name}"
+        if isinstance(value, Tensor) and value.dim() and name not in rest["model"]:
+            saved = first if key in rest.get("common", ()) else own
+            shape = saved.shapes.get(key, value.shape)
+            if shape != value.shape:  # the module's own `load_state_dict` may take that
+                value = weights[name] = torch.empty(shape, dtype=value.dtype, device=value.device)
+            if value.numel():
+                into[key] = value
     common = {name: into.pop(name) for name in rest.get("common", ()) if name in into}
     for name, mark in rest.get("left_out", {}).items():
         frozen = common.pop(name, None)
@@ -202,7 +210,6 @@ def load(
                 f"{path} has no frozen layers, and {name[6:]} is not as it was when it was saved;"
                 " load the same pretrained model first"
             )
-    own, first = _Tensors(source), _Tensors(folder / "worker-0")
     for tensors, wanted in ((own, into), (first, common)):
         if missing := [name for name in wanted if name not in tensors.dtypes]:
             raise UserError(f"{path} is of another model: it has no {missing[0][6:]}")
@@ -211,7 +218,8 @@ def load(
     module.load_state_dict(
         dict(zip(module.state_dict(), (weights | rest["model"]).values(), strict=True))
     )
-    averaging.load_state_dict({"state": rest["state"], "param_groups": rest["param_groups"]})
+    of_optimizer = {"state": rest["state"], "param_groups": rest["param_groups"]}
+    averaging.load_state_dict(of_optimizer | rest.get("nested", {}))
     if len(islands.workers) > about["workers"]:
         averaging.take_mean_of_others(is_new)
     if is_new:
@@ -237,11 +245,9 @@ class _Tensors:
     def __init__(self, folder: Path):
         self._reader = dcp.HuggingFaceStorageReader(str(folder))
         saved = self._reader.read_metadata().state_dict_metadata
-        self.dtypes = {
-            name: tensor.properties.dtype
-            for name, tensor in saved.items()
-            if isinstance(tensor, TensorStorageMetadata)
-        }
+        tensors = {name: t for name, t in saved.items() if isinstance(t, TensorStorageMetadata)}
+        self.dtypes = {name: tensor.properties.dtype for name, tensor in tensors.items()}
+        self.shapes = {name: tensor.size for name, tensor in tensors.items()}
 
     def read(self, into: dict[str, Tensor]) -> None:
         """Read tensors by name, of sharded ones this process's part."""
@@ -305,7 +311,7 @@ def state_of(
         name = names[parameter]
         others[name] = {}
         for key, value in state.get(parameter, {}).items():
-            if isinstance(value, Tensor) and value.dim() and value.shape == parameter.shape:
+            if _has_parts(value) and value.shape == parameter.shape:
                 tensors[f"optimizer/{name}/{key}"] = value
             elif isinstance(value, DTensor):
                 raise UserError(f"save cannot save {key} of a sharded {name}; use AdamW or SGD")
@@ -319,16 +325,25 @@ def state_of(
 
 
 def _split_state(module: nn.Module) -> tuple[dict[str, Tensor], dict[str, Any]]:
-    """The tensors of a model, and the rest: scalars, and what `get_extra_state` returns."""
+    """The tensors of a model, and the rest: scalars, empty tensors, and extra state."""
     tensors: dict[str, Tensor] = {}
     rest: dict[str, Any] = {}
     for name, value in module.state_dict().items():
         name = plain_name(name)
-        if isinstance(value, Tensor) and value.dim() and not name.endswith("_extra_state"):
+        if _has_parts(value) and not name.endswith("_extra_state"):
             tensors[f"model/{name}"] = value
         else:
             rest[name] = value
     return tensors, rest
+
+
+def _has_parts(value: Any) -> bool:
+    """Whether a value goes into the safetensors files, which have no scalars or empty tensors."""
+    return (
+        isinstance(value, Tensor)
+        and value.dim() > 0
+        and (value.numel() > 0 or isinstance(value, DTensor))
+    )
 
 
 def load_extra_state(module: nn.Module, of_model: Mapping[str, Any]) -> None:

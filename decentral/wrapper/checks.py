@@ -4,11 +4,14 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch import Tensor, nn
+from torch.distributed.tensor import DTensor
 
 from decentral.algorithms import Algorithm
 from decentral.errors import UserError
 from decentral.network.peer import PeerComm
+from decentral.wrapper.islands import Islands
 from decentral.wrapper.model import UserModel, fingerprints
 from decentral.wrapper.unequal import Carriers, Parts
 from decentral.wrapper.user_optimizers import scaler_of
@@ -46,6 +49,23 @@ def check_first_step(model: UserModel, comm: PeerComm) -> None:
             "the workers start from different weights; load the same on all of them, or load them"
             " before wrap, which gives all workers the weights of the first"
         )
+
+
+def trains_apart(model: UserModel, islands: Islands) -> bool:
+    """Whether the processes of this worker have the same whole model, but share no gradient.
+
+    All of them must call it. Sharded models are not compared: their processes train together.
+    """
+    parameters, device = [*model.module.parameters()], model.parameters.device
+    if len(islands.own) == 1 or any(isinstance(p, DTensor) for p in parameters):
+        return False
+    gradients = [p.grad if p.grad is None or p.grad.to_dense().any() else None for p in parameters]
+    own = torch.stack([fingerprints(parameters, device), fingerprints(gradients, device)])
+    least = torch.stack([own, ~own])
+    dist.all_reduce(least, dist.ReduceOp.MIN, group=islands.own_group)
+    same_weights, same_gradients = least[0] == ~least[1]
+    shares = (same_gradients & (own[1] != 0)).any()  # zeros are the same without an average
+    return bool(same_weights.all() and not same_gradients.all() and not shares)
 
 
 def check_scale(module: nn.Module) -> None:
@@ -118,6 +138,7 @@ class LoadedWeights:
     def __init__(self, model: UserModel):
         self._model = model
         self._before: Tensor | None = None  # fingerprints, before somebody loaded weights
+        self._is_expected = False
         model.module.register_load_state_dict_pre_hook(_Hook(self._look))
 
     def _look(self) -> None:
@@ -128,8 +149,14 @@ class LoadedWeights:
         """The method knows the present weights."""
         self._before = None
 
+    def expect(self) -> None:
+        """The weights that belong to the method's state may still come, until the next `check`."""
+        self._is_expected = True
+
     def check(self) -> None:
         """Raise UserError if there are other weights than before. The old ones may be back."""
+        if self._is_expected:
+            self._before, self._is_expected = None, False
         if self._before is not None and not torch.equal(self._before, self._model.fingerprints()):
             raise UserError(
                 "other weights were loaded into the model, but the method still remembers the old"

@@ -92,6 +92,7 @@ class LaunchedOptimizer(AveragingOptimizer):
         device, self._timeout = str(model.parameters.device), FixedTimeout(timeout_s)
         comm = PeerComm(None, Transport(_alone(), device, self._timeout, "gloo"))
         super().__init__(optimizers, model, algorithm, comm, topology, islands, **options)
+        self.take_loaded_state()
         self.config = config
         self._launched, self._same, self._topology_of = launched, same, topology_of
         self._meetings = launched.meetings
@@ -253,10 +254,11 @@ class LaunchedOptimizer(AveragingOptimizer):
         self._comm, self.islands = comm, islands
         self._meetings.begin(meeting)
         self.stops = meeting.stops
-        if self._pace is not None:
-            self._pace = MeasuredPace(comm, self.islands, self._replica.x.device)
+        measures, self._pace = self._pace is not None, None  # a new worker takes over no pace
         with comm.doing("state"):
             self._take_state(meeting, worker in meeting.new)
+        if measures:
+            self._pace = MeasuredPace(comm, self.islands, self._replica.x.device)
         if self._has_failed():
             return False
         if dist.get_rank() == 0:
@@ -326,6 +328,7 @@ class LaunchedOptimizer(AveragingOptimizer):
         dtypes, rest = blank
         add_tensors(rest["state"], dtypes, module)
         self.load_state_dict({"state": rest["state"], "param_groups": rest["param_groups"]})
+        self._has_moved = None  # the others have loaded nothing; all forget their places anyway
         # The others may have frozen and unfrozen parameters at steps that this worker never sees.
         trained = {*self._model.named.values()}
         for parameter in (p for group in self.param_groups for p in group["params"]):

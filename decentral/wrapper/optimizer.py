@@ -1,5 +1,6 @@
 """The optimizer that `wrap` returns: how it takes steps of the method in the user's loop."""
 
+import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
@@ -24,10 +25,12 @@ from decentral.wrapper.checks import (
     check_first_step,
     check_scale,
     only_creates_state,
+    trains_apart,
 )
+from decentral.wrapper.ddp import DataParallel
 from decentral.wrapper.islands import Islands
 from decentral.wrapper.model import UserModel, number_of, trained_parameters
-from decentral.wrapper.pace import MeasuredPace, StepTimer
+from decentral.wrapper.pace import StepTimer
 from decentral.wrapper.uneven import RollCall, call_roll, check_uneven
 from decentral.wrapper.worker_state import WorkerState
 
@@ -39,8 +42,6 @@ class AveragingOptimizer(WorkerState):
     they all-reduce one number at each step.
     """
 
-    _step_supports_amp_scaling = True  # so that GradScaler calls `step` on every worker
-
     def __init__(
         self,
         optimizers: Sequence[torch.optim.Optimizer],
@@ -50,18 +51,32 @@ class AveragingOptimizer(WorkerState):
         topology: Topology | None,
         islands: Islands,
         *,
-        by_speed: bool,
+        ddp: DataParallel,
         **options: Any,
     ):
         """options: of `WorkerState`."""
         super().__init__(optimizers, model, algorithm, comm, islands, **options)
-        device = model.parameters.device
-        self._topology = topology
-        self._pace = MeasuredPace(comm, islands, device) if by_speed else None
+        self._topology, self._ddp = topology, ddp
+        self._has_stepped = False  # in this process
         self._timer = StepTimer(algorithm.rule.delay)
         self._is_joined = False  # whether workers may run out of batches: see `join`
         self._scales = False  # whether a GradScaler calls `step`
         self._hooks: list[RemovableHandle] = []  # that notice a `backward` after the average
+
+    @property
+    def _step_supports_amp_scaling(self) -> bool:
+        """True for a GradScaler, so that it calls `step` on every worker, also after an infinity.
+
+        Lightning reads the same attribute to learn whether it must not unscale gradients, and then
+        refuses to clip them. `step` takes them scaled or unscaled, so for Lightning it is False.
+        """
+        package = sys._getframe(1).f_globals.get("__name__", "").partition(".")[0]
+        return package not in ("lightning", "lightning_fabric", "pytorch_lightning")
+
+    def confine_ddp(self) -> None:
+        """Keep a DDP that has come after `wrap` inside this worker. All must call this."""
+        self._ddp = DataParallel(self._model.module, self.islands)
+        self._ddp.confine()
 
     @torch.no_grad()
     def step(  # type: ignore[override]
@@ -106,15 +121,30 @@ class AveragingOptimizer(WorkerState):
             self.restart()
         if loss is not None:
             self._position.add_loss(loss)
+        if self._has_lost_average:  # it has the buffers from before this step's forward pass
+            self._has_lost_average = False
+            self._model.gather(buffers=False)
+            self._start_next_average()
         segment, self._begun = self._begun or self._next_segment(), None
+        is_apart = not self._has_stepped and trains_apart(self._model, self.islands)
         self._run_step(segment)
+        if is_apart and not self._user_optimizers.collectives.has_seen:
+            raise UserError(
+                f"the ranks {self.islands.own} train one model together, but they have different"
+                " gradients; share the model by DistributedDataParallel or fully_shard before wrap"
+            )
+        self._has_stepped = True
+        self._start_next_average()
+        return loss
+
+    def _start_next_average(self) -> None:
+        """Start to send the flat copies for the next step, if the method averages before it."""
         # After a global average, the schedule first needs the learning rate of the next step.
         # In `join`, nobody knows yet whether there is a next step.
         overlaps = self._algorithm.rule.overlaps and not self._is_joined
         if overlaps and not self._position.has_news:
             self._begun = self._next_segment()
             self._replica.start_average_early(self._begun)
-        return loss
 
     @torch.no_grad()
     def average_gradients(self) -> None:
@@ -199,6 +229,7 @@ class AveragingOptimizer(WorkerState):
         Raises UserError if the method needs a gradient of each worker in each step.
         """
         check_uneven(self._algorithm)
+        self._agree_on_state()
         self._discard_begun()
         self._is_joined = True
         try:
@@ -260,6 +291,7 @@ class AveragingOptimizer(WorkerState):
                 " under `if not optimizer.rests():`",
                 "pace",
             )
+        self._ddp.check()
         check_arguments(self._algorithm, loss, self.param_groups)
         if self._is_new or not self._replica.state:
             self._loaded_weights.forget()
@@ -272,6 +304,7 @@ class AveragingOptimizer(WorkerState):
         on as before. But if messages may be in flight, because the method has a delay, all workers
         average, and the method starts anew.
         """
+        self._agree_on_state()
         model, old = self._model, self._replica
         if not model.has_changed(self.param_groups):
             return

@@ -3,6 +3,7 @@
 import logging
 import math
 import time
+from collections.abc import Mapping
 
 import torch
 
@@ -53,6 +54,7 @@ class MeasuredPace:
         self._seconds, self._steps = 0.0, 0  # since the workers last told each other
         self._step_s = torch.zeros(1, device=device)
         self._times: PendingMean | None = None  # of all workers, in flight
+        self._has_told = False  # whether the others have got `_step_s`
 
     def add(self, seconds: float) -> None:
         """This worker needed so long for a step, without waiting for others."""
@@ -63,13 +65,42 @@ class MeasuredPace:
 
         So nobody waits for an answer. All workers must call this after the same step.
         """
+        if self._times is None and self._has_told:  # lost with a checkpoint
+            self._tell(step)
         if self._times is not None:
             times = self._islands.share(self._times()).cpu().numpy() * self._comm.n
             self.own = pace_of(times)[self._comm.rank]
         if self._steps:  # a very slow worker may have rested all the time
             self._step_s.fill_(self._seconds / self._steps)
             self._islands.mean(self._step_s)
+        self._tell(step)
+        self._seconds, self._steps = 0.0, 0
+
+    def _tell(self, step: int) -> None:
         times = self._step_s.new_zeros(self._comm.n)
         times[self._comm.rank] = self._step_s[0]
         self._times = self._comm.start_mean(times, step, counted=False)
-        self._seconds, self._steps = 0.0, 0
+        self._has_told = True
+
+    def numbers(self) -> dict[str, float]:
+        """All that a checkpoint needs."""
+        return {
+            "pace": self.own,
+            "pace_seconds": self._seconds,
+            "pace_steps": self._steps,
+            "pace_step_s": float(self._step_s),
+            "pace_has_told": int(self._has_told),
+        }
+
+    def load(self, numbers: Mapping[str, float], is_own: bool) -> None:
+        """Go on from `numbers`, if they have a pace. is_own: whether this worker has saved them."""
+        if "pace" not in numbers:
+            return
+        if self._times is not None:
+            self._times()
+        self._times, self._has_told = None, bool(numbers["pace_has_told"])
+        self._step_s.fill_(numbers["pace_step_s"])
+        self.own, self._seconds, self._steps = 1.0, 0.0, 0
+        if is_own:
+            self.own, self._seconds = numbers["pace"], numbers["pace_seconds"]
+            self._steps = int(numbers["pace_steps"])

@@ -7,7 +7,10 @@ import torch
 from torch import Tensor
 
 from decentral.algorithms.schedules import Schedule
+from decentral.errors import UserError
 from decentral.network.peer import PeerComm
+
+BEFORE_SCHEDULE = 8  # numbers in a `Position.tensor`
 
 
 class Position:
@@ -70,6 +73,11 @@ class Position:
 
     def load(self, saved: Tensor, comm: PeerComm) -> bool:
         """Go on from a `tensor`. Returns whether it is that of another worker."""
+        if len(saved) != BEFORE_SCHEDULE + len(self._schedule.state):
+            raise UserError(
+                "the optimizer's state is that of another averaging schedule; call wrap as in the"
+                " run that saved it, or load only the model"
+            )
         workers, number, self.steps, self._since, comm.bytes_sent = map(int, saved[:5].tolist())
         self._loss.fill_(float(saved[7]))
         self.load_schedule(saved)
@@ -85,9 +93,16 @@ class Position:
 
 
 def has_begun(saved: Tensor) -> bool:
-    """Whether a `Position.tensor` is that of a run with steps.
+    """Whether a `Position.tensor` is that of a run with steps."""
+    return steps_of(saved) > 0
 
-    A bare optimizer that has loaded the state of a wrapped one has rounded it to the model's
-    precision. Then it counts as new.
-    """
-    return saved.dtype == torch.float64 and bool(saved[2] > 0)
+
+def steps_of(saved: Tensor) -> int:
+    """The finished steps in a `Position.tensor`."""
+    return int(saved[2].clamp(max=torch.finfo(saved.dtype).max))  # float16 may have overflowed
+
+
+def survives_rounding(saved: Tensor) -> bool:
+    """Whether a `Position.tensor` in less than float64 still has all that the steps depend on."""
+    has_schedule = len(saved) > BEFORE_SCHEDULE
+    return saved.dtype == torch.float32 and steps_of(saved) < 2**24 and not has_schedule

@@ -93,9 +93,10 @@ class SiteOptimizer(AveragingOptimizer):
         about: Mapping[str, Any],
         **options: Any,
     ):
-        self._has_joined = self._is_closed = False
+        self._is_closed = False
         alone = algorithms.local(Never(), "")
         super().__init__(optimizers, model, alone, comm, None, islands, by_speed=False, **options)
+        self.take_loaded_state()
         self._plan, self._over = plan, over
         self._warned = -1  # in this round, that the model is not finite
         self._leads = not islands.is_idle  # whether this process exchanges for the site
@@ -109,7 +110,6 @@ class SiteOptimizer(AveragingOptimizer):
         except StorageError as error:
             raise UserError(f"cannot join the run at {over.url}: {error}", "over") from None
         self._model.scatter()
-        self._has_joined = True
 
     def _join(self, over: Bucket, about: Mapping[str, Any]) -> None:
         """Begin the run, or take over the newest outer model, and the rounds since then."""
@@ -236,9 +236,26 @@ class SiteOptimizer(AveragingOptimizer):
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Refused, for the same reason. A state that was loaded before `wrap` is kept."""
-        if self._has_joined:
-            raise UserError(IN_BUCKET)
-        super().load_state_dict(state_dict)
+        raise UserError(IN_BUCKET)
+
+    def take_loaded_state(self) -> None:
+        """Keep what the user's optimizers have loaded before `wrap`, and count their steps on.
+
+        A site cannot load a state later, so here it warns where a worker refuses.
+        """
+        if not self._has_loaded_state():
+            return
+        try:
+            super().load_state_dict(torch.optim.Optimizer.state_dict(self))
+            has_more = bool(self._replica.state)
+        except UserError:  # of another schedule, or rounded by torch
+            self._is_new = has_more = True
+        if has_more:
+            self._replica.state.clear()
+            log.warning(
+                "This site keeps the state of your optimizer, but not what a method has stored in"
+                " it: the bucket has the outer model and its momentum"
+            )
 
     def consensus_distance(self) -> float:
         raise UserError("sites do not know each other's models; remove it")

@@ -8,7 +8,9 @@ import torch
 from torch import Tensor
 
 from decentral.errors import UserError
+from decentral.wrapper.collectives import Collectives
 from decentral.wrapper.model import UserModel
+from decentral.wrapper.nested import load_nested, state_of_nested
 from decentral.wrapper.unequal import Parts
 
 
@@ -40,8 +42,13 @@ class UserOptimizers:
     """
 
     def __init__(
-        self, optimizers: Sequence[torch.optim.Optimizer], model: UserModel, moves_x_first: bool
+        self,
+        optimizers: Sequence[torch.optim.Optimizer],
+        model: UserModel,
+        collectives: Collectives,
+        moves_x_first: bool,
     ):
+        self.collectives = collectives
         self._given, self._optimizers = optimizers, [innermost(each) for each in optimizers]
         self._model, self._moves_x_first = model, moves_x_first
         self.gathers = True  # whether `step` updates the flat copy of the parameters
@@ -100,7 +107,7 @@ class UserOptimizers:
     def run(self) -> None:
         """A step on the model itself."""
         for optimizer in self._given:
-            optimizer.step()
+            self.collectives.step(optimizer)
 
     def set_mode(self, trains: bool) -> None:
         """Call `train` or `eval` of the schedule-free optimizers."""
@@ -154,6 +161,10 @@ class UserOptimizers:
             )
         self._optimizers[0].add_param_group(group)
 
+    def nested_state(self) -> dict[str, Any]:
+        """What a state dict needs beside `state` and `param_groups`."""
+        return state_of_nested(self._optimizers)
+
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Load a state that has the groups of all, one optimizer after another."""
         start = 0
@@ -168,6 +179,7 @@ class UserOptimizers:
             for group, loaded in zip(own, optimizer.param_groups, strict=True):
                 group.update({key: value for key, value in loaded.items() if key != "params"})
             optimizer.param_groups = own
+        load_nested(self._optimizers, state_dict)
 
 
 def is_schedule_free(optimizer: torch.optim.Optimizer) -> bool:

@@ -28,10 +28,22 @@ from decentral.training.measurements import squared_distance
 from decentral.training.replica import Replica
 from decentral.training.segment import Segment
 from decentral.wrapper.checks import LoadedWeights, same_on_all
+from decentral.wrapper.collectives import Collectives
 from decentral.wrapper.islands import Islands
 from decentral.wrapper.model import UserModel, fingerprints
+from decentral.wrapper.pace import MeasuredPace
 from decentral.wrapper.position import Position, has_begun
-from decentral.wrapper.state import PREFIX, PROGRESS, by_parameter, load, split
+from decentral.wrapper.state import (
+    ANCHOR,
+    PREFIX,
+    PROGRESS,
+    add_step_zero,
+    by_parameter,
+    exact_numbers,
+    load,
+    restored,
+    split,
+)
 from decentral.wrapper.user_optimizers import UserOptimizers
 
 T = TypeVar("T")
@@ -67,15 +79,17 @@ class WorkerState(torch.optim.Optimizer):
         seed: int,
         average_buffers: bool,
         outer_device: torch.device | str | None,
+        collectives: Collectives,
+        by_speed: bool,
     ):
         rule = algorithm.rule
         assert not isinstance(rule, AsynchronousRule), "refused by wrap"
-        own = UserOptimizers(optimizers, model, moves_x_first=not rule.plain_average)
+        own = UserOptimizers(optimizers, model, collectives, moves_x_first=not rule.plain_average)
         self._user_optimizers = own
         self._is_complete = False
         super().__init__(own.param_groups, {})
         self._is_complete = True
-        self.defaults = optimizers[0].defaults
+        self.defaults = getattr(optimizers[0], "defaults", {})  # not all call torch's __init__
         device = model.parameters.device
         self._make_replica = partial(
             UnequalReplica if model.has_idle else Replica,
@@ -95,12 +109,13 @@ class WorkerState(torch.optim.Optimizer):
         self._model, self._algorithm, self._comm, self.islands = model, algorithm, comm, islands
         self._replica = self._new_replica()
         self._begun: Segment | None = None  # the next step, if its averaging is in flight
+        self._has_lost_average = False  # whether a loaded state was saved with one in flight
         self._position = Position(algorithm.schedule, device)
+        self._pace = MeasuredPace(comm, islands, device) if by_speed else None
         self._is_new = True  # whether nobody has taken a step or loaded a state
+        self._has_moved: bool | None = None  # for `_agree_on_state`
         self._has_state = False  # whether `state` has that of the method
         self._loaded_weights = LoadedWeights(model)
-        if any(PREFIX + PROGRESS in state for state in own.state.values()):
-            self.load_state_dict(torch.optim.Optimizer.state_dict(self))
 
     def _new_replica(self) -> Replica:
         """A replica of the parameters that are averaged now, which remembers nothing yet."""
@@ -227,8 +242,14 @@ class WorkerState(torch.optim.Optimizer):
             if self._is_new:  # what it will have, for torch.distributed.checkpoint to load into
                 names = self._algorithm.rule.remembers
                 remembered |= {name: torch.zeros_like(self._replica.x) for name in names}
+            elif self._replica.anchor is not None and self._algorithm.rule.plain_average:
+                remembered[ANCHOR] = self._replica.anchor
             progress = self._position.tensor(self._comm)
-            for parameter, own in by_parameter(remembered, progress, self._model).items():
+            of_method = by_parameter(remembered, progress, self._model)
+            if not self._is_new:  # or torch.distributed.checkpoint would miss them in older files
+                pace = {} if self._pace is None else self._pace.numbers()
+                next(iter(of_method.values())).update(exact_numbers(remembered, progress, pace))
+            for parameter, own in of_method.items():
                 state[parameter] = state.get(parameter, {}) | own
         return state
 
@@ -250,6 +271,15 @@ class WorkerState(torch.optim.Optimizer):
         if self._is_complete:  # torch's own constructor adds those that are there
             self._user_optimizers.add_param_group(param_group)
 
+    def nested_state(self) -> dict[str, Any]:
+        """The part of `state_dict` that has the state of optimizers inside the user's."""
+        return self._user_optimizers.nested_state()
+
+    def state_dict(self) -> dict[str, Any]:
+        state_dict = super().state_dict()
+        add_step_zero(state_dict["state"].values())
+        return state_dict | self.nested_state()
+
     @torch.no_grad()
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Go on from a `state_dict`. Load the model's separately.
@@ -267,17 +297,50 @@ class WorkerState(torch.optim.Optimizer):
         if saved and saved.keys() != self._model.named.keys():  # others trained then
             self._model.average_only(saved)
             self._replica = self._new_replica()
-        states = [of_method[parameter] for parameter in self._model.named.values()]
-        progress = states[0].pop(PROGRESS, None)
+        progress, numbers, states = restored([of_method[p] for p in self._model.named.values()])
         if progress is None or not has_begun(progress):
             self._is_new = True
             self._replica.remember_start()
             return
         self._is_new, self._has_state = False, True
         moved, rule = self._position.load(progress, self._comm), self._algorithm.rule
+        if self._pace is not None:
+            self._pace.load(numbers, is_own=not moved)
+        self._model.gather()  # a state that has no anchor for clipping starts from these weights
         load([{}] if moved and rule.starts_anew else states, self._replica, self._model)
-        for name in rule.of_place if moved else ():
-            self._replica.state.pop(name, None)
+        self._has_lost_average = rule.overlaps
+        self._has_moved = moved if rule.starts_anew or rule.of_place else None
+        if moved:
+            self._forget_place()
+
+    def take_loaded_state(self) -> None:
+        """Go on from the state of a wrapped optimizer, if the user's have loaded one before `wrap`.
+
+        All workers must call this.
+        """
+        if self._has_loaded_state():
+            self.load_state_dict(torch.optim.Optimizer.state_dict(self))
+            self._loaded_weights.expect()
+            self._agree_on_state()
+
+    def _has_loaded_state(self) -> bool:
+        return any(PREFIX + PROGRESS in state for state in self._user_optimizers.state.values())
+
+    def _agree_on_state(self) -> None:
+        """If one worker has loaded the state of another, all forget what depends on their place.
+
+        Often all load the state of the first. That one cannot see it from its own state.
+        """
+        moved, self._has_moved = self._has_moved, None
+        if moved is not None:
+            own = torch.tensor(float(moved), device=self._replica.x.device)
+            if self._together("state", lambda: self._mean_of_all(own.clone())) > 0 and not moved:
+                self._forget_place()
+
+    def _forget_place(self) -> None:
+        rule, state = self._algorithm.rule, self._replica.state
+        for name in [*state] if rule.starts_anew else rule.of_place:
+            state.pop(name, None)
 
     @torch.no_grad()
     def restart(self) -> None:

@@ -1,0 +1,55 @@
+"""The state of optimizers inside a user's optimizer, which its own `state` does not show.
+
+ZeroRedundancyOptimizer has one, for the parameters of this process. Each process saves its own.
+"""
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from torch.optim import Optimizer
+
+from decentral.errors import UserError
+
+KEY = "decentral_nested"  # in a state dict
+
+
+def state_of_nested(optimizers: Sequence[Optimizer]) -> dict[str, Any]:
+    """What to add to the state dict of `optimizers`; nothing if they have no others inside."""
+    states = {
+        name: {"parameters": places, "state": inner.state_dict()["state"]}
+        for name, (inner, places) in _nested(optimizers).items()
+        if inner.state
+    }
+    return {KEY: states} if states else {}
+
+
+def load_nested(optimizers: Sequence[Optimizer], state_dict: Mapping[str, Any]) -> None:
+    """Load what `state_of_nested` has added to a state dict."""
+    nested = _nested(optimizers)
+    for name, saved in state_dict.get(KEY, {}).items():
+        inner, places = nested.get(name, (None, None))
+        if inner is None or places != saved["parameters"]:
+            raise UserError(
+                "an optimizer that has another inside, as ZeroRedundancyOptimizer does, needs the"
+                " state of the same process, but this state is for other parameters; resume with"
+                " the same optimizer and as many processes, by decentral.save and decentral.load"
+            )
+        groups = inner.param_groups  # the outer optimizer may share them
+        inner.load_state_dict(inner.state_dict() | {"state": saved["state"]})
+        inner.param_groups = groups
+
+
+def _nested(optimizers: Sequence[Optimizer]) -> dict[str, tuple[Optimizer, list[int]]]:
+    """Each inner optimizer by a name, with the places of its parameters in the outer one."""
+    found = {}
+    for number, outer in enumerate(optimizers):
+        for name, inner in vars(outer).items():
+            if isinstance(inner, Optimizer) and inner.state is not outer.state:
+                place = {id(p): n for n, p in enumerate(_parameters(outer))}
+                places = [place.get(id(p), -1) for p in _parameters(inner)]
+                found[f"{number}.{name}"] = inner, places
+    return found
+
+
+def _parameters(optimizer: Optimizer) -> list[Any]:
+    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
