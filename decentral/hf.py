@@ -3,28 +3,30 @@
     trainer = Trainer(model, args, train_dataset=data, callbacks=[Average("diloco", period=100)])
     trainer.train()
 
-Start it with torchrun. Each process is a worker.
+Start it with torchrun. Each process is a worker, unless `mesh` or `over` joins several.
 """
 
-import gc
+import inspect
 import logging
 from collections.abc import Mapping
+from os import PathLike
 from pathlib import Path
 from typing import Any
 
-import torch.distributed as dist
+import torch
 from torch import Tensor, nn
-from torch.nn.parallel import DistributedDataParallel
-from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
-from transformers.trainer_callback import CallbackHandler
+from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 from decentral.errors import UserError
-from decentral.wrapper import AveragingOptimizer, turn_off, wrap
+from decentral.wrapper import AveragingOptimizer, wrap
 from decentral.wrapper.checkpoint import load, save
 from decentral.wrapper.checkpoint_folder import find
 from decentral.wrapper.site import SiteOptimizer
+from decentral.wrapper.state import forget_method
 
 log = logging.getLogger(__name__)
+
+FOLDER = "decentral"  # in a checkpoint of the trainer
 
 
 class Average(TrainerCallback):
@@ -33,13 +35,14 @@ class Average(TrainerCallback):
     The arguments are those of `decentral.wrap`. Evaluations and checkpoints have the mean of all
     models. So has the trainer's model at the end, unless `load_best_model_at_end` chooses a better
     one. The folder `decentral` in each checkpoint has the state of every worker, from which
-    `trainer.train(resume_from_checkpoint=True)` goes on.
+    `trainer.train(resume_from_checkpoint=...)` goes on.
 
     With `over`, the model of all sites stands for the mean, and a resumed trainer takes the newest
     one from the bucket.
     """
 
     _optimizer: AveragingOptimizer  # set when training begins
+    _trainer: Trainer
 
     def __init__(
         self,
@@ -63,39 +66,68 @@ class Average(TrainerCallback):
         optimizer: Any,
         **others: Any,
     ) -> None:
-        if dist.is_initialized():
-            args.average_tokens_across_devices = False  # which needs a message in every step
-        # The trainer does not show its list of callbacks here, nor the DistributedDataParallel into
-        # which it has put the model.
-        for found in gc.get_objects():
-            kind = type(found)  # isinstance fails for a weak reference to what is gone
-            if issubclass(kind, DistributedDataParallel) and found.module is model:
-                turn_off(found)
-            elif issubclass(kind, CallbackHandler) and self in found.callbacks:
-                others_first = [own for own in found.callbacks if own is not self._last]
-                found.callbacks = [*others_first, self._last]
+        trainer, checkpoint = _find_trainer()
+        handler = trainer.callback_handler
+        handler.callbacks = [*(c for c in handler.callbacks if c is not self._last), self._last]
+        self._trainer, self._own = trainer, None
+        if state.global_step and checkpoint is None:
+            raise UserError(
+                "Average must know the checkpoint from which the trainer resumes, but it begins at"
+                f" step {state.global_step} without one; use train(resume_from_checkpoint=PATH)"
+            )
+        folder = None if checkpoint is None else checkpoint / FOLDER
+        has_workers = folder is not None and find(folder) is not None
         inner = optimizer.optimizer  # `optimizer` is that of Accelerate, around torch's
         if isinstance(inner, AveragingOptimizer):
             self._optimizer = inner
+            inner.confine_ddp()
             inner.restart()
+        else:
+            if has_workers:  # the trainer has loaded the state of the first worker into all
+                forget_method(inner)
+            self._optimizer = wrap(model, inner, *self._method, **self._options)
+            # It has taken note of the step function of its optimizer, so it must be made again.
+            optimizer.__init__(self._optimizer, device_placement=False, scaler=optimizer.scaler)
+        if len(self._optimizer.islands.workers) > 1:
+            args.average_tokens_across_devices = False  # which needs a message in every step
+        if folder is None or isinstance(self._optimizer, SiteOptimizer):
             return
-        self._optimizer = wrap(model, inner, *self._method, **self._options)
-        # It has taken note of the step function of its optimizer, so it must be made again.
-        optimizer.__init__(self._optimizer, device_placement=False, scaler=optimizer.scaler)
-        if state.global_step and not isinstance(self._optimizer, SiteOptimizer):
-            folder = _folder(args, state)
-            if find(folder) is not None:
-                load(folder, model, self._optimizer)
-            else:
-                log.warning(
-                    "%s has no checkpoint; all workers go on from the model that the trainer has"
-                    " loaded",
-                    folder,
-                )
+        if has_workers:
+            self._load_workers(folder, model)
+        else:
+            log.warning(
+                "%s has no checkpoint of the workers; all go on from the model that the trainer has"
+                " loaded",
+                folder,
+            )
 
-    def before_use(self, control: TrainerControl) -> None:
-        """If an evaluation or a checkpoint comes next, replace the model by the mean."""
-        if self._own is None and (control.should_save or control.should_evaluate):
+    def _load_workers(self, folder: Path, model: nn.Module) -> None:
+        """Load the workers in `folder`. Warn if their mean is not what the trainer has loaded."""
+        optimizer, found = self._optimizer, find(folder)
+        loaded, *_ = optimizer.copy_model()
+        load(folder, model, optimizer)
+        if found is None or found[1]["workers"] != len(optimizer.islands.workers):
+            return
+        with optimizer.averaged():
+            mean, *_ = optimizer.copy_model()
+        if mean.shape != loaded.shape:  # other layers trained then
+            return
+        rounding = 8 * max(torch.finfo(p.dtype).eps for p in model.parameters() if p.requires_grad)
+        if (mean - loaded).norm() > rounding * loaded.norm():
+            log.warning(
+                "Training goes on from the workers in %s, but their mean is not the model beside"
+                " them. If they are left from another run, remove that folder and resume again",
+                folder,
+            )
+
+    def before_use(self, control: TrainerControl, may_end: bool = False) -> None:
+        """If an evaluation or a checkpoint comes next, replace the model by the mean.
+
+        may_end: whether the training may end now. The trainer would then load its best model, so a
+            site puts its own aside, whose last steps it still has to contribute.
+        """
+        keeps_own = may_end and isinstance(self._optimizer, SiteOptimizer)
+        if self._own is None and (control.should_save or control.should_evaluate or keeps_own):
             self._optimizer.eval()  # the trainer calls `train` before each step
             if control.should_training_stop and isinstance(self._optimizer, SiteOptimizer):
                 self._optimizer.close()  # so that the model of all sites has the last steps
@@ -122,17 +154,24 @@ class Average(TrainerCallback):
             return
         mean = self._optimizer.copy_model()
         self._optimizer.set_model(self._own)
-        save(
-            _folder(args, state), model, self._optimizer, frozen=False
-        ).result()  # which the trainer has
+        run = self._trainer._get_output_dir(self._trainer._trial)  # each trial of a search has one
+        folder = Path(run, f"checkpoint-{state.global_step}", FOLDER)
+        save(folder, model, self._optimizer, frozen=False).result()  # the trainer has the frozen
         self._optimizer.set_model(mean)  # other callbacks may save it too
 
     def on_train_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **others: Any
     ) -> None:
-        if self._own is None:
+        own, self._own = self._own, None
+        if own is None:
             self._optimizer.average()
-        self._own = None  # the model stays the mean, or the best one, which the trainer has loaded
+        elif isinstance(self._optimizer, SiteOptimizer):  # it may have stopped early
+            present = self._optimizer.copy_model()
+            self._optimizer.set_model(own)
+            self._optimizer.average()  # which contributes the last steps
+            if args.load_best_model_at_end and state.best_model_checkpoint is not None:
+                self._optimizer.set_model(present)
+        # Otherwise the model stays the mean, or the best one, which the trainer has loaded.
 
 
 class _AfterOthers(TrainerCallback):
@@ -146,9 +185,30 @@ class _AfterOthers(TrainerCallback):
     ) -> None:
         self._average.before_use(control)
 
-    on_epoch_end = on_log = on_step_end
+    on_log = on_step_end
+
+    def on_epoch_end(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **others: Any
+    ) -> None:
+        self._average.before_use(control, may_end=True)
 
 
-def _folder(args: TrainingArguments, state: TrainerState) -> Path:
-    assert args.output_dir is not None, "the trainer has a default"
-    return Path(args.output_dir, f"checkpoint-{state.global_step}", "decentral")
+def _find_trainer() -> tuple[Trainer, Path | None]:
+    """The trainer that calls a callback, and the checkpoint from which it resumes.
+
+    It tells callbacks neither, so this looks at the calls that have led here.
+    """
+    trainer, frame = None, inspect.currentframe()
+    while frame is not None:
+        names, frame = frame.f_locals, frame.f_back
+        if issubclass(type(names.get("self")), Trainer):
+            trainer = trainer or names["self"]
+            if names["self"] is trainer and "resume_from_checkpoint" in names:
+                path = names["resume_from_checkpoint"]
+                return names["self"], Path(path) if isinstance(path, str | PathLike) else None
+    if trainer is None:
+        raise UserError(
+            "Average is a callback for the Trainer of transformers, but no Trainer has called it;"
+            " in another loop, use decentral.wrap"
+        )
+    return trainer, None

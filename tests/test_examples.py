@@ -1,16 +1,12 @@
 """The examples run as their first lines say, and go on after a stop."""
 
-import gc
 import re
 import shutil
-from types import SimpleNamespace
-from typing import Any
 
 import pytest
 import torch
 from pages import ROOT
 from pretrained import write_model, write_text
-from processes import run_on_ranks
 from runs import TORCHRUN, python
 from safetensors.torch import load_file
 
@@ -177,32 +173,3 @@ def test_loops_of_other_libraries_average_and_resume(tmp_path, package, example,
     assert float(re.findall(r"accuracy (\d\.\d+)", first)[0]) > 0.9
     assert "after 220 steps" in first
     assert "after 440 steps" in run(tmp_path, launcher, example, "--resume")
-
-
-class Accelerated:
-    """As much of Accelerate's optimizer as the callback needs."""
-
-    def __init__(self, optimizer, device_placement=True, scaler=None):
-        self.optimizer, self.scaler = optimizer, scaler
-
-
-def training(rank):
-    """The weights of a trainer's model after training, of which no global average is a part."""
-    from decentral.hf import Average
-
-    model = torch.nn.Linear(2, 1)
-    optimizer: Any = Accelerated(torch.optim.SGD(model.parameters(), lr=0.1))
-    callback: Any = Average("local_sgd", period=100)
-    run = SimpleNamespace(output_dir="unused"), SimpleNamespace(global_step=0), None
-    callback.on_train_begin(*run, model=model, optimizer=optimizer)
-    model(torch.full((1, 2), rank + 1.0)).sum().backward()
-    optimizer.optimizer.step()
-    callback.on_train_end(*run)
-    gc.collect()
-    return model.weight.tolist()
-
-
-def test_a_trainer_ends_with_the_mean_of_all_workers():
-    pytest.importorskip("transformers")
-    first, second = run_on_ranks(2, training)
-    assert first == second

@@ -1,0 +1,190 @@
+"""The callback for the Trainer of transformers, in real trainers."""
+
+import importlib.util
+import os
+import shutil
+from typing import Any
+from unittest import mock
+
+import pytest
+import torch
+import torch.distributed as dist
+from processes import run_on_ranks
+from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+
+from decentral import Bucket
+from decentral.sites.files import Files
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(not importlib.util.find_spec("transformers"), reason="needs transformers"),
+]
+
+
+class Regression(nn.Linear):
+    def __init__(self, *sizes):
+        super().__init__(*sizes)
+        self.unused = nn.Parameter(torch.ones(2))  # as the pooler of BERT often is
+
+    def forward(self, x, labels, num_items_in_batch=None, **others):
+        errors = (super().forward(x) - labels).square() * (labels != -100)
+        return {"loss": errors.sum() / (num_items_in_batch or len(x))}
+
+
+def trainer(out, average: dict[str, Any] | None, *callbacks, **options) -> Any:
+    """A trainer in the group of this process. `average`: the arguments of the callback."""
+    from accelerate.state import AcceleratorState
+    from transformers import Trainer, TrainingArguments
+
+    from decentral.hf import Average
+
+    AcceleratorState._reset_state(reset_partial_state=True)  # it remembers the last test's group
+    rank, n = str(dist.get_rank()), str(dist.get_world_size())
+    os.environ.update(RANK=rank, LOCAL_RANK=rank, WORLD_SIZE=n, LOCAL_WORLD_SIZE=n)
+    os.environ.update(MASTER_ADDR="127.0.0.1", OMP_NUM_THREADS="1")
+    torch.manual_seed(0)
+    model = Regression(3, 1)
+    # Some samples do not count, so processes have unequal numbers of labels.
+    data = [
+        {"x": x, "labels": x[:1] if x[1] < 0.5 else torch.tensor([-100.0])}
+        for x in torch.randn(96, 3)
+    ]
+    opposite = [{"x": x, "labels": -10 * x[:1]} for x in torch.randn(8, 3)]
+    usual = {"max_steps": 10, "learning_rate": 0.05, "lr_scheduler_type": "constant"}
+    usual |= {"per_device_train_batch_size": 4, "save_strategy": "no", "use_cpu": True}
+    arguments = TrainingArguments(str(out), disable_tqdm=True, **(usual | options))
+    own = [] if average is None else [Average(**average)]
+    return Trainer(
+        model, arguments, train_dataset=data, eval_dataset=opposite, callbacks=[*own, *callbacks]
+    )
+
+
+def trained(one, resume=None) -> list[float]:
+    one.train(resume_from_checkpoint=resume)
+    dist.barrier()
+    return one.model.weight.flatten().tolist()
+
+
+def in_own_environment(rank, function, *arguments):
+    from accelerate.state import AcceleratorState
+
+    with mock.patch.dict(os.environ):  # other tests use these processes too
+        result = function(rank, *arguments)
+    AcceleratorState._reset_state(reset_partial_state=True)
+    return result
+
+
+def on_ranks(n, function, *arguments):
+    return run_on_ranks(n, in_own_environment, function, *arguments)
+
+
+def local_sgd(period: int = 4, **options: Any) -> dict[str, Any]:
+    return {"algorithm": "local_sgd", "period": period, **options}
+
+
+def at_a_site(folder) -> dict[str, Any]:
+    return local_sgd(over=Bucket(str(folder / "bucket"), grace_s=0, delay=0))
+
+
+def workers(count: int) -> Any:
+    shape = count, dist.get_world_size() // count
+    return init_device_mesh("cpu", shape, mesh_dim_names=("worker", "inside"))["worker"]
+
+
+def with_one_model(rank, folder):
+    averages = None, at_a_site(folder), local_sgd(mesh=workers(1))
+    return [trained(trainer(folder, average)) for average in averages]
+
+
+def test_the_processes_of_one_site_or_worker_train_as_ddp_does(tmp_path):
+    for ddp, site, worker in on_ranks(2, with_one_model, tmp_path):
+        assert site == pytest.approx(ddp, abs=1e-6)
+        assert worker == pytest.approx(ddp, abs=1e-6)
+
+
+def two_by_two(rank, folder):
+    """This process's weights before the end, and at the end."""
+    from transformers import TrainerCallback
+
+    seen = []
+
+    class Watching(TrainerCallback):
+        def on_step_end(self, *_, model, **others):
+            seen.append(model.weight.flatten().tolist())
+
+    end = trained(trainer(folder, local_sgd(mesh=workers(2)), Watching()))
+    return seen[-1], end
+
+
+def test_ddp_averages_inside_each_worker_and_training_ends_with_the_mean(tmp_path):
+    (a, b, c, d), ends = zip(*on_ranks(4, two_by_two, tmp_path), strict=True)
+    assert a == b != c == d
+    for end in ends:
+        assert end == pytest.approx([(x + y) / 2 for x, y in zip(a, c, strict=True)])
+
+
+def resumed_elsewhere(rank, folder):
+    def diloco(out, **options):
+        average = {"algorithm": "diloco", "period": 4}
+        return trainer(folder / out, average, save_strategy="steps", save_steps=6, **options)
+
+    good, checkpoint = diloco("good"), folder / "good/checkpoint-6"
+    ends = [trained(good)]
+    trained(diloco("used", learning_rate=0.5))  # has left another checkpoint-6
+    with mock.patch("decentral.hf.log") as log:
+        ends.append(trained(diloco("new"), str(checkpoint)))
+        ends.append(trained(good, str(checkpoint)))  # whose optimizer is wrapped already
+        ends.append(trained(diloco("used"), str(checkpoint)))
+        assert not log.warning.called
+        if rank == 0:
+            shutil.rmtree(checkpoint / "decentral")
+        dist.barrier()
+        without_workers = diloco("new")
+        trained(without_workers, str(checkpoint))
+        assert "no checkpoint of the workers" in log.warning.call_args[0][0]
+        assert without_workers.optimizer.optimizer.steps == 10
+        if rank == 0:
+            shutil.copytree(folder / "used/checkpoint-6/decentral", checkpoint / "decentral")
+        dist.barrier()
+        trained(diloco("new"), str(checkpoint))
+        assert "their mean is not the model beside them" in log.warning.call_args[0][0]
+    return ends
+
+
+def test_a_trainer_resumes_the_workers_of_the_checkpoint_that_it_is_given(tmp_path):
+    for whole, *resumed in on_ranks(2, resumed_elsewhere, tmp_path):
+        assert resumed == [whole] * 3
+
+
+def stopping_early(rank, folder, after, keeps_best):
+    """The final model, the best one, and that of a plain trainer. Both stop after step 6.
+
+    after: what stops it: an evaluation, or a callback in a step without one.
+    """
+    from safetensors.torch import load_file
+    from transformers import EarlyStoppingCallback, TrainerCallback
+
+    class Stopping(TrainerCallback):
+        def on_step_end(self, args, state, control, **others):
+            control.should_training_stop = state.global_step == 6
+
+    stops, every = (EarlyStoppingCallback(), 3) if after == "evaluation" else (Stopping(), 4)
+    options = {"eval_strategy": "steps", "eval_steps": every, "metric_for_best_model": "loss"}
+    options |= {"save_strategy": "steps", "save_steps": every, "load_best_model_at_end": keeps_best}
+    one = trainer(folder, at_a_site(folder), stops, **options)
+    end = trained(one)
+    assert one.state.global_step == 6
+    best = load_file(folder / f"checkpoint-{every}/model.safetensors")["weight"].flatten().tolist()
+    joining = trainer(folder, at_a_site(folder), learning_rate=0.0, max_steps=1)
+    return end, best, trained(joining), trained(trainer(folder, None, max_steps=6))
+
+
+@pytest.mark.parametrize("keeps_best", [False, True])
+@pytest.mark.parametrize("after", ["evaluation", "step"])
+def test_a_site_that_stops_early_contributes_its_last_steps(tmp_path, after, keeps_best):
+    [(end, best, of_all, plain)] = on_ranks(1, stopping_early, tmp_path, after, keeps_best)
+    files = Files(str(tmp_path / "bucket"))
+    assert [files.closed(0, number)[0].steps for number in range(2)] == [4, 2]
+    assert of_all == pytest.approx(plain, abs=1e-6)
+    assert end == pytest.approx(best if keeps_best else plain, abs=1e-6)
