@@ -359,3 +359,30 @@ def test_both_models_of_a_schedule_free_optimizer_are_averaged(tmp_path, method)
             np.testing.assert_allclose(seen[step], [y[rank], x[rank], x.mean(0)], atol=1e-13)
     for _, end in runs:
         np.testing.assert_allclose(end, x.mean(0), atol=1e-13)
+
+
+class MasterWeights(torch.optim.SGD):
+    """Steps on a copy in float32, as optimizers for bfloat16 do."""
+
+    @torch.no_grad()
+    def step(self):
+        for parameter in self.param_groups[0]["params"]:
+            master = self.state[parameter].setdefault("master", parameter.float())
+            parameter.copy_(master.sub_(parameter.grad, alpha=0.1))
+
+
+def step_with_master_weights(rank, method):
+    model = nn.Linear(3, 2, dtype=torch.bfloat16)
+    optimizer = decentral.wrap(model, MasterWeights(model.parameters()), method)
+    model(torch.full((1, 3), 1.0 + rank, dtype=torch.bfloat16)).sum().backward()
+    try:
+        optimizer.step()
+    except decentral.UserError as error:
+        return str(error)
+    return None
+
+
+def test_master_weights_are_refused_unless_gradients_are_averaged():
+    for told in run_on_ranks(2, step_with_master_weights, {"name": "local_sgd", "period": 1}):
+        assert "keeps master weights, as master" in told
+    assert run_on_ranks(2, step_with_master_weights, "parallel_sgd") == [None, None]

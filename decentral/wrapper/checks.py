@@ -1,6 +1,6 @@
 """What `wrap` checks while a loop runs: mistakes that would train wrongly without an error."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -11,6 +11,7 @@ from torch.distributed.tensor import DTensor
 from decentral.algorithms import Algorithm
 from decentral.errors import UserError
 from decentral.network.peer import PeerComm
+from decentral.training.flat_model import local
 from decentral.wrapper.islands import Islands
 from decentral.wrapper.model import UserModel, fingerprints
 from decentral.wrapper.unequal import Carriers, Parts
@@ -66,6 +67,23 @@ def trains_apart(model: UserModel, islands: Islands) -> bool:
     same_weights, same_gradients = least[0] == ~least[1]
     shares = (same_gradients & (own[1] != 0)).any()  # zeros are the same without an average
     return bool(same_weights.all() and not same_gradients.all() and not shares)
+
+
+def check_no_master_weights(states: Mapping[Tensor, Mapping[str, Any]]) -> None:
+    """Raise UserError if an optimizer has a more precise copy of a parameter after a step.
+
+    It would write that copy over the average in its next step.
+    """
+    for parameter, state in states.items():
+        own = local(parameter)
+        for name, kept in state.items():
+            is_finer = isinstance(kept, Tensor) and kept.itemsize > own.itemsize
+            if is_finer and local(kept).to(own).equal(own) and own.count_nonzero() > 1:
+                raise UserError(
+                    f"the optimizer keeps master weights, as {name}, and would write them over each"
+                    " average; keep the parameters in float32 with a plain optimizer, and compute"
+                    " under torch.autocast"
+                )
 
 
 def check_scale(module: nn.Module) -> None:

@@ -23,6 +23,7 @@ from decentral.wrapper.changes import carry_over, make_equal, parts_by_parameter
 from decentral.wrapper.checks import (
     check_arguments,
     check_first_step,
+    check_no_master_weights,
     check_scale,
     only_creates_state,
     trains_apart,
@@ -126,6 +127,8 @@ class AveragingOptimizer(WorkerState):
             self._model.gather(buffers=False)
             self._start_next_average()
         segment, self._begun = self._begun or self._next_segment(), None
+        if not self._has_stepped and not self._algorithm.rule.one_model:
+            self._user_optimizers.after_first_step = check_no_master_weights
         is_apart = not self._has_stepped and trains_apart(self._model, self.islands)
         self._run_step(segment)
         if is_apart and not self._user_optimizers.collectives.has_seen:

@@ -52,6 +52,8 @@ class UserOptimizers:
         self._given, self._optimizers = optimizers, [innermost(each) for each in optimizers]
         self._model, self._moves_x_first = model, moves_x_first
         self.gathers = True  # whether `step` updates the flat copy of the parameters
+        # Gets `state` once, right after the next step and so before any average.
+        self.after_first_step: Callable[[dict[Tensor, dict[str, Any]]], None] | None = None
         self._exchanged: dict[Tensor, dict[str, Any]] | None = None  # inside of `exchanging`
         self._trains_later: bool | None = None  # inside of `evaluating`: the mode after that
 
@@ -108,6 +110,9 @@ class UserOptimizers:
         """A step on the model itself."""
         for optimizer in self._given:
             self.collectives.step(optimizer)
+        if self.after_first_step is not None:
+            check, self.after_first_step = self.after_first_step, None
+            check(self.state)
 
     def set_mode(self, trains: bool) -> None:
         """Call `train` or `eval` of the schedule-free optimizers."""
