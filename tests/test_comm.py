@@ -8,7 +8,6 @@ import pytest
 import torch
 import torch.distributed as dist
 from processes import run_on_ranks
-from torch import nn
 
 from decentral import topology as topologies
 from decentral.network import peer, stacked, transport
@@ -114,14 +113,12 @@ def test_the_simulator_and_separate_processes_average_alike(n, piece_bytes, conn
             assert sum(seen[rank][name, str(dtype)][2] for rank in range(n)) == comm.bytes_sent
 
 
-def mix_with_one_that_leaves(rank, sends_a_piece, copies):
+def mix_with_one_that_leaves(rank, sends_a_piece):
     """On a path, worker 1 exchanges messages only with worker 0, and perhaps a piece with 2.
 
-    copies: whether the exchange copies each piece from a model and back.
 
     Returns what the others report, and how much their models have changed.
     """
-    from decentral.wrapper.model import UserModel  # this import takes seconds
 
     store = dist.distributed_c10d._get_default_store()
     x = start(3, torch.float64)[rank]
@@ -141,29 +138,22 @@ def mix_with_one_that_leaves(rank, sends_a_piece, copies):
         return None
     comm = PeerComm(Mixing(topologies.build(3, "path")), Transport(timeout=AdaptiveTimeout(1, 1)))
     comm.carries_on = True
-    module = nn.ParameterList([nn.Parameter(part.clone()) for part in x.split([2, 3, 2])])
     sent, own = x, x + 1
-    if copies:
-        comm.copied = model = UserModel(module, dict(module.named_parameters()), [rank])
-        model.gather()
-        sent = own = model.parameters
     before = own.clone()
     comm.start_mix_(sent, 0)(own)
     if rank == 0:
         return comm.failure is None
     store.set("failed on 2", "")
     assert comm.failure is not None
-    changes = own - before, torch.cat([*module]) - x
-    return comm.failure.peer, comm.bytes_sent, *(float(v.abs().max()) for v in changes)
+    return comm.failure.peer, comm.bytes_sent, float((own - before).abs().max())
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("copies", [False, True])
 @pytest.mark.parametrize("sends_a_piece", [False, True])
-def test_a_failed_exchange_changes_nothing_and_is_not_counted(sends_a_piece, copies):
-    options, half_a_message = (sends_a_piece, copies), 28
-    seen = run_on_ranks(3, in_pieces, half_a_message, mix_with_one_that_leaves, *options)
-    assert seen == [True, None, (1, 0, 0.0, 0.0)]
+def test_a_failed_exchange_changes_nothing_and_is_not_counted(sends_a_piece):
+    half_a_message = 28
+    seen = run_on_ranks(3, in_pieces, half_a_message, mix_with_one_that_leaves, sends_a_piece)
+    assert seen == [True, None, (1, 0, 0.0)]
 
 
 @pytest.mark.parametrize("name", ["ring", "exponential", "one_peer_exponential"])

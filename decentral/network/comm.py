@@ -45,20 +45,6 @@ Pending = Callable[[], Tensor]  # an exchange in flight: waits, and returns its 
 Finish = Callable[[Tensor], None]
 
 
-class Copied(Protocol):
-    """A model that has its own tensors and a flat copy of them. It is copied part after part."""
-
-    parameters: Tensor  # the flat copy, [D]
-
-    def gather_part(self, start: int, stop: int) -> None:
-        """Copy the model into parameters[start:stop]."""
-        ...
-
-    def scatter_part(self, start: int, stop: int) -> None:
-        """Copy parameters[start:stop] into the model."""
-        ...
-
-
 class PendingMean(Protocol):
     """A mean in flight."""
 

@@ -17,7 +17,6 @@ from decentral.errors import PeerError
 from decentral.network.comm import (
     BLOCK_BYTES,
     Comm,
-    Copied,
     Decode,
     Finish,
     Left,
@@ -61,8 +60,6 @@ class PeerComm(Comm):
     parameters: a number that follows from the names and shapes of what is averaged, if they may
         differ between the workers.
 
-    copied: a model whose flat copy is out of date. `start_mix_` of that copy averages the model
-        too. It copies each part of it while others travel.
     own_group: the worker's own group, if the method averages in groups.
     on_any_process: whether something is true on any process of this worker, if it has several. Each
         of them has a PeerComm for its part of the model.
@@ -79,7 +76,6 @@ class PeerComm(Comm):
         super().__init__(self.transport.n, mixing)
         self.rank = self.transport.rank
         self.carries_on = False
-        self.copied: Copied | None = None
         self.advice = ""  # for users, at the start of each PeerError
         self.parameters = 0
         self._purpose, self._calls = "step", 0  # what the worker does now, and how often it began
@@ -120,9 +116,7 @@ class PeerComm(Comm):
         # A piece is averaged while the next ones are on their way.
         pieces = max(1, min(MOST_PIECES, nbytes(x) // PIECE_BYTES)) if x.is_cpu else 1
         parts = [*pairwise([0, *ends(len(x), pieces)])]
-        model = self.copied if self.copied and x is self.copied.parameters else None
-        fill = None if model is None else lambda number: model.gather_part(*parts[number])
-        own_weight, weights, receive = self._start_messages(x, step, pieces, fill)
+        own_weight, weights, receive = self._start_messages(x, step, pieces)
 
         def finish(own: Tensor) -> None:
             old: list[Tensor] = []  # what the finished parts of `own` were
@@ -138,14 +132,10 @@ class PeerComm(Comm):
                     terms = [*zip(weights, messages, strict=True)]
                     sent = None if own is x else x[start:stop]
                     self._mix_(part, own_weight, terms, sent, old[-1] if stop < len(x) else None)
-                    if model is not None:
-                        model.scatter_part(start, stop)
                 old.clear()
             finally:
                 for (start, stop), values in zip(parts, old, strict=False):
                     own[start:stop] = values
-                    if model is not None:
-                        model.scatter_part(start, stop)
 
         return finish
 
@@ -198,21 +188,16 @@ class PeerComm(Comm):
             part.copy_(mixed)
 
     def _start_messages(
-        self,
-        message: Tensor,
-        step: int,
-        pieces: int = 1,
-        fill: Callable[[int], None] | None = None,
+        self, message: Tensor, step: int, pieces: int = 1
     ) -> tuple[float, list[float], Callable[[], list[Tensor] | None]]:
-        """Exchange messages along W(step). For `pieces` and `fill` see `Transport.start_exchange`.
+        """Exchange messages along W(step). For `pieces` see `Transport.start_exchange`.
 
         Returns the worker's own weight, those of the messages it receives, and a function that
         waits for the next piece of these and returns them: None if the exchange fails.
         """
         own_weight, heard, hearers = self._neighbours_in(self._mixing.matrix(step))
         start, peers = self.transport.start_exchange, (hearers, [*heard])
-        cut = {"pieces": pieces, "fill": fill}
-        wait = self._start(step, "neighbours", start, message, *peers, **cut, repeats=True)
+        wait = self._start(step, "neighbours", start, message, *peers, pieces=pieces, repeats=True)
         arrived = 0
 
         def receive() -> list[Tensor] | None:

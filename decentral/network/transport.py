@@ -112,7 +112,6 @@ class Transport:
         receive_from: Sequence[int],
         one_each: bool = False,
         pieces: int = 1,
-        fill: Callable[[int], None] | None = None,
         repeats: bool = False,
     ) -> "Exchange":
         """Send `message` to some ranks, and receive a tensor of the same shape from others.
@@ -120,10 +119,7 @@ class Transport:
         one_each: `message[i]` is for `send_to[i]`, and what is received has the shape of a row.
         repeats: the same ranks will send such messages again. On a long line, the next ones then
             need not wait until they are expected, but nobody else may use the group from then on.
-
-        Between CPUs only:
-        pieces: the number of pieces in which each message travels. `Exchange.wait` waits for one.
-        fill: called with the number of each piece, to write it into `message` before it is sent.
+        pieces: in how many each message travels, between CPUs. `Exchange.wait` waits for one.
         """
         sent = self._copy(message, message.dtype) if self._copies_from_gpu else message
         messages = list(sent) if one_each else [sent] * len(send_to)
@@ -145,7 +141,7 @@ class Transport:
         _in_flight.add(exchange)
         for number, works in enumerate(exchange.works):
             works += [work for each in heard for work in each.works[number]]
-        self._post(exchange, self.group.send, outgoing, kind, fill)
+        self._post(exchange, self.group.send, outgoing, kind)
         if repeats and self._connections > 1:
             self._heard |= {(peer, kind): self._hear(peer, kind) for peer in receive_from}
         return exchange
@@ -182,7 +178,6 @@ class Transport:
         call: Callable[[list[Tensor], int, int], dist.Work],
         messages: Messages,
         kind: "_Kind",
-        fill: Callable[[int], None] | None = None,
     ) -> None:
         """Start to send or to receive `messages`, piece by piece."""
         # gloo takes a connection by the rest of the tag, and ends the process if a message has
@@ -190,8 +185,6 @@ class Transport:
         tag = kind.tag * self._connections if self._connections > 1 else 0
         in_pieces = [(peer, cut(tensor, len(exchange.works))) for peer, tensor in messages]
         for number in range(len(exchange.works)):
-            if fill is not None:
-                fill(number)
             for peer, pieces in in_pieces:
                 for connection, part in enumerate(self._parts(pieces[number])):
                     exchange.add(number, peer, call, [part], peer, tag + connection)

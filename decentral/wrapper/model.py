@@ -5,11 +5,9 @@ This is also the one place that knows which parameters are averaged at present.
 
 import hashlib
 import math
-from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import reduce
-from itertools import accumulate
 from typing import Any
 
 import torch
@@ -22,7 +20,7 @@ from torch.distributed.tensor._utils import compute_local_shape_and_global_offse
 from decentral.draws import hash64
 from decentral.errors import UserError
 from decentral.network.comm import BLOCK_BYTES
-from decentral.training.flat_model import Layout, copy_tensors, local
+from decentral.training.flat_model import Layout, local
 from decentral.training.segment import Batches
 from decentral.wrapper.unequal import Carriers, Parts
 
@@ -74,10 +72,9 @@ class UserModel:
         self._parameters = [*self.named.values()]
         self._parts = Parts(self._parameters, self.carriers)
         self.parameters = self._parts.empty()
-        self._places = self._parts.views(self.parameters)
-        self.layout = Layout(dict(zip(self.named, self._places, strict=True)))
-        self._bounds = [0, *accumulate(place.numel() for place in self._places)]
-        self.counted = slice(self._bounds[len(counted)])
+        places = self._parts.views(self.parameters)
+        self.layout = Layout(dict(zip(self.named, places, strict=True)))
+        self.counted = slice(sum(place.numel() for place in places[: len(counted)]))
         self._buffers = [*averaged_buffers(self.module)]
         self._buffer_parts = Parts(self._buffer_tensors(), self.carriers)
         self.buffers = self._buffer_parts.empty(self.parameters)
@@ -104,17 +101,6 @@ class UserModel:
             self._parts.distribute(self.parameters, self._parameters)
         if buffers:
             self._buffer_parts.distribute(self.buffers, self._buffer_tensors())
-
-    def gather_part(self, start: int, stop: int) -> None:
-        """Copy the parameters whose places begin in parameters[start:stop] into it."""
-        begin = slice(bisect_left(self._bounds, start), bisect_left(self._bounds, stop))
-        copy_tensors(self._parameters[begin], self._places[begin])
-
-    def scatter_part(self, start: int, stop: int) -> None:
-        """Copy the parameters whose places end in parameters[start:stop] into the model."""
-        self._reshard()
-        end = slice(bisect_right(self._bounds, start) - 1, bisect_right(self._bounds, stop) - 1)
-        copy_tensors(self._places[end], self._parameters[end])
 
     def begin_step(self) -> None:
         """`backward` has computed new gradients."""

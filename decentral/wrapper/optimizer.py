@@ -360,18 +360,15 @@ class AveragingOptimizer(WorkerState):
             else:
                 self._user_optimizers.run()
         else:
-            in_parts = self._averages_in_parts(segment)
-            self._comm.copied = self._model if in_parts else None
-            self._user_optimizers.gathers = not in_parts
             # The local step gathers the parameters itself, but there is none if this worker rests.
-            self._model.gather(parameters=not in_parts and (rests or not rule.plain_average))
+            self._model.gather(parameters=rests or not rule.plain_average)
             if segment.watch:
                 report = replica.run(segment)
                 if report.moved is not None:
                     self._show_distance(step, report.moved, report.gradient_square)
             else:
                 replica.run_step(segment, step)
-            self._model.scatter(parameters=not in_parts)
+            self._model.scatter()
             self._user_optimizers.average_remembered(replica.mix_)
         self._comm.events.clear()  # only the simulated clock reads them
         if self._pace is not None or rule.delay:  # on a GPU, reading the stopwatch takes a wait
@@ -388,21 +385,6 @@ class AveragingOptimizer(WorkerState):
         step, rule = segment.start, self._algorithm.rule
         alone = self._replica.averaging_at(step, segment) is Averaging.NOBODY
         return not (alone and (rule.plain_average or rule.is_local(step)))
-
-    def _averages_in_parts(self, segment: Segment) -> bool:
-        """Whether the exchange of this step copies the model, each part while others travel.
-
-        It can do so if nothing else needs the flat copy between the local step and the exchange.
-        """
-        return (
-            self._algorithm.rule.plain_average
-            and self._algorithm.wire is None
-            and self._algorithm.clip_changes is None
-            and not segment.watch
-            and not self._model.has_idle
-            and self._replica.x.is_cpu
-            and self._replica.averaging_at(segment.start, segment) is Averaging.NEIGHBOURS
-        )
 
     def _show_distance(self, step: int, moved: np.ndarray, square: np.ndarray | None) -> None:
         assert square is not None, "measured with `moved`"

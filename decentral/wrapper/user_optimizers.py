@@ -51,7 +51,6 @@ class UserOptimizers:
         self.collectives = collectives
         self._given, self._optimizers = optimizers, [innermost(each) for each in optimizers]
         self._model, self._moves_x_first = model, moves_x_first
-        self.gathers = True  # whether `step` updates the flat copy of the parameters
         # Gets `state` once, right after the next step and so before any average.
         self.after_first_step: Callable[[dict[Tensor, dict[str, Any]]], None] | None = None
         self._exchanged: dict[Tensor, dict[str, Any]] | None = None  # inside of `exchanging`
@@ -103,8 +102,7 @@ class UserOptimizers:
         else:
             with self._model.with_gradient(direction):
                 self.run()
-        if self.gathers:
-            self._model.gather(buffers=False)
+        self._model.gather(buffers=False)
 
     def run(self) -> None:
         """A step on the model itself."""
