@@ -37,11 +37,11 @@ from rich.table import Table
 from torch import Tensor
 
 from decentral.config.reading import load
-from decentral.coordinator import Coordinator
-from decentral.engines.sim import Simulator
 from decentral.experiment import Experiment, build
+from decentral.runs.coordinator import Coordinator
+from decentral.simulator.engine import Simulator
+from decentral.simulator.worker_modules import WorkerModules
 from decentral.training.replica import Replica
-from decentral.training.worker_modules import WorkerModules
 
 WORKERS = 16
 LOST = 0.05

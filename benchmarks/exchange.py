@@ -169,7 +169,7 @@ def measure(rank: int, n: int, floats: int, rounds: int) -> dict[str, list[float
     from decentral.network.mixing import Mixing
     from decentral.network.peer import PeerComm
     from decentral.network.transport import Transport
-    from decentral.wrapper.islands import find_islands, open_lines
+    from decentral.wrapper.replica_groups import find_islands, open_lines
 
     ranks.join(rank, n)
     x = torch.ones(floats)

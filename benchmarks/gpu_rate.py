@@ -39,13 +39,13 @@ from torch.nn import functional
 
 import decentral
 from decentral.config.reading import load
-from decentral.engines.sim import Simulator
 from decentral.experiment import Experiment, build
+from decentral.simulator.engine import Simulator
+from decentral.simulator.fast.cuda_graph import CudaGraphs
+from decentral.simulator.stacked_gradient import StackedGradient
 from decentral.tasks import fetch
-from decentral.training.cuda_graph import CudaGraphs
 from decentral.training.replica import Replica
 from decentral.training.segment import Averaging
-from decentral.training.stacked_gradient import StackedGradient
 
 PERIOD = 4
 SGD: dict[str, Any] = {"lr": 0.01, "momentum": 0.9}

@@ -42,8 +42,8 @@ from simulator_rate import SGD, TASKS, draw, warmed_up
 from torch import nn
 
 from decentral.config.reading import load
-from decentral.engines.sim import Simulator
 from decentral.experiment import Experiment, build
+from decentral.simulator.engine import Simulator
 from decentral.tasks import fetch
 
 PROGRAMS = Path(__file__).parent / "how_fast"

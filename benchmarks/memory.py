@@ -22,8 +22,8 @@ import typer
 from rich.console import Console
 
 from decentral.config.reading import load
-from decentral.engines.sim import Simulator
 from decentral.experiment import build
+from decentral.simulator.engine import Simulator
 from decentral.training.segment import Averaging, Segment
 
 HIDDEN = 964

@@ -33,11 +33,11 @@ from rich.table import Table
 from segments import median_ratio
 
 from decentral.config.reading import load
-from decentral.coordinator import Coordinator
-from decentral.engines.sim import Simulator
 from decentral.experiment import Experiment, build
 from decentral.records.progress import Terminal
 from decentral.records.run_directory import RunDirectory
+from decentral.runs.coordinator import Coordinator
+from decentral.simulator.engine import Simulator
 from decentral.tasks import fetch
 from decentral.training.segment import Averaging
 

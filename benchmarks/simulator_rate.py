@@ -37,12 +37,12 @@ from segments import median_ratio, scheduled
 from torch import Tensor
 
 from decentral.config.reading import load
-from decentral.engines.sim import Simulator
 from decentral.experiment import Experiment, build
+from decentral.simulator.engine import Simulator
+from decentral.simulator.fast.recorded_pass import CALLS_BEFORE
+from decentral.simulator.stacked_gradient import StackedGradient
 from decentral.tasks import Sampler, fetch
-from decentral.training.recorded_pass import CALLS_BEFORE
 from decentral.training.replica import Replica
-from decentral.training.stacked_gradient import StackedGradient
 
 PERIOD = 8
 SGD: dict[str, Any] = {"lr": 0.05, "momentum": 0.9}

@@ -100,16 +100,16 @@ def main(
 
 def measure(workers: int, segments: int, lengths: list[int], steps: int) -> dict[str, Any]:
     """Of one run, in a process that has done nothing else."""
-    from decentral.engines.fork_server import start_early
+    from decentral.cluster.fork_server import start_early
     from decentral.imports import without_garbage_collection
 
     start_early()  # as `decentral run` does
     with without_garbage_collection():
+        from decentral.cluster.engine import RayEngine
+        from decentral.cluster.ray_cluster import connect
         from decentral.config.reading import load
-        from decentral.coordinator import Coordinator
-        from decentral.engines.ray import RayEngine
-        from decentral.engines.ray_cluster import connect
         from decentral.experiment import build
+        from decentral.runs.coordinator import Coordinator
         from decentral.training.segment import Averaging, Segment
 
     moments = [psutil.Process().create_time(), time.time()]
@@ -228,7 +228,7 @@ def processor_s() -> dict[str, float]:
     for process in own.children(recursive=True):
         try:
             line = process.cmdline()
-            if "decentral.engines.fork_server" in line:
+            if "decentral.cluster.fork_server" in line:
                 kind = "fork server"
             else:
                 kind = "workers" if line[0].startswith("ray::Process") else "ray"

@@ -17,8 +17,8 @@ from decentral.algorithms.adapt_then_combine import AdaptThenCombine
 from decentral.algorithms.parallel import Parallel
 from decentral.algorithms.schedules import Every, Hierarchical, Never, Schedule
 from decentral.config.schema import Config
-from decentral.engines.sim import Simulator
 from decentral.experiment import build
+from decentral.simulator.engine import Simulator
 from decentral.topology import Topology
 from decentral.training.replica import Replica
 from decentral.training.segment import Segment

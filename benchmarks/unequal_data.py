@@ -33,9 +33,9 @@ from torch.nn import functional
 import decentral
 from decentral.config.reading import load
 from decentral.config.schema import Config
-from decentral.coordinator import Coordinator
-from decentral.engines.sim import Simulator
 from decentral.experiment import build
+from decentral.runs.coordinator import Coordinator
+from decentral.simulator.engine import Simulator
 from decentral.tasks.images import Scaled
 from decentral.tasks.models import build_model
 from decentral.training.flat_model import FlatModel

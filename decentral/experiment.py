@@ -18,23 +18,14 @@ from decentral.algorithms.selection import (
     topology_of_members,
 )
 from decentral.clock.options import clock_options
-from decentral.compatibility import (
-    check_learning_rates,
-    check_plain_counts,
-    config_errors,
-    engine_errors,
-    method_errors,
-    refuse,
-    simulated_site_errors,
-    site_errors,
-    task_errors,
-)
 from decentral.config.schema import Config
-from decentral.draws import hash64
 from decentral.network.comm import Comm, accumulation_dtype
 from decentral.network.faults import Faults
 from decentral.network.matchings import Matchings
 from decentral.network.mixing import Mixing
+from decentral.optim.lr_schedules import MakeScheduler, lr_schedule
+from decentral.optim.optimizers import MakeOptimizer, optimizer
+from decentral.optim.parameter_groups import for_model
 from decentral.sites.outer import Plan, plan_of
 from decentral.sites.stacked import Alone, through_bucket
 from decentral.tasks import (
@@ -53,24 +44,21 @@ from decentral.training.asynchronous import AsynchronousRule
 from decentral.training.clipping import Clipping
 from decentral.training.flat_model import Layout, trained_parts
 from decentral.training.interfaces import Gradient
-from decentral.training.lr_schedules import MakeScheduler, lr_schedule
-from decentral.training.optimizers import MakeOptimizer, optimizer
-from decentral.training.parameter_groups import for_model
+from decentral.training.keys import common_key, worker_keys
 from decentral.training.replica import Replica
+from decentral.validation import (
+    check_learning_rates,
+    check_plain_counts,
+    config_errors,
+    engine_errors,
+    method_errors,
+    refuse,
+    simulated_site_errors,
+    site_errors,
+    task_errors,
+)
 
 DTYPES = {"float32": torch.float32, "float64": torch.float64, "bfloat16": torch.bfloat16}
-_METHODS = int.from_bytes(b"methods", "little")  # apart from other uses of the same seed
-_SHARED = int.from_bytes(b"shared", "little")
-
-
-def worker_keys(seed: int, workers: Tensor) -> Tensor:
-    """Random bits of each worker, int64 of the shape of `workers`, for methods that draw."""
-    return hash64(_METHODS, seed, workers)
-
-
-def common_key(seed: int) -> Tensor:
-    """Random bits that all workers have in common, int64."""
-    return hash64(_SHARED, seed)
 
 
 @dataclass

@@ -12,24 +12,24 @@ import torch
 
 from decentral.algorithms import PRESETS
 from decentral.callbacks import Callback, call_callbacks, check_callbacks
-from decentral.checkpoints import Checkpoints
-from decentral.compatibility import engine_errors, refuse
 from decentral.config.reading import Source, check_cluster, load
 from decentral.config.schema import Config
-from decentral.coordinator import Coordinator
-from decentral.engines.engine import Engine
-from decentral.engines.sim import Simulator
 from decentral.errors import RunError, UserError
 from decentral.experiment import Experiment
 from decentral.imports import without_garbage_collection
-from decentral.output import Output, WrittenOutput
-from decentral.preflight import prepare
 from decentral.records import data_files, run_directory
 from decentral.records.notebook import default_watcher, result_of
 from decentral.records.progress import Watcher, summary_rows, summary_title
 from decentral.records.summary import summary_of
 from decentral.released import data, programs
+from decentral.runs.checkpoints import Checkpoints
+from decentral.runs.coordinator import Coordinator
+from decentral.runs.engine import Engine
+from decentral.runs.output import Output, WrittenOutput
+from decentral.runs.preflight import prepare
+from decentral.simulator.engine import Simulator
 from decentral.tasks.generators import forked_generators
+from decentral.validation import engine_errors, refuse
 
 if TYPE_CHECKING:
     import pandas
@@ -228,7 +228,7 @@ def _engine(experiment: Experiment, watcher: Watcher) -> Engine:
     if experiment.config.engine == "sim":
         return Simulator(experiment)
     with without_garbage_collection():
-        from decentral.engines.ray import RayEngine  # importing ray is slow
+        from decentral.cluster.engine import RayEngine  # importing ray is slow
 
     return RayEngine(experiment, watcher.say)
 

@@ -43,6 +43,7 @@ from decentral.config.faults import Fault
 from decentral.config.keys import section_of
 from decentral.config.schema import Config
 from decentral.config.types import Component
+from decentral.optim.lr_schedules import LR_SCHEDULES
 from decentral.tasks import MODELS, PARTITIONS, TASKS
 from decentral.tasks.image_data import IMAGES
 from decentral.tasks.text import MODELS as TEXT_MODELS
@@ -51,7 +52,6 @@ from decentral.tools.compare.spec import CompareConfig
 from decentral.topology import GENERATORS
 from decentral.topology.weights import WEIGHTS
 from decentral.training import rule as rules
-from decentral.training.lr_schedules import LR_SCHEDULES
 
 log = logging.getLogger("mkdocs.hooks")
 

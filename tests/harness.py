@@ -7,12 +7,12 @@ import torch
 
 from decentral import UserError
 from decentral import topology as topologies
-from decentral.draws import hash64
+from decentral.counter_random import hash64
 from decentral.network.comm import consecutive_groups
 from decentral.network.stacked import StackedComm
+from decentral.optim.optimizers import optimizer
 from decentral.training.clipping import Clipping
 from decentral.training.flat_model import Layout
-from decentral.training.optimizers import optimizer
 from decentral.training.replica import Replica
 from decentral.training.segment import Batches, Segment
 

@@ -7,12 +7,12 @@ from datetime import timedelta
 
 import torch.distributed as dist
 
+from decentral.cluster.worker import Member
 from decentral.config.reading import load
-from decentral.engines.member import Member
+from decentral.elastic.control_channel import Line
+from decentral.elastic.rendezvous import Meetings
+from decentral.elastic.rendezvous_server import Organizer, Participant
 from decentral.experiment import build
-from decentral.network.meetings import Meetings
-from decentral.network.messages import Line
-from decentral.network.organizer import Organizer, Participant
 from decentral.network.sockets import open_store
 
 LOCAL = "127.0.0.1"

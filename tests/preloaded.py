@@ -6,5 +6,5 @@ torch imports torch._dynamo with the first optimizer.
 import pytest  # noqa: F401
 import torch._dynamo  # noqa: F401
 
-import decentral.engines.member
+import decentral.cluster.worker
 import decentral.wrapper  # noqa: F401

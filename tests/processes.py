@@ -20,7 +20,7 @@ import torch.distributed as dist
 
 PATIENCE_S = 120.0
 CLEAN_S = 3.0  # for a process to collect the garbage of a call
-IMPORTED = ["pytest", "pandas", "torch._dynamo", "decentral.engines.member", "decentral.wrapper"]
+IMPORTED = ["pytest", "pandas", "torch._dynamo", "decentral.cluster.worker", "decentral.wrapper"]
 
 
 def free_port() -> int:

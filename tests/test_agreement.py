@@ -16,11 +16,11 @@ from method_cases import ASYNCHRONOUS, CASES, METHODS, WORKERS
 from processes import run_on_ranks
 
 from decentral.algorithms import PRESETS
+from decentral.cluster.worker import Member
 from decentral.config.reading import load
-from decentral.coordinator import Coordinator
-from decentral.engines.member import Member
-from decentral.engines.sim import Simulator
 from decentral.experiment import build
+from decentral.runs.coordinator import Coordinator
+from decentral.simulator.engine import Simulator
 from decentral.training.segment import joined
 
 pytestmark = pytest.mark.slow

@@ -25,9 +25,9 @@ from decentral.clock.timeline import Timeline
 from decentral.network.matchings import Matchings, acceleration, rounds
 from decentral.network.mixing import Mixing
 from decentral.network.stacked import StackedComm
+from decentral.optim.lr_schedules import lr_schedule
+from decentral.optim.optimizers import optimizer
 from decentral.training.asynchronous import AsynchronousRule, Settings, StackedReplicas
-from decentral.training.lr_schedules import lr_schedule
-from decentral.training.optimizers import optimizer
 from decentral.training.segment import Averaging, Moment, Segment
 
 ASYNCHRONOUS = {"ad_psgd": {}, "a2cid2": {"eta": 0.3, "alpha": 0.7}}
@@ -530,8 +530,8 @@ GRAPH, STEPS = nx.cycle_graph(4), 120
 def run_on_peer(rank, name):
     import torch.distributed as dist
 
+    from decentral.cluster.asynchronous_peer import PeerReplica
     from decentral.network.peer import PeerComm
-    from decentral.training.asynchronous_peer import PeerReplica
 
     problem = OwnSteps(n=4)
 
@@ -588,8 +588,8 @@ def run_with_slow_exchanges(rank):
     """The number of finished exchanges at the start of each gradient."""
     import torch.distributed as dist
 
+    from decentral.cluster.asynchronous_peer import PeerReplica
     from decentral.network.peer import PeerComm
-    from decentral.training.asynchronous_peer import PeerReplica
 
     met, seen = [0], []
 

@@ -10,9 +10,9 @@ from test_api import Diary
 from test_gradients import assert_close, gradient_of
 
 import decentral
-from decentral.engines.sim import Simulator
 from decentral.experiment import build
-from decentral.planner import NormTest
+from decentral.runs.planner import NormTest
+from decentral.simulator.engine import Simulator
 from decentral.training.segment import Batches
 
 
@@ -139,7 +139,7 @@ def test_no_batch_is_drawn_twice(quick, monkeypatch):
     indices = sampler.indices
     engine = Simulator(experiment)
     monkeypatch.setattr(sampler, "indices", lambda self, k: drawn.append(k) or indices(self, k))
-    for _ in decentral.coordinator.Coordinator(experiment, engine).run():
+    for _ in decentral.runs.coordinator.Coordinator(experiment, engine).run():
         pass
     assert drawn == list(range(len(drawn)))
     assert len(drawn) > 24 * 2

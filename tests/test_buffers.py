@@ -11,12 +11,12 @@ from torch import nn
 
 import decentral
 from decentral.config.reading import load
-from decentral.coordinator import Coordinator
-from decentral.engines.sim import Simulator
 from decentral.evaluation import averaged_model as evaluation
 from decentral.evaluation.averaged_model import recalibrated, recalibration_batches
 from decentral.evaluation.own_models import evaluate_workers
 from decentral.experiment import build
+from decentral.runs.coordinator import Coordinator
+from decentral.simulator.engine import Simulator
 from decentral.tasks import Task, fetch, length
 from decentral.training.buffer_averages import BufferAverages
 from decentral.training.flat_model import FlatModel

@@ -34,10 +34,10 @@ from torch import nn
 
 import decentral
 from decentral import RunError, UserError
-from decentral.checkpoints import Checkpoints
+from decentral.cluster.engine import why_unreadable
 from decentral.config.reading import load
-from decentral.engines.ray import why_unreadable
 from decentral.records.storage import Storage, StorageError
+from decentral.runs.checkpoints import Checkpoints
 
 
 @pytest.fixture

@@ -11,8 +11,8 @@ import pytest
 import torch
 
 from decentral.config.reading import load
-from decentral.coordinator import Coordinator
 from decentral.experiment import build
+from decentral.runs.coordinator import Coordinator
 
 BENCHMARKS = Path(__file__).parents[1] / "benchmarks"
 STEPS = 1_000

@@ -1,6 +1,6 @@
 """What does not go together is refused, and what is taken trains.
 
-A rule of compatibility.py without a row in `REFUSED` or `REFUSED_BY_WRAP` fails a test.
+A rule of validation.py without a row in `REFUSED` or `REFUSED_BY_WRAP` fails a test.
 """
 
 import ast
@@ -15,14 +15,14 @@ from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 
 import decentral
-from decentral import UserError, compatibility
+from decentral import UserError
 from decentral import topology as topologies
 from decentral.algorithms import OUTER, PRESETS, SCHEDULES, typical
 from decentral.algorithms.compression import WIRE
 from decentral.algorithms.selection import choose_algorithm, choose_topology
-from decentral.compatibility import method_errors, refuse
 from decentral.config.reading import load
 from decentral.training.asynchronous import AsynchronousRule
+from decentral.validation import method_errors, refuse
 
 RING = {"name": "ring"}
 PATH = {"name": "path", "weights": "lazy"}  # all methods take it

@@ -13,7 +13,7 @@ from decentral import topology as topologies
 from decentral.network import peer, stacked, transport
 from decentral.network.agreement import default_store
 from decentral.network.comm import BLOCK_BYTES, all_reduce_bytes
-from decentral.network.meaning import Meaning
+from decentral.network.headers import Meaning
 from decentral.network.mixing import Mixing
 from decentral.network.peer import PeerComm
 from decentral.network.stacked import StackedComm

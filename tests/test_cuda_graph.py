@@ -9,11 +9,11 @@ import torch
 from torch import nn
 
 from decentral.config.reading import load
-from decentral.engines import sim
 from decentral.experiment import build
-from decentral.training import cuda_graph
-from decentral.training.cuda_graph import CudaGraphs
-from decentral.training.stacked_gradient import StackedGradient
+from decentral.simulator import engine as sim
+from decentral.simulator.fast import cuda_graph
+from decentral.simulator.fast.cuda_graph import CudaGraphs
+from decentral.simulator.stacked_gradient import StackedGradient
 
 
 class Counting(nn.Module):

@@ -16,12 +16,12 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 import decentral
 from decentral import UserError
 from decentral.config.reading import load
-from decentral.coordinator import Coordinator
-from decentral.draws import hash64, normal, signs
-from decentral.engines.sim import Simulator
+from decentral.counter_random import hash64, normal, signs
 from decentral.evaluation.diagnostics import gradient_norms, hutchinson, top_eigenvalue
 from decentral.evaluation.objective import PASS, Objective, fixed_sample, split
 from decentral.experiment import build
+from decentral.runs.coordinator import Coordinator
+from decentral.simulator.engine import Simulator
 from decentral.tasks import Task
 from decentral.training.flat_model import FlatModel
 

@@ -9,8 +9,8 @@ import torch
 from scipy.special import chdtrc, kolmogorov, ndtr
 from torch import Tensor
 
-from decentral import draws
-from decentral.draws import hash64, normal, shuffled, uniform_index
+from decentral import counter_random as draws
+from decentral.counter_random import hash64, normal, shuffled, uniform_index
 
 KEYS = 100_000
 

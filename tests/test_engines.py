@@ -13,13 +13,13 @@ from runs import assert_same_records, rows_of, summary_of
 from torch import nn
 
 import decentral
+from decentral.cluster.engine import RayEngine
 from decentral.config.reading import load
-from decentral.coordinator import Coordinator
-from decentral.engines.ray import RayEngine
-from decentral.engines.sim import Simulator
 from decentral.experiment import build
+from decentral.runs.coordinator import Coordinator
+from decentral.simulator.engine import Simulator
+from decentral.simulator.fast.recorded_pass import CALLS_BEFORE
 from decentral.tasks.models import build_model
-from decentral.training.recorded_pass import CALLS_BEFORE
 from decentral.training.replica import Replica
 
 pytestmark = pytest.mark.slow

@@ -17,13 +17,13 @@ import pytest
 import ray
 import yaml
 
+from decentral.cluster import ray_cluster
 from decentral.config.reading import load
-from decentral.coordinator import Coordinator
-from decentral.engines import ray_cluster
-from decentral.engines.engine import Engine
 from decentral.errors import WorkerError
 from decentral.experiment import build
 from decentral.network.timeout import AdaptiveTimeout
+from decentral.runs.coordinator import Coordinator
+from decentral.runs.engine import Engine
 from decentral.training.segment import Report
 
 # How long a worker waits for the others.

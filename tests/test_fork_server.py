@@ -11,9 +11,9 @@ from contextlib import closing
 import psutil
 import pytest
 
+from decentral.cluster import worker_script
+from decentral.cluster.fork_server import _early, _end_early, fork_server, start_early
 from decentral.config.reading import load
-from decentral.engines import launcher
-from decentral.engines.fork_server import _early, _end_early, fork_server, start_early
 from decentral.experiment import build
 
 pytestmark = [
@@ -92,9 +92,9 @@ def look(tmp_path):
 
 def launching(address):
     """The command with which Ray starts a worker."""
-    context = json.dumps({"env_vars": {launcher.ADDRESS: address}, "command_prefix": []})
+    context = json.dumps({"env_vars": {worker_script.ADDRESS: address}, "command_prefix": []})
     option = f"--serialized-runtime-env-context={context}"
-    return [sys.executable, launcher.__file__, option]
+    return [sys.executable, worker_script.__file__, option]
 
 
 @pytest.fixture(autouse=True)
@@ -106,7 +106,7 @@ def without_early_ones():
 
 def fork_servers_of(process):
     """The fork servers that a process has started. The shared cluster may have one."""
-    return {p for p in process.children() if "decentral.engines.fork_server" in p.cmdline()}
+    return {p for p in process.children() if "decentral.cluster.fork_server" in p.cmdline()}
 
 
 @pytest.mark.system
@@ -143,7 +143,7 @@ def test_a_fork_server_with_threads_does_not_fork(look, tmp_path, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setenv("PYTHONPATH", str(tmp_path))
         # A command of another test may have started one.
-        patch.setattr("decentral.engines.fork_server._early", {})
+        patch.setattr("decentral.cluster.fork_server._early", {})
         start = fork_server(str(tmp_path))
         address = start.__enter__()
     try:
@@ -164,13 +164,13 @@ def test_a_launcher_that_has_waited_too_long_is_the_only_worker(tmp_path, monkey
 
     (tmp_path / "worker.py").write_text(f"open({str(tmp_path / 'has_run')!r}, 'w')")
     # A command of another test may have started one.
-    monkeypatch.setattr("decentral.engines.fork_server._early", {})
+    monkeypatch.setattr("decentral.cluster.fork_server._early", {})
     others = fork_servers_of(psutil.Process())
     with fork_server(str(tmp_path)) as address:
         assert address is not None
         with monkeypatch.context() as patch:
             patch.setattr(socket, "socket", Impatient)
-            assert not launcher.fork(address, [str(tmp_path / "worker.py")], dict(os.environ))
+            assert not worker_script.fork(address, [str(tmp_path / "worker.py")], dict(os.environ))
         (there,) = fork_servers_of(psutil.Process()) - others
         psutil.wait_procs(there.children(), timeout=30)
     assert not (tmp_path / "has_run").exists()
@@ -180,8 +180,8 @@ def test_a_launcher_that_has_waited_too_long_is_the_only_worker(tmp_path, monkey
 def test_a_fork_server_ends_when_its_driver_is_killed():
     code = """
 import sys
-from decentral.engines.fork_server import fork_server
-from decentral.engines.ray_cluster import private_folder
+from decentral.cluster.fork_server import fork_server
+from decentral.cluster.ray_cluster import private_folder
 with private_folder() as folder, fork_server(folder) as address:
     print(address, flush=True)
     sys.stdin.read()
@@ -199,7 +199,7 @@ with private_folder() as folder, fork_server(folder) as address:
 
 @pytest.mark.slow
 def test_workers_on_ray_are_forked(cluster, quick):
-    from decentral.engines.ray import RayEngine
+    from decentral.cluster.engine import RayEngine
 
     def look(_):
         return os.getppid(), psutil.Process().cmdline()[0], dict(os.environ)
@@ -218,7 +218,7 @@ def test_workers_on_ray_are_forked(cluster, quick):
 
 
 def test_a_fork_server_that_nobody_needs_ends_with_its_process():
-    code = "from decentral.engines.fork_server import start_early; start_early(); print(); input()"
+    code = "from decentral.cluster.fork_server import start_early; start_early(); print(); input()"
     with subprocess.Popen(
         [sys.executable, "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     ) as driver:
@@ -249,7 +249,7 @@ def test_a_fork_server_that_has_died_early_ends_no_run(tmp_path):
 
 LATE = """
 import os, signal, sys, time
-from decentral.engines import fork_server
+from decentral.cluster import fork_server
 signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # as in the fork server
 if os.fork() == 0:
     time.sleep(5)

@@ -23,17 +23,17 @@ from torch import nn
 import decentral
 from decentral import topology as topologies
 from decentral.config.reading import load
-from decentral.coordinator import Coordinator
-from decentral.engines.sim import Simulator
 from decentral.experiment import build
 from decentral.network.comm import BLOCK_BYTES
 from decentral.network.mixing import Mixing
 from decentral.network.peer import PeerComm
 from decentral.network.stacked import StackedComm
 from decentral.network.transport import Transport
-from decentral.training.cuda_graph import MOST_GRAPHS, CudaGraphs
+from decentral.runs.coordinator import Coordinator
+from decentral.simulator.engine import Simulator
+from decentral.simulator.fast.cuda_graph import MOST_GRAPHS, CudaGraphs
+from decentral.simulator.stacked_gradient import StackedGradient
 from decentral.training.segment import Averaging, Segment
-from decentral.training.stacked_gradient import StackedGradient
 from decentral.wrapper import wrap
 
 pytestmark = [
@@ -416,7 +416,7 @@ def test_a_worker_with_a_card_of_its_own_takes_nccl():
     ],
 )
 def test_ray_workers_that_share_a_card_exchange_through_gloo(section, told):
-    from decentral.engines.ray import RayEngine
+    from decentral.cluster.engine import RayEngine
 
     config = config_of("gossip_pga", "cnn", workers=4, ray=section)
     expected, _ = simulated(config, "cpu")
@@ -429,7 +429,7 @@ def test_ray_workers_that_share_a_card_exchange_through_gloo(section, told):
         server = {
             p.pid
             for p in psutil.Process().children()
-            if "decentral.engines.fork_server" in p.cmdline()
+            if "decentral.cluster.fork_server" in p.cmdline()
         }
         records = [r for r in Coordinator(experiment, engine).run() if r is not None]
     finally:

@@ -11,11 +11,12 @@ import decentral
 from decentral import topology as topologies
 from decentral.algorithms import PRESETS
 from decentral.config.reading import load
-from decentral.draws import hash64, normal
-from decentral.engines import timing
-from decentral.engines.sim import Simulator
-from decentral.experiment import build, common_key
+from decentral.counter_random import hash64, normal
+from decentral.experiment import build
 from decentral.network.comm import all_reduce_bytes
+from decentral.runs import timing
+from decentral.simulator.engine import Simulator
+from decentral.training.keys import common_key
 from decentral.training.module_gradient import ModuleGradient
 from decentral.training.segment import Segment
 

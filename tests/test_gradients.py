@@ -15,13 +15,13 @@ from torch import nn
 from torch.func import vmap
 
 import decentral
+from decentral.simulator.fast.stacked_layers import StackedLayers
+from decentral.simulator.pass_sizes import CHUNK_WORKERS_WITH_CONVOLUTIONS, workers_at_once
+from decentral.simulator.stacked_gradient import StackedGradient
 from decentral.tasks import Sampler, Task
 from decentral.tasks.models import cnn, mlp, resnet, vgg11
 from decentral.training.flat_model import FlatModel, Layout
 from decentral.training.module_gradient import ModuleGradient
-from decentral.training.pass_sizes import CHUNK_WORKERS_WITH_CONVOLUTIONS, workers_at_once
-from decentral.training.stacked_gradient import StackedGradient
-from decentral.training.stacked_layers import StackedLayers
 
 SAMPLES, BATCH = 40, 6
 
@@ -592,7 +592,7 @@ def test_a_run_in_bfloat16_stays_near_the_exact_one_and_counts_right_answers_exa
 
 FAULTS = """
 import resource, torch
-from decentral.engines.sim import keep_freed_memory
+from decentral.simulator.fast.freed_memory import keep_freed_memory
 
 def step():
     return sum(tensor.shape[0] for tensor in [torch.ones(2**20) for _ in range(10)])  # of 4 MiB

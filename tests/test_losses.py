@@ -18,16 +18,16 @@ from test_cli import call
 
 import decentral
 from decentral import PeerError
-from decentral.checkpoints import Checkpoints
+from decentral.cluster import engine as engines
+from decentral.cluster.engine import RayEngine, on_member
 from decentral.config.reading import load
-from decentral.coordinator import Coordinator
-from decentral.engines import ray as engines
-from decentral.engines.ray import RayEngine, on_member
+from decentral.elastic import rendezvous_server
 from decentral.errors import WorkerError
 from decentral.experiment import build
-from decentral.network import organizer
 from decentral.network.timeout import AdaptiveTimeout
 from decentral.records.storage import Storage
+from decentral.runs.checkpoints import Checkpoints
+from decentral.runs.coordinator import Coordinator
 
 pytestmark = pytest.mark.slow
 
@@ -332,7 +332,7 @@ def test_running_ahead_does_not_change_the_records(cluster, quick):
 @pytest.mark.parametrize("since", ["the start", "a recovery"])
 def test_a_hanging_worker_is_lost_after_a_timeout(cluster, quick, monkeypatch, since):
     """The others wait for their timeout, and the driver as long again."""
-    monkeypatch.setattr(organizer, "OVERDUE_S", 2.0)
+    monkeypatch.setattr(rendezvous_server, "OVERDUE_S", 2.0)
     with running(quick, on_worker_failure="shrink", ray={"timeout_s": 4.0}) as run:
         run.until(6)
         if since == "a recovery":

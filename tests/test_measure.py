@@ -118,7 +118,7 @@ def figures(nodes, monkeypatch, quick, links, distant=()):
         def close(self):
             self.closed = True
 
-    monkeypatch.setitem(sys.modules, "decentral.engines.ray", SimpleNamespace(RayEngine=Engine))
+    monkeypatch.setitem(sys.modules, "decentral.cluster.engine", SimpleNamespace(RayEngine=Engine))
     return measure(load(quick))
 
 

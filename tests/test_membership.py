@@ -16,12 +16,12 @@ from decentral import topology as topologies
 from decentral.algorithms import PRESETS
 from decentral.clock.clock import Clock
 from decentral.config.reading import load
-from decentral.engines.sim import Simulator
 from decentral.experiment import build
 from decentral.network.comm import Event
 from decentral.network.mixing import Mixing
 from decentral.network.peer import PeerComm
 from decentral.network.timeout import AdaptiveTimeout
+from decentral.simulator.engine import Simulator
 from decentral.training.joining import change_workers
 from decentral.training.replica import Replica
 from decentral.training.segment import Averaging, Segment

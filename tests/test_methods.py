@@ -22,7 +22,7 @@ from decentral.algorithms.schedules import (
     PostLocal,
     QuadraticRule,
 )
-from decentral.draws import hash64
+from decentral.counter_random import hash64
 from decentral.training.asynchronous import AsynchronousRule
 from decentral.training.segment import Averaging, Segment
 

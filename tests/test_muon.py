@@ -10,14 +10,14 @@ from torch import nn
 
 import decentral
 from decentral.config.reading import load
-from decentral.engines.sim import Simulator
 from decentral.errors import UserError
 from decentral.experiment import build
+from decentral.optim.muon import Muon, orthogonalized
+from decentral.optim.parameter_groups import hidden_matrices
+from decentral.simulator.engine import Simulator
 from decentral.tasks.models import mlp
 from decentral.tasks.text import gpt
 from decentral.training.flat_model import FlatModel
-from decentral.training.muon import Muon, orthogonalized
-from decentral.training.parameter_groups import hidden_matrices
 from decentral.training.replica import Replica
 from decentral.training.segment import Averaging, Segment
 

@@ -9,8 +9,8 @@ import ray
 from ray.cluster_utils import Cluster
 from test_losses import running
 
-from decentral.engines.fork_server import fork_server
-from decentral.engines.ray_cluster import private_folder, workers_from
+from decentral.cluster.fork_server import fork_server
+from decentral.cluster.ray_cluster import private_folder, workers_from
 
 pytestmark = pytest.mark.slow
 

@@ -20,15 +20,15 @@ from decentral.config import reading as configs
 from decentral.config.schema import OptimizerConfig
 from decentral.errors import UserError
 from decentral.experiment import build
+from decentral.optim.lr_schedules import LR_SCHEDULES, WarmUp, lr_schedule
+from decentral.optim.optimizers import optimizer
+from decentral.optim.parameter_groups import for_model
+from decentral.simulator.stacked_gradient import StackedGradient
 from decentral.tasks import Sampler, Task
 from decentral.tasks.models import mlp
 from decentral.training.flat_model import FlatModel
 from decentral.training.gradients import clip_
-from decentral.training.lr_schedules import LR_SCHEDULES, WarmUp, lr_schedule
 from decentral.training.module_gradient import ModuleGradient
-from decentral.training.optimizers import optimizer
-from decentral.training.parameter_groups import for_model
-from decentral.training.stacked_gradient import StackedGradient
 
 STEPS = 12
 # Every schedule with options under which its learning rate changes within STEPS.

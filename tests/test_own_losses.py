@@ -9,7 +9,7 @@ from torch import nn
 
 import decentral
 from decentral.config.reading import load
-from decentral.preflight import prepare
+from decentral.runs.preflight import prepare
 from decentral.tasks import fetch
 
 SOURCE = """

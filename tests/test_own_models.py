@@ -15,10 +15,10 @@ from torch import nn
 import decentral
 from decentral.config.reading import load
 from decentral.experiment import build
+from decentral.simulator.stacked_gradient import StackedGradient
 from decentral.tasks import Sampler
 from decentral.training.flat_model import FlatModel
 from decentral.training.module_gradient import ModuleGradient
-from decentral.training.stacked_gradient import StackedGradient
 
 pytestmark = pytest.mark.slow
 
@@ -165,7 +165,7 @@ def test_random_models_losses_and_optimizers_train_as_in_a_plain_loop(seed):
 
 @pytest.mark.parametrize("name", ["activation checkpointing", "assigned buffers", "padding row"])
 def test_a_model_that_is_too_large_to_stack_is_checked_too(name, monkeypatch):
-    monkeypatch.setattr("decentral.training.stacked_gradient.workers_at_once", lambda *given: 1)
+    monkeypatch.setattr("decentral.simulator.stacked_gradient.workers_at_once", lambda *given: 1)
     assert_as_a_plain_loop([name])
 
 
@@ -173,7 +173,7 @@ def test_a_difference_that_nobody_has_listed_is_found(monkeypatch, caplog):
     def wrong(indices, weight, **options):
         return F.embedding(indices, weight * 1.01 - 0.01 * weight.detach())
 
-    monkeypatch.setattr("decentral.training.stacked_layers._embedding", wrong)
+    monkeypatch.setattr("decentral.simulator.fast.stacked_layers._embedding", wrong)
     assert_as_a_plain_loop(["padding row"])
     assert "another gradient of 1.table.weight" in warnings_of(caplog)[0]
 
@@ -263,7 +263,7 @@ def test_what_a_callback_changes_counts_also_after_passes_were_recorded(change, 
         return decentral.run(config_of(task, steps=12), callbacks=[callback]).metrics.loss
 
     expected = losses()
-    monkeypatch.setattr("decentral.training.recorded_pass.CALLS_BEFORE", 2)
+    monkeypatch.setattr("decentral.simulator.fast.recorded_pass.CALLS_BEFORE", 2)
     assert losses().equals(expected)
     assert (losses(changes=False) != expected).tolist() == [False] * 6 + [True] * 6
 

@@ -14,9 +14,8 @@ from scipy.sparse import csr_array
 import decentral
 from decentral import topology as topologies
 from decentral.algorithms import PRESETS
-from decentral.config.reading import load
-from decentral.coordinator import Coordinator
-from decentral.engines.placement import (
+from decentral.cluster.engine import RayEngine
+from decentral.cluster.placement import (
     between,
     crossing,
     nodes_in_file,
@@ -25,8 +24,9 @@ from decentral.engines.placement import (
     ranks,
     traffic,
 )
-from decentral.engines.ray import RayEngine
+from decentral.config.reading import load
 from decentral.experiment import build
+from decentral.runs.coordinator import Coordinator
 
 
 def links(n, name, **options):

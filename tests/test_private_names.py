@@ -11,14 +11,14 @@ import torch
 from runs import same_model
 
 import decentral
-from decentral.training.optimizer_without_compiler import without_compiler
+from decentral.optim.without_compiler import without_compiler
 
 PACKAGE = Path(decentral.__file__).parent
 # Each file, with what it needs them for.
 ALLOWED = {
-    "compatibility.py": "the base class of norms",
-    "engines/ray_cluster.py": "starts a cluster that only this user can reach",
-    "engines/state_files.py": "pytree",
+    "validation.py": "the base class of norms",
+    "cluster/ray_cluster.py": "starts a cluster that only this user can reach",
+    "runs/state_files.py": "pytree",
     "evaluation/averaged_model.py": "the base class of BatchNorm",
     "hf.py": "the folder of a trial of the Trainer",
     "network/agreement.py": "the default store",
@@ -28,15 +28,15 @@ ALLOWED = {
     "training/flat_model.py": "copies many tensors at once, also shards",
     "training/joining.py": "pytree",
     "training/module_copies.py": "the hooks of parameters",
-    "training/optimizer_without_compiler.py": "a trick for speed, with a fallback",
-    "training/pass_sizes.py": "the base class of convolutions",
-    "training/recording.py": "a trick for speed, with a fallback",
-    "training/replay.py": "a trick for speed, with a fallback",
+    "optim/without_compiler.py": "a trick for speed, with a fallback",
+    "simulator/pass_sizes.py": "the base class of convolutions",
+    "simulator/fast/recording.py": "a trick for speed, with a fallback",
+    "simulator/fast/replay.py": "a trick for speed, with a fallback",
     "training/snapshot.py": "notices writes into large tensors",
     "wrapper/checkpoint.py": "pytree",
     "wrapper/collectives.py": "counts the collectives of each group",
     "wrapper/ddp.py": "turns DDP off",
-    "wrapper/islands.py": "the names of process groups",
+    "wrapper/replica_groups.py": "the names of process groups",
     "wrapper/model.py": "shards, and buffers that are not persistent",
     "wrapper/optimizer.py": "unscales gradients",
     "wrapper/user_optimizers.py": "the optimizer of Lightning",
@@ -82,7 +82,7 @@ def test_only_these_files_use_private_names():
 
 @pytest.mark.slow
 def test_without_the_names_that_replay_needs_a_run_is_the_same(quick, monkeypatch, caplog):
-    monkeypatch.setattr("decentral.training.recorded_pass.CALLS_BEFORE", 2)
+    monkeypatch.setattr("decentral.simulator.fast.recorded_pass.CALLS_BEFORE", 2)
     expected = decentral.run(quick)
     for name in [name for name in sys.modules if name.endswith((".recording", ".replay"))]:
         monkeypatch.delitem(sys.modules, name)

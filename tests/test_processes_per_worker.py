@@ -16,8 +16,8 @@ from runs import assert_same_records
 from torch import nn
 
 import decentral
+from decentral.cluster.sharded_model import ShardedModel
 from decentral.errors import UserError, WorkerError
-from decentral.training.sharded_model import ShardedModel
 
 TEXT = {
     "task": {

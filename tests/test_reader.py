@@ -12,8 +12,8 @@ from torch.utils.data import Dataset
 
 import decentral
 from decentral.config.reading import load
-from decentral.engines.sim import Simulator
 from decentral.experiment import build
+from decentral.simulator.engine import Simulator
 from decentral.tasks import Reader, Sampler, read
 from decentral.training.segment import Averaging, Segment
 

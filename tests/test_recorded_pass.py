@@ -8,13 +8,13 @@ import torch
 from torch import nn
 from torch.nn import functional as F
 
+from decentral.simulator.fast import recorded_pass, replay, small_products
+from decentral.simulator.fast.recorded_pass import Fixed
+from decentral.simulator.fast.recording import record
+from decentral.simulator.fast.replay import Replay
+from decentral.simulator.stacked_gradient import StackedGradient
 from decentral.tasks import Sampler, Task
-from decentral.training import recorded_pass, replay, small_products
 from decentral.training.flat_model import FlatModel
-from decentral.training.recorded_pass import Fixed
-from decentral.training.recording import record
-from decentral.training.replay import Replay
-from decentral.training.stacked_gradient import StackedGradient
 
 WORKERS, SAMPLES, BATCH, STEPS = 5, 40, 32, 8
 

@@ -37,15 +37,15 @@ from torch import nn
 
 import decentral
 from decentral import RunError, UserError
-from decentral.checkpoints import FORMAT, Checkpoints
 from decentral.config.reading import load
 from decentral.config.schema import Config
-from decentral.engines.sim import Simulator
 from decentral.experiment import build
 from decentral.records import run_directory as records
 from decentral.records.progress import Watcher
 from decentral.records.storage import Storage
 from decentral.runner import MAY_CHANGE
+from decentral.runs.checkpoints import FORMAT, Checkpoints
+from decentral.simulator.engine import Simulator
 from decentral.tasks import labels
 from decentral.tools.report.runs import read as read_run
 

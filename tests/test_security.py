@@ -21,11 +21,8 @@ import yaml
 from meeting import hosting, member
 from processes import new_context
 
-from decentral.config.reading import load
-from decentral.config.schema import RayConfig
-from decentral.engines.member import Member
-from decentral.engines.ray import RayEngine
-from decentral.engines.ray_cluster import (
+from decentral.cluster.engine import RayEngine
+from decentral.cluster.ray_cluster import (
     LONGEST,
     SOCKET,
     connect,
@@ -33,6 +30,9 @@ from decentral.engines.ray_cluster import (
     private_folder,
     reread_token,
 )
+from decentral.cluster.worker import Member
+from decentral.config.reading import load
+from decentral.config.schema import RayConfig
 from decentral.experiment import build
 from decentral.network.sockets import interface_of
 

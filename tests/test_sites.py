@@ -23,9 +23,9 @@ from decentral import Bucket, UserError
 from decentral.algorithms.compression import TopK
 from decentral.algorithms.outer import diloco
 from decentral.records.storage import Storage, StorageError
-from decentral.sites.courier import Closed, Courier, Skipped
 from decentral.sites.files import Change, Files
 from decentral.sites.outer import OuterModel, OwnPart, Plan, parts_of, weights_of
+from decentral.sites.sync_thread import Closed, Courier, Skipped
 from decentral.tools.watch import is_bucket
 from decentral.tools.watch_sites import watch_sites
 from decentral.training.clipping import Clipping

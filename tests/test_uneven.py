@@ -11,9 +11,9 @@ import decentral
 from decentral import topology as topologies
 from decentral.errors import UserError
 from decentral.network import transport
-from decentral.network.meaning import Meaning
+from decentral.network.headers import Meaning
 from decentral.network.transport import sends_from_host
-from decentral.wrapper import islands
+from decentral.wrapper import replica_groups
 
 pytestmark = pytest.mark.slow
 
@@ -205,7 +205,7 @@ def test_workers_at_different_steps_cannot_save(tmp_path):
 
 def train_with_nccl_alone(rank, can_connect):
     """As on a group that sends nothing from host memory: then gloo has a group beside it."""
-    islands.sends_from_host = transport.sends_from_host = lambda group: False
+    replica_groups.sends_from_host = transport.sends_from_host = lambda group: False
     new_group = dist.new_group
     dist.new_group = new_group if can_connect else fail_to_connect
     try:
@@ -217,7 +217,7 @@ def train_with_nccl_alone(rank, can_connect):
         return model.weight.item()
     finally:
         dist.new_group = new_group
-        islands.sends_from_host = transport.sends_from_host = sends_from_host
+        replica_groups.sends_from_host = transport.sends_from_host = sends_from_host
 
 
 def fail_to_connect(*args, **options):

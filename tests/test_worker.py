@@ -9,12 +9,12 @@ import torch
 from meeting import alone
 
 from decentral import UserError
+from decentral.cluster.ray_cluster import check_addresses, check_resources
 from decentral.config.reading import load
 from decentral.config.schema import RayConfig
-from decentral.engines.ray_cluster import check_addresses, check_resources
-from decentral.engines.sim import Simulator
 from decentral.experiment import build
 from decentral.network.sockets import LOCAL, interface_of, use_interface_of
+from decentral.simulator.engine import Simulator
 from decentral.tasks import fetch
 from decentral.training.replica import Replica
 from decentral.training.segment import Averaging, Segment

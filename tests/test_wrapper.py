@@ -22,10 +22,10 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 import decentral
 from decentral.config.reading import load
-from decentral.coordinator import Coordinator
-from decentral.engines.sim import Simulator
 from decentral.errors import StepError
 from decentral.experiment import build
+from decentral.runs.coordinator import Coordinator
+from decentral.simulator.engine import Simulator
 from decentral.tasks import fetch
 from decentral.wrapper import AveragingOptimizer
 

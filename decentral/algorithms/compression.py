@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from decentral.config.types import Share
-from decentral.draws import hash64
+from decentral.counter_random import hash64
 from decentral.training.interfaces import Compressor
 
 

@@ -4,7 +4,7 @@ import math
 
 import torch
 
-from decentral.draws import hash64, normal
+from decentral.counter_random import hash64, normal
 from decentral.training.replica import Replica
 from decentral.training.rule import StepRule
 

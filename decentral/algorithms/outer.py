@@ -22,9 +22,9 @@ from torch import Tensor, nn
 
 from decentral.config.options import call, choose, split_name
 from decentral.config.types import Fraction, Positive
+from decentral.optim.optimizers import OPTIMIZERS, optimizer
+from decentral.optim.parameter_groups import places_of_matrices
 from decentral.training.interfaces import Outer
-from decentral.training.optimizers import OPTIMIZERS, optimizer
-from decentral.training.parameter_groups import places_of_matrices
 
 
 class SlowMo(Outer):

@@ -19,9 +19,9 @@ from decentral.config.schema import Config, TopologyConfig
 from decentral.config.types import AtLeastOne, PositiveInt
 from decentral.config.user_code import call_named, import_function
 from decentral.errors import UserError
+from decentral.optim.optimizers import OPTIMIZERS
 from decentral.topology import Topology
 from decentral.training.asynchronous import AsynchronousRule
-from decentral.training.optimizers import OPTIMIZERS
 from decentral.training.rule import Requirement, StepRule
 
 PARTS: dict[str, Callable[[Any, str], Any]] = {
@@ -35,7 +35,7 @@ of the same names, and make these parts themselves."""
 
 def choose_algorithm(config: Config) -> Algorithm:
     """The method that a config names. Its options may replace some of its PARTS. Whether these fit
-    each other is for `method_errors` in compatibility.py."""
+    each other is for `method_errors` in validation.py."""
     chosen = config.algorithm
     options = chosen.options
     own = inspect.signature(PRESETS[chosen.name]).parameters if chosen.name in PRESETS else ()

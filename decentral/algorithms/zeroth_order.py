@@ -3,7 +3,7 @@
 import torch
 from torch import Tensor
 
-from decentral.draws import hash64, normal
+from decentral.counter_random import hash64, normal
 from decentral.training.replica import Replica
 from decentral.training.rule import StepRule
 

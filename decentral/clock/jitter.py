@@ -13,7 +13,7 @@ import torch
 from pydantic import Field
 
 from decentral.config.types import Share
-from decentral.draws import hash64, uniform_float
+from decentral.counter_random import hash64, uniform_float
 
 Sigma = Annotated[float, Field(gt=0, le=10)]  # at 10 hardly any factor is above 1e-6
 Tail = Annotated[float, Field(gt=1, allow_inf_nan=False)]

@@ -67,7 +67,7 @@ def _run(words: list[str], out: Path | None, resume: Path | None, watcher: Termi
         raise UserError("name a config, for example: decentral run configs/quickstart.yaml")
     checked = load(config, changes)
     if checked.engine == "ray" and checked.ray.address is None:
-        from decentral.engines.fork_server import start_early
+        from decentral.cluster.fork_server import start_early
 
         start_early()
     with without_garbage_collection():
@@ -173,7 +173,7 @@ def launch(
         ]
     find_user_code()
     if address is None:
-        from decentral.engines.fork_server import LAUNCHED, start_early
+        from decentral.cluster.fork_server import LAUNCHED, start_early
 
         start_early(LAUNCHED)
     with without_garbage_collection():

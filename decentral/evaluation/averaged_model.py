@@ -10,7 +10,7 @@ from torch.func import vmap
 from torch.nn.modules.batchnorm import _BatchNorm
 from torch.optim.swa_utils import update_bn
 
-from decentral.draws import hash64, shuffled
+from decentral.counter_random import hash64, shuffled
 from decentral.errors import UserError, first_line
 from decentral.experiment import Experiment
 from decentral.tasks import Data, Task, fetch, length

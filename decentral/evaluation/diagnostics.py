@@ -15,7 +15,7 @@ from scipy.sparse.linalg import ArpackNoConvergence, LinearOperator, eigsh
 from torch import Tensor
 
 from decentral.config.schema import DiagnosticsConfig
-from decentral.draws import hash64, normal, signs
+from decentral.counter_random import hash64, normal, signs
 from decentral.evaluation.objective import Objective, fixed_sample, split
 from decentral.experiment import Experiment
 from decentral.network.comm import accumulation_dtype

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
-from decentral.draws import hash64, shuffled
+from decentral.counter_random import hash64, shuffled
 from decentral.tasks import Task, fetch
 from decentral.tasks.generators import seed_generators
 from decentral.training.flat_model import FlatModel

@@ -1,7 +1,7 @@
 """`launch` runs a training loop of your own on a Ray cluster, and goes on when workers are lost.
 
     request.py  the arguments, as the config of a run
-    driver.py   lets workers run your function; engines/crew.py starts them
+    driver.py   lets workers run your function; cluster/worker_group.py starts them
     process.py  what runs in each process: your function
     worker.py   what your function gets: its batches, and where to log
     batches.py  which batches a process trains on

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import torch
 from torch.utils.data import DataLoader, IterableDataset, RandomSampler, SequentialSampler
 
-from decentral.draws import hash64
+from decentral.counter_random import hash64
 from decentral.errors import UserError
 
 Source = DataLoader[Any] | Callable[[int], Any]

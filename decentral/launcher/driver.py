@@ -6,9 +6,9 @@ from typing import Any
 
 import ray
 
-from decentral.engines.crew import Crew, Island, needs_of
-from decentral.engines.fork_server import LAUNCHED
-from decentral.engines.ray_cluster import connect, workers_to_start
+from decentral.cluster.fork_server import LAUNCHED
+from decentral.cluster.ray_cluster import connect, workers_to_start
+from decentral.cluster.worker_group import Crew, Island, needs_of
 from decentral.launcher.process import train
 from decentral.launcher.records import Records
 from decentral.launcher.request import Request, naming_arguments

@@ -5,8 +5,8 @@ from typing import Any
 
 import torch
 
-from decentral.draws import hash64
-from decentral.engines.process import Process
+from decentral.cluster.actor import Process
+from decentral.counter_random import hash64
 from decentral.launcher.request import Request
 from decentral.launcher.worker import Worker
 from decentral.wrapper.launched import Launched

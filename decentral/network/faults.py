@@ -1,7 +1,7 @@
 """The scripted faults of a run: missing workers, lost and late messages, slow workers.
 
 `config.faults` lists them. Random faults are functions of (seed, step, worker or link), so both
-engines and a resumed run have the same ones. compatibility.py checks that they fit the run.
+engines and a resumed run have the same ones. validation.py checks that they fit the run.
 """
 
 import math
@@ -22,7 +22,7 @@ from decentral.config.faults import (
     LoseFault,
     SlowFault,
 )
-from decentral.draws import hash64, uniform_float
+from decentral.counter_random import hash64, uniform_float
 
 # Keep these draws independent of each other, and of other uses of the same seed.
 _LOSE, _DELAY, _CHURN = (int.from_bytes(word, "little") for word in (b"lose", b"delay", b"churn"))

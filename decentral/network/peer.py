@@ -30,7 +30,7 @@ from decentral.network.comm import (
     nbytes,
     summed_bytes,
 )
-from decentral.network.meaning import Meaning
+from decentral.network.headers import Meaning
 from decentral.network.mixing import Mixing, PerMatrix
 from decentral.network.transport import Exchange, Transport, TransportError, ends
 from decentral.states import load_safely

@@ -30,7 +30,7 @@ from decentral.network.products import Product
 LEAST_ROW_BYTES = 2**10
 
 # What is smaller is mixed whole: blocks would be copied twice. The system maps the pages of larger
-# tensors anew each time (`keep_freed_memory` in engines/sim.py), which takes longer.
+# tensors anew each time (see simulator/fast/freed_memory.py), which takes longer.
 WHOLE_BYTES = 2**25
 
 

@@ -7,7 +7,7 @@ from torch import Tensor
 
 from decentral.algorithms import Algorithm, Averaging
 from decentral.algorithms.schedules import Never
-from decentral.draws import hash64
+from decentral.counter_random import hash64
 from decentral.sites.files import Change
 from decentral.sites.outer import OuterModel, OwnPart, Plan
 from decentral.training.asynchronous import AsynchronousRule, OwnModel, StackedReplicas

@@ -4,7 +4,7 @@ import torch
 from torch import Tensor
 
 from decentral.config.schema import Config
-from decentral.draws import hash64, shuffled
+from decentral.counter_random import hash64, shuffled
 from decentral.tasks.partition import label_counts
 
 _STREAM = int.from_bytes(b"own test", "little")

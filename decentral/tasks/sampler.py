@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, Dataset
 
-from decentral.draws import SHUFFLE_BLOCK, hash64, shuffled, uniform_index
+from decentral.counter_random import SHUFFLE_BLOCK, hash64, shuffled, uniform_index
 from decentral.errors import UserError
 from decentral.tasks.generators import seed_generators
 from decentral.tasks.stream import MOST_SAMPLES

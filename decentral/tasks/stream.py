@@ -7,7 +7,7 @@ from typing import Any
 import torch
 from torch.utils.data import Dataset
 
-from decentral.draws import hash64
+from decentral.counter_random import hash64
 from decentral.errors import UserError
 from decentral.tasks.generators import (
     States,

@@ -17,15 +17,15 @@ import torch
 from rich.table import Table
 from torch import Tensor
 
-from decentral.checkpoints import Checkpoints
 from decentral.config.reading import load
 from decentral.config.schema import Config, SimConfig
-from decentral.engines import sim
 from decentral.errors import UserError
 from decentral.evaluation.averaged_model import evaluate, recalibrated, recalibration_batches
-from decentral.preflight import prepare
 from decentral.records.run_directory import open_file
 from decentral.records.storage import StorageError
+from decentral.runs.checkpoints import Checkpoints
+from decentral.runs.preflight import prepare
+from decentral.simulator.engine import FILE
 from decentral.states import load_safely
 from decentral.tasks.generators import forked_generators
 from decentral.tools.matching import chain_of
@@ -170,7 +170,7 @@ def _two_workers(
             raise UserError(f"checkpoint {folder} is damaged: {error}", "DIR") from None
         return state
 
-    members = sorted(own) or read(sim.FILE)["members"]
+    members = sorted(own) or read(FILE)["members"]
     first, last = workers or (members[0], members[-1])
     for worker in (first, last):
         if worker not in members:
@@ -180,7 +180,7 @@ def _two_workers(
         raise UserError(f"must name two different workers; got {first} twice", "--workers")
 
     def end(worker: int) -> End:
-        state = read(own.get(worker, sim.FILE))
+        state = read(own.get(worker, FILE))
         row = ... if own else members.index(worker)
         x, buffers = (state[name][row].to(model.dtype) for name in ("x", "buffers"))
         if x.shape != model.x.shape or buffers.shape != model.b.shape:

@@ -20,13 +20,13 @@ import networkx as nx
 import torch
 from rich.table import Table
 
+from decentral.cluster.worker import Member
 from decentral.config.reading import load
 from decentral.config.schema import Config
-from decentral.engines.member import Member
 from decentral.errors import UserError
 from decentral.network.distance import carried, send_buffer
 from decentral.network.peer import PeerComm
-from decentral.preflight import prepare
+from decentral.runs.preflight import prepare
 from decentral.topology import Topology
 
 log = logging.getLogger(__name__)
@@ -51,7 +51,7 @@ def measure(config: Config, say: Callable[[str], None] = log.info, seconds: floa
 
     Raises UserError if the config is wrong or has one worker; WorkerError if a worker fails.
     """
-    from decentral.engines.ray import RayEngine  # slow to import, and not needed to read a file
+    from decentral.cluster.engine import RayEngine  # slow to import, and not needed to read a file
 
     n = config.workers
     if n < 2:

@@ -24,7 +24,7 @@ from decentral.training.rule import Rule
 from decentral.training.segment import Moment, Report, Segment
 
 if TYPE_CHECKING:
-    from decentral.training.stacked_gradient import StackedGradient
+    from decentral.simulator.stacked_gradient import StackedGradient
 
 
 class AsynchronousRule(Rule):

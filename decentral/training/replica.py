@@ -14,7 +14,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from decentral.draws import hash64
+from decentral.counter_random import hash64
 from decentral.errors import UserError
 from decentral.network.comm import Comm, Event, Finish, Pending
 from decentral.released import data

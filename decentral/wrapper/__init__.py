@@ -34,10 +34,10 @@ from decentral.sites.outer import plan_of
 from decentral.wrapper.arguments import check
 from decentral.wrapper.checks import replace_different
 from decentral.wrapper.ddp import turn_off
-from decentral.wrapper.islands import comm_of, open_group, open_lines, open_notices
 from decentral.wrapper.launched import Launched, LaunchedOptimizer
 from decentral.wrapper.model import UserModel
 from decentral.wrapper.optimizer import AveragingOptimizer
+from decentral.wrapper.replica_groups import comm_of, open_group, open_lines, open_notices
 from decentral.wrapper.site import SiteOptimizer, about, be_alone
 
 __all__ = ["AveragingOptimizer", "turn_off", "wrap"]

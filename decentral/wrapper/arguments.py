@@ -20,7 +20,6 @@ from decentral.algorithms.selection import (
     choose_topology,
     topology_of_members,
 )
-from decentral.compatibility import method_errors, refuse, site_errors, wrap_errors
 from decentral.config.options import UnknownOption, allowed
 from decentral.config.reading import load
 from decentral.config.schema import Config
@@ -28,13 +27,14 @@ from decentral.errors import UserError
 from decentral.network.agreement import find_disagreement, gather
 from decentral.topology import Topology
 from decentral.training.flat_model import local
+from decentral.validation import method_errors, refuse, site_errors, wrap_errors
 from decentral.wrapper.collectives import Collectives
 from decentral.wrapper.ddp import DataParallel
-from decentral.wrapper.islands import Islands, find_islands, launched_islands, site_islands
 from decentral.wrapper.launched import Launched
 from decentral.wrapper.model import averaged_buffers, plain_name, trained_parameters
 from decentral.wrapper.optimizer import AveragingOptimizer
 from decentral.wrapper.position import steps_of
+from decentral.wrapper.replica_groups import Islands, find_islands, launched_islands, site_islands
 from decentral.wrapper.state import loaded_progress
 from decentral.wrapper.user_optimizers import innermost, is_schedule_free, scaler_of
 

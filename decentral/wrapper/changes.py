@@ -13,7 +13,7 @@ from decentral.network.peer import PeerComm
 from decentral.training.replica import Replica
 from decentral.wrapper.checks import replace_different
 from decentral.wrapper.model import UserModel
-from decentral.wrapper.unequal import Carriers
+from decentral.wrapper.resharding import Carriers
 
 
 def make_equal(

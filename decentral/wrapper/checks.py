@@ -12,9 +12,9 @@ from decentral.algorithms import Algorithm
 from decentral.errors import UserError
 from decentral.network.peer import PeerComm
 from decentral.training.flat_model import local
-from decentral.wrapper.islands import Islands
 from decentral.wrapper.model import UserModel, fingerprints
-from decentral.wrapper.unequal import Carriers, Parts
+from decentral.wrapper.replica_groups import Islands
+from decentral.wrapper.resharding import Carriers, Parts
 from decentral.wrapper.user_optimizers import scaler_of
 
 

@@ -15,7 +15,7 @@ from torch.distributed.fsdp import FullyShardedDataParallel
 from torch.nn.parallel import DistributedDataParallel
 
 from decentral.errors import UserError
-from decentral.wrapper.islands import Islands
+from decentral.wrapper.replica_groups import Islands
 
 
 class DataParallel:

@@ -1,6 +1,6 @@
 """`wrap` in a process that `decentral.launch` has started, where workers may be lost or join.
 
-Then all workers meet (network/meetings.py), and new ones take the mean of the others. If a global
+Then all workers meet (elastic/rendezvous.py), and new ones take the mean of the others. If a global
 average was due, they take it now. The user's loop notices nothing.
 
 Workers meet after an exchange: if it has failed, or if the driver has asked for a meeting. One that
@@ -21,10 +21,10 @@ from torch import Tensor, nn
 
 from decentral.algorithms import Algorithm
 from decentral.config.schema import Config
+from decentral.elastic.control_channel import Line
+from decentral.elastic.rendezvous import Meeting, Meetings
 from decentral.errors import UserError
 from decentral.network.comm import consecutive_groups
-from decentral.network.meetings import Meeting, Meetings
-from decentral.network.messages import Line
 from decentral.network.peer import PeerComm
 from decentral.network.timeout import FixedTimeout
 from decentral.network.transport import Transport, open_group
@@ -41,10 +41,10 @@ from decentral.wrapper.checkpoint import (
 )
 from decentral.wrapper.checkpoint_folder import NotWrittenError, WorkersChanged
 from decentral.wrapper.checks import replace_different
-from decentral.wrapper.islands import Islands, comm_of
 from decentral.wrapper.model import UserModel, averaged_buffers
 from decentral.wrapper.optimizer import AveragingOptimizer
 from decentral.wrapper.pace import MeasuredPace
+from decentral.wrapper.replica_groups import Islands, comm_of
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")

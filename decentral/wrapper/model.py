@@ -17,12 +17,12 @@ from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
 from torch.distributed.tensor._utils import compute_local_shape_and_global_offset
 
-from decentral.draws import hash64
+from decentral.counter_random import hash64
 from decentral.errors import UserError
 from decentral.network.comm import BLOCK_BYTES
 from decentral.training.flat_model import Layout, local
 from decentral.training.segment import Batches
-from decentral.wrapper.unequal import Carriers, Parts
+from decentral.wrapper.resharding import Carriers, Parts
 
 PLACE = 0x2545F4914F6CDD1D  # odd and large, so that equal numbers differ at different places
 

@@ -13,9 +13,9 @@ from torch import Tensor
 from torch.utils.hooks import RemovableHandle
 
 from decentral.algorithms import Algorithm
+from decentral.algorithms.segments import next_segment, show_distance
 from decentral.errors import UserError
 from decentral.network.peer import PeerComm
-from decentral.planner import next_segment, show_distance
 from decentral.topology import Topology
 from decentral.training.pace import count_step, trains
 from decentral.training.segment import Averaging, Segment
@@ -29,10 +29,10 @@ from decentral.wrapper.checks import (
     trains_apart,
 )
 from decentral.wrapper.ddp import DataParallel
-from decentral.wrapper.islands import Islands
 from decentral.wrapper.model import UserModel, number_of, trained_parameters
 from decentral.wrapper.pace import StepTimer
-from decentral.wrapper.uneven import RollCall, call_roll, check_uneven
+from decentral.wrapper.replica_groups import Islands
+from decentral.wrapper.uneven_inputs import RollCall, call_roll, check_uneven
 from decentral.wrapper.worker_state import WorkerState
 
 

@@ -10,7 +10,7 @@ import torch
 from decentral.network.comm import PendingMean
 from decentral.network.peer import PeerComm
 from decentral.training.pace import pace_of
-from decentral.wrapper.islands import Islands
+from decentral.wrapper.replica_groups import Islands
 
 log = logging.getLogger(__name__)
 

@@ -15,19 +15,19 @@ from torch import Tensor
 
 from decentral.algorithms import algorithm as algorithms
 from decentral.algorithms.schedules import Never
-from decentral.draws import hash64
+from decentral.counter_random import hash64
 from decentral.errors import UserError
 from decentral.network.comm import all_finite
 from decentral.network.peer import PeerComm
 from decentral.records.storage import StorageError
 from decentral.sites import SITE, Bucket
-from decentral.sites.courier import Courier, Skipped
 from decentral.sites.files import Change, Files
 from decentral.sites.outer import OuterModel, OwnPart, Plan
+from decentral.sites.sync_thread import Courier, Skipped
 from decentral.training.host_threads import host_threads, own_cores
-from decentral.wrapper.islands import Islands
 from decentral.wrapper.model import UserModel, fingerprints, plain_name
 from decentral.wrapper.optimizer import AveragingOptimizer
+from decentral.wrapper.replica_groups import Islands
 
 log = logging.getLogger(__name__)
 

@@ -11,7 +11,7 @@ from decentral.errors import UserError
 from decentral.wrapper.collectives import Collectives
 from decentral.wrapper.model import UserModel
 from decentral.wrapper.nested import load_nested, state_of_nested
-from decentral.wrapper.unequal import Parts
+from decentral.wrapper.resharding import Parts
 
 
 def innermost(optimizer: Any) -> Any:

@@ -15,7 +15,6 @@ from torch import Tensor
 
 from decentral.algorithms import Algorithm
 from decentral.errors import UserError
-from decentral.experiment import common_key, worker_keys
 from decentral.network.comm import all_finite
 from decentral.network.peer import PeerComm
 from decentral.released import data
@@ -24,15 +23,16 @@ from decentral.training.clipping import Clipping
 from decentral.training.flat_model import copy_tensors
 from decentral.training.host_threads import own_cores
 from decentral.training.joining import change_workers
+from decentral.training.keys import common_key, worker_keys
 from decentral.training.measurements import squared_distance
 from decentral.training.replica import Replica
 from decentral.training.segment import Segment
 from decentral.wrapper.checks import LoadedWeights, same_on_all
 from decentral.wrapper.collectives import Collectives
-from decentral.wrapper.islands import Islands
 from decentral.wrapper.model import UserModel, fingerprints
 from decentral.wrapper.pace import MeasuredPace
 from decentral.wrapper.position import Position, has_begun
+from decentral.wrapper.replica_groups import Islands
 from decentral.wrapper.state import (
     ANCHOR,
     PREFIX,

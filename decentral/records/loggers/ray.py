@@ -1,7 +1,7 @@
 """Ray's metrics: gauges for its dashboard, Prometheus and Grafana (launch/grafana.json).
 
 This process sets `decentral_loss` and so on from the records. Each worker sets its own,
-`decentral_worker_loss` and so on (engines/worker_gauges.py). Ray puts `ray_` before each name.
+`decentral_worker_loss` and so on (cluster/worker_gauges.py). Ray puts `ray_` before each name.
 """
 
 import importlib

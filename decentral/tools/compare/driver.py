@@ -18,10 +18,10 @@ import pandas as pd
 from decentral.config import own_code
 from decentral.config.reading import Source, to_yaml
 from decentral.errors import UserError
-from decentral.preflight import prepare
 from decentral.records import data_files
 from decentral.records.notebook import is_notebook
 from decentral.records.run_directory import locked, read_code, write_atomically
+from decentral.runs.preflight import prepare
 from decentral.tools.compare.job import Job, run_jobs, summary_of
 from decentral.tools.compare.observer import Observer
 from decentral.tools.compare.pick import Picked, pick, results

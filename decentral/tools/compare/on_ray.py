@@ -12,9 +12,9 @@ from typing import Any
 import ray
 from ray.exceptions import RayError
 
+from decentral.cluster.actor import DriverPaths
+from decentral.cluster.ray_cluster import connect
 from decentral.config.schema import RayConfig
-from decentral.engines.process import DriverPaths
-from decentral.engines.ray_cluster import connect
 from decentral.records.run_directory import remove, write_atomically
 from decentral.tools.compare.job import Job, Outcome, record_failure, run
 from decentral.tools.compare.spec import Point

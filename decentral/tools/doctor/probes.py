@@ -126,7 +126,7 @@ def diagnose(
     import ray  # slow to import, and not needed to read the results
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-    from decentral.engines.ray_cluster import connect
+    from decentral.cluster.ray_cluster import connect
 
     # Logs would mix with --json.
     with connect(config, workers=1, logs=False, say=say, check=False):

@@ -1,0 +1,124 @@
+"""One process of a worker, as a Ray actor. `crew.py` starts it."""
+
+import os
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Any, NamedTuple
+
+import ray
+import torch
+import torch.distributed as dist
+
+from decentral.config.user_code import user_traceback
+from decentral.elastic.control_channel import PATIENCE, Line
+from decentral.elastic.rendezvous import Meetings
+from decentral.errors import StepError
+from decentral.network.sockets import use_interface_of
+
+START_S = 300.0  # for the other processes of a worker to start
+NETWORK = ("gloo/", "NCCL", "Connection reset", "Connection closed", "Broken pipe", "TCPStore")
+
+
+@dataclass(frozen=True)
+class DriverPaths:
+    """The driver's folder and import paths: a worker finds a user's modules and files there too."""
+
+    folder: str
+    import_paths: list[str]
+
+    @classmethod
+    def of_this_process(cls) -> "DriverPaths":
+        return cls(os.getcwd(), [os.path.abspath(path) for path in sys.path])
+
+    def use(self) -> None:
+        """Use them in this process, as far as its node has them."""
+        if os.path.isdir(self.folder):
+            os.chdir(self.folder)
+        sys.path += [path for path in self.import_paths if path not in sys.path]
+
+
+class Failure(NamedTuple):
+    """An error in a process, and whether it may be because another process has died."""
+
+    what: str
+    may_be_lost: bool
+
+
+class Place(NamedTuple):
+    """Where a process belongs. `life` differs between workers that had the same number.
+
+    process: its number among the `processes` of the worker.
+    threads: for the work of this process.
+    """
+
+    life: str
+    process: int
+    processes: int
+    threads: int
+
+    @property
+    def name(self) -> str:
+        return f"{self.life}/{self.process}"
+
+
+class Process:
+    """The process at `place`. The driver's store is at `store`, an address and a port.
+
+    number: of the worker. It may change before the worker begins.
+    state: what the functions that the driver calls here keep until the next call.
+    """
+
+    def __init__(
+        self, number: int, place: Place, store: tuple[str, int], paths: DriverPaths
+    ) -> None:
+        paths.use()
+        self.number, self.place, self._store = number, place, store
+        self.device = "cuda" if ray.get_gpu_ids() else "cpu"
+        self.state: Any = None
+        self._line: Line | None = None
+
+    def __repr__(self) -> str:  # Ray puts it in front of each line that the process prints
+        several = f", process {self.place.process}" if self.place.processes > 1 else ""
+        return f"worker {self.number}{several}"
+
+    def call(self, function: Callable[..., Any], *arguments: Any) -> Any:
+        """What `function(self, *arguments)` returns, or a Failure."""
+        try:
+            return function(self, *arguments)
+        except StepError as error:
+            return Failure(f"failed at step {error.step}: {error.reason}", may_be_lost=False)
+        except Exception as error:
+            calls = user_traceback(error)
+            lost = self.place.processes > 1 and any(word in str(error) for word in NETWORK)
+            return Failure(f"failed: {calls}", lost)
+
+    def connect(self) -> tuple[Line, Meetings]:
+        """Connect to the driver, and to the other processes of the worker, once."""
+        if self._line is not None:
+            return self._line, self._meetings
+        place, address = self.place, ray.util.get_node_ip_address()
+        torch.set_num_threads(place.threads)
+        use_interface_of(address)
+        os.environ |= {
+            "RANK": str(place.process),
+            "WORLD_SIZE": str(place.processes),
+            # Ray shows a process only its own GPUs.
+            "LOCAL_RANK": "0" if self.device == "cuda" else str(place.process),
+            "LOCAL_WORLD_SIZE": str(place.processes),
+        }
+        store, alerts = (
+            dist.TCPStore(*self._store, is_master=False, timeout=PATIENCE) for _ in range(2)
+        )
+        dist.init_process_group(
+            "cpu:gloo,cuda:nccl" if self.device == "cuda" else "gloo",
+            store=dist.PrefixStore(place.life, store),
+            rank=place.process,
+            world_size=place.processes,
+            timeout=timedelta(seconds=START_S),
+        )
+        line = self._line = Line(store, place.name)
+        self._meetings = Meetings(place.process, line, store, alerts, address)
+        line.say(kind="here", node=address, pid=os.getpid())
+        return line, self._meetings

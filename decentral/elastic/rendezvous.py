@@ -1,0 +1,227 @@
+"""How the processes of a run find each other again after some were lost, or have come.
+
+All workers meet: each tells the driver how many steps it has finished, and waits for the answer,
+which says who trains together from now on. Then they connect anew. The launcher's driver answers.
+"""
+
+import logging
+import socket
+import threading
+import time
+from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from datetime import timedelta
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch.distributed as dist
+
+from decentral.elastic.control_channel import Line
+from decentral.network.own_sockets import OwnSockets
+from decentral.network.peer import Left, PeerComm
+from decentral.network.sockets import LOCAL, listen, why_unreachable
+from decentral.network.transport import for_distance, open_groups
+
+log = logging.getLogger(__name__)
+
+CONNECT_S = 2.0  # for all workers to connect, and a tenth of a second more for each of them
+GLOO_FACTOR = 5  # gloo waits so many times as long for a connection
+
+
+class Meeting(NamedTuple):
+    """The driver's answer to a worker that waits for the others.
+
+    step: at which they meet. A worker that is not there yet trains alone up to it, and asks again.
+    number: of the meeting.
+    members: the workers that train together from now on, sorted.
+    new: those among them that have no state yet.
+    averages: whether a global average is due.
+    attempt: counts the meetings in a row at which not all could connect.
+    stops: whether the user stops the run here.
+    """
+
+    step: int
+    number: int = 0
+    members: tuple[int, ...] = ()
+    new: tuple[int, ...] = ()
+    averages: bool = False
+    attempt: int = 0
+    stops: bool = False
+
+
+class Meetings:
+    """One process of a worker meets the others.
+
+    part: the number of the process in its worker. It connects to the same part of other workers.
+    store: in which processes meet to connect. `alerts` is a connection of its own to the same
+        store, on which a thread waits.
+    number: of the last meeting whose workers have connected; 0 before the first.
+    address: of this node.
+    """
+
+    def __init__(
+        self, part: int, line: Line, store: dist.Store, alerts: dist.Store, address: str = LOCAL
+    ):
+        self.number = 0
+        self._part = part
+        self._line, self._store, self._alerts = line, store, alerts
+        self._address = address
+        self._port: socket.socket | None = None  # at which others test whether they reach this node
+        self._unreachable: dict[int, str] = {}  # the workers to which this one cannot connect
+        self._tries_until = 0.0  # when others give up, if not all can connect (time.monotonic)
+        self._connections = OwnSockets()
+        self._on_gpus: list[dist.ProcessGroup] = []
+        self._members: Sequence[int] = ()  # of that meeting
+        self._ended = 0  # the last one whose workers are to meet again
+        self._lost = 0  # the last one of whose workers one is lost
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the driver wants the workers to meet again."""
+        return self._ended >= self.number
+
+    @property
+    def has_lost(self) -> bool:
+        """Whether one of the workers is lost."""
+        return self._lost >= self.number
+
+    def round_trips(self) -> dict[str, float]:
+        """Seconds to the address of each other node and back."""
+        return self._connections.round_trips()
+
+    def close(self) -> None:
+        """Close the connections of the last meeting. The others notice it at once."""
+        self._connections.close()
+        while self._on_gpus:
+            self._on_gpus.pop().abort()
+
+    def end(self) -> None:
+        """Take part in no more meetings."""
+        self.close()
+        if self._port is not None:
+            self._port.close()
+
+    def wait_for_others(
+        self,
+        comm: PeerComm | None,
+        *,
+        step: int,
+        averages: bool,
+        may_join: bool,
+        same: Mapping[str, Any] | None = None,
+    ) -> Meeting:
+        """Leave the others of the last meeting, and wait for the next one.
+
+        comm: has connected this worker with them.
+        step: finished steps. `averages`: whether a global average has failed since the last
+            meeting. `may_join`: whether new workers may come now.
+        same: what must be the same on all workers.
+        """
+        failed, usual_s = None, 0.0
+        patience_s = max(0.0, self._tries_until - time.monotonic())
+        if comm is not None:
+            failure = comm.failure
+            if failure is not None and not isinstance(failure, Left):
+                peer = None if failure.peer is None else self._members[failure.peer]
+                failed = {"step": failure.step, "peer": peer, "reason": failure.reason}
+            comm.leave(step)
+            assert comm.failure is not None, "it has left"
+            patience_s = max(patience_s, comm.failure.remaining_s)
+            usual_s = comm.transport.timeout.next().total_seconds()
+            comm.close()
+        self.close()
+        answer = self._line.ask(
+            kind="meet",
+            step=step,
+            averages=averages,
+            may_join=may_join,
+            failure=failed,
+            unreachable=[*self._unreachable.items()],
+            patience_s=patience_s,
+            usual_s=usual_s,
+            same=same,
+        )
+        return Meeting(*answer)
+
+    def connect(
+        self, meeting: Meeting, worker: int, groups: Sequence[np.ndarray], backend: str = "gloo"
+    ) -> tuple[dist.ProcessGroup, dist.ProcessGroup | None] | None:
+        """A process group of all members, and one of the `worker`'s own of the `groups`.
+
+        None if the workers cannot connect.
+        """
+        rank, n, self._unreachable = meeting.members.index(worker), len(meeting.members), {}
+        patience = timedelta(seconds=(CONNECT_S + n / 10) * 2**meeting.attempt)
+        self._tries_until = time.monotonic() + GLOO_FACTOR * patience.total_seconds()
+        place, self._on_gpus = self.store_of(meeting), []
+        self._connections = OwnSockets()
+        if self._port is None:
+            self._port = listen(self._address)
+        place.set(f"port/{rank}", f"{self._port.getsockname()[1]} {self._address}")
+        try:
+            with self._connections:
+                everyone, own = open_groups(place, rank, n, groups, patience, backend)
+            if backend == "gloo":
+                distance = self._connections.round_trip_s(), place, patience
+                with self._connections:
+                    everyone = for_distance(everyone, *distance)
+            else:
+                self._on_gpus = [group for group in (everyone, own) if group is not None]
+            return everyone, own
+        except (RuntimeError, TimeoutError) as error:
+            log.info("Could not connect to the other workers: %s", error)
+            self._find_unreachable(meeting, place)
+            return None
+
+    def _find_unreachable(self, meeting: Meeting, place: dist.Store) -> None:
+        """Test the way to each other worker that has tried to connect."""
+        ports = {}
+        for rank, worker in enumerate(meeting.members):
+            if place.check([key := f"port/{rank}"]):
+                port, _, address = place.get(key).decode().partition(" ")
+                ports[worker] = address, int(port)
+        with ThreadPoolExecutor(max_workers=64) as pool:
+            reasons = zip(ports, pool.map(why_unreachable, ports.values()), strict=True)
+            self._unreachable = {worker: why for worker, why in reasons if why is not None}
+
+    def store_of(self, meeting: Meeting) -> dist.Store:
+        """Where this process meets the same part of the other workers."""
+        return dist.PrefixStore(f"meeting/{meeting.number}/{self._part}", self._store)
+
+    def say_joined(self) -> None:
+        """Tell the driver that this worker has the state of the others."""
+        self._line.say(kind="joined")
+
+    def begin(self, meeting: Meeting) -> None:
+        """Go on with the workers of this meeting, and notice if the driver ends it.
+
+        If one of them is lost, close the connections, because others may be waiting for it.
+        """
+        number, connections, on_gpus = meeting.number, self._connections, self._on_gpus
+        self.number, self._members, self._tries_until = number, meeting.members, 0.0
+
+        def wait() -> None:
+            with suppress(RuntimeError):  # the driver has ended
+                self._alerts.wait([ending_key(number)], timedelta(days=30))
+                self._ended = max(self._ended, number)
+                while self.number == number:
+                    if self._alerts.check([loss_key(number)]):
+                        self._lost = number
+                        break
+                    time.sleep(0.2)
+                connections.close()
+                while on_gpus:
+                    on_gpus.pop().abort()
+
+        threading.Thread(target=wait, name="decentral-alerts", daemon=True).start()
+
+
+def ending_key(meeting: int) -> str:
+    """What the driver sets if the workers of a meeting are to meet again."""
+    return f"meeting/{meeting}/ends"
+
+
+def loss_key(meeting: int) -> str:
+    """What it sets, after that, if one of them is lost."""
+    return f"meeting/{meeting}/lost"

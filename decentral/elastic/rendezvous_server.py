@@ -1,0 +1,281 @@
+"""The driver's side of the meetings of workers: who is here, and who trains together.
+
+What a meeting is: see meetings.py.
+"""
+
+import time
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Generic, NamedTuple, TypeVar
+
+import torch.distributed as dist
+
+from decentral.elastic.control_channel import Inbox
+from decentral.elastic.rendezvous import Meeting, ending_key, loss_key
+from decentral.errors import WorkerError
+
+OVERDUE_S = 10.0  # that a worker has at least to come to a meeting
+
+
+@dataclass
+class Participant:
+    """A worker, as the driver sees it.
+
+    life: differs between workers that had the same number.
+    asks: what its processes say that wait for a meeting.
+    has_state: whether it has met the others.
+    node, pid: where its first process runs.
+    until: when it must have caught up with the others, if it was told to do so.
+    rests: whether it has finished what the driver has asked for, and waits for the next call.
+    """
+
+    worker: int
+    life: str
+    processes: int = 1
+    asks: dict[int, dict[str, Any]] = field(default_factory=dict)
+    has_state: bool = False
+    has_finished: bool = False
+    rests: bool = False
+    until: float | None = None
+    node: str = ""
+    pid: int = 0
+
+    def __str__(self) -> str:
+        where = f" (process {self.pid} on node {self.node})" if self.node else ""
+        return f"worker {self.worker}{where}"
+
+    @property
+    def is_waiting(self) -> bool:
+        return len(self.asks) == self.processes
+
+    @property
+    def step(self) -> int:
+        """How many steps a worker has finished that waits."""
+        return self.asks[0]["step"]
+
+
+G = TypeVar("G", bound=Participant)
+
+
+class Reunion(NamedTuple):
+    """A meeting whose workers have all connected.
+
+    new: those who have joined.
+    failures: the exchanges that had failed before, with the worker that reports each.
+    since: when the first worker began to wait, by time.monotonic().
+    """
+
+    step: int
+    since: float
+    members: tuple[int, ...]
+    new: tuple[int, ...]
+    failures: list[tuple[int, dict[str, Any]]]
+
+
+class Organizer(Generic[G]):
+    """Lets the `participants` meet, by the number of the worker, through `store`.
+
+    expected: how many workers the first meeting has. `awaited`: those that the next one must have.
+    tell: is called when all have connected.
+    step: of the last meeting. `stops`: whether the workers stop where they meet next.
+    has_ended: whether the workers are to meet again.
+    """
+
+    def __init__(self, store: dist.Store, expected: int, tell: Callable[[Reunion], None]):
+        self.participants: dict[int, G] = {}
+        self.step, self.stops, self.has_stopped = 0, False, False
+        self._store, self._inbox = store, Inbox(store)
+        self._expected, self._tell = expected, tell
+        self._reunion = Reunion(0, 0.0, (), (), [])
+        self._connecting: set[int] = set()  # its members that have not connected yet
+        self._failures: list[tuple[int, dict[str, Any]]] = []  # since the last one
+        self._arrived: set[int] = set()  # since the last one
+        self._meeting = 0  # the number of the last one
+        self.has_ended = True
+        self.awaited: set[int] = set()
+        self._attempt = 0
+        self._same: tuple[int, dict[str, Any]] | None = None  # arguments of `wrap`, and of whom
+
+    def read(self) -> Iterator[tuple[G, dict[str, Any]]]:
+        """The new messages that are not about meetings, with who has sent each."""
+        senders = {
+            f"{participant.life}/{process}": (participant, process)
+            for participant in self.participants.values()
+            for process in range(participant.processes)
+        }
+        for sender, message in self._inbox.take(senders):
+            participant, process = senders[sender]
+            if message["kind"] == "meet":
+                participant.asks[process] = message | {"since": time.monotonic()}
+                participant.until = None
+                if message["failure"] is not None:
+                    self._failures.append((participant.worker, message["failure"]))
+                    self.disconnect()
+                if message["same"] is not None:
+                    self._same = self._same or (participant.worker, message["same"])
+                    require_same(*self._same, participant.worker, message["same"])
+            elif message["kind"] == "joined":
+                participant.has_state = True
+                if participant.worker in self._connecting:
+                    self._connecting.remove(participant.worker)
+                    if not self._connecting:
+                        self._failures, self._arrived = [], set()
+                        self._tell(self._reunion)
+            else:
+                yield participant, message
+
+    def arrange_meeting(self) -> dict[int, str]:
+        """If all workers wait, tell them who trains together from now on.
+
+        Returns the workers that cannot take part, because their node and another one cannot reach
+        each other, and why. Then there is no meeting yet.
+        """
+        if any(not self.participants[worker].is_waiting for worker in self.awaited):
+            return {}
+        participants = [self.participants[worker] for worker in sorted(self.participants)]
+        here = [
+            participant
+            for participant in participants
+            if participant.has_state and not participant.has_finished
+        ]
+        coming = [
+            participant
+            for participant in participants
+            if not participant.has_state and participant.is_waiting
+        ]
+        if not any(participant.has_state for participant in participants):
+            if len(coming) < self._expected:
+                return {}
+            here, coming = coming[:1], coming[1:]  # all begin with the state of the first
+        elif not here:
+            return {}
+        if coming:
+            self.end_meeting()
+        if not all(participant.is_waiting or participant.rests for participant in here):
+            return {}
+        if apart := self._apart(
+            [participant for participant in (*here, *coming) if participant.is_waiting]
+        ):
+            return apart
+        rests = any(
+            participant.rests for participant in here
+        )  # then the others have nothing left to do
+        here = [participant for participant in here if participant.is_waiting]
+        step = max((participant.step for participant in here), default=0)
+        behind = [participant for participant in here if participant.step < step or rests]
+        usual_s = max((participant.asks[0]["usual_s"] for participant in here), default=0.0)
+        if rests and behind:
+            self.end_meeting()  # so that they are not missed in what comes next
+        for participant in behind:
+            self._answer(participant, Meeting(step))
+            participant.until = time.monotonic() + OVERDUE_S + usual_s
+        if behind or not here:
+            return {}
+        asks = [ask for participant in here for ask in participant.asks.values()]
+        new = coming if all(ask["may_join"] for ask in asks) else []
+        self.end_meeting()
+        self._attempt = self._attempt + 1 if step == self.step and self._meeting else 0
+        self._meeting, self.has_ended, self.step = self._meeting + 1, False, step
+        self.awaited = set()
+        together = sorted([*here, *new], key=lambda participant: participant.worker)
+        members = tuple(participant.worker for participant in together)
+        meeting = Meeting(
+            step,
+            self._meeting,
+            members,
+            tuple(participant.worker for participant in new),
+            any(ask["averages"] for ask in asks),
+            min(self._attempt, 5),
+            self.stops,
+        )
+        self.has_stopped = self.stops
+        since = min(ask["since"] for ask in asks)
+        self._arrived = (self._arrived | {*meeting.new}) & {*members}
+        new = tuple(sorted(self._arrived))
+        self._reunion = Reunion(step, since, members, new, self._failures)
+        self._connecting = {*members}
+        for participant in together:
+            self._answer(participant, meeting)
+        return {}
+
+    def _apart(self, participants: Sequence[G]) -> dict[int, str]:
+        """If two nodes cannot reach each other, the workers of one of them, and why.
+
+        It is the node that more workers cannot reach, or that has new workers only.
+        """
+        known = {participant.worker: participant for participant in participants}
+        cut = {
+            (participant.worker, other): reason
+            for participant in participants
+            for ask in participant.asks.values()
+            for other, reason in ask["unreachable"]
+            if other in known and known[other].node != participant.node
+        }
+        if not cut:
+            return {}
+        ends = [worker for pair in cut for worker in pair]
+
+        def on_node(node: str) -> list[G]:
+            return [participant for participant in participants if participant.node == node]
+
+        def blame(worker: int) -> tuple[int, bool, int]:
+            is_new = not any(participant.has_state for participant in on_node(known[worker].node))
+            return ends.count(worker), is_new, worker
+
+        one = max(ends, key=blame)
+        pair, reason = next((pair, reason) for pair, reason in cut.items() if one in pair)
+        other = known[pair[0] if pair[1] == one else pair[1]].node
+        what = f"and node {other} cannot connect to each other: {reason}"
+        return {participant.worker: what for participant in on_node(known[one].node)}
+
+    def close(self) -> None:
+        """Close the store, after `disconnect`. Workers that wait there would print an error."""
+        del self._store, self._inbox
+
+    def _answer(self, participant: G, meeting: Meeting) -> None:
+        participant.asks.clear()
+        for process in range(participant.processes):
+            self._inbox.answer(f"{participant.life}/{process}", meeting)
+
+    def end_meeting(self) -> None:
+        """Let the workers meet after their next exchange."""
+        if not self.has_ended:
+            self.has_ended = True
+            self._store.set(ending_key(self._meeting), "")
+
+    def lose(self, participant: G) -> None:
+        """Forget a worker. The others meet at once, if it was one of them."""
+        self.participants.pop(participant.worker, None)
+        self.awaited.discard(participant.worker)
+        if participant.has_state and not participant.has_finished:
+            self.disconnect()
+
+    def disconnect(self) -> None:
+        """Close the connections of all workers, for some may be waiting for one that is gone."""
+        self.end_meeting()
+        self._store.set(loss_key(self._meeting), "")
+
+    def overdue(self) -> list[tuple[G, float]]:
+        """The workers that do not come, though others wait longer than they may, and for how many
+        seconds others have waited."""
+        here = [participant for participant in self.participants.values() if participant.has_state]
+        asks = [ask for participant in here for ask in participant.asks.values()]
+        if not asks:
+            return []
+        now, since = time.monotonic(), min(ask["since"] for ask in asks)
+        end = min(ask["since"] + OVERDUE_S + ask["patience_s"] for ask in asks)
+        late = [g for g in here if not (g.is_waiting or g.has_finished or g.rests)]
+        return [
+            (participant, now - since) for participant in late if now > (participant.until or end)
+        ]
+
+
+def require_same(first: int, expected: dict[str, Any], worker: int, same: dict[str, Any]) -> None:
+    """Raise WorkerError if two workers have called `wrap` with different arguments."""
+    for name in dict.fromkeys([*expected, *same]):
+        ours, theirs = expected.get(name), same.get(name)
+        if ours != theirs:
+            raise WorkerError(
+                "all workers must call wrap with the same method, topology and model, but"
+                f" {name} is {ours!r} on worker {first} and {theirs!r} on worker {worker}"
+            )

@@ -1,1 +1,0 @@
-"""The simulator (sim.py) and workers on Ray (ray.py). engine.py has their common interface."""

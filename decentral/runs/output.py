@@ -1,0 +1,121 @@
+"""What a run gives beside its model: records, checkpoints, and the files of its run directory."""
+
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from torch import Tensor
+
+from decentral.clock.timeline import Timeline
+from decentral.config.schema import Config
+from decentral.errors import RunError
+from decentral.experiment import Experiment
+from decentral.records import data_files, run_directory
+from decentral.records.loggers import Loggers, build
+from decentral.records.run_directory import Record, RunDirectory
+from decentral.runs.checkpoints import Checkpoints
+from decentral.runs.coordinator import Coordinator
+from decentral.runs.engine import Engine
+
+
+class Output:
+    """Keeps the records of a run without a directory. Raises UserError if loggers cannot work."""
+
+    def __init__(self, config: Config, say: Callable[[str], None], path: Path | None = None):
+        self.resumes = False
+        self.records: list[Record] = []
+        self.of_workers: list[dict[str, Any]] = []  # at each evaluation, see RunDirectory
+        self.loggers = Loggers(build(config, path), say)
+
+    def start(self, experiment: Experiment, coordinator: Coordinator, engine: Engine) -> None:
+        """Before the first step. A resumed run goes back to its checkpoint here."""
+
+    def add(self, record: Record, own: dict[str, Any] | None) -> None:
+        """own: the figures of each worker, if this record has an evaluation."""
+        self.records.append(record)
+        self.of_workers += [] if own is None else [own]
+        self.loggers.log(record)
+
+    def save_checkpoint(self, coordinator: Coordinator, engine: Engine) -> None:
+        """Begin a checkpoint. The workers go on while it is written."""
+
+    def complete_checkpoint(self, engine: Engine, wait: bool = True) -> None:
+        """Complete the checkpoint that is being written, if all its files are there, or `wait`."""
+
+    @property
+    def checkpoint_error(self) -> str | None:
+        """Why the newest checkpoint could not be written, or None."""
+
+    def describe_checkpoint(self) -> str:
+        """Where the newest checkpoint is, or why there is none."""
+        return "no checkpoint, because the run has no directory"
+
+    def save(self, model: Mapping[str, Tensor], timeline: Timeline | None) -> None:
+        """Write the averaged model, and the timeline if the config asks for one."""
+
+    def finish(self, summary: Mapping[str, Any]) -> None:
+        """Write the summary."""
+
+    def fail(self, summary: Mapping[str, Any]) -> None:
+        """Write the summary of a failed run, as far as that is possible."""
+
+
+class WrittenOutput(Output):
+    """Writes to the run directory `path`.
+
+    Raises UserError if that cannot work, or if a new run would overwrite an old one.
+    """
+
+    def __init__(self, config: Config, say: Callable[[str], None], path: Path, resumes: bool):
+        super().__init__(config, say, path)
+        self._checkpoints = Checkpoints.of(config.checkpoint, path, say)
+        self.resumes = resumes
+        if not resumes:
+            run_directory.check(path)
+        self._checkpoints.check(new=not resumes)
+        self._directory = RunDirectory(path, say)
+
+    @property
+    def checkpoint_error(self) -> str | None:
+        return self._checkpoints.failure
+
+    def start(self, experiment: Experiment, coordinator: Coordinator, engine: Engine) -> None:
+        engine.check_storage(self._checkpoints.storage)
+        if self.resumes:
+            self._checkpoints.restore(coordinator, engine)
+        self.records += self._directory.start(
+            experiment.config,
+            coordinator.step,
+            experiment.shards,
+            experiment.label_counts,
+            data_files.contents(experiment.config),
+        )
+        self.of_workers += run_directory.read_workers(self._directory.path)
+        self.loggers.start(coordinator.step)
+
+    def add(self, record: Record, own: dict[str, Any] | None) -> None:
+        super().add(record, own)
+        self._directory.append(record, own)
+
+    def save_checkpoint(self, coordinator: Coordinator, engine: Engine) -> None:
+        self._checkpoints.begin(coordinator, engine)
+
+    def complete_checkpoint(self, engine: Engine, wait: bool = True) -> None:
+        self._checkpoints.finish(engine, wait)
+
+    def describe_checkpoint(self) -> str:
+        return self._checkpoints.failure or f"checkpoint in {self._checkpoints.last}"
+
+    def save(self, model: Mapping[str, Tensor], timeline: Timeline | None) -> None:
+        if timeline is not None:
+            timeline.write(self._directory.path / "timeline.json")
+        self._directory.save_model(model)
+
+    def finish(self, summary: Mapping[str, Any]) -> None:
+        self._directory.finish(summary)
+
+    def fail(self, summary: Mapping[str, Any]) -> None:
+        if self._directory.started:
+            with suppress(RunError):  # the caller raises the error that ended the run
+                self._directory.finish(summary)

@@ -1,0 +1,195 @@
+"""Cuts a run into segments: steps that the workers take without asking the coordinator."""
+
+import math
+from collections.abc import Collection
+from dataclasses import asdict, dataclass, replace
+from typing import Any
+
+import numpy as np
+
+from decentral.algorithms import Algorithm
+from decentral.algorithms.segments import next_segment, show_distance
+from decentral.config.schema import Config
+from decentral.network.faults import Faults
+from decentral.topology import Topology
+from decentral.training.segment import Batches, Report, Segment
+
+
+class Planner:
+    """Decides which segment comes next in a run.
+
+    A segment ends at a global average, a record, an evaluation, diagnostics or a checkpoint, at
+    steps that the schedule or the norm test measures, and before workers leave or join.
+    """
+
+    pace: tuple[float, ...] | None = None  # of each worker, see training/pace.py
+
+    def __init__(self, config: Config, algorithm: Algorithm, faults: Faults, initial_lr: float):
+        self._config, self._algorithm, self._faults = config, algorithm, faults
+        self._schedule = algorithm.schedule
+        self._schedule.observe(-1, math.nan, initial_lr)
+        self._loss = MeanLoss()  # since the last global average
+        self._drawn = 0  # batches, by each worker
+        self._norm_test: NormTest | None = None
+        if (test := config.norm_test) is not None:
+            batches = config.gradient.accumulate
+            self._norm_test = NormTest(test.tolerance, test.every, test.max_accumulate, batches)
+        diagnostics = config.diagnostics
+        periods = (
+            config.record.evaluate_every,
+            config.checkpoint.every,
+            None if diagnostics is None else diagnostics.every,
+        )
+        self._pauses = [every for every in periods if every is not None]
+
+    def pause_at_records(self) -> None:
+        """Plan no segment beyond a record."""
+        self._pauses.append(self._config.record.every)
+
+    @property
+    def period(self) -> int | None:
+        """The present number of steps between global averages."""
+        return self._schedule.period
+
+    @property
+    def batches_per_step(self) -> int:
+        if self._norm_test is not None:
+            return self._norm_test.batches
+        return self._config.gradient.accumulate
+
+    def evaluates(self, step: int) -> bool:
+        """Whether the averaged model is evaluated after `step` steps."""
+        every = self._config.record.evaluate_every
+        return step == self._config.steps or (every is not None and step % every == 0)
+
+    def plan(self, start: int, members: Collection[int], ahead: float) -> list[Segment]:
+        """The next segment, and those that the workers may run after it without a pause.
+
+        Together they have about `ahead` steps. It is one segment if the next depends on its
+        results. They end at a step after which the workers' state is needed.
+        """
+        segments = [self._segment(start, members)]
+        is_certain = not (
+            self._schedule.state
+            or self._norm_test is not None
+            or self._algorithm.rule.asynchronous
+            or self._faults.changes_members
+            or len(members) < self._config.workers
+        )
+        while is_certain and (stop := segments[-1].stop) < start + ahead:
+            if stop == self._config.steps or any(stop % every == 0 for every in self._pauses):
+                break
+            segments.append(self._segment(stop, members))
+        return segments
+
+    def _segment(self, start: int, members: Collection[int]) -> Segment:
+        config, test, diagnostics = self._config, self._norm_test, self._config.diagnostics
+        stops = {config.steps}
+        stops |= {start - start % every + every for every in (config.record.every, *self._pauses)}
+        change = self._faults.next_change(start + 1, members)
+        measured = None if test is None else test.next_watch(start) + 1
+        stops |= {step for step in (change, measured) if step is not None}
+        segment = next_segment(self._algorithm, start, stops)
+        stop = segment.stop
+        diagnoses = diagnostics is not None and stop % diagnostics.every == 0
+        return replace(
+            segment,
+            record=diagnoses or self.evaluates(stop) or stop % config.record.every == 0,
+            measure=stop == measured,
+            drift=diagnoses and diagnostics is not None and diagnostics.drift,
+            batches=None if test is None else Batches(self.batches_per_step, start, self._drawn),
+            load=self.batches_per_step / config.gradient.accumulate,
+            pace=self.pace,
+        )
+
+    def count(self, steps: int, loss: float) -> None:
+        """The workers took `steps` steps; `loss` is the mean of their sums over these steps."""
+        self._drawn += steps * self.batches_per_step
+        self._loss.add(loss, steps)
+
+    def learn(self, segment: Segment, report: Report, workers: int, graph: Topology | None) -> None:
+        """Tell schedule and norm test the results of a segment of so many workers over `graph`."""
+        square = report.gradient_square
+        if segment.watch and report.moved is not None:
+            assert square is not None, "watched steps have it"
+            assert graph is not None, "the models moved along its links"
+            moved, norm = float(np.mean(report.moved)), float(np.mean(square))
+            show_distance(self._algorithm, graph, segment.stop - 1, moved, norm, report.lr)
+        if self._norm_test is not None and report.variance is not None:
+            assert square is not None, "measured with the variance"
+            self._norm_test.together = workers if self._algorithm.rule.averages_gradients else 1
+            self._norm_test.watch(report.variance, square)
+        if segment.global_average:
+            self._schedule.observe(segment.stop - 1, self._loss.take(), report.next_lr)
+
+    def state(self) -> dict[str, Any]:
+        """What `restore` needs, as plain numbers."""
+        return {
+            "schedule": dict(self._schedule.state),
+            "batches": self._norm_test.batches if self._norm_test is not None else None,
+            "drawn": self._drawn,
+            "averaged": asdict(self._loss),
+        }
+
+    def restore(self, state: dict[str, Any]) -> None:
+        self._schedule.state.update(state["schedule"])
+        if self._norm_test is not None:
+            self._norm_test.batches = state["batches"]
+        self._drawn = state["drawn"]
+        self._loss = MeanLoss(**state["averaged"])
+
+
+@dataclass
+class NormTest:
+    """Every `every` steps: is the gradient of a step, the mean over M batches, mostly noise?
+
+        V       = 1/(M-1) sum_m ||g_m - gbar||^2           the variance of one batch's gradient
+        M <- ceil(V / (tolerance^2 ||g||^2))   if V / M > tolerance^2 ||g||^2,  at most `largest`
+
+    V and ||gbar||^2 are averaged over the workers. If each worker uses its own gradient, g is gbar.
+    If all n use the mean of their gradients, its noise is V / (n M), and
+    ||g||^2 = ||gbar||^2 - (1 - 1/n) V / M, as if all workers had similar data. If this is not
+    positive, M becomes `largest`. M never decreases.
+
+    Bollapragada, Byrd and Nocedal 2018 (arXiv 1710.11258); with AdaGrad and the like Lau, Liu and
+    Kolar 2024 (arXiv 2402.11215).
+    """
+
+    tolerance: float
+    every: int
+    largest: int
+    batches: int  # M; at least 2
+    together: int = 1  # n, the number of workers whose gradients are averaged for a step
+
+    def next_watch(self, step: int) -> int:
+        """The first step >= `step` after which to call `watch`."""
+        return step + (-(step + 1)) % self.every
+
+    def watch(self, variance: np.ndarray, square: np.ndarray) -> None:
+        """Run the test on V and ||gbar||^2 of each worker, [n]."""
+        batches, n = self.batches, self.together
+        noise = float(np.mean(variance))
+        signal = float(np.mean(square)) - (1 - 1 / n) * noise / batches
+        bound = self.tolerance**2 * signal
+        if noise / (n * batches) > bound:
+            wanted = math.ceil(noise / (n * bound)) if bound > 0 else self.largest
+            self.batches = max(batches, min(wanted, self.largest))
+
+
+@dataclass
+class MeanLoss:
+    """Mean training loss over workers and steps, since it was last taken."""
+
+    total: float = 0.0
+    steps: int = 0
+
+    def add(self, loss: float, steps: int) -> None:
+        """`loss`: the mean of the workers' sums over `steps` steps."""
+        self.total += loss
+        self.steps += steps
+
+    def take(self) -> float:
+        """The mean so far, or NaN without a step. Starts a new mean."""
+        mean = self.total / self.steps if self.steps else math.nan
+        self.total, self.steps = 0.0, 0
+        return mean

@@ -1,0 +1,192 @@
+"""The simulator: all workers in one process, stacked along the first axis of every tensor."""
+
+import logging
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from decentral.evaluation.averaged_model import averaged_buffers, averaged_figures, mean_of_workers
+from decentral.evaluation.diagnostics import diagnostics_of
+from decentral.evaluation.own_models import own_figures
+from decentral.experiment import Experiment
+from decentral.network.comm import consecutive_groups
+from decentral.network.stacked import StackedComm
+from decentral.records.storage import Storage, Written
+from decentral.runs.engine import Engine
+from decentral.runs.state_files import Writing, all_written
+from decentral.runs.timing import step_seconds
+from decentral.simulator.fast.freed_memory import keep_freed_memory
+from decentral.simulator.stacked_gradient import StackedGradient
+from decentral.simulator.worker_modules import WorkerModules
+from decentral.sites.stacked import SiteReplicas
+from decentral.training.asynchronous import AsynchronousRule, StackedReplicas
+from decentral.training.flat_model import FlatModel
+from decentral.training.joining import change_workers, rows_of
+from decentral.training.module_copies import copy_module
+from decentral.training.module_gradient import ModuleGradient
+from decentral.training.replica import Replica
+from decentral.training.segment import Report, Segment
+from decentral.training.snapshot import restoring
+
+log = logging.getLogger(__name__)
+
+FILE = "workers.pt"  # of a checkpoint
+
+
+class Simulator(Engine):
+    """One Replica holds [n, D]; mixing is a matrix product."""
+
+    def __init__(self, experiment: Experiment):
+        keep_freed_memory()
+        self._experiment = experiment
+        self._model = FlatModel(
+            copy_module(experiment.task.model), experiment.dtype, experiment.config.sim.device
+        )
+        self._diagnostics = diagnostics_of(experiment, experiment.config.sim.device)
+        self._writing: Writing | None = None
+        self._members = tuple(range(experiment.config.workers))
+        self.replica = self._replicas(None)
+
+    @property
+    def members(self) -> tuple[int, ...]:
+        return self._members
+
+    def _replicas(self, modules: WorkerModules | None) -> Replica | StackedReplicas:
+        """The members' replicas in their initial state, with the `modules` that they had."""
+        experiment, config = self._experiment, self._experiment.config
+        n = len(self.members)
+        sampler = experiment.sampler(list(self.members), self.members)
+        algorithm = experiment.algorithm
+        groups = consecutive_groups(n, algorithm.schedule.groups)
+        self._gradient = gradient = StackedGradient(
+            self._model,
+            experiment.task,
+            sampler,
+            n,
+            **config.gradient.model_dump(),
+            cuda_graph=config.sim.cuda_graph,
+            modules=modules,
+        )
+        self._threads = config.sim.threads or gradient.threads_worth(torch.get_num_threads())
+        self._step_threads = gradient.use_threads(self._threads)
+        log.info("threads: %d", self._threads)
+        mixing = experiment.mixing(experiment.topology_of(self.members), self.members)
+        comm = StackedComm(n, mixing, experiment.dtype, config.sim.device, groups)
+        if isinstance(algorithm.rule, AsynchronousRule):
+            parts = gradient, algorithm.rule, comm
+            makers = experiment.make_optimizer, experiment.make_scheduler
+            options: dict[str, Any] = {
+                "average_buffers": config.buffers == "average",
+                "watches_drift": experiment.watches_drift,
+            }
+            if config.over is not None:
+                return SiteReplicas(*parts, *makers, **options, plan=experiment.plan)
+            return StackedReplicas(*parts, *makers, **options)
+        workers = torch.tensor(self.members, device=config.sim.device)
+        return experiment.replica(gradient, comm, workers)
+
+    @contextmanager
+    def _using_threads(self, threads: int | None = None) -> Iterator[None]:
+        """Let torch use so many threads inside, by default `_threads`."""
+        before = torch.get_num_threads()
+        torch.set_num_threads(threads or self._threads)
+        try:
+            yield
+        finally:
+            torch.set_num_threads(before)
+
+    def bytes_sent(self) -> int:
+        return self.replica.comm.bytes_sent
+
+    def step_seconds(self) -> np.ndarray:
+        experiment, device = self._experiment, self._experiment.config.sim.device
+        model = FlatModel(copy_module(experiment.task.model), experiment.dtype, device)
+        options = experiment.config.gradient.model_dump()
+        gradient = ModuleGradient(model, experiment.task, experiment.sampler([0]), **options)
+        with self._using_threads(), restoring(loss=experiment.task.loss):
+            return np.full(experiment.config.workers, step_seconds(experiment, gradient))
+
+    def run(self, segment: Segment, ahead: Sequence[Segment] = ()) -> Report:
+        self._gradient.begin_segment()
+        with self._using_threads(self._step_threads):
+            return self.replica.run(segment.of_workers(self.members))
+
+    def regroup(self, members: Sequence[int], new: Sequence[int] = ()) -> None:
+        assert isinstance(self.replica, Replica), "asynchronous workers stay"
+        before, state = self.members, self.replica.state_dict()
+        device = self.replica.x.device
+        place = {worker: row for row, worker in enumerate(before) if worker not in new}
+        some = next(iter(place.values()))  # a worker whose counters the new ones take
+        rows = torch.tensor([place.get(worker, some) for worker in members], device=device)
+        self._members = tuple(members)
+        if (modules := self._gradient.modules) is not None:
+            modules.keep([worker for worker in members if worker not in new])
+        replica = self._replicas(modules)
+        assert isinstance(replica, Replica)
+        # Messages that are in flight when workers leave or join are lost.
+        replica.load_state_dict(rows_of(state, rows, len(before)) | {"history": {}})
+        change_workers(
+            replica,
+            replica.comm,
+            torch.tensor([worker in new for worker in members], device=device) if new else None,
+        )
+        self.replica = replica
+
+    def renumber(self, members: Sequence[int]) -> None:
+        self._members = tuple(members)
+        self.replica = self._replicas(self._gradient.modules)
+
+    def evaluate(self) -> tuple[dict[str, float], dict[str, list[float]]]:
+        with self._using_threads():
+            mean = self._mean()
+            values = averaged_figures(self._gradient.model_of(0), self._experiment, *mean)
+            return values, self._own_figures()
+
+    def _own_figures(self) -> dict[str, list[float]]:
+        """Evaluate the workers' own models: together, unless their modules differ."""
+        n, figures = len(self.members), defaultdict(list)
+        at_once = n if self._gradient.is_uniform else 1
+        for row in range(0, n, at_once):
+            model, rows = self._gradient.model_of(row), slice(row, row + at_once)
+            own = self.replica.x[rows], self.replica.buffers[rows], self.members[rows]
+            for name, values in own_figures(model, self._experiment, *own).items():
+                figures[name] += values
+        return dict(figures)
+
+    def diagnose(self, step: int) -> dict[str, float]:
+        assert self._diagnostics is not None, "asked for"
+        with self._using_threads():
+            return self._diagnostics.measure(step, *self._mean())
+
+    def average_model(self) -> dict[str, Tensor]:
+        first = {name: counter[0] for name, counter in self.replica.counters.items()}
+        return self._gradient.model_of(0).state_dict(*self._mean(), first)
+
+    def save(self, storage: Storage, folder: str) -> None:
+        state = self.replica.state_dict() | {"members": list(self.members)}
+        self._writing = Writing(storage, f"{folder}/{FILE}", state)
+
+    def saved(self, wait: bool) -> list[Written] | None:
+        assert self._writing is not None, "save comes first"
+        return all_written([self._writing.result(wait)])
+
+    def load(self, storage: Storage, folder: str, files: Mapping[str, Written]) -> None:
+        storage.load(folder, FILE, files, self._load)
+
+    def _load(self, state: dict[str, Any]) -> None:
+        saved = state.pop("members")
+        if saved != list(self.members):
+            rows = torch.tensor([saved.index(worker) for worker in self.members])
+            state = rows_of(state, rows, len(saved))
+        self.replica.load_state_dict(state)
+
+    def _mean(self) -> tuple[Tensor, Tensor]:
+        replica = self.replica
+        x, buffers = mean_of_workers(replica, replica.step)
+        x, buffers = replica.common if isinstance(replica, SiteReplicas) else x[0], buffers[0]
+        return x, averaged_buffers(self._gradient.model_of(0), self._experiment, x, buffers)

@@ -1,0 +1,22 @@
+"""Keeps the memory of one step for the next, so that the system need not map it again."""
+
+import ctypes
+import sys
+
+from decentral.simulator.pass_sizes import PASS_BYTES
+
+M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3  # malloc.h
+
+
+def keep_freed_memory() -> None:
+    """Let glibc keep the memory that torch frees, for the next step. Does nothing without glibc.
+
+    Otherwise each step has a page fault for every page. glibc returns free memory above
+    M_TRIM_THRESHOLD to the system, and all blocks larger than M_MMAP_THRESHOLD, which is at most
+    32 MiB (malloc.c).
+    """
+    if sys.platform == "linux":
+        set_option = getattr(ctypes.CDLL(None), "mallopt", None)  # musl has none
+        if set_option is not None:
+            set_option(M_TRIM_THRESHOLD, 2 * PASS_BYTES["cpu"])
+            set_option(M_MMAP_THRESHOLD, 2**25)

@@ -1,0 +1,102 @@
+"""A forward and backward pass of several workers at once, through one module."""
+
+import functools
+import math
+import weakref
+from dataclasses import dataclass
+from typing import Any, Literal
+
+import torch
+from torch import Tensor
+from torch.autograd.graph import saved_tensors_hooks
+from torch.func import vmap
+
+from decentral.simulator.fast.stacked_layers import StackedLayers
+from decentral.tasks import Task
+from decentral.training.flat_model import FlatModel, Tensors
+from decentral.training.gradients import lower_precision
+
+Named = dict[str, Tensor]
+
+
+@dataclass
+class StackedPass:
+    """Computes workers by torch.func.vmap, or a single one without it.
+
+    All tensors have a first axis for the workers. `models` are the parameters that train, the float
+    buffers and the other buffers, in this order.
+
+    buffers: the names of both kinds of buffers.
+    least_target: see `StackedLayers`.
+    randomness: whether workers draw "different" random numbers, or the "same".
+    """
+
+    task: Task
+    buffers: tuple[str, ...]
+    autocast: str | None = None
+    least_target: float = -math.inf
+    randomness: Literal["different", "same"] = "different"
+
+    def __call__(
+        self, model: FlatModel, models: Tensors, batch: Tensors, vmaps: bool, differentiates: bool
+    ) -> Tensors:
+        """The losses, the new buffers and, if it `differentiates`, the gradients."""
+        parameters, buffers = self._named(model, models, differentiates)
+        with torch.set_grad_enabled(differentiates):
+            losses = self.vmapped if vmaps else self._single
+            loss, assigned = losses(model, parameters, buffers, batch)
+            total = loss.sum()
+        gradients = ()
+        if differentiates:
+            gradients = torch.autograd.grad(total, [*parameters.values()], materialize_grads=True)
+        return loss.detach(), *(new.detach() for new in (buffers | assigned).values()), *gradients
+
+    def kept_bytes(self, model: FlatModel, models: Tensors, batch: Tensors) -> list[int]:
+        """The size of each block of memory that autograd keeps for the backward pass of vmap."""
+        saved: list[weakref.ref[Tensor]] = []  # weak, because autograd frees some of them early
+
+        def save(tensor: Tensor) -> Tensor:
+            tensor = tensor.detach()  # an operation that saves its output would keep itself alive
+            saved.append(weakref.ref(tensor))
+            return tensor
+
+        with torch.enable_grad(), saved_tensors_hooks(save, lambda tensor: tensor):
+            results = self.vmapped(model, *self._named(model, models, True), batch)
+        blocks = [t.untyped_storage() for t in (ref() for ref in saved) if t is not None]
+        del results  # it has kept them alive
+        return [*{block.data_ptr(): block.nbytes() for block in blocks}.values()]
+
+    def vmapped(self, model: FlatModel, *arguments: Any) -> tuple[Tensor, Named]:
+        """`_loss` of several workers: its arguments have a first axis for them."""
+        vmapped = vmap(functools.partial(self._loss, model), randomness=self.randomness)
+        with StackedLayers(self.least_target):
+            return vmapped(*arguments)
+
+    def _single(
+        self, model: FlatModel, parameters: Named, buffers: Named, batch: Tensors
+    ) -> tuple[Tensor, Named]:
+        """As `vmapped`, for one worker."""
+        own = [{name: view[0] for name, view in views.items()} for views in (parameters, buffers)]
+        with lower_precision(self.autocast, model.device):
+            loss, assigned = self._loss(model, own[0], own[1], tuple(t[0] for t in batch))
+        return loss.unsqueeze(0), {name: new.unsqueeze(0) for name, new in assigned.items()}
+
+    def _loss(
+        self, model: FlatModel, parameters: Named, buffers: Named, batch: Tensors
+    ) -> tuple[Tensor, Named]:
+        """The loss of one worker, and the buffers to which the pass has assigned new tensors."""
+
+        def compute(module: torch.nn.Module) -> tuple[Tensor, Named]:
+            return self.task.compute(module, batch)[0], model.assigned_buffers(buffers)
+
+        return model(parameters, buffers, compute)
+
+    def _named(
+        self, model: FlatModel, models: Tensors, differentiates: bool
+    ) -> tuple[Named, Named]:
+        """The parameters and the buffers for a pass."""
+        names = model.parameters.shapes
+        leaves = (t.detach().requires_grad_(differentiates) for t in models[: len(names)])
+        # A copy, because under vmap BatchNorm does not update buffers with gaps in memory.
+        copies = (tensor.clone() for tensor in models[len(names) :])
+        return dict(zip(names, leaves, strict=True)), dict(zip(self.buffers, copies, strict=True))

@@ -1,0 +1,467 @@
+"""Which options cannot be combined, and why.
+
+Each rule is an `if` and the error that follows: the config key, the rule and the remedy. To add
+one, write it into the function below that gets what it is about. It then needs a row in
+tests/test_combinations.py. At the end are checks that must try something first.
+
+Elsewhere are rules for single values, which stand where the value is declared, and those for the
+topology that a method needs (algorithms/selection.py), which hold again when workers have left.
+"""
+
+import itertools
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+import torch
+from torch.nn.modules.batchnorm import _NormBase
+
+from decentral.algorithms import Algorithm, Averaging
+from decentral.algorithms.schedules import Every
+from decentral.config.faults import (
+    ChurnFault,
+    CutFault,
+    DelayFault,
+    JoinFault,
+    KillFault,
+    LoseFault,
+    SlowFault,
+)
+from decentral.config.schema import Config
+from decentral.errors import UserError
+from decentral.optim.lr_schedules import MakeScheduler, check_schedule
+from decentral.optim.optimizers import MakeOptimizer, excluded
+from decentral.tasks import Stream, Task
+from decentral.topology import Topology
+
+
+def refuse(errors: Iterator[str]) -> None:
+    """Raise UserError for the first of the errors, if there is one."""
+    for error in errors:
+        key, _, message = error.partition(": ")
+        raise UserError(message, key)
+
+
+def engine_errors(config: Config) -> Iterator[str]:
+    """An error if the config only describes a loop of the user's own."""
+    if config.engine == "launch":
+        yield (
+            f"engine: launch means that this run calls {config.task.name}, a loop of your own;"
+            " start one with decentral launch FILE.py:FUNCTION, or continue it with decentral"
+            " launch --resume DIR"
+        )
+
+
+def method_errors(config: Config, algorithm: Algorithm, in_wrap: bool = False) -> Iterator[str]:
+    """Errors in the parts of the method, and in what it needs.
+
+    in_wrap: whether the user has called `decentral.wrap`, and so has no config to change.
+    """
+    name, rule, schedule = algorithm.name, algorithm.rule, algorithm.schedule
+    gossips, options = algorithm.needs_topology, config.algorithm.options
+
+    if "gossip_period" in options and rule.has_schedule:
+        yield (
+            f"algorithm.gossip_period: {name} exchanges every algorithm.period steps; set that"
+            " instead"
+        )
+    if algorithm.gossip_period > 1 and (not gossips or rule.asynchronous or rule.every_step):
+        yield f"algorithm.gossip_period: {name} must exchange at every step; remove it"
+
+    if schedule.groups is not None and schedule.groups > config.workers:
+        key = "algorithm.schedule.groups" if "schedule" in options else "algorithm.groups"
+        yield f"{key}: must be at most workers, which is {config.workers}; got {schedule.groups}"
+    if schedule.groups is not None and rule.asynchronous:
+        yield f"algorithm.schedule: {name} has no groups; use the schedule every"
+    if schedule.needs_plain_average and not (gossips and rule.plain_average):
+        yield (
+            f"algorithm.schedule: consensus control does not work with {name}; use it with"
+            " gossip_sgd"
+        )
+    no_average = f"algorithm.schedule: {name} takes no global averages, because"
+    if schedule.averages and rule.mixing_momentum is not None:
+        yield (
+            f"{no_average} its momentum could drive workers apart after one; remove the schedule"
+        )
+    if schedule.averages and (rule.averages_gradients or (rule.evaluations and not gossips)):
+        yield f"{no_average} all workers exchange at every step; remove the schedule"
+    if schedule.averages and rule.has_schedule:
+        yield f"{no_average} it has a period of its own; remove the schedule"
+
+    if algorithm.outer is not None and not rule.plain_average:
+        yield f"algorithm.outer: {name} takes no outer optimizer; use gossip_sgd or local_sgd"
+    if algorithm.outer is not None and not schedule.averages:
+        every = "algorithm.schedule={name: every, period: 8}"
+        if in_wrap:
+            every = 'schedule={"name": "every", "period": 8}'
+        yield f"algorithm.outer: an outer optimizer needs global averages; set {every}"
+    if algorithm.wire is not None and not (gossips and rule.sends_models):
+        yield f"algorithm.wire: {name} takes no wire format; use gossip_sgd"
+
+    averages = schedule.averages and rule.plain_average
+    if algorithm.clip_changes and not (averages or rule.averages_gradients or rule.sends_changes):
+        yield (
+            f"algorithm.clip_changes: {name} has no changes since an average of all workers; remove"
+            " it, or use gossip_pga"
+        )
+
+    optimizer = config.optimizer
+    if optimizer.name is None and algorithm.needs_one_lr:
+        yield (
+            f"optimizer: {name} needs one learning rate for all parameters; set one optimizer, such"
+            " as optimizer={name: sgd, lr: 0.1}"
+        )
+    has_momentum = optimizer.options.get("momentum") or optimizer.options.get("nesterov")
+    if rule.plain_sgd and (optimizer.name != "sgd" or has_momentum):
+        why = "uses no gradient" if rule.evaluations else "has its own momentum"
+        plain = "set optimizer.name=sgd optimizer.momentum=null"
+        if in_wrap:
+            plain = "give wrap a torch.optim.SGD without momentum"
+        yield f"optimizer: {name} {why} and needs plain SGD; {plain}"
+    if gossips and config.topology is None:
+        topology = 'topology="ring" or another' if in_wrap else "topology.name or topology.file"
+        yield f"topology: {name} needs a topology; set {topology}"
+
+
+def config_errors(config: Config, algorithm: Algorithm, topology: Topology | None) -> Iterator[str]:
+    """Errors between the sections of a config, the method and its topology."""
+    name, rule = algorithm.name, algorithm.rule
+    gradient, norm_test, diagnostics = config.gradient, config.norm_test, config.diagnostics
+
+    if norm_test is not None and (rule.evaluations or rule.asynchronous):
+        yield (
+            f"norm_test: the norm test needs gradients of a common step, and {name} has none;"
+            " remove it"
+        )
+    if norm_test is not None and gradient.accumulate < 2:
+        yield (
+            "gradient.accumulate: the norm test needs at least 2 batches in a step; got"
+            f" {gradient.accumulate}. Set gradient.accumulate=2 and halve task.batch_size"
+        )
+    if norm_test is not None and norm_test.max_accumulate < gradient.accumulate:
+        yield (
+            "norm_test.max_accumulate: must be at least gradient.accumulate, which is"
+            f" {gradient.accumulate}; got {norm_test.max_accumulate}"
+        )
+    if gradient.clip_norm is not None and (norm_test is not None or rule.evaluations):
+        what = "the norm test" if norm_test is not None else name
+        yield f"gradient.clip_norm: {what} does not allow clipping; remove clip_norm"
+    if gradient.autocast is not None and config.dtype != "float32":
+        yield (
+            f"gradient.autocast: autocast needs dtype=float32, but the run has {config.dtype};"
+            " remove it"
+        )
+    if rule.needs_precise_losses and config.dtype == "bfloat16":
+        yield f"dtype: bfloat16 is not precise enough for {name}; set dtype=float32"
+
+    for key, optimizer in config.optimizer.each.items():
+        for is_chosen, what in (
+            (config.dtype == "bfloat16", "dtype: bfloat16"),
+            (excluded(optimizer.options) != "none", "weight_decay_exclude"),
+            (config.optimizer.name is None, "parts of the parameters"),
+        ):
+            if is_chosen and optimizer.options.get("fused"):
+                yield (
+                    f"{key}.fused: torch's fused optimizers take wrong steps with {what}; remove"
+                    " the option"
+                )
+    lr_schedule = config.lr_schedule and config.lr_schedule.name
+    if config.optimizer.name is None and lr_schedule in ("cyclic", "one_cycle"):
+        yield (
+            f"lr_schedule.name: {lr_schedule} would give both optimizers the same learning rate;"
+            " use another schedule, such as cosine"
+        )
+
+    if diagnostics is not None and not (diagnostics.of_the_model or diagnostics.drift):
+        yield (
+            "diagnostics: measures nothing; add gradient_norms={}, sharpness={}, trace={} or"
+            " drift=true"
+        )
+    if rule.asynchronous and config.min_workers is not None:
+        yield (
+            f"workers: the number of workers cannot change with {name}, because they have no common"
+            f" steps; set workers={config.workers}, or use gossip_sgd"
+        )
+    if config.ray.sizes is not None:
+        yield "ray.sizes: only the workers of decentral launch can have different sizes; remove it"
+    if config.engine == "sim" and config.sim.device == "cuda" and not torch.cuda.is_available():
+        yield "sim.device: this machine has no CUDA device; set sim.device=cpu"
+    if config.pace == "by_speed":
+        yield from pace_errors(algorithm)
+        if norm_test is not None:
+            yield "norm_test: needs workers that skip no steps; remove it, or pace"
+    if config.engine == "ray" and config.ray.processes_per_worker > 1:
+        for error in _processes_errors(config, algorithm):
+            yield f"{error}, or set ray.processes_per_worker=1"
+    yield from _fault_errors(config, algorithm, topology)
+
+
+def _processes_errors(config: Config, algorithm: Algorithm) -> Iterator[str]:
+    """Errors where several processes share the model of a worker."""
+    name, rule, outer = algorithm.name, algorithm.rule, algorithm.outer
+    processes, batch_size = config.ray.processes_per_worker, config.task.batch_size
+    if rule.asynchronous or rule.evaluations:
+        yield f"algorithm.name: {name} needs a whole model in each process; use another method"
+    if outer is not None and outer.needs_matrices:
+        yield (
+            f"algorithm.name: {name} needs whole matrices, and each process has a part of them; use"
+            " diloco"
+        )
+    if algorithm.clip_changes:
+        yield (
+            "algorithm.clip_changes: needs whole parameters, and each process has a part of them;"
+            " remove it"
+        )
+    if config.optimizer.name is None:
+        yield (
+            "optimizer.matrices: needs whole matrices, and each process has a part of them; use one"
+            " optimizer, such as adamw"
+        )
+    for key, optimizer in config.optimizer.each.items():
+        if excluded(optimizer.options) != "none":
+            yield (
+                f"{key}.weight_decay_exclude: needs whole parameters, and each process has a part"
+                " of them; remove it"
+            )
+    if config.diagnostics is not None and config.diagnostics.of_the_model:
+        yield "diagnostics: need a whole model in each process; remove them, except drift"
+    if config.buffers == "recalibrate":
+        yield "buffers: recalibrate needs a whole model in each process; use average"
+    if batch_size % processes:
+        yield (
+            f"task.batch_size: {processes} processes cannot share a batch of {batch_size} evenly;"
+            f" use a multiple of {processes}"
+        )
+    if config.ray.gpus_per_worker not in (0, processes):
+        yield (
+            f"ray.gpus_per_worker: must be 0, or {processes} for {processes} processes; got"
+            f" {config.ray.gpus_per_worker:g}"
+        )
+
+
+def _fault_errors(config: Config, algorithm: Algorithm, topology: Topology | None) -> Iterator[str]:
+    """Errors in the simulated faults."""
+    name, rule = algorithm.name, algorithm.rule
+    existing = f"must be one of the workers 0 to {config.workers - 1}"
+    changes: dict[tuple[int, int], str] = {}
+    for number, fault in enumerate(config.faults):
+        key, what = f"faults.{number}", f"the fault {fault.kind}"
+        if isinstance(fault, KillFault | JoinFault | SlowFault) and fault.worker >= config.workers:
+            yield f"{key}.worker: {existing}; got {fault.worker}. Choose one, or raise `workers`"
+        if isinstance(fault, KillFault | JoinFault):
+            other = changes.setdefault((fault.worker, fault.step), key)
+            if other != key:
+                yield (
+                    f"{key}: worker {fault.worker} can leave or join only once before a step, but"
+                    f" {other} is before step {fault.step} too; remove one, or change its step"
+                )
+        if isinstance(fault, KillFault | JoinFault | ChurnFault) and rule.asynchronous:
+            yield (
+                f"{key}: workers cannot leave or join with {name}, because they have no common"
+                f" steps; remove {what}, or use gossip_sgd"
+            )
+        if isinstance(fault, DelayFault | ChurnFault) and config.engine != "sim":
+            yield f"{key}: only the simulator has {what}; set engine=sim, or remove it"
+
+        if isinstance(fault, CutFault | LoseFault | DelayFault):
+            if topology is None or not algorithm.needs_topology:
+                yield (
+                    f"{key}: {what} needs messages between neighbours, and {name} sends none; use"
+                    " gossip_sgd"
+                )
+            happens = "late" if isinstance(fault, DelayFault) else "lost"
+            if not {"lost", happens} <= rule.survives:
+                yield (
+                    f"{key}: {name} goes wrong if messages are {happens}; remove {what}, or use"
+                    " gossip_sgd"
+                )
+        if isinstance(fault, CutFault):
+            u, v = fault.link
+            if max(u, v) >= config.workers:
+                yield f"{key}.link: {existing}; got {max(u, v)}. Choose one, or raise `workers`"
+            if u == v:
+                yield f"{key}.link: a link connects two different workers; got {fault.link}"
+            if topology is not None and not any(
+                graph.has_edge(u, v) or graph.has_edge(v, u) for graph in topology.graphs
+            ):
+                yield (
+                    f"{key}.link: must be a link of topology {topology.name}, which has none"
+                    f" between {u} and {v}"
+                )
+
+
+def pace_errors(algorithm: Algorithm) -> Iterator[str]:
+    """Errors where slow workers skip steps."""
+    name, rule = algorithm.name, algorithm.rule
+    rests = algorithm.between is Averaging.NOBODY or algorithm.gossip_period > 1
+    if rule.asynchronous or not (rule.plain_average or rule.has_schedule) or not rests:
+        yield (
+            f"pace: in {name} workers exchange at every step, so none can skip one; use local_sgd,"
+            " diloco or gossip_sgd with a gossip_period, or remove pace"
+        )
+    if algorithm.schedule.needs_plain_average:
+        yield (
+            f"pace: {name} needs the gradients of all workers in a step; use another method, or"
+            " remove pace"
+        )
+
+
+def task_errors(config: Config, task: Task) -> Iterator[str]:
+    """Errors between the config and the task's model and data."""
+    if task.metrics and task.test is None and config.task.validation is None:
+        yield (
+            f"task: the task's metrics ({', '.join(task.metrics)}) need samples to be computed on;"
+            " give the Task `test`, or set task.validation"
+        )
+    averages = config.over is not None and config.buffers != "local"
+    if averages and any(buffer.is_floating_point() for buffer in task.model.buffers()):
+        yield "buffers: stay at each worker if workers have a bucket; set buffers=local"
+    if isinstance(task.train, Stream):
+        in_order = "does not work with a stream, which is read in order"
+        if config.task.sampling != "shuffle":
+            yield f"task.sampling: {in_order}; let the stream's function draw them"
+        if config.buffers == "recalibrate":
+            yield f"buffers: {in_order}; use average"
+        if config.diagnostics is not None and config.diagnostics.of_the_model:
+            yield f"diagnostics: {in_order}; use drift only"
+        if config.ray.readers > 1:
+            yield f"ray.readers: {in_order}; use 1"
+    if config.engine == "ray" and config.ray.processes_per_worker > 1:
+        if task.take_model:
+            yield (
+                "task: its loss or a metric takes the model itself, which works only if a process"
+                " has all of the model; let it take the model's output, or set"
+                " ray.processes_per_worker=1"
+            )
+        for name, layer in task.model.named_modules():
+            if isinstance(layer, _NormBase) and layer.track_running_stats:
+                yield (
+                    f"task.model: the layer {name} takes its statistics from a whole batch, but"
+                    " each process of a worker has a part of the batch; use a model with GroupNorm"
+                    " or LayerNorm, or set ray.processes_per_worker=1"
+                )
+
+
+def wrap_errors(
+    config: Config,
+    algorithm: Algorithm,
+    processes: int,
+    outer_device: object,
+    is_schedule_free: bool,
+) -> Iterator[str]:
+    """Errors between the method and the other arguments of `decentral.wrap`.
+
+    processes: how many share the model of a worker.
+    """
+    name, rule, outer = algorithm.name, algorithm.rule, algorithm.outer
+    if rule.asynchronous:
+        yield (
+            f"algorithm.name: in {name} workers exchange while they compute, which a loop of one's"
+            " own cannot; take gossip_sgd, or `decentral run`"
+        )
+    if rule.evaluations or rule.moves_before_gradient:
+        yield (
+            f"algorithm.name: {name} chooses the point where it needs a loss or gradient, but your"
+            " loop computes them for the present model; take another method, or `decentral run`"
+        )
+    if is_schedule_free and not (rule.averages_gradients or (rule.plain_average and outer is None)):
+        yield (
+            f"algorithm.name: {name} does more than average models, and a schedule-free optimizer"
+            " has a second model that would not follow; use local_sgd, gossip_pga or another"
+            " optimizer"
+        )
+    if config.pace == "by_speed":
+        yield from pace_errors(algorithm)
+        if not (algorithm.schedule.averages or rule.has_schedule):
+            yield "pace: needs a method with a period, such as diloco; remove it"
+    if algorithm.clip_changes and processes > 1:
+        yield (
+            f"clip_changes: needs whole parameters, and here {processes} processes share them;"
+            " remove it"
+        )
+    if outer is not None and outer.needs_matrices and processes > 1:
+        yield (
+            f"mesh: {name} needs whole matrices, and here {processes} processes share them; use"
+            " diloco"
+        )
+    if outer_device is not None and "outer_model" not in (outer or rule).remembers:
+        yield (
+            f"outer_device: {name} has no outer model that can be moved; remove it, or use diloco"
+        )
+
+
+def site_errors(config: Config, algorithm: Algorithm, given: Mapping[str, object]) -> Iterator[str]:
+    """Errors where sites exchange through a bucket. `given`: arguments of `wrap` that are for
+    workers with connections."""
+    name, rule, schedule = algorithm.name, algorithm.rule, algorithm.schedule
+    takes_rounds = rule.sends_changes or (
+        rule.plain_average and not algorithm.needs_topology and type(schedule) is Every
+    )
+    if not takes_rounds:
+        yield (
+            f"over: {name} cannot exchange through a bucket; use diloco, streaming_diloco,"
+            " sparseloco, or local_sgd with a fixed period"
+        )
+    if rule.uses_lr or (algorithm.outer is not None and algorithm.outer.uses_lr):
+        yield (
+            "algorithm.outer: slowmo needs the learning rate of all workers, and sites may be at"
+            " different ones; use diloco"
+        )
+    if config.algorithm.options.get("delay"):
+        yield (
+            "algorithm.delay: with a bucket, workers train on until a round is closed; set"
+            " over.delay to limit that"
+        )
+    for key, value in given.items():
+        if value is not None:
+            yield f"{key}: sites that exchange through a bucket have none; remove it"
+    if config.pace == "by_speed":
+        yield "pace: sites do not wait for each other, so slow ones skip no steps; remove it"
+
+
+def simulated_site_errors(config: Config) -> Iterator[str]:
+    """Errors where the simulator has workers that exchange through a bucket."""
+    assert config.over is not None
+    if config.engine != "sim":
+        yield (
+            "over: only the simulator has it; set engine=sim, or use decentral.wrap(..., over=URL)"
+            " to train through a bucket"
+        )
+    if config.over.quorum > config.workers:
+        yield (
+            f"over.quorum: must be at most workers, which is {config.workers}; got"
+            f" {config.over.quorum}"
+        )
+
+
+def check_learning_rates(
+    make_scheduler: MakeScheduler, make_optimizer: MakeOptimizer, steps: int, algorithm: Algorithm
+) -> None:
+    """Raise UserError if torch refuses the schedule, or the method cannot follow it. Tell the
+    method when the learning rate is highest."""
+    rates = check_schedule(make_scheduler, make_optimizer, steps)
+    if not algorithm.schedule.follows_lr:
+        return
+    highest, rounding = max(rates), 1 + 1e-9
+    peak = next((step for step, rate in enumerate(rates) if rate * rounding >= highest), 0)
+    algorithm.schedule.peak = peak
+    for step, (rate, following) in enumerate(itertools.pairwise(rates[peak:]), start=peak + 1):
+        if following > rate * rounding:
+            raise UserError(
+                f"{algorithm.name} needs a learning rate that does not rise after its warm-up, but"
+                f" this one rises at step {step}; use another schedule, such as step or"
+                " linear_to_zero",
+                "lr_schedule",
+            )
+
+
+def check_plain_counts(make_optimizer: Callable[[list[Any]], torch.optim.Optimizer]) -> None:
+    """Raise UserError if the optimizer remembers other numbers than a count of steps, which a
+    worker that skips steps could not know."""
+    x = torch.zeros(1)
+    x.grad = torch.ones(1)
+    optimizer = make_optimizer([{"params": [x], "shape": (1, 1)}])  # Muon needs a shape
+    optimizer.step()
+    held = [item for state in optimizer.state.values() for item in state.items()]
+    other = [name for name, value in held if torch.is_tensor(value) and not value.dim()]
+    if set(other) - {"step"}:
+        raise UserError("workers of unequal pace need another one, such as adamw", "optimizer.name")
