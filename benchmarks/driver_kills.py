@@ -80,9 +80,9 @@ def main(
 class Killer:
     """Runs one config over and over in `folder`, and kills it."""
 
-    def __init__(self, engine: str, steps: int, folder: Path, moments: random.Random):
+    def __init__(self, engine: str, steps: int, folder: Path, async_events: random.Random):
         folder.mkdir()
-        self._engine, self._folder, self._moments = engine, folder, moments
+        self._engine, self._folder, self._moments = engine, folder, async_events
         schedule = CONFIG["lr_schedule"] | {"T_max": steps}
         config = CONFIG | {"engine": engine, "steps": steps, "lr_schedule": schedule}
         (folder / "config.yaml").write_text(yaml.safe_dump(config))

@@ -169,11 +169,11 @@ def measure(rank: int, n: int, floats: int, rounds: int) -> dict[str, list[float
     from decentral.network.mixing import Mixing
     from decentral.network.peer import PeerComm
     from decentral.network.transport import Transport
-    from decentral.wrapper.replica_groups import find_islands, open_lines
+    from decentral.wrapper.replica_groups import find_replica_groups, open_exchange_group
 
     ranks.join(rank, n)
     x = torch.ones(floats)
-    lines = open_lines(find_islands(None, nn.Identity(), 60), x.device, 60)
+    lines = open_exchange_group(find_replica_groups(None, nn.Identity(), 60), x.device, 60)
     exchanges: dict[str, Callable[[int], object]] = {}
     local: dict[str, list[float]] = {}  # seconds in the local optimizer of `wrap`
     for name, (topology, _) in topologies_of(n).items():

@@ -88,7 +88,7 @@ class Average(TrainerCallback):
             self._optimizer = wrap(model, inner, *self._method, **self._options)
             # It has taken note of the step function of its optimizer, so it must be made again.
             optimizer.__init__(self._optimizer, device_placement=False, scaler=optimizer.scaler)
-        if len(self._optimizer.islands.workers) > 1:
+        if len(self._optimizer.replica_groups.workers) > 1:
             args.average_tokens_across_devices = False  # which needs a message in every step
         if folder is None or isinstance(self._optimizer, SiteOptimizer):
             return
@@ -106,7 +106,7 @@ class Average(TrainerCallback):
         optimizer, found = self._optimizer, find(folder)
         loaded, *_ = optimizer.copy_model()
         load(folder, model, optimizer)
-        if found is None or found[1]["workers"] != len(optimizer.islands.workers):
+        if found is None or found[1]["workers"] != len(optimizer.replica_groups.workers):
             return
         with optimizer.averaged():
             mean, *_ = optimizer.copy_model()

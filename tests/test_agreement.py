@@ -11,12 +11,12 @@ import numpy as np
 import pandas
 import pytest
 import torch.distributed as dist
-from meeting import hosting, meetings
 from method_cases import ASYNCHRONOUS, CASES, METHODS, WORKERS
 from processes import run_on_ranks
+from rendezvous import hosting, rendezvous
 
 from decentral.algorithms import PRESETS
-from decentral.cluster.worker import Member
+from decentral.cluster.worker import ClusterWorker
 from decentral.config.reading import load
 from decentral.experiment import build
 from decentral.runs.coordinator import Coordinator
@@ -50,7 +50,7 @@ def run_all(rank, configs, ports, _):
     ends = []
     for config, port in zip(configs, ports, strict=True):
         experiment = build(load(config))
-        member = Member(experiment, rank, meetings(port, rank))
+        member = ClusterWorker(experiment, rank, rendezvous(port, rank))
         member.meet()
         engine: Any = OneProcess(member)
         records = list(Coordinator(experiment, engine).run())

@@ -28,7 +28,7 @@ from decentral.network.stacked import StackedComm
 from decentral.optim.lr_schedules import lr_schedule
 from decentral.optim.optimizers import optimizer
 from decentral.training.asynchronous import AsynchronousRule, Settings, StackedReplicas
-from decentral.training.segment import Averaging, Moment, Segment
+from decentral.training.segment import AsyncEvent, Averaging, Segment
 
 ASYNCHRONOUS = {"ad_psgd": {}, "a2cid2": {"eta": 0.3, "alpha": 0.7}}
 LR = 0.1
@@ -65,8 +65,8 @@ def accelerated(name, graph):
     return rule
 
 
-def segment(start, stop, moments=(), **options):
-    plain = Segment(start, stop, Averaging.NEIGHBOURS, False, False, moments=moments)
+def segment(start, stop, async_events=(), **options):
+    plain = Segment(start, stop, Averaging.NEIGHBOURS, False, False, async_events=async_events)
     return replace(plain, **options)
 
 
@@ -173,13 +173,15 @@ def test_a_slow_worker_does_not_delay_the_others():
     compute_s = np.ones(n)
     compute_s[3] = 10.0
     queue = queue_of(nx.cycle_graph(n), compute_s=compute_s)
-    moments = queue.run(steps)
-    done = Counter(m.worker for m in moments if m.kind == "finish")
+    async_events = queue.run(steps)
+    done = Counter(m.worker for m in async_events if m.kind == "finish")
     assert sum(done.values()) == n * steps
     assert done[3] == pytest.approx(n * steps / 71, abs=1)
     assert queue.time_s == pytest.approx(n * steps / 7.1, rel=0.1)
-    meetings = Counter(i for m in moments if m.kind == "meet" for i in (m.worker, m.other))
-    assert meetings[3] > 0.8 * np.mean(list(meetings.values()))  # and it meets as often as others
+    rendezvous = Counter(i for m in async_events if m.kind == "meet" for i in (m.worker, m.other))
+    assert rendezvous[3] > 0.8 * np.mean(
+        list(rendezvous.values())
+    )  # and it meets as often as others
 
 
 @pytest.mark.slow
@@ -187,10 +189,10 @@ def test_a_slow_worker_does_not_delay_the_others():
 def test_the_rate_of_exchanges_does_not_depend_on_segments(exchanges):
     graph = nx.complete_graph(6)
     for cuts in ([40], [7, 8, 40]):
-        queue, meetings = queue_of(graph, exchanges), 0
+        queue, rendezvous = queue_of(graph, exchanges), 0
         for stop in cuts:
-            meetings += sum(m.kind == "meet" for m in queue.run(stop))
-        assert meetings == 3 * rounds(240, 6, exchanges) == 3 * math.floor(40 * exchanges)
+            rendezvous += sum(m.kind == "meet" for m in queue.run(stop))
+        assert rendezvous == 3 * rounds(240, 6, exchanges) == 3 * math.floor(40 * exchanges)
 
 
 def test_an_exchange_waits_until_both_workers_are_free():
@@ -207,9 +209,9 @@ def test_an_exchange_waits_until_both_workers_are_free():
 def test_a_worker_waits_for_exchanges_slower_than_its_gradients():
     """No worker is more than one round behind, so a step takes as long as its exchange."""
     queue = queue_of(nx.path_graph(2), link_s=3.0)
-    moments = queue.run(50)
+    async_events = queue.run(50)
     assert queue.time_s == pytest.approx(3.0 * 50, rel=0.05)
-    assert sum(m.kind == "meet" for m in moments) >= 49
+    assert sum(m.kind == "meet" for m in async_events) >= 49
 
 
 def test_the_timeline_shows_hidden_exchanges():
@@ -251,15 +253,15 @@ def test_ad_psgd_by_hand():
     start = np.array([[1.0, 2.0, 3.0], [-1.0, 0.0, 4.0]])
     problem.parameters.copy_(torch.from_numpy(start))
     replica = replica_of("ad_psgd", problem)
-    moments = [
-        Moment("start", 0, 0, 0.5),
-        Moment("start", 1, 1, 1.0),
-        Moment("meet", 0, 1, 1.0),
-        Moment("finish", 0, 0, 1.0),
-        Moment("part", 0, 1, 1.0),
-        Moment("finish", 1, 1, 1.0),
+    async_events = [
+        AsyncEvent("start", 0, 0, 0.5),
+        AsyncEvent("start", 1, 1, 1.0),
+        AsyncEvent("meet", 0, 1, 1.0),
+        AsyncEvent("finish", 0, 0, 1.0),
+        AsyncEvent("part", 0, 1, 1.0),
+        AsyncEvent("finish", 1, 1, 1.0),
     ]
-    report = replica.run(segment(0, 1, moments))
+    report = replica.run(segment(0, 1, async_events))
     g = a * (start - c)
     expected = start.mean(0) - LR * g  # the mean of the two as they met, whatever came since
     np.testing.assert_allclose(replica.x, expected, rtol=1e-14)
@@ -274,15 +276,15 @@ def test_a2cid2_by_hand():
     start = np.array([[1.0, 2.0, 3.0], [-1.0, 0.0, 4.0]])
     problem.parameters.copy_(torch.from_numpy(start))
     replica = replica_of("a2cid2", problem)
-    moments = [
-        Moment("start", 0, 0, 0.5),
-        Moment("start", 1, 1, 1.0),
-        Moment("meet", 0, 1, 1.0),
-        Moment("part", 0, 1, 1.5),
-        Moment("finish", 0, 0, 2.0),
-        Moment("finish", 1, 1, 2.25),
+    async_events = [
+        AsyncEvent("start", 0, 0, 0.5),
+        AsyncEvent("start", 1, 1, 1.0),
+        AsyncEvent("meet", 0, 1, 1.0),
+        AsyncEvent("part", 0, 1, 1.5),
+        AsyncEvent("finish", 0, 0, 2.0),
+        AsyncEvent("finish", 1, 1, 2.25),
     ]
-    replica.run(segment(0, 1, moments))
+    replica.run(segment(0, 1, async_events))
 
     def flow(x, y, t):
         keep = math.exp(-2 * eta * t)
@@ -314,8 +316,10 @@ def test_gradients_take_the_learning_rate_of_their_step():
     comm = StackedComm(2, None, torch.float64)
     make = optimizer("sgd", {"lr": LR})
     replica = StackedReplicas(problem, rule_of("ad_psgd"), comm, make, schedule)
-    moments = [Moment(kind, 0, number, 1.0) for number in range(4) for kind in ("start", "finish")]
-    report = replica.run(segment(0, 2, moments))
+    async_events = [
+        AsyncEvent(kind, 0, number, 1.0) for number in range(4) for kind in ("start", "finish")
+    ]
+    report = replica.run(segment(0, 2, async_events))
     a = problem.a[0].numpy()
     left = (1 - LR * a) ** 2 * (1 - LR / 2 * a) ** 2
     np.testing.assert_allclose(replica.x[0], 1 - left, rtol=1e-13)
@@ -378,11 +382,11 @@ def run_alone(config):
 
 @pytest.mark.slow
 def test_a2cid2_without_its_momentum_is_ad_psgd():
-    moments = queue_of(nx.cycle_graph(N), compute_s=[1, 1.3, 0.7, 2, 1]).run(20)
+    async_events = queue_of(nx.cycle_graph(N), compute_s=[1, 1.3, 0.7, 2, 1]).run(20)
     rule = rule_of("a2cid2", eta=1e-300, alpha=0.5)
     plain, still = replica_of("ad_psgd", OwnSteps()), replica_of("", OwnSteps(), rule=rule)
     for replica in (plain, still):
-        replica.run(segment(0, 20, moments))
+        replica.run(segment(0, 20, async_events))
     np.testing.assert_allclose(plain.x, still.x, rtol=1e-13)
 
 
@@ -445,10 +449,10 @@ def test_running_statistics_are_averaged_or_stay_local(average_buffers):
     replica = StackedReplicas(
         Counting(), rule_of("ad_psgd"), comm, make, None, average_buffers=average_buffers
     )
-    moments = queue_of(nx.cycle_graph(N), compute_s=[1, 1.3, 0.7, 2, 1]).run(30)
-    report = replica.run(segment(0, 30, moments))
-    meetings = sum(m.kind == "meet" for m in moments)
-    assert report.bytes_sent == meetings * 2 * (D + 2 * average_buffers) * 8
+    async_events = queue_of(nx.cycle_graph(N), compute_s=[1, 1.3, 0.7, 2, 1]).run(30)
+    report = replica.run(segment(0, 30, async_events))
+    rendezvous = sum(m.kind == "meet" for m in async_events)
+    assert report.bytes_sent == rendezvous * 2 * (D + 2 * average_buffers) * 8
     if average_buffers:
         # A meeting keeps their sum, and 30 gradients a worker have come.
         np.testing.assert_allclose(replica.buffers.mean(0), [32.0, 32.0], rtol=1e-13)
@@ -483,10 +487,10 @@ def test_one_worker_is_sgd(name):
 def test_a_global_average_ends_a_segment(name):
     replica = replica_of(name, OwnSteps())
     queue = queue_of(nx.cycle_graph(N))
-    moments = queue.run(4)
+    async_events = queue.run(4)
     before = replica_of(name, OwnSteps())
-    before.run(segment(0, 4, moments))
-    report = replica.run(segment(0, 4, moments, global_average=True, record=True))
+    before.run(segment(0, 4, async_events))
+    report = replica.run(segment(0, 4, async_events, global_average=True, record=True))
     mean = before.x.mean(0)
     np.testing.assert_allclose(replica.x, mean.expand(N, D), rtol=1e-13)
     for key, value in replica.state.items():
@@ -576,8 +580,8 @@ def test_processes_compute_and_send_as_much_as_the_simulator(name):
     for stop, place in ((30, 2), (STEPS, 3)):
         met = [matchings.partners(turn) for turn in range(rounds(4 * stop, 4, 1.0))]
         for rank in range(4):
-            meetings = sum(partner[rank] != rank for partner in met)
-            assert seen[rank][place].bytes_sent == meetings * (D + 2) * 8
+            rendezvous = sum(partner[rank] != rank for partner in met)
+            assert seen[rank][place].bytes_sent == rendezvous * (D + 2) * 8
     problem = OwnSteps(n=4)
     optimum = ((problem.a * problem.c).sum(0) / problem.a.sum(0)).numpy()
     near = np.mean([x for x, *_ in seen], axis=0) - optimum

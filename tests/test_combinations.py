@@ -228,7 +228,7 @@ def test_what_does_not_go_together_is_refused(quick, monkeypatch):
         said[error] = str(refused.value)
     assert {error: text for error, text in said.items() if not re.match(error, text)} == {}
 
-    for node in ast.walk(ast.parse(inspect.getsource(compatibility))):
+    for node in ast.walk(ast.parse(inspect.getsource(validation))):
         if isinstance(node, ast.Yield):
             error = "".join(
                 re.escape(part.value) if isinstance(part, ast.Constant) else ".*"

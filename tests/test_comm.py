@@ -13,12 +13,12 @@ from decentral import topology as topologies
 from decentral.network import peer, stacked, transport
 from decentral.network.agreement import default_store
 from decentral.network.comm import BLOCK_BYTES, all_reduce_bytes
-from decentral.network.headers import Meaning
+from decentral.network.headers import Header
 from decentral.network.mixing import Mixing
 from decentral.network.peer import PeerComm
 from decentral.network.stacked import StackedComm
 from decentral.network.timeout import AdaptiveTimeout
-from decentral.network.transport import NOTICE, Transport, cut, open_group
+from decentral.network.transport import HEADER, Transport, cut, open_group
 from decentral.training.measurements import squared_distance
 
 CASES = [
@@ -80,7 +80,7 @@ def mix_on_peer(rank, n, connections):
             x = comm.mix(x[:2], 5, twice).to(dtype)
             seen[name, str(dtype)] = (
                 x.double().numpy(),
-                torch.stack([mean, comm.least(start(n, dtype)[rank], 4)]).double().numpy(),
+                torch.stack([mean, comm.minimum(start(n, dtype)[rank], 4)]).double().numpy(),
                 comm.bytes_sent,
                 list(comm.events),
             )
@@ -103,7 +103,7 @@ def test_the_simulator_and_separate_processes_average_alike(n, piece_bytes, conn
                 x = mixed(comm, x, step).to(dtype)
             mean = comm.mean(x, 3)[0]
             x = comm.mix(x[:, :2], 5, twice).to(dtype)
-            both = torch.stack([mean, comm.least(start(n, dtype), 4)[0]])
+            both = torch.stack([mean, comm.minimum(start(n, dtype), 4)[0]])
             tolerance = {torch.float64: 1e-14, torch.float32: 1e-6, torch.bfloat16: 2e-2}[dtype]
             for rank in range(n):
                 peer_x, peer_both, _, events = seen[rank][name, str(dtype)]
@@ -124,10 +124,10 @@ def mix_with_one_that_leaves(rank, sends_a_piece):
     x = start(3, torch.float64)[rank]
     if rank == 1:
         first, second = cut(x, 2)
-        notice = Meaning(0, "step", 0).encode()
+        notice = Header(0, "step", 0).encode()
         for other in (0, 2):
-            answering = dist.irecv(notice.clone(), other, tag=NOTICE)
-            for work in (dist.isend(notice, other, tag=NOTICE), answering):
+            answering = dist.irecv(notice.clone(), other, tag=HEADER)
+            for work in (dist.isend(notice, other, tag=HEADER), answering):
                 assert work is not None
                 work.wait()
         for piece, other in [(first, 0), (second, 0), *[(first, 2)] * sends_a_piece]:
@@ -235,6 +235,6 @@ def test_bytes_are_those_of_the_messages():
     assert comm.bytes_sent == 480 + 2 * 5 * 40  # a ring all-reduce: 2 (n-1) messages' worth
     comm.mean(x, 2, counted=False)
     assert comm.bytes_sent == 880
-    comm.least(x, 3)
+    comm.minimum(x, 3)
     assert comm.bytes_sent == 880 + 2 * 5 * 40
     assert all_reduce_bytes(40, 1) == 0

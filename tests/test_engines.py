@@ -279,7 +279,7 @@ def test_a_killed_worker_is_named_at_once(cluster):
         coordinator = Coordinator(experiment, engine)
         segments = coordinator.run()
         next(segments)
-        pid = engine._crew.workers[2].pid
+        pid = engine._worker_group.workers[2].pid
         os.kill(pid, signal.SIGKILL)
         killed = time.monotonic()
         with pytest.raises(decentral.WorkerError, match=rf"worker 2 \(process {pid}.*died.*step"):
@@ -287,7 +287,7 @@ def test_a_killed_worker_is_named_at_once(cluster):
                 pass
         assert time.monotonic() - killed < 15
     finally:
-        pids = [island.pid for island in engine._crew.workers.values()]
+        pids = [replica_group.pid for replica_group in engine._worker_group.workers.values()]
         engine.close()
     assert_gone(pids)
 

@@ -16,8 +16,8 @@ import psutil
 import pytest
 import torch
 import torch.distributed as dist
-from meeting import hosting, member
 from processes import run_on_ranks
+from rendezvous import hosting, member
 from torch import nn
 
 import decentral

@@ -342,7 +342,7 @@ def _cut_off(rank):
     waited_s = time.monotonic() - started
     assert comm.failure is not None
     assert 0.4 < waited_s < 4
-    alone = comm.mean(x, 2), comm.mix(x, 2), comm.least(x, 2)
+    alone = comm.mean(x, 2), comm.mix(x, 2), comm.minimum(x, 2)
     peer = comm.failure.peer, comm.failure.step
     return first.tolist(), second.tolist(), peer, [value.tolist() for value in alone]
 

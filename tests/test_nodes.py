@@ -7,7 +7,7 @@ import time
 import pytest
 import ray
 from ray.cluster_utils import Cluster
-from test_losses import running
+from test_worker_failures import running
 
 from decentral.cluster.fork_server import fork_server
 from decentral.cluster.ray_cluster import private_folder, workers_from

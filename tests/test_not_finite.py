@@ -73,13 +73,13 @@ def test_averages_are_those_of_what_is_finite():
     """By hand: a path of three workers with the weights 2/3 1/3 0, 1/3 1/3 1/3, 0 1/3 2/3."""
     nan, inf = math.nan, math.inf
     x = torch.tensor([[1.0, 2, nan], [4, nan, nan], [inf, 8, nan]], dtype=torch.float64)
-    comm = StackedComm(3, Mixing(topologies.build(3, "path"), mends=True), torch.float64)
+    comm = StackedComm(3, Mixing(topologies.build(3, "path"), masks_non_finite=True), torch.float64)
     mixed = comm.mix(x, 0)
     # Worker 1 keeps the weight of worker 2's first number. Worker 2 has none, and takes worker 1's.
     by_hand = [[2 / 3 + 4 / 3, 2], [1 / 3 + 8 / 3, 5], [4, 8]]
     torch.testing.assert_close(mixed[:, :2], torch.tensor(by_hand, dtype=torch.float64))
     assert mixed[:, 2].isnan().all()
-    assert comm.mended.tolist() == [False, True, True]
+    assert comm.masked.tolist() == [False, True, True]
     rows = torch.tensor([[1.0, 2], [nan, 5], [3, 6]], dtype=torch.float64)
     assert comm.mean(rows, 0).tolist() == [[2, 4]]
     assert comm.left_out.tolist() == [False, True, False]
@@ -95,7 +95,7 @@ def messages(n):
 def on_peer(rank, n):
     store, groups = default_store(), consecutive_groups(n, 2)
     everyone, own = open_groups(store, rank, n, groups, timedelta(seconds=60))
-    mixing = Mixing(topologies.build(n, "ring"), mends=True)
+    mixing = Mixing(topologies.build(n, "ring"), masks_non_finite=True)
     return averages(PeerComm(mixing, Transport(everyone), own), messages(n)[rank])
 
 
@@ -106,20 +106,22 @@ def averages(comm, x):
     finish(moved)
     found = [comm.mix(x, 0), moved, comm.mean(x, 2), comm.start_mean(x, 3, of_group=True)()]
     none = torch.zeros(x.shape[:-1], dtype=torch.bool)
-    known = [(none if t is None else t).numpy() for t in (comm.left_out, comm.mended)]
+    known = [(none if t is None else t).numpy() for t in (comm.left_out, comm.masked)]
     return [t.expand_as(x).numpy() for t in found], known, comm.not_finite
 
 
 def on_masks(rank, n):
     group = open_group(default_store(), rank, n, timedelta(seconds=60))
-    return with_mask(PeerComm(Mixing(topologies.build(n, "ring"), mends=True), Transport(group)))
+    return with_mask(
+        PeerComm(Mixing(topologies.build(n, "ring"), masks_non_finite=True), Transport(group))
+    )
 
 
 def with_mask(comm, workers=()):
     """Averages of a buffer that has infinity on all workers."""
     mask = torch.tensor([1.0, -math.inf], dtype=torch.float64).expand(*workers, 2).clone()
     means = comm.mix(mask, 0), comm.mean(mask, 1), comm.mean_of_others(mask, torch.tensor(False))
-    assert comm.left_out is comm.mended is None
+    assert comm.left_out is comm.masked is None
     return [t.reshape(-1, 2)[0].tolist() for t in means[: 2 if workers else 3]]
 
 
@@ -127,7 +129,7 @@ def with_mask(comm, workers=()):
 def test_infinity_that_all_workers_have_stays():
     n, expected = 3, [1, -math.inf]
     assert run_on_ranks(n, on_masks, n) == [[expected] * 3] * n
-    mixing = Mixing(topologies.build(n, "ring"), mends=True)
+    mixing = Mixing(topologies.build(n, "ring"), masks_non_finite=True)
     assert with_mask(StackedComm(n, mixing, torch.float64), (n,)) == [expected] * 2
 
 
@@ -136,7 +138,7 @@ def test_processes_and_the_simulator_leave_out_the_same():
     n = 5
     comm = StackedComm(
         n,
-        Mixing(topologies.build(n, "ring"), mends=True),
+        Mixing(topologies.build(n, "ring"), masks_non_finite=True),
         torch.float64,
         groups=consecutive_groups(n, 2),
     )

@@ -11,9 +11,9 @@ import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
-from meeting import hosting, member
 from pretended_gpu import held_bytes, needs_compiler, peak_bytes, run_on_gpus, waits
 from processes import run_on_ranks
+from rendezvous import hosting, member
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
@@ -242,7 +242,7 @@ def test_asynchronous_workers_average_in_a_stream_of_its_own(quick):
 def left_alone(rank):
     """Seconds until worker 0 notices that worker 1 takes part in no average."""
     comm = with_nccl(rank, 1.0)
-    comm.transport.notices = None  # by which it would notice that earlier
+    comm.transport.header_group = None  # by which it would notice that earlier
     x = torch.ones(4, device="cuda")
     comm.mean(x, 0)
     if rank == 1:
@@ -267,7 +267,7 @@ def with_tensors_on_the_host(rank):
         first, into = comm.mean(x, 0), x.clone()
         comm.start_mean(into, 0)(into)
         others = comm.mean_of_others(x, torch.tensor(rank == 0))
-        seen = first, into, others, comm.least(x, 0), comm.share(x, 1, 0)
+        seen = first, into, others, comm.minimum(x, 0), comm.share(x, 1, 0)
         comm.mean(x + 1, 1)  # must not change what came before
         assert all(tensor.device == x.device for tensor in seen)
         expected = [[1.0], [1.0], [1.5], [0.0], [1.0]]

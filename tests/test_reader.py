@@ -6,7 +6,7 @@ import random
 import numpy as np
 import pytest
 import torch
-from meeting import alone
+from rendezvous import alone
 from torch import nn
 from torch.utils.data import Dataset
 

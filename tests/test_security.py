@@ -18,8 +18,8 @@ import pytest
 import ray
 import ray._private.worker
 import yaml
-from meeting import hosting, member
 from processes import new_context
+from rendezvous import hosting, member
 
 from decentral.cluster.engine import RayEngine
 from decentral.cluster.ray_cluster import (
@@ -30,7 +30,7 @@ from decentral.cluster.ray_cluster import (
     private_folder,
     reread_token,
 )
-from decentral.cluster.worker import Member
+from decentral.cluster.worker import ClusterWorker
 from decentral.config.reading import load
 from decentral.config.schema import RayConfig
 from decentral.experiment import build
@@ -145,7 +145,7 @@ def listening(process: psutil.Process, port: int | None = None) -> list[str]:
     return [c.laddr.ip for c in sockets if port in (None, c.laddr.port)]
 
 
-def own_addresses(worker: Member) -> list[str]:
+def own_addresses(worker: ClusterWorker) -> list[str]:
     return listening(psutil.Process())
 
 

@@ -61,8 +61,8 @@ def test_if_everyone_counts_and_waits_it_is_the_method_without_a_bucket(method):
     assert bucket.metrics.workers_per_round.iloc[-1] == 4
 
 
-def events(moments, kind):
-    return [(m.worker, m.round) for m in moments if m.kind == kind]
+def events(async_events, kind):
+    return [(m.worker, m.round) for m in async_events if m.kind == kind]
 
 
 def test_rounds_by_hand():
@@ -74,15 +74,15 @@ def test_rounds_by_hand():
     queue = SiteQueue(2, [Turn(0)], 4, over, lambda i, _: [1, 3][i], lambda i, size: size / 4, [1])
     # The fast worker sends at 4. At 4.75 the slow one sees it, and sends after its second step, at
     # 6. The round is closed at 4.75 + 5. Both have read the other's change at 9.75 + 0.5 + 0.25.
-    moments = queue.run(6)
-    assert events(moments, "send") == [(0, 0), (1, 0)]
+    async_events = queue.run(6)
+    assert events(async_events, "send") == [(0, 0), (1, 0)]
     assert queue.time_s == 9
     assert queue.rounds == 0
-    moments = queue.run(8)  # until 12 s
-    assert events(moments, "count") == [(0, 0), (1, 0)]
-    assert next(m.worker for m in moments if m.kind == "take") == 0
+    async_events = queue.run(8)  # until 12 s
+    assert events(async_events, "count") == [(0, 0), (1, 0)]
+    assert next(m.worker for m in async_events if m.kind == "take") == 0
     # At 11 the fast worker has 7 steps since it last sent, so it sends at once.
-    assert events(moments, "send")[0] == (0, 1)
+    assert events(async_events, "send")[0] == (0, 1)
     assert queue.workers_per_round == 2
 
 

@@ -25,7 +25,7 @@ from decentral.algorithms.outer import diloco
 from decentral.records.storage import Storage, StorageError
 from decentral.sites.files import Change, Files
 from decentral.sites.outer import OuterModel, OwnPart, Plan, parts_of, weights_of
-from decentral.sites.sync_thread import Closed, Courier, Skipped
+from decentral.sites.sync_thread import Closed, Skipped, SyncThread
 from decentral.tools.watch import is_bucket
 from decentral.tools.watch_sites import watch_sites
 from decentral.training.clipping import Clipping
@@ -254,36 +254,36 @@ def test_files_of_strangers_are_ignored(tmp_path):
 def courier_of(files, site, number, over):
     """For a model of one number, whose changes have 4 bytes."""
     outer = OuterModel(plan(1.0, 1), slice(0, 1), torch.zeros(1))
-    return Courier(files, site, [number], over, [outer]), outer
+    return SyncThread(files, site, [number], over, [outer]), outer
 
 
 def test_a_change_of_another_size_is_not_read(tmp_path):
     files, good, large = Files(str(tmp_path)), Change("a", 1, 0, 0.0, 4), Change("b", 1, 0, 0.0, 9)
-    courier, _ = courier_of(files, "c", 0, Bucket(str(tmp_path), grace_s=0))
+    sync_thread, _ = courier_of(files, "c", 0, Bucket(str(tmp_path), grace_s=0))
     files.write(0, 0, large, b"too large")
-    courier.look(0)
-    assert not courier.is_closing(0)
+    sync_thread.look(0)
+    assert not sync_thread.is_closing(0)
     files.write(0, 0, good, b"1234")
     files.close(0, 0, [good, good, large])
-    courier.look(1)
-    assert courier.take(0) == Closed(0, [good], [b"1234"])
+    sync_thread.look(1)
+    assert sync_thread.take(0) == Closed(0, [good], [b"1234"])
 
 
 def test_a_round_closes_with_a_quorum_after_the_grace(tmp_path):
     """Two couriers by hand, on a clock of their own."""
     files = Files(str(tmp_path))
     over = Bucket(str(tmp_path), grace_s=10, patience_s=60)
-    courier, _ = courier_of(files, "a", 0, over)
-    courier.look(0)
-    assert not courier.is_closing(0)
+    sync_thread, _ = courier_of(files, "a", 0, over)
+    sync_thread.look(0)
+    assert not sync_thread.is_closing(0)
     files.write(0, 0, Change("b", 1, 0, 0.0, 4), b"1234")
-    courier.look(5)
-    assert courier.is_closing(0)
+    sync_thread.look(5)
+    assert sync_thread.is_closing(0)
     files.announce(0, 0, "c")
-    courier.look(20)  # the grace is over, but c has begun to send
-    assert courier.take(0) is None
-    courier.look(66)
-    closed = courier.take(0)
+    sync_thread.look(20)  # the grace is over, but c has begun to send
+    assert sync_thread.take(0) is None
+    sync_thread.look(66)
+    closed = sync_thread.take(0)
     assert closed is not None
     assert [change.site for change in closed.changes] == ["b"]
     late, _ = courier_of(files, "d", 0, over)

@@ -11,7 +11,7 @@ import decentral
 from decentral import topology as topologies
 from decentral.errors import UserError
 from decentral.network import transport
-from decentral.network.headers import Meaning
+from decentral.network.headers import Header
 from decentral.network.transport import sends_from_host
 from decentral.wrapper import replica_groups
 
@@ -180,7 +180,7 @@ def test_workers_that_do_not_do_the_same_are_told_both_sides(mistake, method):
 
 
 def test_workers_that_train_other_parameters_are_told():
-    own, other = Meaning(5, "step", parameters=1), Meaning(5, "step", parameters=2)
+    own, other = Header(5, "step", parameters=1), Header(5, "step", parameters=2)
     own.compare(own.encode(), 3)
     with pytest.raises(UserError, match="after 5 steps worker 3 trains others than this one"):
         own.compare(other.encode(), 3)

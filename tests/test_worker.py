@@ -6,7 +6,7 @@ from contextlib import nullcontext
 import pytest
 import ray
 import torch
-from meeting import alone
+from rendezvous import alone
 
 from decentral import UserError
 from decentral.cluster.ray_cluster import check_addresses, check_resources

@@ -61,7 +61,7 @@ class Algorithm:
             turn_steps=self.gossip_period,
             sender_keeps=self.rule.requires == "column-stochastic",
             # Other rules remember sums that must be kept, or take a gradient at the broken model.
-            mends=self.rule.plain_average,
+            masks_non_finite=self.rule.plain_average,
         )
 
     @property

@@ -69,7 +69,7 @@ class ConsensusBased(StepRule):
         replica.record(x)
 
         loss = loss[..., None].to(x.dtype)  # [..., 1]
-        above = loss - replica.comm.least(loss, replica.step)
+        above = loss - replica.comm.minimum(loss, replica.step)
         weight = (LARGEST - self.alpha * above).clamp_(min=-LARGEST).exp_()
         sums = torch.cat([weight * x, weight], dim=-1)
         average_(sums)

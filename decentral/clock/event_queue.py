@@ -15,7 +15,7 @@ import numpy as np
 
 from decentral.clock.timeline import Slice, Timeline
 from decentral.network.matchings import Matchings, rounds
-from decentral.training.segment import Moment
+from decentral.training.segment import AsyncEvent
 
 STATE = ("of_each", "started", "finished", "free", "ready", "ahead", "planned")
 
@@ -51,14 +51,14 @@ class EventQueue:
         self._ahead: list[list[Any]] = []  # time, order, kind, worker, other
         self._planned = 0  # orders events at the same time
 
-    def run(self, stop: int, together: bool = False) -> list[Moment]:
+    def run(self, stop: int, together: bool = False) -> list[AsyncEvent]:
         """The next events in order, until n * stop gradients have finished since the start.
 
         What is in flight then continues in the next run. together: finish everything in flight and
         start nothing new, as before a global average.
         """
         target = self._n * stop
-        moments: list[Moment] = []
+        async_events: list[AsyncEvent] = []
         if not self._ahead:  # at the start, and after a global average
             for worker in range(self._n):
                 self._plan(self.time_s, "start", worker)
@@ -73,8 +73,8 @@ class EventQueue:
                 self._finished += 1
                 self._plan(max(now, self._ready[worker]), "start", worker)
             self.time_s = now
-            moments.append(Moment(kind, worker, other, self._started / self._n))
-        return moments
+            async_events.append(AsyncEvent(kind, worker, other, self._started / self._n))
+        return async_events
 
     def _plan(self, time_s: float, kind: str, worker: int, other: int = 0) -> None:
         heapq.heappush(self._ahead, [time_s, self._planned, kind, worker, other])

@@ -13,7 +13,7 @@ from typing import Any
 from decentral.clock.timeline import Slice, Timeline
 from decentral.sites import Bucket
 from decentral.sites.outer import Turn
-from decentral.training.segment import Moment
+from decentral.training.segment import AsyncEvent
 
 STATE = (
     "of_each",
@@ -89,14 +89,14 @@ class SiteQueue:
         """Mean number of workers whose change has counted."""
         return self._counted / max(1, sum(self._open))
 
-    def run(self, stop: int, together: bool = False) -> list[Moment]:
+    def run(self, stop: int, together: bool = False) -> list[AsyncEvent]:
         """The next events in order, until n * stop steps have finished since the start.
 
         A step includes the wait for a round, unless other workers must train on before it closes.
         together: as in EventQueue, but these workers never average at a common step.
         """
         assert not together
-        target, moments = self._n * stop, list[Moment]()
+        target, async_events = self._n * stop, list[AsyncEvent]()
         if not self._ahead and not self._started:
             for worker in range(self._n):
                 self._plan(0.0, "start", worker)
@@ -108,24 +108,26 @@ class SiteQueue:
             now, _, kind, worker, part, number = heapq.heappop(self._ahead)
             self.time_s = now
             if kind == "start":
-                moments.append(Moment("start", worker, 0, self._started / self._n))
+                async_events.append(AsyncEvent("start", worker, 0, self._started / self._n))
                 self._start(worker, now)
             elif kind == "finish":
-                moments.append(Moment("finish", worker, self._finished, self._started / self._n))
+                async_events.append(
+                    AsyncEvent("finish", worker, self._finished, self._started / self._n)
+                )
                 self._finished += 1
                 for turn in self._turns[worker]:
                     turn.steps += 1
-                self._exchange(worker, now, 0, moments)
+                self._exchange(worker, now, 0, async_events)
             elif kind == "go on":
                 self._draw(worker, "wait", self._blocked_s[worker], now)
                 self._blocked[worker] = NO_PART
-                self._take(worker, part, now, moments)
-                self._exchange(worker, now, part + 1, moments)
+                self._take(worker, part, now, async_events)
+                self._exchange(worker, now, part + 1, async_events)
             elif number == self._open[part]:  # not for a round that is over
                 if kind == "arrive":
                     self._arrive(worker, part, now)
-                self._close(part, now, moments)
-        return moments
+                self._close(part, now, async_events)
+        return async_events
 
     def _plan(
         self, time_s: float, kind: str, worker: int = 0, part: int = 0, number: int = 0
@@ -140,16 +142,18 @@ class SiteQueue:
         self._started += 1
         self._plan(end, "finish", worker)
 
-    def _exchange(self, worker: int, now: float, first: int, moments: list[Moment]) -> None:
+    def _exchange(
+        self, worker: int, now: float, first: int, async_events: list[AsyncEvent]
+    ) -> None:
         """Take closed rounds and contribute to the next ones, from part `first` on. Then train on,
         unless the worker must wait."""
         for part in range(first, len(self._open)):
-            self._take(worker, part, now, moments)
+            self._take(worker, part, now, async_events)
             turn, ready_s = self._turns[worker][part], self._ready_s[part]
             is_open = self._rounds[worker][part] == self._open[part]
             others_are_ready = is_open and ready_s != NEVER and ready_s <= now
             if turn.is_due(self._period, others_are_ready):
-                self._send(worker, part, now, moments)
+                self._send(worker, part, now, async_events)
             if turn.must_wait(self._over.delay):
                 self._blocked[worker], self._blocked_s[worker] = part, now
                 if closed_s := self._closed_s[worker][part]:
@@ -157,10 +161,10 @@ class SiteQueue:
                 return
         self._plan(now, "start", worker)
 
-    def _send(self, worker: int, part: int, now: float, moments: list[Moment]) -> None:
+    def _send(self, worker: int, part: int, now: float, async_events: list[AsyncEvent]) -> None:
         turn, number = self._turns[worker][part], self._rounds[worker][part]
         turn.steps, turn.is_sent = 0, True
-        moments.append(Moment("send", worker, part, self._started / self._n, number))
+        async_events.append(AsyncEvent("send", worker, part, self._started / self._n, number))
         began = max(now, self._sends_until_s[worker])
         there = self._sends_until_s[worker] = began + self._line_s(worker, self._sizes[part])
         if number == self._open[part]:
@@ -177,13 +181,13 @@ class SiteQueue:
             for wait_s in (self._over.wait_s(0), self._over.wait_s(1)):
                 self._plan(since + wait_s, "look", 0, part, self._open[part])
 
-    def _close(self, part: int, now: float, moments: list[Moment]) -> None:
+    def _close(self, part: int, now: float, async_events: list[AsyncEvent]) -> None:
         """Close the open round of a part, if it is complete, and let all workers read it."""
         ready_s, there, number = self._ready_s[part], {*self._there[part]}, self._open[part]
         if ready_s == NEVER or now < ready_s + self._over.wait_s(self._coming[part]):
             return
         for worker in sorted(there):
-            moments.append(Moment("count", worker, part, self._started / self._n, number))
+            async_events.append(AsyncEvent("count", worker, part, self._started / self._n, number))
         self._counted += len(there)
         for worker in range(self._n):
             others = len(there) - (worker in there)
@@ -196,13 +200,13 @@ class SiteQueue:
         self._open[part] += 1
         self._coming[part], self._there[part], self._ready_s[part] = 0, [], NEVER
 
-    def _take(self, worker: int, part: int, now: float, moments: list[Moment]) -> None:
+    def _take(self, worker: int, part: int, now: float, async_events: list[AsyncEvent]) -> None:
         """Take the rounds that a worker has read."""
         closed_s = self._closed_s[worker][part]
         while closed_s and closed_s[0] <= now:
             closed_s.pop(0)
             number = self._rounds[worker][part]
-            moments.append(Moment("take", worker, part, self._started / self._n, number))
+            async_events.append(AsyncEvent("take", worker, part, self._started / self._n, number))
             self._rounds[worker][part] += 1
             self._turns[worker][part].is_sent = False
 

@@ -1,4 +1,4 @@
-"""One process of a worker, as a Ray actor. `crew.py` starts it."""
+"""One process of a worker, as a Ray actor. `worker_group.py` starts it."""
 
 import os
 import sys
@@ -12,8 +12,8 @@ import torch
 import torch.distributed as dist
 
 from decentral.config.user_code import user_traceback
-from decentral.elastic.control_channel import PATIENCE, Line
-from decentral.elastic.rendezvous import Meetings
+from decentral.elastic.control_channel import PATIENCE, ControlChannel
+from decentral.elastic.rendezvous import RendezvousClient
 from decentral.errors import StepError
 from decentral.network.sockets import use_interface_of
 
@@ -47,20 +47,20 @@ class Failure(NamedTuple):
 
 
 class Place(NamedTuple):
-    """Where a process belongs. `life` differs between workers that had the same number.
+    """Where a process belongs. `incarnation` differs between workers that had the same number.
 
     process: its number among the `processes` of the worker.
     threads: for the work of this process.
     """
 
-    life: str
+    incarnation: str
     process: int
     processes: int
     threads: int
 
     @property
     def name(self) -> str:
-        return f"{self.life}/{self.process}"
+        return f"{self.incarnation}/{self.process}"
 
 
 class Process:
@@ -77,7 +77,7 @@ class Process:
         self.number, self.place, self._store = number, place, store
         self.device = "cuda" if ray.get_gpu_ids() else "cpu"
         self.state: Any = None
-        self._line: Line | None = None
+        self._channel: ControlChannel | None = None
 
     def __repr__(self) -> str:  # Ray puts it in front of each line that the process prints
         several = f", process {self.place.process}" if self.place.processes > 1 else ""
@@ -94,10 +94,10 @@ class Process:
             lost = self.place.processes > 1 and any(word in str(error) for word in NETWORK)
             return Failure(f"failed: {calls}", lost)
 
-    def connect(self) -> tuple[Line, Meetings]:
+    def connect(self) -> tuple[ControlChannel, RendezvousClient]:
         """Connect to the driver, and to the other processes of the worker, once."""
-        if self._line is not None:
-            return self._line, self._meetings
+        if self._channel is not None:
+            return self._channel, self._rendezvous
         place, address = self.place, ray.util.get_node_ip_address()
         torch.set_num_threads(place.threads)
         use_interface_of(address)
@@ -113,12 +113,12 @@ class Process:
         )
         dist.init_process_group(
             "cpu:gloo,cuda:nccl" if self.device == "cuda" else "gloo",
-            store=dist.PrefixStore(place.life, store),
+            store=dist.PrefixStore(place.incarnation, store),
             rank=place.process,
             world_size=place.processes,
             timeout=timedelta(seconds=START_S),
         )
-        line = self._line = Line(store, place.name)
-        self._meetings = Meetings(place.process, line, store, alerts, address)
-        line.say(kind="here", node=address, pid=os.getpid())
-        return line, self._meetings
+        channel = self._channel = ControlChannel(store, place.name)
+        self._rendezvous = RendezvousClient(place.process, channel, store, alerts, address)
+        channel.send(kind="here", node=address, pid=os.getpid())
+        return channel, self._rendezvous

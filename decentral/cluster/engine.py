@@ -24,10 +24,10 @@ from torch import Tensor
 
 from decentral.cluster import placement
 from decentral.cluster.actor import Process
-from decentral.cluster.poison_samples import DeadlySamples
+from decentral.cluster.poison_samples import PoisonSamples
 from decentral.cluster.ray_cluster import connect, workers_to_start
-from decentral.cluster.worker import Member
-from decentral.cluster.worker_group import Crew, Island, Needs, needs_of
+from decentral.cluster.worker import ClusterWorker
+from decentral.cluster.worker_group import Needs, WorkerGroup, WorkerHandle, needs_of
 from decentral.config.schema import Config
 from decentral.errors import StepError, UserError, WorkerError
 from decentral.experiment import Experiment, build
@@ -61,16 +61,16 @@ class RayEngine(Engine):
         self._longest_s = 0.0  # that a call of `run` took
         self._evaluation_s = LONGEST * config.ray.timeout_s  # that the first worker may take
         self._saving: tuple[int, ...] = ()  # the workers of the last checkpoint
-        self._deadly_samples = DeadlySamples(experiment, self._kills)
+        self._poison_samples = PoisonSamples(experiment, self._kills)
         stays = ray.is_initialized()
         self._cluster = connect(config.ray, config.workers, say=say)
         try:
             workers = workers_to_start(config)
             self._parts = ray.put(_parts_of(experiment))
-            self._crew = Crew(
+            self._worker_group = WorkerGroup(
                 _needs_of(experiment), workers, self._begin, say, self._stopped, stays
             )
-            self._cluster.callback(self._crew.close)
+            self._cluster.callback(self._worker_group.close)
             self._start(workers, say)
         except BaseException:
             self.close()
@@ -78,16 +78,16 @@ class RayEngine(Engine):
 
     @property
     def members(self) -> tuple[int, ...]:
-        workers = self._crew.workers
+        workers = self._worker_group.workers
         return tuple(worker for worker in sorted(workers) if workers[worker].has_state)
 
     @property
     def failures(self) -> list[dict[str, Any]]:
-        return self._crew.failures
+        return self._worker_group.failures
 
     @property
     def absent(self) -> dict[str, int]:
-        return self._crew.absent
+        return self._worker_group.absent
 
     def bytes_sent(self) -> int:
         self._sent |= {worker: sum(of) for worker, of in self._on_all("bytes_sent").items()}
@@ -112,8 +112,8 @@ class RayEngine(Engine):
         steps = sum((segment.stop - segment.start) * segment.load for segment in plan)
         members = self.members
         answers = self._on_all("run", plan, limit_s=self._limit_s(steps))
-        while self._crew.missed:
-            self._deadly_samples.check(*self._crew.missed.pop(0), plan, members)
+        while self._worker_group.missed:
+            self._poison_samples.check(*self._worker_group.missed.pop(0), plan, members)
         self._step = plan[-1].stop
         if steps:
             seconds = time.perf_counter() - began
@@ -129,10 +129,10 @@ class RayEngine(Engine):
 
     def _kills(self, worker: int, step: int, members: Sequence[int], batches: Batches) -> bool:
         """Whether a step of a worker kills another process that repeats it."""
-        timeout_s, actor = self._experiment.config.ray.timeout_s, self._crew.spare(worker)
+        timeout_s, actor = self._experiment.config.ray.timeout_s, self._worker_group.spare(worker)
         try:
             ray.get(actor.call.remote(join, self._parts, worker, False), timeout=timeout_s)
-            repeated = actor.call.remote(call_member, "rehearse", step, members, batches)
+            repeated = actor.call.remote(call_worker, "rehearse", step, members, batches)
             try:
                 ray.get(repeated, timeout=timeout_s)
             except RayActorError:
@@ -144,31 +144,31 @@ class RayEngine(Engine):
         return False
 
     def regroup(self, members: Sequence[int], new: Sequence[int] = ()) -> None:
-        workers = self._crew.workers
+        workers = self._worker_group.workers
         for worker in members:
             if worker not in workers:
-                self._crew.start(worker)
+                self._worker_group.start(worker)
         self._wait_for(members)
-        for worker, island in workers.items():
-            island.has_state = worker in members and worker not in new
+        for worker, handle in workers.items():
+            handle.has_state = worker in members and worker not in new
         self._sent_before += sum(self._sent.pop(worker, 0) for worker in new)
         self._meet([worker for worker in members if worker in workers])
 
     def renumber(self, members: Sequence[int]) -> None:
-        spare = [worker for worker in self._crew.workers if worker not in members]
-        missing = [worker for worker in members if worker not in self._crew.workers]
+        spare = [worker for worker in self._worker_group.workers if worker not in members]
+        missing = [worker for worker in members if worker not in self._worker_group.workers]
         names = dict(zip(spare, missing, strict=False))
-        self._crew.rename(names)
+        self._worker_group.rename(names)
         for worker in names.values():
-            self._begin(self._crew.workers[worker])
+            self._begin(self._worker_group.workers[worker])
         self.regroup(members)
 
     def replacements(self, absent: Sequence[int]) -> list[int]:
-        workers = self._crew.workers
+        workers = self._worker_group.workers
         for worker in absent:
             if worker not in workers:
-                self._crew.start(worker)
-        return [worker for worker in absent if workers[worker].rests]
+                self._worker_group.start(worker)
+        return [worker for worker in absent if workers[worker].is_idle]
 
     def evaluate(self) -> tuple[dict[str, float], dict[str, list[float]]]:
         while True:
@@ -216,7 +216,7 @@ class RayEngine(Engine):
         gone = sorted({*self._saving} - {*self.members})
         if gone:
             raise StorageError(f"worker {gone[0]} was lost before it had written its file")
-        answers = self._ask(self._saving, call_member, "saved", wait)
+        answers = self._ask(self._saving, call_worker, "saved", wait)
         return all_written([file for of in answers.values() for file in of])
 
     def load(self, storage: Storage, folder: str, files: Mapping[str, Written]) -> None:
@@ -227,13 +227,13 @@ class RayEngine(Engine):
 
     def ask(self, function: Callable[..., Any], *arguments: Any) -> list[Any]:
         """`function(member, *arguments)` on each worker, in their order, all at the same time."""
-        answers = self._ask(self.members, on_member, function, *arguments)
+        answers = self._ask(self.members, on_worker, function, *arguments)
         return [of[0] for of in answers.values()]
 
     @property
     def addresses(self) -> list[str]:
         """The node of each member."""
-        return [self._crew.workers[worker].node for worker in self.members]
+        return [self._worker_group.workers[worker].node for worker in self.members]
 
     def close(self) -> None:
         self._cluster.close()
@@ -242,23 +242,23 @@ class RayEngine(Engine):
 
     def _start(self, count: int, say: Callable[[str], None]) -> None:
         """Start the first workers. Neighbours share a node if possible."""
-        crew, experiment = self._crew, self._experiment
+        worker_group, experiment = self._worker_group, self._experiment
         algorithm, config = experiment.algorithm, experiment.config.ray
         topology = experiment.topology_of(range(count))
         several = sum(node["Alive"] for node in ray.nodes()) > 1
         self._is_placed = config.placement == "rank" or not several
         for worker in range(count):
-            crew.start(worker)
+            worker_group.start(worker)
         self._wait_for(range(count))
-        addresses = [crew.workers[worker].node for worker in range(count)]
+        addresses = [worker_group.workers[worker].node for worker in range(count)]
         if not self._is_placed:
             self._is_placed = True
             chosen = placement.choose_actors(algorithm, topology, addresses)
-            crew.rename({place: worker for worker, place in enumerate(chosen)})
-            for island in crew.workers.values():
-                self._begin(island)
+            worker_group.rename({place: worker for worker, place in enumerate(chosen)})
+            for handle in worker_group.workers.values():
+                self._begin(handle)
             self._wait_for(range(count))
-            addresses = [crew.workers[worker].node for worker in range(count)]
+            addresses = [worker_group.workers[worker].node for worker in range(count)]
         nodes = len({*addresses})
         line = f"{count} workers on {nodes} node{'s' if nodes > 1 else ''} of the Ray cluster"
         if nodes > 1 and topology is not None and algorithm.needs_topology:
@@ -273,29 +273,29 @@ class RayEngine(Engine):
             say(f"{why}, so all exchange through gloo and host memory, not NCCL")
         self._meet(range(count))
 
-    def _begin(self, island: Island) -> None:
+    def _begin(self, handle: WorkerHandle) -> None:
         """What a new worker does first."""
         if self._is_placed:
-            island.call(join, self._parts, island.worker, bool(self.members))
+            handle.call(join, self._parts, handle.worker, bool(self.members))
         else:
-            island.call(arrive)
+            handle.call(arrive)
 
     def _meet(self, members: Iterable[int]) -> None:
         """Connect these workers, as far as they are still there."""
-        workers, organizer = self._crew.workers, self._crew.organizer
-        islands = [workers[worker] for worker in members]
+        workers, server = self._worker_group.workers, self._worker_group.server
+        handles = [workers[worker] for worker in members]
         while True:
-            organizer.awaited = {island.worker for island in islands}
-            self._ask(organizer.awaited, call_member, "meet")
-            islands = [island for island in islands if workers.get(island.worker) is island]
-            if not organizer.has_ended and all(island.has_state for island in islands):
+            server.awaited = {handle.worker for handle in handles}
+            self._ask(server.awaited, call_worker, "meet")
+            handles = [handle for handle in handles if workers.get(handle.worker) is handle]
+            if not server.has_ended and all(handle.has_state for handle in handles):
                 return
 
     def _on_all(self, method: str, *arguments: Any, **limits: float) -> dict[int, list[Any]]:
         """What a method returns on each process of each member that is left at its end."""
-        if self._crew.organizer.has_ended:
+        if self._worker_group.server.has_ended:
             self._meet(self.members)
-        return self._ask(self.members, call_member, method, *arguments, **limits)
+        return self._ask(self.members, call_worker, method, *arguments, **limits)
 
     def _ask(
         self,
@@ -310,23 +310,25 @@ class RayEngine(Engine):
         limit_s: how long the first answer may take. `overdue_s`: how long the others may take after
             it, at least; `ray.patience` times as long as the first, if that is more.
         """
-        config, crew = self._experiment.config.ray, self._crew
-        asked = [crew.workers[worker] for worker in workers]
-        for island in asked:
-            island.call(function, *arguments)
+        config, worker_group = self._experiment.config.ray, self._worker_group
+        asked = [worker_group.workers[worker] for worker in workers]
+        for handle in asked:
+            handle.call(function, *arguments)
         began, answered, were_called = time.monotonic(), False, False
         end = began + (limit_s or LONGEST * config.timeout_s)
-        while late := [i for i in asked if crew.workers.get(i.worker) is i and not _is_over(i)]:
-            list(crew.turn())
+        while late := [
+            i for i in asked if worker_group.workers.get(i.worker) is i and not _is_over(i)
+        ]:
+            list(worker_group.turn())
             now = time.monotonic()
             if not answered and len(late) < len(asked):
                 end, answered = now + max(overdue_s, config.patience * (now - began)), True
             if now > end and not were_called:
-                crew.organizer.disconnect()  # some may only wait for one that hangs
+                worker_group.server.disconnect()  # some may only wait for one that hangs
                 end, were_called = now + CALLED_S, True
-            for island in late if now > end else ():
-                if not (island.has_answered or island.is_waiting):
-                    crew.lose(island, f"has not answered for {now - began:.0f} s")
+            for handle in late if now > end else ():
+                if not (handle.has_answered or handle.is_waiting):
+                    worker_group.lose(handle, f"has not answered for {now - began:.0f} s")
         return {i.worker: [i.answers[n] for n in sorted(i.answers)] for i in asked if _is_over(i)}
 
     def _limit_s(self, steps: float) -> float:
@@ -339,9 +341,9 @@ class RayEngine(Engine):
 
     def _wait_for(self, workers: Iterable[int]) -> None:
         """Wait until these workers have answered, or others in their place."""
-        here = self._crew.workers
+        here = self._worker_group.workers
         while any(worker in here and not here[worker].has_answered for worker in workers):
-            list(self._crew.turn())
+            list(self._worker_group.turn())
 
     def _stopped(self) -> str:
         return f"stopped after {self._step} steps"
@@ -355,11 +357,11 @@ class RayEngine(Engine):
         return replace(report, bytes_sent=sent, ended=ended)
 
 
-def _is_over(island: Island) -> bool:
+def _is_over(handle: WorkerHandle) -> bool:
     """Whether a worker has answered. If one of its processes has failed, the others wait for it."""
-    answers = island.answers.values()
+    answers = handle.answers.values()
     failed = any(isinstance(a, tuple) and isinstance(a[-1], StepError) for a in answers)
-    return island.has_answered or failed
+    return handle.has_answered or failed
 
 
 def _needs_of(experiment: Experiment) -> Needs:
@@ -385,23 +387,23 @@ def arrive(process: Process) -> None:
 
 def join(process: Process, parts: Parts, number: int, is_late: bool) -> None:
     """Build a worker. If it `is_late`, others wait for it later, and it loads its code now."""
-    _, meetings = process.connect()
+    _, rendezvous = process.connect()
     process.number, place = number, process.place
     experiment, part = build(*parts, check=False), (place.process, place.processes)
-    process.state = Member(experiment, number, meetings, process.device, part)
+    process.state = ClusterWorker(experiment, number, rendezvous, process.device, part)
     if is_late:
         process.state.rehearse()
 
 
-def call_member(process: Process, method: str, *arguments: Any) -> Any:
+def call_worker(process: Process, method: str, *arguments: Any) -> Any:
     return getattr(process.state, method)(*arguments)
 
 
-def on_member(process: Process, function: Callable[..., Any], *arguments: Any) -> Any:
+def on_worker(process: Process, function: Callable[..., Any], *arguments: Any) -> Any:
     return function(process.state, *arguments)
 
 
-def why_unreadable(member: Member, address: str, name: str) -> str | None:
+def why_unreadable(member: ClusterWorker, address: str, name: str) -> str | None:
     """Why a worker cannot read a file that the driver has written, or None if it can."""
     try:
         if Storage(address).read(name) == name.encode():

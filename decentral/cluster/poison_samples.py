@@ -15,7 +15,7 @@ LISTED = 20  # samples in a message
 Kills = Callable[[int, int, Sequence[int], Batches], bool]
 
 
-class DeadlySamples:
+class PoisonSamples:
     """Remembers which samples the lost workers read last.
 
     kills: whether a step of a worker, while these members train on these batches, kills another

@@ -17,11 +17,11 @@ from torch import Tensor
 from decentral.cluster.asynchronous_peer import PeerReplica
 from decentral.cluster.worker_parts import WorkerParts
 from decentral.config.user_code import user_traceback
-from decentral.elastic.rendezvous import Meeting, Meetings
+from decentral.elastic.rendezvous import Assignment, RendezvousClient
 from decentral.errors import StepError, UserError, WorkerError
-from decentral.evaluation.averaged_model import averaged_buffers, averaged_figures, mean_of_workers
+from decentral.evaluation.averaged_model import averaged_buffers, averaged_metrics, mean_of_workers
 from decentral.evaluation.diagnostics import diagnostics_of
-from decentral.evaluation.own_models import own_figures
+from decentral.evaluation.own_models import own_metrics
 from decentral.experiment import Experiment
 from decentral.network.comm import consecutive_groups
 from decentral.network.peer import PeerComm
@@ -42,7 +42,7 @@ CUT_SHORT = ("moved", "gradient_square", "variance")  # of a report: what nobody
 T = TypeVar("T")
 
 
-class Member:
+class ClusterWorker:
     """Worker `number`, or one of its processes. Call `meet` first.
 
     Methods in which workers exchange something return None if the connections fail when others have
@@ -56,12 +56,12 @@ class Member:
         self,
         experiment: Experiment,
         number: int,
-        meetings: Meetings,
+        rendezvous: RendezvousClient,
         device: str = "cpu",
         part: tuple[int, int] = (0, 1),
     ):
         config = experiment.config.ray
-        self._experiment, self._number, self._meetings = experiment, number, meetings
+        self._experiment, self._number, self._rendezvous = experiment, number, rendezvous
         self._process, self._processes = part
         kind = FlatModel
         if self._processes > 1:
@@ -97,7 +97,7 @@ class Member:
         if self._comm is not None:
             self._comm.leave(self._step)
             self._comm.close()
-        self._meetings.end()
+        self._rendezvous.end()
         if self._gauges is not None:
             self._gauges.close()
 
@@ -164,9 +164,9 @@ class Member:
             return None
         replica, values = self._trained, None
         if self._is_first:
-            values = averaged_figures(self._model, self._experiment, *averaged)
+            values = averaged_metrics(self._model, self._experiment, *averaged)
         own = replica.x.unsqueeze(0), replica.buffers.unsqueeze(0)
-        return values, own_figures(self._model, self._experiment, *own, [self._number])
+        return values, own_metrics(self._model, self._experiment, *own, [self._number])
 
     def diagnose(self, step: int) -> dict[str, float] | None:
         """The diagnostics of the averaged model, on the first member."""
@@ -255,7 +255,7 @@ class Member:
 
     def round_trips(self) -> dict[str, float]:
         """Seconds to the address of each other node and back."""
-        return self._meetings.round_trips()
+        return self._rendezvous.round_trips()
 
     def _mean(self) -> tuple[Tensor, Tensor]:
         x, buffers = mean_of_workers(self._trained, self._step)
@@ -273,39 +273,39 @@ class Member:
         """Wait for the others, and go on with those who are left. If the others are ahead, go on
         alone up to `_alone_to`."""
         while True:
-            meeting = self._meetings.wait_for_others(
+            assignment = self._rendezvous.wait_for_others(
                 self._comm, step=self._step, averages=self._owes_average, may_join=may_join
             )
-            if not meeting.members:
-                self._alone_to = meeting.step
+            if not assignment.members:
+                self._alone_to = assignment.step
                 return
-            if self._join(meeting):
+            if self._join(assignment):
                 self._alone_to, self._owes_average = None, False
                 return
 
-    def _join(self, meeting: Meeting) -> bool:
+    def _join(self, assignment: Assignment) -> bool:
         """Connect to the others. Returns whether that has worked."""
-        comm = self._connect(meeting)
+        comm = self._connect(assignment)
         if self._on_any_process(comm is None) or comm is None:
             return False
         comm.carries_on, self._comm = True, comm
         if self._experiment.config.ray.backend == "nccl":
             # NCCL opens its connections at the first collective; point to point needs them.
             comm.mean(torch.zeros(1, device=self._model.device), self._step, counted=False)
-        self._meetings.begin(meeting)
-        sampler = self._parts.sampler(meeting.members)
+        self._rendezvous.begin(assignment)
+        sampler = self._parts.sampler(assignment.members)
         if self._replica is None:
             self._gradient = self._parts.gradient(sampler)
             self._gradient.slowdown = self._experiment.faults.slowdown_of(self._number)
-            store = self._meetings.store_of(meeting)
+            store = self._rendezvous.store_of(assignment)
             self._replica = self._parts.replica(self._gradient, comm, store)
         self._gradient.sampler = sampler
         with comm.doing("state"):
-            self._change_workers(meeting)
+            self._change_workers(assignment)
         if comm.has_failed(self._step):
             return False
         if self._process == 0:
-            self._meetings.say_joined()
+            self._rendezvous.report_joined()
         return True
 
     def _on_any_process(self, value: bool) -> bool:
@@ -316,8 +316,8 @@ class Member:
         dist.all_reduce(total)
         return bool(total > 0)
 
-    def _connect(self, meeting: Meeting) -> PeerComm | None:
-        members, experiment = meeting.members, self._experiment
+    def _connect(self, assignment: Assignment) -> PeerComm | None:
+        members, experiment = assignment.members, self._experiment
         try:
             topology = experiment.topology_of(members)
         except UserError as error:
@@ -326,7 +326,7 @@ class Member:
             ) from None
         groups = consecutive_groups(len(members), experiment.algorithm.schedule.groups)
         backend, device = experiment.config.ray.backend, self._model.device
-        connected = self._meetings.connect(meeting, self._number, groups, backend)
+        connected = self._rendezvous.connect(assignment, self._number, groups, backend)
         if connected is None:
             return None
         group, own = connected
@@ -335,35 +335,35 @@ class Member:
         mixing = experiment.mixing(topology, members)
         return PeerComm(mixing, transport, own, self._on_any_process)
 
-    def _change_workers(self, meeting: Meeting) -> None:
+    def _change_workers(self, assignment: Assignment) -> None:
         """Give new workers the mean of the others. Repeat what has failed at the end of a segment:
         a global average, and the distances for the record."""
-        comm, replica, members = self._joined, self._trained, meeting.members
-        root = next(row for row, worker in enumerate(members) if worker not in meeting.new)
+        comm, replica, members = self._joined, self._trained, assignment.members
+        root = next(row for row, worker in enumerate(members) if worker not in assignment.new)
         begins = not self._has_begun
-        if meeting.new:
+        if assignment.new:
             begins = comm.share(begins, root, self._step)
         if begins:
             return
         assert isinstance(replica, Replica), "asynchronous workers stay"
         new = None
-        if meeting.new:
-            is_new = self._number in meeting.new
+        if assignment.new:
+            is_new = self._number in assignment.new
             blank = blank_state(replica) if comm.rank == root else None
             blank = comm.share(blank, root, self._step)
             if is_new and blank is not None:
                 self._as_new.restore()
                 replica.load_state_dict(with_zeros(blank))
-                self._step, self._has_begun = meeting.step, True
+                self._step, self._has_begun = assignment.step, True
             new = torch.tensor(is_new, device=self._model.device)
         change_workers(replica, comm, new)
         ended = next(
             (i for i, _ in enumerate(self._reports) if self._plan[i].stop == self._step), None
         )
         records = ended is not None and self._plan[ended].record
-        if meeting.averages or records:
+        if assignment.averages or records:
             between = self._experiment.algorithm.between
-            rest = Segment(self._step, self._step, between, meeting.averages, records)
+            rest = Segment(self._step, self._step, between, assignment.averages, records)
             report = replica.run(rest)
             if ended is not None and records:
                 changed = dict.fromkeys(CUT_SHORT) | {"deviation": report.deviation}

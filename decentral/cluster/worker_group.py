@@ -1,8 +1,8 @@
 """The workers of a run on a Ray cluster.
 
-A `Crew` starts their processes, notices who is lost, starts others in their place, and lets workers
-meet (elastic/rendezvous_server.py). `decentral.launch` asks each process to run one function of the
-user; `decentral run` asks for one part of the run after the other.
+A `WorkerGroup` starts their processes, notices who is lost, starts others in their place, and lets
+workers meet (elastic/rendezvous_server.py). `decentral.launch` asks each process to run one
+function of the user; `decentral run` asks for one part of the run after the other.
 """
 
 import time
@@ -26,7 +26,7 @@ from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 from decentral.cluster.actor import DriverPaths, Failure, Place, Process
 from decentral.cluster.ray_cluster import CHECK_S, ClusterHead
 from decentral.config.schema import Config
-from decentral.elastic.rendezvous_server import Organizer, Participant, Reunion
+from decentral.elastic.rendezvous_server import Participant, RendezvousResult, RendezvousServer
 from decentral.errors import WorkerError
 from decentral.network.sockets import open_store
 
@@ -73,7 +73,7 @@ def needs_of(config: Config) -> Needs:
 
 
 @dataclass
-class Island(Participant):
+class WorkerHandle(Participant):
     """A worker and its processes.
 
     calls: Ray's references to what they were asked, with the number of the process.
@@ -90,7 +90,7 @@ class Island(Participant):
 
     def call(self, function: Callable[..., Any], *arguments: Any) -> None:
         """Ask each process for `function(process, *arguments)`."""
-        self.answers, self.rests = {}, False
+        self.answers, self.is_idle = {}, False
         calls = (actor.call.remote(function, *arguments) for actor in self.actors)
         self.calls = {call: process for process, call in enumerate(calls)}
 
@@ -100,7 +100,7 @@ class Island(Participant):
 
 
 @dataclass
-class Loss:
+class FailedWorkers:
     """Workers that are lost, and when that was noticed. `what` says it for each."""
 
     workers: list[int] = field(default_factory=list)
@@ -108,7 +108,7 @@ class Loss:
     since: float = field(default_factory=time.monotonic)
 
 
-class Crew:
+class WorkerGroup:
     """`workers` has those that are there, by number.
 
     failures: what has happened to workers, and how long it took until the others went on.
@@ -124,7 +124,7 @@ class Crew:
         self,
         needs: Needs,
         expected: int,
-        begin: Callable[[Island], None],
+        begin: Callable[[WorkerHandle], None],
         say: Callable[[str], None],
         ending: Callable[[], str] = str,
         stays: bool = False,
@@ -133,50 +133,59 @@ class Crew:
         self._stays = stays
         address = ray.util.get_node_ip_address()
         store, port = open_store(address, timedelta(seconds=300))
-        self.organizer, self._at = Organizer[Island](store, expected, self._tell), (address, port)
+        self.server, self._at = (
+            RendezvousServer[WorkerHandle](store, expected, self._tell),
+            (address, port),
+        )
         self.failures: list[dict[str, Any]] = []
         self.missed: list[tuple[int, int | None]] = []
-        self._loss: Loss | None = None  # after which the others have not met yet
+        self._failed: FailedWorkers | None = None  # after which the others have not met yet
         self._head = ClusterHead()
         self._paths = DriverPaths.of_this_process()
         # Where Ray places each worker, and later the one that takes its place.
         self._places: dict[int, PlacementGroup] = {}
-        self._lives = count()
-        self._losses, self._lost_at = 0, 0  # in a row, since the last meeting at another step
+        self._incarnations = count()
+        self._failures_in_a_row, self._lost_at = (
+            0,
+            0,
+        )  # in a row, since the last meeting at another step
         self._reasons: deque[str] = deque(maxlen=3)  # why workers were lost
         self._without_room: set[str] = set()  # the lives of workers that Ray cannot place
         self._looked = time.monotonic()  # when it last looked for them
 
     @property
-    def workers(self) -> dict[int, Island]:
-        return self.organizer.participants
+    def workers(self) -> dict[int, WorkerHandle]:
+        return self.server.participants
 
     @property
     def absent(self) -> dict[str, int]:
         """For the records: how many workers were lost so far, and how many will yet join."""
         lost = sum(len(failure["lost"]) for failure in self.failures)
-        waiting = sum(not island.has_state for island in self.workers.values())
+        waiting = sum(not handle.has_state for handle in self.workers.values())
         return {"workers_lost": lost, "workers_waiting": waiting}
 
     def start(self, worker: int) -> None:
         """Start the processes of a worker."""
-        processes, life = self._needs.processes[worker], f"worker-{worker}-{next(self._lives)}"
+        processes, incarnation = (
+            self._needs.processes[worker],
+            f"worker-{worker}-{next(self._incarnations)}",
+        )
         if worker not in self._places:
             bundle = self._each(worker) or {"CPU": 0.001}
             self._places[worker] = placement_group([bundle] * processes, strategy="PACK")
         place, each = self._places[worker], self._each(worker)
         actors = [
             self._process(
-                worker, life, process, each, PlacementGroupSchedulingStrategy(place, process)
+                worker, incarnation, process, each, PlacementGroupSchedulingStrategy(place, process)
             )
             for process in range(processes)
         ]
-        island = self.workers[worker] = Island(worker, life, processes, actors=actors)
-        self._begin(island)
+        handle = self.workers[worker] = WorkerHandle(worker, incarnation, processes, actors=actors)
+        self._begin(handle)
 
     def spare(self, worker: int) -> Any:
         """Another process for a worker, without a GPU. It needs no room. The caller ends it."""
-        return self._process(worker, f"spare-{next(self._lives)}", 0, {}, "DEFAULT")
+        return self._process(worker, f"spare-{next(self._incarnations)}", 0, {}, "DEFAULT")
 
     def _each(self, worker: int) -> dict[str, float]:
         """What each process of a worker needs."""
@@ -186,7 +195,7 @@ class Crew:
         return {name: need for name, need in each.items() if need}
 
     def _process(
-        self, worker: int, life: str, process: int, each: dict[str, float], strategy: Any
+        self, worker: int, incarnation: str, process: int, each: dict[str, float], strategy: Any
     ) -> Any:
         needs, make = self._needs, ray.remote(Process)
         threads, processes = max(1, int(needs.cpus)), needs.processes[worker]
@@ -195,7 +204,7 @@ class Crew:
             num_gpus=each.get("GPU", 0),
             max_restarts=0,
             scheduling_strategy=strategy,
-        ).remote(worker, Place(life, process, processes, threads), self._at, self._paths)
+        ).remote(worker, Place(incarnation, process, processes, threads), self._at, self._paths)
 
     def rename(self, names: Mapping[int, int]) -> None:
         """Give workers other numbers, before they meet."""
@@ -206,23 +215,23 @@ class Crew:
             self.workers[new], self._places[new] = workers[old], places[old]
             workers[old].worker = new
 
-    def turn(self) -> Iterator[tuple[Island, dict[str, Any]]]:
+    def turn(self) -> Iterator[tuple[WorkerHandle, dict[str, Any]]]:
         """Wait a moment, and look after the workers. Returns their messages."""
         self._watch_processes()
-        for island, message in self.organizer.read():
+        for handle, message in self.server.read():
             if message["kind"] != "here":
-                yield island, message
-            elif not island.node:
-                island.node, island.pid = message["node"], message["pid"]
-        for worker, what in self.organizer.arrange_meeting().items():
+                yield handle, message
+            elif not handle.node:
+                handle.node, handle.pid = message["node"], message["pid"]
+        for worker, what in self.server.complete_rendezvous().items():
             self.lose(self.workers[worker], what)
-        for island, waited_s in self.organizer.overdue():
-            self.lose(island, f"has not answered for {waited_s:.0f} s")
+        for handle, waited_s in self.server.overdue():
+            self.lose(handle, f"has not answered for {waited_s:.0f} s")
         self._tell_who_has_no_room()
 
     def _watch_processes(self) -> None:
         """Notice processes that have answered or ended, and wait a moment for that."""
-        calls = {call: island for island in self.workers.values() for call in island.calls}
+        calls = {call: handle for handle in self.workers.values() for call in handle.calls}
         if calls:
             done, waiting = self._head.wait(list(calls), POLL_S)
             if done and waiting:  # all that have answered by now
@@ -231,80 +240,80 @@ class Crew:
             done = []
             time.sleep(POLL_S)
         for call in done:
-            island = calls[call]
-            process = island.calls.pop(call)
+            handle = calls[call]
+            process = handle.calls.pop(call)
             try:
                 answer = ray.get(call)
             except RayActorError:
-                self.lose(island, f"process {process} died" if len(island.actors) > 1 else "died")
+                self.lose(handle, f"process {process} died" if len(handle.actors) > 1 else "died")
                 return
             if not isinstance(answer, Failure):
-                island.answers[process] = answer
-                island.has_finished = island.is_last and island.has_answered
-                island.rests = island.has_answered and not island.is_last
-            elif island.failure is None:
-                island.failure = time.monotonic(), answer
-        for island in list(self.workers.values()):
-            if island.failure is None:
+                handle.answers[process] = answer
+                handle.has_finished = handle.is_last and handle.has_answered
+                handle.is_idle = handle.has_answered and not handle.is_last
+            elif handle.failure is None:
+                handle.failure = time.monotonic(), answer
+        for handle in list(self.workers.values()):
+            if handle.failure is None:
                 continue
-            since, failure = island.failure
-            if len(island.actors) > 1 and time.monotonic() - since < GRACE_S:
+            since, failure = handle.failure
+            if len(handle.actors) > 1 and time.monotonic() - since < GRACE_S:
                 continue
             if not failure.may_be_lost:
-                raise WorkerError(f"worker {island.worker} {failure.what}")
-            self.lose(island, f"lost a connection: {failure.what.splitlines()[0]}")
+                raise WorkerError(f"worker {handle.worker} {failure.what}")
+            self.lose(handle, f"lost a connection: {failure.what.splitlines()[0]}")
 
-    def lose(self, island: Island, what: str) -> None:
+    def lose(self, handle: WorkerHandle, what: str) -> None:
         """Go on without a worker, or start another in its place."""
-        needs, worker = self._needs, island.worker
-        self.organizer.lose(island)
-        _end(island)
-        if island.has_finished:
+        needs, worker = self._needs, handle.worker
+        self.server.lose(handle)
+        _end(handle)
+        if handle.has_finished:
             return
-        what = f"{island} {what}"
-        if island.has_state:
-            self._loss = self._loss or Loss()
-            self._loss.workers.append(worker)
-            self._loss.what.append(what)
-        if self.organizer.step != self._lost_at:
-            self._losses, self._lost_at = 0, self.organizer.step
-        self._losses += 1
+        what = f"{handle} {what}"
+        if handle.has_state:
+            self._failed = self._failed or FailedWorkers()
+            self._failed.workers.append(worker)
+            self._failed.what.append(what)
+        if self.server.step != self._lost_at:
+            self._failures_in_a_row, self._lost_at = 0, self.server.step
+        self._failures_in_a_row += 1
         self._reasons.append(what)
         left = sum(other.has_state for other in self.workers.values())
-        if self.organizer.stops and not left:
+        if self.server.stops and not left:
             raise KeyboardInterrupt("stopped without a checkpoint")
         reasons = []
-        if island.has_state and left < needs.least:
+        if handle.has_state and left < needs.least:
             reasons = [f"{left} workers are left, and it needs {needs.least}" if left else NOBODY]
-        elif self._losses > RETRIES:
+        elif self._failures_in_a_row > RETRIES:
             reasons = [f"{RETRIES} workers were lost without a step: {'; '.join(self._reasons)}"]
         if reasons or needs.on_failure == "stop":
             raise WorkerError("; ".join(filter(None, [what, *reasons, self._ending()])))
-        if not self.organizer.stops and (needs.on_failure == "replace" or not island.has_state):
+        if not self.server.stops and (needs.on_failure == "replace" or not handle.has_state):
             self.start(worker)
-        if not island.has_state:
+        if not handle.has_state:
             self._say(f"{what}; another takes its place")
 
-    def _tell(self, reunion: Reunion) -> None:
+    def _tell(self, result: RendezvousResult) -> None:
         """Say who trains together now, and why they had to meet."""
-        step, left, loss = reunion.step, len(reunion.members), self._loss
-        if loss is not None or reunion.failures:
-            loss, self._loss = loss or Loss(since=reunion.since), None
-            missed = [(worker, _missed_at(worker, reunion)) for worker in loss.workers]
+        step, left, failed = result.step, len(result.members), self._failed
+        if failed is not None or result.failures:
+            failed, self._failed = failed or FailedWorkers(since=result.since), None
+            missed = [(worker, _missed_at(worker, result)) for worker in failed.workers]
             self.missed += missed
             steps = ["" if step is None else f" at step {step}" for _, step in missed]
-            lost = [what + step for what, step in zip(loss.what, steps, strict=True)]
-            what = "; ".join(lost) or self._what_failed(reunion)
-            seconds = time.monotonic() - loss.since
-            failure = {"step": step, "lost": sorted(loss.workers), "what": what, "left": left}
+            lost = [what + step for what, step in zip(failed.what, steps, strict=True)]
+            what = "; ".join(lost) or self._what_failed(result)
+            seconds = time.monotonic() - failed.since
+            failure = {"step": step, "lost": sorted(failed.workers), "what": what, "left": left}
             self.failures.append(failure | {"recovery_s": seconds})
-            outcome = f"{left} workers continue" if loss.workers else "reconnected"
+            outcome = f"{left} workers continue" if failed.workers else "reconnected"
             self._say(f"{what}; {outcome} from step {step} after {seconds:.1f} s")
-        if reunion.new and step:
-            self._say(f"worker {_names(reunion.new)} joined at step {step} with the others' mean")
+        if result.new and step:
+            self._say(f"worker {_names(result.new)} joined at step {step} with the others' mean")
 
-    def _what_failed(self, reunion: Reunion) -> str:
-        worker, failure = min(reunion.failures, key=lambda of: of[1]["step"])
+    def _what_failed(self, result: RendezvousResult) -> str:
+        worker, failure = min(result.failures, key=lambda of: of[1]["step"])
         peer = failure["peer"]
         whom = "the others" if peer is None else str(self.workers.get(peer, f"worker {peer}"))
         return (
@@ -319,45 +328,45 @@ class Crew:
             return
         self._looked = now
         waiting = [
-            island
-            for island in self.workers.values()
-            if not (island.has_state or island.asks)
-            and now - island.since > ROOM_S
-            and placement_group_table(self._places[island.worker])["state"] != "CREATED"
+            handle
+            for handle in self.workers.values()
+            if not (handle.has_state or handle.asks)
+            and now - handle.since > ROOM_S
+            and placement_group_table(self._places[handle.worker])["state"] != "CREATED"
         ]
-        if any(island.life not in self._without_room for island in waiting):
+        if any(handle.incarnation not in self._without_room for handle in waiting):
             processes = self._needs.processes[waiting[0].worker]
             each = {"CPU": self._needs.cpus, "GPU": self._needs.gpus}
             needs = {name: need * processes for name, need in each.items()}
             free = ray.available_resources()
             needed = " and ".join(f"{need:g} {name}" for name, need in needs.items() if need)
             left = " and ".join(f"{free.get(name, 0):g}" for name, need in needs.items() if need)
-            whom = _names([island.worker for island in waiting])
+            whom = _names([handle.worker for handle in waiting])
             self._say(
                 f"waiting for room for worker {whom}: each worker needs {needed}, and {left} are"
                 " free; add machines"
             )
-        self._without_room = {island.life for island in waiting}
+        self._without_room = {handle.incarnation for handle in waiting}
 
     def close(self) -> None:
-        self.organizer.disconnect()
-        for island in self.workers.values():
-            _end(island)
+        self.server.disconnect()
+        for handle in self.workers.values():
+            _end(handle)
         if self._stays:  # else Ray does it, once this process has left
             for place in self._places.values():
                 remove_placement_group(place)
-        self.organizer.close()
+        self.server.close()
 
 
-def _end(island: Island) -> None:
+def _end(handle: WorkerHandle) -> None:
     """End the processes of a worker."""
-    for actor in island.actors:
+    for actor in handle.actors:
         ray.kill(actor)
 
 
-def _missed_at(worker: int, reunion: Reunion) -> int | None:
+def _missed_at(worker: int, result: RendezvousResult) -> int | None:
     """The step at which the others have missed a worker: its neighbours, if some of them did."""
-    failures = [failure for _, failure in reunion.failures]
+    failures = [failure for _, failure in result.failures]
     steps = [failure["step"] for failure in failures if failure["peer"] == worker]
     return min(steps or [failure["step"] for failure in failures], default=None)
 

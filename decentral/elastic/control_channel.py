@@ -31,7 +31,7 @@ class Inbox:
             return []
         messages = []
         for sender in senders:
-            while self._store.check([key := f"{sender}/said/{self._read.get(sender, 0)}"]):
+            while self._store.check([key := f"{sender}/sent/{self._read.get(sender, 0)}"]):
                 messages.append((sender, json.loads(self._store.get(key))))
                 self._store.delete_key(key)
                 self._read[sender] = self._read.get(sender, 0) + 1
@@ -40,25 +40,25 @@ class Inbox:
 
     def answer(self, sender: str, answer: Any) -> None:
         number = self._answered[sender] = self._answered.get(sender, -1) + 1
-        self._store.set(f"{sender}/told/{number}", json.dumps(answer))
+        self._store.set(f"{sender}/answer/{number}", json.dumps(answer))
 
 
-class Line:
+class ControlChannel:
     """The end of the process `name`."""
 
     def __init__(self, store: dist.Store, name: str):
         self._store, self._name = store, name
-        self._said = self._told = 0
+        self._sent = self._answers = 0
 
-    def say(self, **message: Any) -> None:
-        self._store.set(f"{self._name}/said/{self._said}", json.dumps(message))
-        self._said += 1
+    def send(self, **message: Any) -> None:
+        self._store.set(f"{self._name}/sent/{self._sent}", json.dumps(message))
+        self._sent += 1
         self._store.add("bell", 1)
 
     def ask(self, **message: Any) -> Any:
-        """Say something, and wait for the answer."""
-        self.say(**message)
-        key = f"{self._name}/told/{self._told}"
-        self._told += 1
+        """Send a message, and wait for the answer."""
+        self.send(**message)
+        key = f"{self._name}/answer/{self._answers}"
+        self._answers += 1
         self._store.wait([key], PATIENCE)
         return json.loads(self._store.get(key))

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch.distributed as dist
 
-from decentral.elastic.control_channel import Line
+from decentral.elastic.control_channel import ControlChannel
 from decentral.network.own_sockets import OwnSockets
 from decentral.network.peer import Left, PeerComm
 from decentral.network.sockets import LOCAL, listen, why_unreachable
@@ -29,7 +29,7 @@ CONNECT_S = 2.0  # for all workers to connect, and a tenth of a second more for 
 GLOO_FACTOR = 5  # gloo waits so many times as long for a connection
 
 
-class Meeting(NamedTuple):
+class Assignment(NamedTuple):
     """The driver's answer to a worker that waits for the others.
 
     step: at which they meet. A worker that is not there yet trains alone up to it, and asks again.
@@ -50,7 +50,7 @@ class Meeting(NamedTuple):
     stops: bool = False
 
 
-class Meetings:
+class RendezvousClient:
     """One process of a worker meets the others.
 
     part: the number of the process in its worker. It connects to the same part of other workers.
@@ -61,11 +61,16 @@ class Meetings:
     """
 
     def __init__(
-        self, part: int, line: Line, store: dist.Store, alerts: dist.Store, address: str = LOCAL
+        self,
+        part: int,
+        channel: ControlChannel,
+        store: dist.Store,
+        alerts: dist.Store,
+        address: str = LOCAL,
     ):
         self.number = 0
         self._part = part
-        self._line, self._store, self._alerts = line, store, alerts
+        self._channel, self._store, self._alerts = channel, store, alerts
         self._address = address
         self._port: socket.socket | None = None  # at which others test whether they reach this node
         self._unreachable: dict[int, str] = {}  # the workers to which this one cannot connect
@@ -110,7 +115,7 @@ class Meetings:
         averages: bool,
         may_join: bool,
         same: Mapping[str, Any] | None = None,
-    ) -> Meeting:
+    ) -> Assignment:
         """Leave the others of the last meeting, and wait for the next one.
 
         comm: has connected this worker with them.
@@ -131,7 +136,7 @@ class Meetings:
             usual_s = comm.transport.timeout.next().total_seconds()
             comm.close()
         self.close()
-        answer = self._line.ask(
+        answer = self._channel.ask(
             kind="meet",
             step=step,
             averages=averages,
@@ -142,19 +147,23 @@ class Meetings:
             usual_s=usual_s,
             same=same,
         )
-        return Meeting(*answer)
+        return Assignment(*answer)
 
     def connect(
-        self, meeting: Meeting, worker: int, groups: Sequence[np.ndarray], backend: str = "gloo"
+        self,
+        assignment: Assignment,
+        worker: int,
+        groups: Sequence[np.ndarray],
+        backend: str = "gloo",
     ) -> tuple[dist.ProcessGroup, dist.ProcessGroup | None] | None:
         """A process group of all members, and one of the `worker`'s own of the `groups`.
 
         None if the workers cannot connect.
         """
-        rank, n, self._unreachable = meeting.members.index(worker), len(meeting.members), {}
-        patience = timedelta(seconds=(CONNECT_S + n / 10) * 2**meeting.attempt)
+        rank, n, self._unreachable = assignment.members.index(worker), len(assignment.members), {}
+        patience = timedelta(seconds=(CONNECT_S + n / 10) * 2**assignment.attempt)
         self._tries_until = time.monotonic() + GLOO_FACTOR * patience.total_seconds()
-        place, self._on_gpus = self.store_of(meeting), []
+        place, self._on_gpus = self.store_of(assignment), []
         self._connections = OwnSockets()
         if self._port is None:
             self._port = listen(self._address)
@@ -171,13 +180,13 @@ class Meetings:
             return everyone, own
         except (RuntimeError, TimeoutError) as error:
             log.info("Could not connect to the other workers: %s", error)
-            self._find_unreachable(meeting, place)
+            self._find_unreachable(assignment, place)
             return None
 
-    def _find_unreachable(self, meeting: Meeting, place: dist.Store) -> None:
+    def _find_unreachable(self, assignment: Assignment, place: dist.Store) -> None:
         """Test the way to each other worker that has tried to connect."""
         ports = {}
-        for rank, worker in enumerate(meeting.members):
+        for rank, worker in enumerate(assignment.members):
             if place.check([key := f"port/{rank}"]):
                 port, _, address = place.get(key).decode().partition(" ")
                 ports[worker] = address, int(port)
@@ -185,28 +194,28 @@ class Meetings:
             reasons = zip(ports, pool.map(why_unreachable, ports.values()), strict=True)
             self._unreachable = {worker: why for worker, why in reasons if why is not None}
 
-    def store_of(self, meeting: Meeting) -> dist.Store:
+    def store_of(self, assignment: Assignment) -> dist.Store:
         """Where this process meets the same part of the other workers."""
-        return dist.PrefixStore(f"meeting/{meeting.number}/{self._part}", self._store)
+        return dist.PrefixStore(f"meeting/{assignment.number}/{self._part}", self._store)
 
-    def say_joined(self) -> None:
+    def report_joined(self) -> None:
         """Tell the driver that this worker has the state of the others."""
-        self._line.say(kind="joined")
+        self._channel.send(kind="joined")
 
-    def begin(self, meeting: Meeting) -> None:
+    def begin(self, assignment: Assignment) -> None:
         """Go on with the workers of this meeting, and notice if the driver ends it.
 
         If one of them is lost, close the connections, because others may be waiting for it.
         """
-        number, connections, on_gpus = meeting.number, self._connections, self._on_gpus
-        self.number, self._members, self._tries_until = number, meeting.members, 0.0
+        number, connections, on_gpus = assignment.number, self._connections, self._on_gpus
+        self.number, self._members, self._tries_until = number, assignment.members, 0.0
 
         def wait() -> None:
             with suppress(RuntimeError):  # the driver has ended
                 self._alerts.wait([ending_key(number)], timedelta(days=30))
                 self._ended = max(self._ended, number)
                 while self.number == number:
-                    if self._alerts.check([loss_key(number)]):
+                    if self._alerts.check([failure_key(number)]):
                         self._lost = number
                         break
                     time.sleep(0.2)
@@ -217,11 +226,11 @@ class Meetings:
         threading.Thread(target=wait, name="decentral-alerts", daemon=True).start()
 
 
-def ending_key(meeting: int) -> str:
+def ending_key(assignment: int) -> str:
     """What the driver sets if the workers of a meeting are to meet again."""
-    return f"meeting/{meeting}/ends"
+    return f"meeting/{assignment}/ends"
 
 
-def loss_key(meeting: int) -> str:
+def failure_key(assignment: int) -> str:
     """What it sets, after that, if one of them is lost."""
-    return f"meeting/{meeting}/lost"
+    return f"meeting/{assignment}/lost"

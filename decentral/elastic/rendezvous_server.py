@@ -11,7 +11,7 @@ from typing import Any, Generic, NamedTuple, TypeVar
 import torch.distributed as dist
 
 from decentral.elastic.control_channel import Inbox
-from decentral.elastic.rendezvous import Meeting, ending_key, loss_key
+from decentral.elastic.rendezvous import Assignment, ending_key, failure_key
 from decentral.errors import WorkerError
 
 OVERDUE_S = 10.0  # that a worker has at least to come to a meeting
@@ -21,21 +21,21 @@ OVERDUE_S = 10.0  # that a worker has at least to come to a meeting
 class Participant:
     """A worker, as the driver sees it.
 
-    life: differs between workers that had the same number.
+    incarnation: differs between workers that had the same number.
     asks: what its processes say that wait for a meeting.
     has_state: whether it has met the others.
     node, pid: where its first process runs.
     until: when it must have caught up with the others, if it was told to do so.
-    rests: whether it has finished what the driver has asked for, and waits for the next call.
+    is_idle: whether it has finished what the driver has asked for, and waits for the next call.
     """
 
     worker: int
-    life: str
+    incarnation: str
     processes: int = 1
     asks: dict[int, dict[str, Any]] = field(default_factory=dict)
     has_state: bool = False
     has_finished: bool = False
-    rests: bool = False
+    is_idle: bool = False
     until: float | None = None
     node: str = ""
     pid: int = 0
@@ -57,7 +57,7 @@ class Participant:
 G = TypeVar("G", bound=Participant)
 
 
-class Reunion(NamedTuple):
+class RendezvousResult(NamedTuple):
     """A meeting whose workers have all connected.
 
     new: those who have joined.
@@ -72,7 +72,7 @@ class Reunion(NamedTuple):
     failures: list[tuple[int, dict[str, Any]]]
 
 
-class Organizer(Generic[G]):
+class RendezvousServer(Generic[G]):
     """Lets the `participants` meet, by the number of the worker, through `store`.
 
     expected: how many workers the first meeting has. `awaited`: those that the next one must have.
@@ -81,16 +81,16 @@ class Organizer(Generic[G]):
     has_ended: whether the workers are to meet again.
     """
 
-    def __init__(self, store: dist.Store, expected: int, tell: Callable[[Reunion], None]):
+    def __init__(self, store: dist.Store, expected: int, tell: Callable[[RendezvousResult], None]):
         self.participants: dict[int, G] = {}
         self.step, self.stops, self.has_stopped = 0, False, False
         self._store, self._inbox = store, Inbox(store)
         self._expected, self._tell = expected, tell
-        self._reunion = Reunion(0, 0.0, (), (), [])
+        self._result = RendezvousResult(0, 0.0, (), (), [])
         self._connecting: set[int] = set()  # its members that have not connected yet
         self._failures: list[tuple[int, dict[str, Any]]] = []  # since the last one
         self._arrived: set[int] = set()  # since the last one
-        self._meeting = 0  # the number of the last one
+        self._generation = 0  # the number of the last one
         self.has_ended = True
         self.awaited: set[int] = set()
         self._attempt = 0
@@ -99,7 +99,7 @@ class Organizer(Generic[G]):
     def read(self) -> Iterator[tuple[G, dict[str, Any]]]:
         """The new messages that are not about meetings, with who has sent each."""
         senders = {
-            f"{participant.life}/{process}": (participant, process)
+            f"{participant.incarnation}/{process}": (participant, process)
             for participant in self.participants.values()
             for process in range(participant.processes)
         }
@@ -120,11 +120,11 @@ class Organizer(Generic[G]):
                     self._connecting.remove(participant.worker)
                     if not self._connecting:
                         self._failures, self._arrived = [], set()
-                        self._tell(self._reunion)
+                        self._tell(self._result)
             else:
                 yield participant, message
 
-    def arrange_meeting(self) -> dict[int, str]:
+    def complete_rendezvous(self) -> dict[int, str]:
         """If all workers wait, tell them who trains together from now on.
 
         Returns the workers that cannot take part, because their node and another one cannot reach
@@ -150,38 +150,38 @@ class Organizer(Generic[G]):
         elif not here:
             return {}
         if coming:
-            self.end_meeting()
-        if not all(participant.is_waiting or participant.rests for participant in here):
+            self.request_rendezvous()
+        if not all(participant.is_waiting or participant.is_idle for participant in here):
             return {}
         if apart := self._apart(
             [participant for participant in (*here, *coming) if participant.is_waiting]
         ):
             return apart
-        rests = any(
-            participant.rests for participant in here
+        is_idle = any(
+            participant.is_idle for participant in here
         )  # then the others have nothing left to do
         here = [participant for participant in here if participant.is_waiting]
         step = max((participant.step for participant in here), default=0)
-        behind = [participant for participant in here if participant.step < step or rests]
+        behind = [participant for participant in here if participant.step < step or is_idle]
         usual_s = max((participant.asks[0]["usual_s"] for participant in here), default=0.0)
-        if rests and behind:
-            self.end_meeting()  # so that they are not missed in what comes next
+        if is_idle and behind:
+            self.request_rendezvous()  # so that they are not missed in what comes next
         for participant in behind:
-            self._answer(participant, Meeting(step))
+            self._answer(participant, Assignment(step))
             participant.until = time.monotonic() + OVERDUE_S + usual_s
         if behind or not here:
             return {}
         asks = [ask for participant in here for ask in participant.asks.values()]
         new = coming if all(ask["may_join"] for ask in asks) else []
-        self.end_meeting()
-        self._attempt = self._attempt + 1 if step == self.step and self._meeting else 0
-        self._meeting, self.has_ended, self.step = self._meeting + 1, False, step
+        self.request_rendezvous()
+        self._attempt = self._attempt + 1 if step == self.step and self._generation else 0
+        self._generation, self.has_ended, self.step = self._generation + 1, False, step
         self.awaited = set()
         together = sorted([*here, *new], key=lambda participant: participant.worker)
         members = tuple(participant.worker for participant in together)
-        meeting = Meeting(
+        assignment = Assignment(
             step,
-            self._meeting,
+            self._generation,
             members,
             tuple(participant.worker for participant in new),
             any(ask["averages"] for ask in asks),
@@ -190,12 +190,12 @@ class Organizer(Generic[G]):
         )
         self.has_stopped = self.stops
         since = min(ask["since"] for ask in asks)
-        self._arrived = (self._arrived | {*meeting.new}) & {*members}
+        self._arrived = (self._arrived | {*assignment.new}) & {*members}
         new = tuple(sorted(self._arrived))
-        self._reunion = Reunion(step, since, members, new, self._failures)
+        self._result = RendezvousResult(step, since, members, new, self._failures)
         self._connecting = {*members}
         for participant in together:
-            self._answer(participant, meeting)
+            self._answer(participant, assignment)
         return {}
 
     def _apart(self, participants: Sequence[G]) -> dict[int, str]:
@@ -232,16 +232,16 @@ class Organizer(Generic[G]):
         """Close the store, after `disconnect`. Workers that wait there would print an error."""
         del self._store, self._inbox
 
-    def _answer(self, participant: G, meeting: Meeting) -> None:
+    def _answer(self, participant: G, assignment: Assignment) -> None:
         participant.asks.clear()
         for process in range(participant.processes):
-            self._inbox.answer(f"{participant.life}/{process}", meeting)
+            self._inbox.answer(f"{participant.incarnation}/{process}", assignment)
 
-    def end_meeting(self) -> None:
+    def request_rendezvous(self) -> None:
         """Let the workers meet after their next exchange."""
         if not self.has_ended:
             self.has_ended = True
-            self._store.set(ending_key(self._meeting), "")
+            self._store.set(ending_key(self._generation), "")
 
     def lose(self, participant: G) -> None:
         """Forget a worker. The others meet at once, if it was one of them."""
@@ -252,8 +252,8 @@ class Organizer(Generic[G]):
 
     def disconnect(self) -> None:
         """Close the connections of all workers, for some may be waiting for one that is gone."""
-        self.end_meeting()
-        self._store.set(loss_key(self._meeting), "")
+        self.request_rendezvous()
+        self._store.set(failure_key(self._generation), "")
 
     def overdue(self) -> list[tuple[G, float]]:
         """The workers that do not come, though others wait longer than they may, and for how many
@@ -264,7 +264,7 @@ class Organizer(Generic[G]):
             return []
         now, since = time.monotonic(), min(ask["since"] for ask in asks)
         end = min(ask["since"] + OVERDUE_S + ask["patience_s"] for ask in asks)
-        late = [g for g in here if not (g.is_waiting or g.has_finished or g.rests)]
+        late = [g for g in here if not (g.is_waiting or g.has_finished or g.is_idle)]
         return [
             (participant, now - since) for participant in late if now > (participant.until or end)
         ]

@@ -40,7 +40,7 @@ def mean_of_workers(replica: Replica | AsynchronousReplica, step: int) -> tuple[
     return mean(replica.x), replica.buffer_averages.mean(replica.buffers, mean, comm.n)
 
 
-def averaged_figures(
+def averaged_metrics(
     model: FlatModel, experiment: Experiment, x: Tensor, buffers: Tensor
 ) -> dict[str, float]:
     """The columns of a record for the averaged model, x [D] and buffers [B].
@@ -66,7 +66,7 @@ def evaluate(
     data = task.test if held_out is None else task.train
     assert data is not None, "without a test set, there are samples `held_out`"
     samples = torch.arange(length(data)) if held_out is None else held_out
-    names = ["loss", *task.figures]
+    names = ["loss", *task.all_metrics]
     found = means(model, task, names, data, samples, x.unsqueeze(0), buffers.unsqueeze(0))
     return dict(zip(names, found[:, 0].tolist(), strict=True))
 

@@ -18,7 +18,7 @@ from decentral.tasks.own_test import samples_of_worker
 from decentral.training.flat_model import FlatModel
 
 
-def own_figures(
+def own_metrics(
     model: FlatModel, experiment: Experiment, x: Tensor, buffers: Tensor, workers: Sequence[int]
 ) -> dict[str, list[float]]:
     """The `workers`, and a number for each of them: `eval_loss`, `eval_accuracy` and so on, on the
@@ -30,7 +30,7 @@ def own_figures(
     task = experiment.task
     if task.test is None:
         return {}
-    names = ["loss", *task.figures]
+    names = ["loss", *task.all_metrics]
     every = math.ceil(length(task.test) / samples_of_worker(experiment.config))
     found = evaluate_workers(model, task, x, buffers, workers, every)
     figures: dict[str, list[float]] = {"workers": [*workers]}
@@ -72,7 +72,7 @@ def evaluate_workers(
     assert task.test is not None, "the caller has checked it"
     samples = length(task.test)
     first = torch.tensor(workers) % every
-    names = ["loss", *task.figures]
+    names = ["loss", *task.all_metrics]
     found = torch.empty(len(names), len(x), dtype=torch.float64)
     for start in first.unique().tolist():
         rows = (first == start).nonzero().flatten().to(x.device)

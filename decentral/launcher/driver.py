@@ -8,7 +8,7 @@ import ray
 
 from decentral.cluster.fork_server import LAUNCHED
 from decentral.cluster.ray_cluster import connect, workers_to_start
-from decentral.cluster.worker_group import Crew, Island, needs_of
+from decentral.cluster.worker_group import WorkerGroup, WorkerHandle, needs_of
 from decentral.launcher.process import train
 from decentral.launcher.records import Records
 from decentral.launcher.request import Request, naming_arguments
@@ -35,12 +35,14 @@ class Driver:
             remedy = "continue from the last checkpoint with resume" if saves else ""
             function = ray.put(self._function)
 
-            def begin(island: Island) -> None:
-                island.is_last = True
-                island.call(train, function, self._request)
+            def begin(handle: WorkerHandle) -> None:
+                handle.is_last = True
+                handle.call(train, function, self._request)
 
-            self._crew = Crew(needs_of(config), expected, begin, say, lambda: remedy, stays)
-            stack.callback(self._crew.close)
+            self._worker_group = WorkerGroup(
+                needs_of(config), expected, begin, say, lambda: remedy, stays
+            )
+            stack.callback(self._worker_group.close)
             self._stack = stack.pop_all()
         return self
 
@@ -49,7 +51,7 @@ class Driver:
 
     def run(self) -> list[Any]:
         """Run to the end: what the first process of each worker returned, by worker."""
-        crew, status, error = self._crew, "failed", {}
+        worker_group, status, error = self._worker_group, "failed", {}
         try:
             self._run()
             status = "done"
@@ -60,26 +62,28 @@ class Driver:
             error = {"error": str(raised)}
             raise
         finally:
-            self._records.close(status, crew.failures, crew.absent, **error)
+            self._records.close(status, worker_group.failures, worker_group.absent, **error)
             self._watcher.end()
         return [self._results[worker] for worker in sorted(self._results)]
 
     def _run(self) -> None:
-        crew, organizer = self._crew, self._crew.organizer
+        worker_group, server = self._worker_group, self._worker_group.server
         for worker in range(self._request.config.workers):
-            crew.start(worker)
+            worker_group.start(worker)
         while not self._is_done():
-            organizer.stops = organizer.stops or self._wants_stop()
-            for island, message in crew.turn():
+            server.stops = server.stops or self._wants_stop()
+            for handle, message in worker_group.turn():
                 kind = message.pop("kind")
                 if kind == "begin":
-                    self._records.begin(island.life, **message)
+                    self._records.begin(handle.incarnation, **message)
                 else:
-                    self._records.add(island.life, **message)
-            members = [island.life for island in crew.workers.values() if island.has_state]
-            self._records.write(members, crew.absent)
-        if organizer.has_stopped:
-            raise KeyboardInterrupt(f"stopped after step {organizer.step}")
+                    self._records.add(handle.incarnation, **message)
+            members = [
+                handle.incarnation for handle in worker_group.workers.values() if handle.has_state
+            ]
+            self._records.write(members, worker_group.absent)
+        if server.has_stopped:
+            raise KeyboardInterrupt(f"stopped after step {server.step}")
 
     def _wants_stop(self) -> bool:
         """Whether workers stop when they meet; raises KeyboardInterrupt if nothing is saved."""
@@ -87,14 +91,14 @@ class Driver:
             return False
         if self._request.out is None:
             raise KeyboardInterrupt
-        self._crew.organizer.end_meeting()
+        self._worker_group.server.request_rendezvous()
         return True
 
     def _is_done(self) -> bool:
         """Whether all have finished, but for workers that were about to join."""
-        islands = self._crew.workers.values()
-        for island in islands:
-            if 0 in island.answers:
-                self._results[island.worker] = island.answers[0]
-        trained = [island for island in islands if island.has_state] or islands
-        return all(island.has_finished for island in trained)
+        handles = self._worker_group.workers.values()
+        for handle in handles:
+            if 0 in handle.answers:
+                self._results[handle.worker] = handle.answers[0]
+        trained = [handle for handle in handles if handle.has_state] or handles
+        return all(handle.has_finished for handle in trained)

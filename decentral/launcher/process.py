@@ -16,7 +16,7 @@ def train(process: Process, function: Callable[[Worker], Any], request: Request)
     """What the user's function returns."""
     config = request.config
     torch.manual_seed(int(hash64(config.seed, process.number)))
-    line, meetings = process.connect()
+    channel, rendezvous = process.connect()
     processes = config.ray.processes(config.workers)
-    launched = Launched.current = Launched(process.number, processes, line, meetings)
+    launched = Launched.current = Launched(process.number, processes, channel, rendezvous)
     return function(Worker(request, launched, process.place.process, process.device))

@@ -33,7 +33,7 @@ class Records:
 
     def begin(
         self,
-        life: str,
+        incarnation: str,
         step: int,
         steps: int,
         sent: int,
@@ -44,7 +44,7 @@ class Records:
 
         chosen: what its loop has chosen, by the key of a config.
         """
-        self._sent_at_start.setdefault(life, sent)
+        self._sent_at_start.setdefault(incarnation, sent)
         is_first = self._step < 0
         if not is_first and steps <= self.config.steps:
             return
@@ -63,11 +63,11 @@ class Records:
         self._loggers = Loggers(build(self.config, self._out), self._watcher.say)
         self._loggers.start(step)
 
-    def add(self, life: str, step: int, sent: int, values: Mapping[str, float]) -> None:
+    def add(self, incarnation: str, step: int, sent: int, values: Mapping[str, float]) -> None:
         """What a worker has logged at a step, and how many bytes it had sent by then."""
         if step > self._step:  # a worker that was behind may be late
-            _, others = self._logged.setdefault(step, {}).get(life, (0, {}))
-            self._logged[step][life] = sent, {**others, **values}
+            _, others = self._logged.setdefault(step, {}).get(incarnation, (0, {}))
+            self._logged[step][incarnation] = sent, {**others, **values}
 
     def write(self, members: Collection[str], absent: Mapping[str, int]) -> None:
         """Write the steps that all members have logged.
@@ -116,7 +116,7 @@ class Records:
         sent_by_gone = max(0, self._recorded_at_start - sum(self._sent_at_start.values()))
         for step in sorted(step for step in self._logged if step <= newest):
             self._step, of = step, self._logged.pop(step)
-            self._sent |= {life: sent for life, (sent, _) in of.items()}
+            self._sent |= {incarnation: sent for incarnation, (sent, _) in of.items()}
             record: Record = {"step": step}
             for name in dict.fromkeys(name for _, values in of.values() for name in values):
                 numbers = [values[name] for _, values in of.values() if name in values]

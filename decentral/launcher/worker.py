@@ -100,7 +100,7 @@ class Worker:
         self._count_bytes(optimizer)
         if self.process == 0:
             about = describe(optimizer) | {"sent": self._sent}
-            self._launched.line.say(kind="begin", step=optimizer.steps, steps=steps, **about)
+            self._launched.channel.send(kind="begin", step=optimizer.steps, steps=steps, **about)
         batches, idle = source.batches(self._drawn + own, stride, config.seed), 0
         while optimizer.steps < steps and not optimizer.stops:
             step = optimizer.steps
@@ -148,10 +148,10 @@ class Worker:
         values = {"lr": lr} | ({} if period is None else {"period": period}) | self._logged
         self._logged, step = {}, optimizer.steps
         numbers = {name: float(value) for name, value in values.items()}
-        self._launched.line.say(kind="log", step=step, sent=self._sent, values=numbers)
+        self._launched.channel.send(kind="log", step=step, sent=self._sent, values=numbers)
 
     def _count_bytes(self, optimizer: LaunchedOptimizer) -> None:
-        self._sent = int(optimizer.islands.sum(torch.tensor(optimizer.bytes_sent)))
+        self._sent = int(optimizer.replica_groups.sum(torch.tensor(optimizer.bytes_sent)))
 
     def state_dict(self) -> dict[str, Any]:
         """Where the worker is in the data."""

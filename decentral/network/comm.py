@@ -68,7 +68,7 @@ def _dtype_of_sum(x: Tensor) -> torch.dtype:
     return torch.float32 if x.dtype == torch.float16 else accumulation_dtype(x.dtype)
 
 
-def mend(own: Tensor, total: Tensor, weight: Tensor) -> Tensor:
+def masked_average(own: Tensor, total: Tensor, weight: Tensor) -> Tensor:
     """What an average is without the numbers that are not finite.
 
     total: the weighted sum of the finite ones, and `weight`: the sum of their weights, element by
@@ -109,14 +109,14 @@ class Comm(ABC):
 
     left_out: the workers that a counted mean of all lacked, bool [...]; None if it lacked none. All
         workers know it.
-    mended: the workers whose own part a mix lacked. Only these know it.
+    masked: the workers whose own part a mix lacked. Only these know it.
     not_finite: for each of both, by row: the place of the first number that was not finite, and how
         many numbers the message had.
     """
 
     failure: PeerError | None = None
     left_out: Tensor | None = None
-    mended: Tensor | None = None
+    masked: Tensor | None = None
 
     def __init__(self, n: int, mixing: Mixing | None):
         self.n = n
@@ -199,7 +199,7 @@ class Comm(ABC):
         """
 
     @abstractmethod
-    def least(self, x: Tensor, step: int, counted: bool = True) -> Tensor:
+    def minimum(self, x: Tensor, step: int, counted: bool = True) -> Tensor:
         """min_j x_j, element by element, a new tensor that broadcasts against x."""
 
     # Messages from each worker to each other one, for sums of coded numbers.

@@ -2,7 +2,7 @@
 
 Messages pair up by their order alone. So a worker that is at another step, or that calls `averaged`
 while the others train, would average what does not belong together, without an error. `PeerComm`
-sends a `Meaning` ahead of the tensors, and compares it with those of other workers.
+sends a `Header` ahead of the tensors, and compares it with those of other workers.
 """
 
 from typing import NamedTuple
@@ -24,12 +24,12 @@ PURPOSES = {
     "save": "calls save()",
     "saving": "saves a checkpoint",
     "state": "shares its state with new workers",
-    "roll call": "is in `with optimizer.join()`",
+    "join": "is in `with optimizer.join()`",
 }
 _NAMES = [*PURPOSES]
 
 
-class Meaning(NamedTuple):
+class Header(NamedTuple):
     """
     step: the number of finished steps.
     purpose: a key of PURPOSES.
@@ -46,7 +46,7 @@ class Meaning(NamedTuple):
     def compare(self, received: Tensor, peer: int) -> None:
         """Raise UserError if worker `peer`, which has sent `received`, means something else."""
         step, purpose, parameters = received.tolist()
-        theirs = Meaning(step, _NAMES[purpose], parameters)
+        theirs = Header(step, _NAMES[purpose], parameters)
         if theirs == self or theirs.purpose == self.purpose == "save":
             return  # `save` compares the steps of all workers itself
         if theirs[:2] == self[:2]:
@@ -61,7 +61,7 @@ class Meaning(NamedTuple):
             " the first alone"
         )
         purposes = {self.purpose, theirs.purpose}
-        if "roll call" in purposes and "step" not in purposes:
+        if "join" in purposes and "step" not in purposes:
             remedy = (
                 "Workers run out of batches at different steps, so call averaged(), save() and the"
                 " like after the block"

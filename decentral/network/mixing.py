@@ -34,7 +34,8 @@ class Mixing:
     members: sorted ids, by default all. Row r of the topology is worker members[r].
     turn_steps: for how many steps each matrix of the topology's sequence is used.
     sender_keeps: the sender of a lost message keeps its weight, not the receiver.
-    mends: numbers that are not finite are left out, as lost messages are: see `mend` in comm.py.
+    masks_non_finite: numbers that are not finite are left out, as lost messages are: see
+        `masked_average` in comm.py.
     """
 
     def __init__(
@@ -44,9 +45,9 @@ class Mixing:
         members: Sequence[int] | None = None,
         turn_steps: int = 1,
         sender_keeps: bool = False,
-        mends: bool = False,
+        masks_non_finite: bool = False,
     ):
-        self.matrices, self.mends = topology.matrices, mends
+        self.matrices, self.masks_non_finite = topology.matrices, masks_non_finite
         self.delays = faults.delays if faults is not None else ()
         self._faults = faults
         self._ids = np.arange(topology.n) if members is None else np.array(members, dtype=np.int64)

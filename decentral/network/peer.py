@@ -26,11 +26,11 @@ from decentral.network.comm import (
     all_finite,
     all_reduce_bytes,
     identity,
-    mend,
+    masked_average,
     nbytes,
     summed_bytes,
 )
-from decentral.network.headers import Meaning
+from decentral.network.headers import Header
 from decentral.network.mixing import Mixing, PerMatrix
 from decentral.network.transport import Exchange, Transport, TransportError, ends
 from decentral.states import load_safely
@@ -82,7 +82,7 @@ class PeerComm(Comm):
         self._occasion = (-1, "", 0)  # step, purpose and call of the last exchange
         self._checks: dict[Partners, Callable[[], None]] = {}  # of that occasion
         self._own_group, self._on_any_process = own_group, on_any_process
-        self._mends = mixing is not None and mixing.mends
+        self._masks_non_finite = mixing is not None and mixing.masks_non_finite
         self._neighbours_in = PerMatrix(
             partial(_neighbours, rank=self.rank), mixing.matrices if mixing else ()
         )
@@ -147,7 +147,7 @@ class PeerComm(Comm):
         mixed = torch.mul(own, own_weight, out=into)
         for weight, theirs in terms:
             mixed.add_(theirs.to(own.device, non_blocking=True), alpha=weight)
-        if not self._mends or all_finite(mixed):
+        if not self._masks_non_finite or all_finite(mixed):
             return mixed
         total, finite_weight = torch.zeros_like(own), torch.zeros_like(own)
         for weight, theirs in ((own_weight, own), *terms):
@@ -157,8 +157,8 @@ class PeerComm(Comm):
             finite_weight += weight * finite.to(own)
         if (~own.isfinite() & (finite_weight > 0)).any():
             self._note_not_finite(self.rank, own)
-            self.mended = torch.tensor(True, device=own.device)
-        return mend(own, total, finite_weight)
+            self.masked = torch.tensor(True, device=own.device)
+        return masked_average(own, total, finite_weight)
 
     def _mix_(
         self,
@@ -284,9 +284,9 @@ class PeerComm(Comm):
             would_wait_s = self.transport.timeout.next().total_seconds()
             self.failure = Left(self.rank, step, None, "the worker has left", would_wait_s)
 
-    def least(self, x: Tensor, step: int, counted: bool = True) -> Tensor:
+    def minimum(self, x: Tensor, step: int, counted: bool = True) -> Tensor:
         self._agree(step)
-        received = self._start(step, "everyone", self.transport.start_least, x)()
+        received = self._start(step, "everyone", self.transport.start_minimum, x)()
         if received is None:
             return x.clone()
         if counted:
@@ -405,18 +405,18 @@ class PeerComm(Comm):
         if known is not None:
             return known
         send_to, receive_from = self._partners(step, partners)
-        meaning = Meaning(step, self._purpose, self.parameters)
-        notice: Exchange | None = None
-        if (send_to or receive_from) and self.transport.notices is not None:
-            start = self.transport.start_notice
-            notice = self._unless_failed(step, start, meaning.encode(), send_to, receive_from)
+        header = Header(step, self._purpose, self.parameters)
+        in_flight: Exchange | None = None
+        if (send_to or receive_from) and self.transport.header_group is not None:
+            start = self.transport.start_header
+            in_flight = self._unless_failed(step, start, header.encode(), send_to, receive_from)
 
         def check() -> None:
-            nonlocal notice
-            exchange, notice = notice, None
+            nonlocal in_flight
+            exchange, in_flight = in_flight, None
             for number, peer in enumerate(receive_from if exchange else ()):
                 assert exchange is not None
-                meaning.compare(exchange.wait()[number], peer)
+                header.compare(exchange.wait()[number], peer)
 
         self._checks[partners] = check
         return check

@@ -19,7 +19,7 @@ from decentral.network.comm import (
     all_reduce_bytes,
     identity,
     is_finite,
-    mend,
+    masked_average,
     nbytes,
     summed_bytes,
 )
@@ -64,7 +64,7 @@ class StackedComm(Comm):
             x = decode(message).to(self._dtype)
             if self._mixing.delays:
                 return self._mix_late(x, step)
-            return self._mended(product, x) if self._must_mend(x) else product.of(x)
+            return self._masked(product, x) if self._must_mask(x) else product.of(x)
 
         return finish
 
@@ -74,7 +74,7 @@ class StackedComm(Comm):
                 self._mix_in_place(x, step)
                 return
             change = own.sub_(x)
-            if self._must_mend(x):  # of a model that is broken, no change is kept
+            if self._must_mask(x):  # of a model that is broken, no change is kept
                 change[~x.isfinite()] = 0
             change.add_(self.mix(x, step))
 
@@ -86,18 +86,18 @@ class StackedComm(Comm):
         if self._mixing.delays:
             x.copy_(self._mix_late(x.to(self._dtype), step))
             return
-        if self._must_mend(x):
-            x.copy_(self._mended(product, x.to(self._dtype)))
+        if self._must_mask(x):
+            x.copy_(self._masked(product, x.to(self._dtype)))
             return
         whole = self._needs_no_copy(x) and nbytes(x) <= WHOLE_BYTES
         for block in (x,) if whole else x.split(self._block_columns, dim=1):
             block.copy_(product.of(self._contiguous(block)))
 
-    def _must_mend(self, x: Tensor) -> bool:
+    def _must_mask(self, x: Tensor) -> bool:
         """Whether some of x is not finite, and the method allows to leave that out."""
-        return self._mixing.mends and not all_finite(x)
+        return self._mixing.masks_non_finite and not all_finite(x)
 
-    def _mended(self, product: Product, x: Tensor) -> Tensor:
+    def _masked(self, product: Product, x: Tensor) -> Tensor:
         """W x, without what is not finite."""
         finite = x.isfinite()
         total = product.of(torch.where(finite, x, 0))
@@ -106,8 +106,8 @@ class StackedComm(Comm):
         if broken.any():
             for worker in broken.nonzero().flatten().tolist():
                 self._note_not_finite(worker, x[worker])
-            self.mended = broken if self.mended is None else self.mended | broken
-        return mend(x, total, weight)
+            self.masked = broken if self.masked is None else self.masked | broken
+        return masked_average(x, total, weight)
 
     def _count_messages(self, message: Tensor, step: int) -> Product:
         """Count the messages of a step, and return the product with its W."""
@@ -197,7 +197,7 @@ class StackedComm(Comm):
     def mean_of_others(self, x: Tensor, new: Tensor) -> Tensor:
         return self._mean_of(x[~new], None)
 
-    def least(self, x: Tensor, step: int, counted: bool = True) -> Tensor:
+    def minimum(self, x: Tensor, step: int, counted: bool = True) -> Tensor:
         self._count_all_reduce(x, step, counted)
         return x.amin(dim=0, keepdim=True)
 

@@ -31,7 +31,7 @@ _in_flight: set["Exchange"] = set()
 Messages = Sequence[tuple[int, Tensor]]  # with the rank at the other end
 
 BLOCKING_WAIT = "TORCH_NCCL_BLOCKING_WAIT"
-NOTICE = 2**10  # the tag of notices; other messages have the number of their connection
+HEADER = 2**10  # the tag of notices; other messages have the number of their connection
 LEAST_BYTES = 2**14  # of a message that each of several connections carries
 
 
@@ -52,9 +52,9 @@ class _Kind(NamedTuple):
 
     @property
     def tag(self) -> int:
-        """The same on all workers; above `NOTICE`."""
+        """The same on all workers; above `HEADER`."""
         return (
-            2 * NOTICE + zlib.crc32(f"{[*self.shape]} {self.dtype} {self.pieces}".encode()) % 2**20
+            2 * HEADER + zlib.crc32(f"{[*self.shape]} {self.dtype} {self.pieces}".encode()) % 2**20
         )
 
 
@@ -71,8 +71,8 @@ class Transport:
     backend: of the group, where torch does not know it: see `open_group`.
     owns_group: whether only this transport uses the group, so that it may set the group's timeout.
         NCCL knows no other one for an all-reduce.
-    notices: a gloo group of the same processes, if `group` has NCCL alone, which sends nothing from
-        host memory. None if there is no such group, and so no `start_notice`.
+    header_group: a gloo group of the same processes, if `group` has NCCL alone, which sends nothing
+        from host memory. None if there is no such group, and so no `start_header`.
     """
 
     def __init__(
@@ -82,7 +82,7 @@ class Transport:
         timeout: AdaptiveTimeout | None = None,
         backend: str | None = None,
         owns_group: bool = False,
-        notices: dist.ProcessGroup | None = None,
+        header_group: dist.ProcessGroup | None = None,
     ):
         group = group or dist.group.WORLD
         assert group is not None, "torch.distributed is initialised"
@@ -94,7 +94,7 @@ class Transport:
         self._group: dist.ProcessGroup | None = group
         self._owns_group = owns_group
         self._connections = connections_of(group)
-        self.notices = group if sends_from_host(group) else notices
+        self.header_group = group if sends_from_host(group) else header_group
         on_gpu = self.device.type == "cuda"
         # Where no backend was named, torch chooses it by where the tensors are.
         self._in_host_memory = not on_gpu or (backend or dist.get_backend(group)) == "gloo"
@@ -153,23 +153,23 @@ class Transport:
         self._post(exchange, self.group.recv, [(peer, message)], kind)
         return exchange
 
-    def start_notice(
-        self, notice: Tensor, send_to: Sequence[int], receive_from: Sequence[int]
+    def start_header(
+        self, header: Tensor, send_to: Sequence[int], receive_from: Sequence[int]
     ) -> "Exchange":
         """Send a few numbers in host memory, and receive as many from others.
 
         `Exchange.wait` waits for one sender after the other.
         """
-        assert self.notices is not None, "the caller has checked it"
-        received = [torch.empty_like(notice) for _ in receive_from]
+        assert self.header_group is not None, "the caller has checked it"
+        received = [torch.empty_like(header) for _ in receive_from]
         exchange = Exchange(
-            self, received, [], self.timeout.next(), len(receive_from) or 1, is_notice=True
+            self, received, [], self.timeout.next(), len(receive_from) or 1, is_header=True
         )
         _in_flight.add(exchange)
         for number, (peer, answer) in enumerate(zip(receive_from, received, strict=True)):
-            exchange.add(number, peer, self.notices.recv, [answer], peer, NOTICE)
+            exchange.add(number, peer, self.header_group.recv, [answer], peer, HEADER)
         for peer in send_to:
-            exchange.add(-1, peer, self.notices.send, [notice], peer, NOTICE)
+            exchange.add(-1, peer, self.header_group.send, [header], peer, HEADER)
         return exchange
 
     def _post(
@@ -222,7 +222,7 @@ class Transport:
             total.zero_()
         return self._start_all_reduce(total, dist.ReduceOp.SUM, group or self.group, x.is_cuda)
 
-    def start_least(self, x: Tensor) -> "Exchange":
+    def start_minimum(self, x: Tensor) -> "Exchange":
         """Start to find the least of each number of x."""
         copy = self._copy(x, x.dtype)
         return self._start_all_reduce(copy, dist.ReduceOp.MIN, self.group, x.is_cuda)
@@ -283,7 +283,7 @@ class Transport:
     def close(self) -> None:
         """Forget the group: its connections close once nobody refers to it."""
         self.abandon_messages()
-        self._group = self.notices = None
+        self._group = self.header_group = None
 
     def abandon_messages(self) -> None:
         """Do not wait for the messages in flight."""
@@ -343,13 +343,13 @@ class Exchange:
         reusable: list[Tensor],
         timeout: timedelta | None = None,
         pieces: int = 1,
-        is_notice: bool = False,
+        is_header: bool = False,
     ):
         # Those of each piece that is still in flight, with the peer; None: several.
         self.works: list[list[tuple[int | None, dist.Work]]] = [[] for _ in range(pieces)]
         self.transport, self._timeout, self._waits = transport, timeout, False
         self.received, self._reusable = received, reusable
-        self._is_notice = is_notice  # the timeout of the exchange that follows counts this one too
+        self._is_header = is_header  # the timeout of the exchange that follows counts this one too
 
     def add(
         self,
@@ -372,7 +372,7 @@ class Exchange:
         default, a message is one piece. See also `Transport.to_device`.
         """
         transport = self.transport
-        if not self._waits and not self._is_notice:
+        if not self._waits and not self._is_header:
             self._waits = True
             transport.timeout.start_waiting()
         while self.works[0]:
@@ -385,7 +385,7 @@ class Exchange:
         del self.works[0]
         if not self.works:
             _in_flight.discard(self)
-            if not self._is_notice:
+            if not self._is_header:
                 transport.timeout.end_exchange()
             transport.reuse(*self._reusable)
             # Whoever keeps this exchange need not keep what it has received.

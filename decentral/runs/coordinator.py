@@ -128,8 +128,8 @@ class Coordinator:
     def _run_segment(self, segment: Segment) -> tuple[Segment, Report]:
         """Run a segment: with its events, if the method is asynchronous, and its report."""
         if self._queue is not None:
-            moments = self._queue.run(segment.stop, together=segment.global_average)
-            segment = replace(segment, moments=moments)
+            async_events = self._queue.run(segment.stop, together=segment.global_average)
+            segment = replace(segment, async_events=async_events)
         report = self._engine.run(segment, tuple(self._segments))
         self._count(segment.start, report)
         return segment, report

@@ -67,7 +67,7 @@ class Engine(Protocol):
         return []
 
     def evaluate(self) -> tuple[dict[str, float], dict[str, list[float]]]:
-        """The `averaged_figures` of the averaged model, and the `own_figures` of the members."""
+        """The `averaged_metrics` of the averaged model, and the `own_metrics` of the members."""
         ...
 
     def diagnose(self, step: int) -> dict[str, float]:

@@ -116,7 +116,7 @@ def _try_metrics(experiment: Experiment, model: FlatModel) -> None:
         batch = fetch(task.test, torch.arange(count))
     batch = model.cast(batch)
     model.module.eval()
-    for metric in task.figures:
+    for metric in task.all_metrics:
         try:
             with torch.no_grad():
                 value = task.compute(model.module, batch, [metric])[0]

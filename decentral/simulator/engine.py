@@ -10,9 +10,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from decentral.evaluation.averaged_model import averaged_buffers, averaged_figures, mean_of_workers
+from decentral.evaluation.averaged_model import averaged_buffers, averaged_metrics, mean_of_workers
 from decentral.evaluation.diagnostics import diagnostics_of
-from decentral.evaluation.own_models import own_figures
+from decentral.evaluation.own_models import own_metrics
 from decentral.experiment import Experiment
 from decentral.network.comm import consecutive_groups
 from decentral.network.stacked import StackedComm
@@ -144,17 +144,17 @@ class Simulator(Engine):
     def evaluate(self) -> tuple[dict[str, float], dict[str, list[float]]]:
         with self._using_threads():
             mean = self._mean()
-            values = averaged_figures(self._gradient.model_of(0), self._experiment, *mean)
-            return values, self._own_figures()
+            values = averaged_metrics(self._gradient.model_of(0), self._experiment, *mean)
+            return values, self._own_metrics()
 
-    def _own_figures(self) -> dict[str, list[float]]:
+    def _own_metrics(self) -> dict[str, list[float]]:
         """Evaluate the workers' own models: together, unless their modules differ."""
         n, figures = len(self.members), defaultdict(list)
         at_once = n if self._gradient.is_uniform else 1
         for row in range(0, n, at_once):
             model, rows = self._gradient.model_of(row), slice(row, row + at_once)
             own = self.replica.x[rows], self.replica.buffers[rows], self.members[rows]
-            for name, values in own_figures(model, self._experiment, *own).items():
+            for name, values in own_metrics(model, self._experiment, *own).items():
                 figures[name] += values
         return dict(figures)
 

@@ -11,7 +11,7 @@ from decentral.counter_random import hash64
 from decentral.sites.files import Change
 from decentral.sites.outer import OuterModel, OwnPart, Plan
 from decentral.training.asynchronous import AsynchronousRule, OwnModel, StackedReplicas
-from decentral.training.segment import Moment
+from decentral.training.segment import AsyncEvent
 
 
 class Alone(AsynchronousRule):
@@ -56,8 +56,8 @@ class SiteReplicas(StackedReplicas):
         """The newest outer model, [D]."""
         return torch.cat([part.phi for part in self._outer]).to(self.x.device)
 
-    def exchange(self, moment: Moment) -> None:
-        kind, worker, part, _, number = moment
+    def exchange(self, event: AsyncEvent) -> None:
+        kind, worker, part, _, number = event
         if kind == "send":
             self._send(worker, part, number)
         elif kind == "count":

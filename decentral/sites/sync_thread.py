@@ -35,7 +35,7 @@ class Skipped(NamedTuple):
     model: dict[str, Tensor]
 
 
-class Courier:
+class SyncThread:
     """Of one site.
 
     numbers: the round that each part of the model is in. Each has rounds of its own.

@@ -20,7 +20,7 @@ Data: TypeAlias = Dataset[Any] | tuple[Tensor, ...]
 The last part of a sample is the target, and the others are the model's inputs. A loss that takes
 the model itself may use the parts otherwise."""
 
-Figure: TypeAlias = Callable[..., Tensor]
+Metric: TypeAlias = Callable[..., Tensor]
 """A loss or a metric, the mean over a batch, as a scalar. It is a function (output, target), where
 output = model(*inputs). If its first parameter is called `model`, it is a function (model, batch),
 where the batch has a tensor for each part of a sample."""
@@ -53,13 +53,13 @@ class Task:
     """
 
     model: nn.Module
-    loss: Figure
+    loss: Metric
     train: Data
     test: Data | None = None
     shards: Sequence[Tensor] | None = None
-    accuracy: Figure | None = None
+    accuracy: Metric | None = None
     optimum: Tensor | None = None
-    metrics: Mapping[str, Figure] = field(default_factory=dict)
+    metrics: Mapping[str, Metric] = field(default_factory=dict)
     test_shards: Sequence[Tensor] | None = None
     take_model: frozenset[str] = field(init=False, repr=False)
     """Which of `loss`, `accuracy` and the metrics take the model itself."""
@@ -84,7 +84,7 @@ class Task:
                     " _workers, and is not loss or accuracy, which a task has already; got"
                     f" {name!r}"
                 )
-        figures = {"loss": self.loss, **self.figures}
+        figures = {"loss": self.loss, **self.all_metrics}
         self.take_model = frozenset(name for name in figures if _takes_model(figures[name]))
         if len(self.take_model) < len(figures):
             for data in (self.train, self.test):
@@ -95,7 +95,7 @@ class Task:
                     )
 
     @property
-    def figures(self) -> dict[str, Figure]:
+    def all_metrics(self) -> dict[str, Metric]:
         """What is evaluated besides the loss: accuracy, if there is one, and `metrics`."""
         own = {} if self.accuracy is None else {"accuracy": self.accuracy}
         return own | dict(self.metrics)
@@ -105,19 +105,19 @@ class Task:
         model: Callable[..., Any],
         batch: Sequence[Tensor],
         names: Sequence[str] = ("loss",),
-        instead: Mapping[str, Figure] | None = None,
+        instead: Mapping[str, Metric] | None = None,
     ) -> list[Tensor]:
         """The loss, or the `figures` with these names, of a batch. The model runs once for all that
         take its output. `instead`: functions that replace some of the figures."""
         *inputs, target = batch
         output, found = None, []
         for name in names:
-            figure = self.loss if name == "loss" else (self.figures | dict(instead or {}))[name]
+            metric = self.loss if name == "loss" else (self.all_metrics | dict(instead or {}))[name]
             if name in self.take_model:
-                found.append(figure(model, tuple(batch)))
+                found.append(metric(model, tuple(batch)))
             else:
                 output = model(*inputs) if output is None else output
-                found.append(figure(output, target))
+                found.append(metric(output, target))
         return found
 
     def evaluate(
@@ -148,10 +148,10 @@ class Task:
         return torch.stack(pairs, dim=1)
 
 
-def _takes_model(figure: Figure) -> bool:
+def _takes_model(metric: Metric) -> bool:
     """Whether it is a function (model, batch), and not (output, target)."""
     try:
-        return next(iter(inspect.signature(figure).parameters), None) == "model"
+        return next(iter(inspect.signature(metric).parameters), None) == "model"
     except (TypeError, ValueError):  # some functions written in C have no signature
         return False
 

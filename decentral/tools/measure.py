@@ -20,7 +20,7 @@ import networkx as nx
 import torch
 from rich.table import Table
 
-from decentral.cluster.worker import Member
+from decentral.cluster.worker import ClusterWorker
 from decentral.config.reading import load
 from decentral.config.schema import Config
 from decentral.errors import UserError
@@ -216,7 +216,7 @@ def tournament(players: Sequence[int]) -> list[Pairs]:
     return rounds
 
 
-def _step_s(worker: Member) -> float:
+def _step_s(worker: ClusterWorker) -> float:
     """Seconds of a step. This and the next three run on all workers at the same time."""
     steps, began = [worker.step_seconds()], time.perf_counter()
     while time.perf_counter() - began < COMPUTE_S:
@@ -224,20 +224,20 @@ def _step_s(worker: Member) -> float:
     return statistics.median(steps)
 
 
-def _distances(worker: Member) -> dict[str, tuple[float, float]]:
+def _distances(worker: ClusterWorker) -> dict[str, tuple[float, float]]:
     """To the address of each other node: seconds of a round trip, and the bytes per second that one
     connection carries at most. Empty where the system does not say."""
     seconds, buffer = worker.round_trips(), send_buffer()
     return {there: (s, carried(s, buffer)) for there, s in seconds.items() if s > 0}
 
 
-def _links(worker: Member, pairs: Pairs, seconds: float) -> dict[Pair, tuple[float, float]]:
+def _links(worker: ClusterWorker, pairs: Pairs, seconds: float) -> dict[Pair, tuple[float, float]]:
     """The `link` of each pair to which the worker belongs."""
     comm = worker.new_comm()  # a new one, because it keeps buffers of all sizes that it received
     return {pair: link(comm, sum(pair) - comm.rank, seconds) for pair in pairs if comm.rank in pair}
 
 
-def _all_reduce(worker: Member, seconds: float) -> float:
+def _all_reduce(worker: ClusterWorker, seconds: float) -> float:
     return all_reduce(worker.new_comm(), seconds)
 
 

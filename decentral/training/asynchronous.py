@@ -21,7 +21,7 @@ from decentral.training.buffer_averages import BufferAverages, with_change
 from decentral.training.interfaces import Gradient
 from decentral.training.measurements import Measurements
 from decentral.training.rule import Rule
-from decentral.training.segment import Moment, Report, Segment
+from decentral.training.segment import AsyncEvent, Report, Segment
 
 if TYPE_CHECKING:
     from decentral.simulator.stacked_gradient import StackedGradient
@@ -263,20 +263,20 @@ class StackedReplicas(AsynchronousReplica):
 
     def run(self, segment: Segment) -> Report:
         with torch.no_grad():
-            for moment in segment.moments:
-                if moment.kind == "start":
-                    self._begin(moment.worker)
-                elif moment.kind == "finish":
-                    self._finish(moment)
+            for event in segment.async_events:
+                if event.kind == "start":
+                    self._begin(event.worker)
+                elif event.kind == "finish":
+                    self._finish(event)
                 else:
-                    self.exchange(moment)
+                    self.exchange(event)
         return self.report(segment)
 
-    def exchange(self, moment: Moment) -> None:
+    def exchange(self, event: AsyncEvent) -> None:
         """Let two workers meet, or part."""
-        _, worker, other, time, _ = moment
+        _, worker, other, time, _ = event
         own = self._own[worker]
-        if moment.kind == "meet":
+        if event.kind == "meet":
             pair = self.message(own), self.message(self._own[other])
             self._differences[worker] = self.comm.difference(*pair)
             return
@@ -290,15 +290,15 @@ class StackedReplicas(AsynchronousReplica):
         gradient.buffers[worker] = self._before[worker] = own.buffers
         self._waiting.append(worker)
 
-    def _finish(self, moment: Moment) -> None:
-        gradient, worker = self._gradient, moment.worker
+    def _finish(self, event: AsyncEvent) -> None:
+        gradient, worker = self._gradient, event.worker
         if worker in self._waiting:
             losses = gradient.for_workers(self._waiting, self._finished[self._waiting].tolist())
             self._losses[self._waiting] = losses.to(self._losses)
             self._waiting.clear()
         buffers = self._before[worker], gradient.buffers[worker]
         value, loss = gradient.value[worker], self._losses[worker]
-        self.finish(worker, loss, value, buffers, moment.other, moment.time)
+        self.finish(worker, loss, value, buffers, event.other, event.time)
 
     def state_dict(self) -> dict[str, Any]:
         gradient = self._gradient

@@ -442,10 +442,10 @@ class Replica:
         the state of their optimizer starts from 0.
         """
         comm = self.comm
-        if comm.left_out is None and comm.mended is None:
+        if comm.left_out is None and comm.masked is None:
             return
-        left_out, mended, found = comm.left_out, comm.mended, comm.not_finite
-        comm.left_out = comm.mended = None
+        left_out, masked, found = comm.left_out, comm.masked, comm.not_finite
+        comm.left_out = comm.masked = None
         comm.not_finite = {}
         for row in found.keys() - self._named:
             self._named.add(row)
@@ -465,7 +465,7 @@ class Replica:
             if self.rule.starts_anew:
                 self.state.clear()
             self.take_mean_of_others(left_out)
-        if mended is not None:
+        if masked is not None:
             self.forget_not_finite()
 
     def _start_step_of_some(self, rests: Tensor) -> Callable[[], None]:

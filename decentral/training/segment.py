@@ -29,7 +29,7 @@ class Averaging(Enum):
         return self in (Averaging.GROUP, Averaging.EVERYONE)
 
 
-class Moment(NamedTuple):
+class AsyncEvent(NamedTuple):
     """One event of an asynchronous method in the simulator.
 
     `kind` says what `worker` does: "start" or "finish" a gradient, "meet" worker `other`, or
@@ -84,7 +84,7 @@ class Segment:
     batches: Batches | None = None  # set where the number of batches per step changes
     load: float = 1.0  # batches per step, relative to the number in the config
     pace: tuple[float, ...] | None = None  # of each worker: see pace.py
-    moments: Sequence[Moment] = ()  # only for an asynchronous method in the simulator
+    async_events: Sequence[AsyncEvent] = ()  # only for an asynchronous method in the simulator
 
     def of_workers(self, workers: Sequence[int]) -> "Segment":
         """The segment for a replica of these workers, with their pace only."""

@@ -7,7 +7,7 @@
 Each process of the torch.distributed group is a worker, or a part of one. The loop stays as it is:
 zero_grad, backward, step. Each step is a step of a `Replica`, as in `decentral run`.
 
-`arguments.py` checks what `wrap` gets, `islands.py` finds the processes of each worker, and
+`arguments.py` checks what `wrap` gets, `replica_groups.py` finds the processes of each worker, and
 `model.py` copies the model to and from flat tensors. `unequal.py` is for workers with different
 numbers of processes. `ddp.py` and `collectives.py` keep DDP and the user's optimizer from mixing
 workers. Of the optimizer that `wrap` returns, `optimizer.py` has the steps, and `worker_state.py`
@@ -37,7 +37,12 @@ from decentral.wrapper.ddp import turn_off
 from decentral.wrapper.launched import Launched, LaunchedOptimizer
 from decentral.wrapper.model import UserModel
 from decentral.wrapper.optimizer import AveragingOptimizer
-from decentral.wrapper.replica_groups import comm_of, open_group, open_lines, open_notices
+from decentral.wrapper.replica_groups import (
+    comm_of,
+    open_exchange_group,
+    open_group,
+    open_header_group,
+)
 from decentral.wrapper.site import SiteOptimizer, about, be_alone
 
 __all__ = ["AveragingOptimizer", "turn_off", "wrap"]
@@ -102,9 +107,9 @@ def wrap(
         pace,
         over is not None,
     )
-    chosen, graph, islands = checked.algorithm, checked.topology, checked.islands
+    chosen, graph, replica_groups = checked.algorithm, checked.topology, checked.replica_groups
     checked.ddp.confine()
-    trained = UserModel(model, checked.parameters, islands.own, islands.carriers)
+    trained = UserModel(model, checked.parameters, replica_groups.own, replica_groups.leaders)
     common: dict[str, Any] = {
         "seed": seed,
         "average_buffers": buffers == "average",
@@ -119,7 +124,7 @@ def wrap(
             trained,
             chosen,
             graph,
-            islands,
+            replica_groups,
             launched=Launched.current,
             same=checked.same,
             config=checked.config,
@@ -134,8 +139,8 @@ def wrap(
         return SiteOptimizer(
             optimizers,
             trained,
-            comm_of(islands, None, alone),
-            islands,
+            comm_of(replica_groups, None, alone),
+            replica_groups,
             plan=plan_of(chosen, trained.layout, trained.module),
             over=over if isinstance(over, Bucket) else Bucket(str(over)),
             about=about(checked.same, trained),
@@ -146,15 +151,19 @@ def wrap(
             collectives=checked.collectives,
         )
     transport = Transport(
-        open_lines(islands, device, timeout_s),
+        open_exchange_group(replica_groups, device, timeout_s),
         str(device),
         FixedTimeout(timeout_s),
-        notices=open_notices(islands, timeout_s),
+        header_group=open_header_group(replica_groups, timeout_s),
     )
-    groups = consecutive_groups(len(islands.workers), chosen.schedule.groups)
-    own = [[islands.workers[i] for i in group] for group in groups if islands.number in group]
+    groups = consecutive_groups(len(replica_groups.workers), chosen.schedule.groups)
+    own = [
+        [replica_groups.workers[i] for i in group]
+        for group in groups
+        if replica_groups.number in group
+    ]
     own_group = open_group(*own) if own else None
-    comm = comm_of(islands, chosen.mixing(graph), transport, own_group)
+    comm = comm_of(replica_groups, chosen.mixing(graph), transport, own_group)
     comm.advice = (
         f"another worker has ended, or this one has waited for timeout_s={timeout_s:g}. If another"
         " worker has an error of its own, mend that first. If workers have unequal numbers of"
@@ -166,7 +175,11 @@ def wrap(
         tensors = [parameter for parameter in model.parameters() if not parameter.requires_grad]
     with comm.doing("wrap"):
         # Often they do not differ, because all have loaded the same weights.
-        replace_different(tensors, partial(comm.copy_of, root=0, step=0), comm, islands.carriers)
-    averaging = AveragingOptimizer(optimizers, trained, chosen, comm, graph, islands, **common)
+        replace_different(
+            tensors, partial(comm.copy_of, root=0, step=0), comm, replica_groups.leaders
+        )
+    averaging = AveragingOptimizer(
+        optimizers, trained, chosen, comm, graph, replica_groups, **common
+    )
     averaging.take_loaded_state()
     return averaging

@@ -34,7 +34,12 @@ from decentral.wrapper.launched import Launched
 from decentral.wrapper.model import averaged_buffers, plain_name, trained_parameters
 from decentral.wrapper.optimizer import AveragingOptimizer
 from decentral.wrapper.position import steps_of
-from decentral.wrapper.replica_groups import Islands, find_islands, launched_islands, site_islands
+from decentral.wrapper.replica_groups import (
+    ReplicaGroups,
+    find_replica_groups,
+    launched_replica_groups,
+    replica_group_of_site,
+)
 from decentral.wrapper.state import loaded_progress
 from decentral.wrapper.user_optimizers import innermost, is_schedule_free, scaler_of
 
@@ -60,7 +65,7 @@ class Checked(NamedTuple):
     config: Config
     topology_of: Callable[[Sequence[int]], Topology | None]
     parameters: dict[str, nn.Parameter]
-    islands: Islands
+    replica_groups: ReplicaGroups
     same: dict[str, Any]
     ddp: DataParallel
     collectives: Collectives
@@ -99,13 +104,13 @@ def check(
     if is_site and launched is not None:
         raise UserError("workers of decentral.launch have connections; remove it", "over")
     if is_site:
-        islands = site_islands()
+        replica_groups = replica_group_of_site()
     elif launched is None:
-        islands = find_islands(mesh, model, timeout_s)
+        replica_groups = find_replica_groups(mesh, model, timeout_s)
     elif mesh is not None:
         raise UserError("decentral.launch connects the workers itself; remove it", "mesh")
     else:
-        islands = launched_islands(launched.worker, launched.processes)
+        replica_groups = launched_replica_groups(launched.worker, launched.processes)
     try:
         if buffers not in ("average", "local"):
             raise UserError(f"must be average or local; got {buffers!r}", "buffers")
@@ -116,8 +121,8 @@ def check(
         bare = [innermost(optimizer) for optimizer in optimizers]
         groups = [group for optimizer in optimizers for group in optimizer.param_groups]
         parameters = trained_parameters(model, groups)
-        _check_sharding(model, islands)
-        ddp = DataParallel(model, islands)
+        _check_sharding(model, replica_groups)
+        ddp = DataParallel(model, replica_groups)
         device = local(next(iter(parameters.values()))).device
         _check_device(device)
         # A method that needs plain SGD needs it for all parameters.
@@ -127,7 +132,7 @@ def check(
         named = algorithm if isinstance(algorithm, Mapping) else {"name": algorithm}
         config = load(  # so that the arguments are checked like a config
             {
-                "workers": len(islands.workers),
+                "workers": len(replica_groups.workers),
                 "steps": 1,  # the user's loop decides how many, and on which data
                 "seed": seed,
                 "pace": pace,
@@ -142,7 +147,7 @@ def check(
             chosen = choose_algorithm(config)
             refuse(method_errors(config, chosen, in_wrap=True))
             is_free = any(map(is_schedule_free, bare))
-            refuse(wrap_errors(config, chosen, len(islands.own), outer_device, is_free))
+            refuse(wrap_errors(config, chosen, len(replica_groups.own), outer_device, is_free))
             if is_site and is_free:
                 raise UserError(
                     "a schedule-free optimizer has a second model, which sites do not exchange; use"
@@ -155,14 +160,16 @@ def check(
             graph = choose_topology(config, chosen)
         except UnknownOption as error:
             raise _unknown_argument(error, options) from None
-        one_model = range(dist.get_world_size()) if chosen.rule.averages_gradients else islands.own
+        one_model = (
+            range(dist.get_world_size()) if chosen.rule.averages_gradients else replica_groups.own
+        )
         collectives = Collectives(one_model, device)
         for optimizer in bare:
             collectives.check(optimizer)
         common = (
             {"buffers": buffers, "pace": pace}
             | _choices(config, graph)
-            | _shapes(model, parameters, islands)
+            | _shapes(model, parameters, replica_groups)
         )
         loaded = None if is_site else loaded_progress(bare)
         if loaded is not None:
@@ -189,7 +196,16 @@ def check(
     same["the model"] = hashlib.sha256(repr(tensors).encode()).hexdigest()[:8]
     topology_of, resumes = topology_of_members(config, graph, chosen), loaded is not None
     return Checked(
-        chosen, graph, config, topology_of, parameters, islands, same, ddp, collectives, resumes
+        chosen,
+        graph,
+        config,
+        topology_of,
+        parameters,
+        replica_groups,
+        same,
+        ddp,
+        collectives,
+        resumes,
     )
 
 
@@ -220,22 +236,22 @@ def _choices(config: Config, topology: Topology | None) -> dict[str, Any]:
 
 
 def _shapes(
-    model: nn.Module, parameters: Mapping[str, nn.Parameter], islands: Islands
+    model: nn.Module, parameters: Mapping[str, nn.Parameter], replica_groups: ReplicaGroups
 ) -> dict[str, Any]:
     """Name, dtype and shape of the model's tensors, in the order in which they are sent."""
     frozen = [(name, p) for name, p in model.named_parameters() if not p.requires_grad]
     tensors = [*parameters.items(), *model.named_buffers(), *frozen]
     return {
-        f"tensor {number}": f"{plain_name(name)} {tensor.dtype} {_shape(tensor, islands)}"
+        f"tensor {number}": f"{plain_name(name)} {tensor.dtype} {_shape(tensor, replica_groups)}"
         for number, (name, tensor) in enumerate(tensors)
     }
 
 
-def _shape(tensor: Tensor, islands: Islands) -> str:
+def _shape(tensor: Tensor, replica_groups: ReplicaGroups) -> str:
     sharding = ""
-    if isinstance(tensor, DTensor) and min(islands.sizes, default=2) > 1:
+    if isinstance(tensor, DTensor) and min(replica_groups.sizes, default=2) > 1:
         sharding = f" as {[*tensor.placements]}"
-        if not islands.sizes:
+        if not replica_groups.sizes:
             sharding += f" over {[*tensor.device_mesh.shape]} processes"
     return f"{[*tensor.shape]}{sharding}"
 
@@ -249,21 +265,23 @@ def _fingerprint(topology: Topology) -> str:
     return f"{topology.graphs[0].number_of_edges()} links, {digest.hexdigest()[:8]}"
 
 
-def _check_sharding(model: nn.Module, islands: Islands) -> None:
+def _check_sharding(model: nn.Module, replica_groups: ReplicaGroups) -> None:
     """Check that what torch shards stays within an island."""
     remedy = "give it the processes of one worker alone"
     for name, parameter in model.named_parameters():
         if isinstance(parameter, DTensor):
             sharding, ranks = [*parameter.placements], parameter.device_mesh.mesh.flatten().tolist()
-            if not {*ranks} <= {*islands.own}:
+            if not {*ranks} <= {*replica_groups.own}:
                 alone = len(ranks) == dist.get_world_size()
                 raise UserError(
                     f"{name} is sharded over the ranks {ranks}, which are several workers; {remedy}"
                     + ', or if all are one worker, wrap(..., mesh=mesh["worker"])' * alone
                 )
-            if islands.sizes and (ranks != sorted(islands.own) or sharding != [Shard(0)]):
+            if replica_groups.sizes and (
+                ranks != sorted(replica_groups.own) or sharding != [Shard(0)]
+            ):
                 raise UserError(
-                    f"the workers have {islands.processes} processes. If the numbers differ, each"
+                    f"the workers have {replica_groups.processes} processes. If the numbers differ, each"
                     f" must share its model by rows, but {name} is sharded as {sharding} over the"
                     f" ranks {ranks}. Use fully_shard alone, with a mesh of one dimension and ranks"
                     " that rise, or give all workers the same number of processes"

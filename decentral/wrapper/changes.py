@@ -13,14 +13,14 @@ from decentral.network.peer import PeerComm
 from decentral.training.replica import Replica
 from decentral.wrapper.checks import replace_different
 from decentral.wrapper.model import UserModel
-from decentral.wrapper.resharding import Carriers
+from decentral.wrapper.resharding import LeaderRanks
 
 
 def make_equal(
     trained: Sequence[Tensor],
     new: Sequence[Tensor],
     comm: PeerComm,
-    carriers: Carriers | None,
+    leaders: LeaderRanks | None,
     step: int,
 ) -> None:
     """Give all workers the same parameters, where these differ. All workers must call it.
@@ -28,8 +28,8 @@ def make_equal(
     trained: until now. All workers take their mean.
     new: not trained until now. All workers take those of the first, as in `wrap`.
     """
-    replace_different(trained, partial(comm.mean, step=step, counted=False), comm, carriers, step)
-    replace_different(new, partial(comm.copy_of, root=0, step=step), comm, carriers, step)
+    replace_different(trained, partial(comm.mean, step=step, counted=False), comm, leaders, step)
+    replace_different(new, partial(comm.copy_of, root=0, step=step), comm, leaders, step)
 
 
 def parts_by_parameter(replica: Replica, model: UserModel) -> dict[str, dict[Tensor, Tensor]]:

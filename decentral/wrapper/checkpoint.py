@@ -115,14 +115,16 @@ def save(
     known = {id(parameter) for group in averaging.param_groups for parameter in group["params"]}
     never = {name for name, parameter in parameters.items() if id(parameter) not in known}
     left_out = {name: mark for name, mark in common.items() if name in never and not frozen}
-    islands = averaging.islands  # now, because exchanges may change them
-    process = islands.own.index(dist.get_rank())
+    replica_groups = averaging.replica_groups  # now, because exchanges may change them
+    process = replica_groups.own.index(dist.get_rank())
     tensors, rest = state_of(module, averaging)
-    elsewhere = {*common} if islands.number else {*left_out}
+    elsewhere = {*common} if replica_groups.number else {*left_out}
     parts = {
         name: tensor
         for name, tensor in tensors.items()
-        if name not in elsewhere and is_counted_here(tensor, islands.own) and local(tensor).numel()
+        if name not in elsewhere
+        and is_counted_here(tensor, replica_groups.own)
+        and local(tensor).numel()
     }
     offsets = {name: {"saved_offsets": offset_of(tensor)} for name, tensor in parts.items()}
     copies = {name: local(t).to("cpu", copy=True).contiguous() for name, t in parts.items()}
@@ -145,12 +147,12 @@ def save(
     unfinished = Unfinished(
         Path(path).absolute(),
         mark,
-        len(islands.workers),
-        islands.processes,
+        len(replica_groups.workers),
+        replica_groups.processes,
         timeout_s,
-        has_changed=lambda: averaging.islands is not islands,
+        has_changed=lambda: averaging.replica_groups is not replica_groups,
     )
-    _last = _writer.submit(unfinished.write, islands.number, process, write_part)
+    _last = _writer.submit(unfinished.write, replica_groups.number, process, write_part)
     _last.add_done_callback(_tell_failure)
     return _last
 
@@ -167,7 +169,7 @@ def load(
     for each. New workers start from the mean of the others.
     """
     averaging = _returned_by_wrap(optimizer)
-    found, islands = find(Path(path)), averaging.islands
+    found, replica_groups = find(Path(path)), averaging.replica_groups
     if found is None:
         raise UserError(f"there is no checkpoint at {path}; give a folder that save has written")
     folder, about = found
@@ -176,11 +178,11 @@ def load(
             f"{path} has format {about['format']}, but this version reads {FORMAT} at most; use a"
             " newer one"
         )
-    process = islands.own.index(dist.get_rank())
-    is_new = islands.number >= about["workers"]
-    worker = islands.number % about["workers"]
+    process = replica_groups.own.index(dist.get_rank())
+    is_new = replica_groups.number >= about["workers"]
+    worker = replica_groups.number % about["workers"]
     source, processes = folder / f"worker-{worker}", about["processes"]
-    is_sharded_alike = processes == islands.processes
+    is_sharded_alike = processes == replica_groups.processes
     if isinstance(processes, list):  # idle ones do not know all that the method remembers
         processes = processes[worker] if is_sharded_alike else min(processes)
     file = source / f"process-{process % processes}.pt"
@@ -204,7 +206,7 @@ def load(
         frozen = common.pop(name, None)
         if frozen is None or (
             is_sharded_alike
-            and int(fingerprints([frozen], frozen.device, islands.carriers)) != mark
+            and int(fingerprints([frozen], frozen.device, replica_groups.leaders)) != mark
         ):
             raise UserError(
                 f"{path} has no frozen layers, and {name[6:]} is not as it was when it was saved;"
@@ -220,7 +222,7 @@ def load(
     )
     of_optimizer = {"state": rest["state"], "param_groups": rest["param_groups"]}
     averaging.load_state_dict(of_optimizer | rest.get("nested", {}))
-    if len(islands.workers) > about["workers"]:
+    if len(replica_groups.workers) > about["workers"]:
         averaging.take_mean_of_others(is_new)
     if is_new:
         averaging.forget_bytes_sent()  # those of the worker whose state it has loaded

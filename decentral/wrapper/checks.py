@@ -13,8 +13,8 @@ from decentral.errors import UserError
 from decentral.network.peer import PeerComm
 from decentral.training.flat_model import local
 from decentral.wrapper.model import UserModel, fingerprints
-from decentral.wrapper.replica_groups import Islands
-from decentral.wrapper.resharding import Carriers, Parts
+from decentral.wrapper.replica_groups import ReplicaGroups
+from decentral.wrapper.resharding import LeaderRanks, Shards
 from decentral.wrapper.user_optimizers import scaler_of
 
 
@@ -30,7 +30,7 @@ def check_first_step(model: UserModel, comm: PeerComm) -> None:
                 " nothing; call fully_shard and the like first, then create the optimizer, then"
                 " call wrap"
             )
-    parameters, where = [*model.named.values()], (comm.transport.device, model.carriers)
+    parameters, where = [*model.named.values()], (comm.transport.device, model.leaders)
     of_gradients = fingerprints([parameter.grad for parameter in parameters], *where)
     both = torch.stack([of_gradients, fingerprints(parameters, *where)])
     same_gradients, same_weights = same_on_all(both, comm).all(dim=1).tolist()
@@ -52,18 +52,18 @@ def check_first_step(model: UserModel, comm: PeerComm) -> None:
         )
 
 
-def trains_apart(model: UserModel, islands: Islands) -> bool:
+def trains_apart(model: UserModel, replica_groups: ReplicaGroups) -> bool:
     """Whether the processes of this worker have the same whole model, but share no gradient.
 
     All of them must call it. Sharded models are not compared: their processes train together.
     """
     parameters, device = [*model.module.parameters()], model.parameters.device
-    if len(islands.own) == 1 or any(isinstance(p, DTensor) for p in parameters):
+    if len(replica_groups.own) == 1 or any(isinstance(p, DTensor) for p in parameters):
         return False
     gradients = [p.grad if p.grad is None or p.grad.to_dense().any() else None for p in parameters]
     own = torch.stack([fingerprints(parameters, device), fingerprints(gradients, device)])
     least = torch.stack([own, ~own])
-    dist.all_reduce(least, dist.ReduceOp.MIN, group=islands.own_group)
+    dist.all_reduce(least, dist.ReduceOp.MIN, group=replica_groups.own_group)
     same_weights, same_gradients = least[0] == ~least[1]
     shares = (same_gradients & (own[1] != 0)).any()  # zeros are the same without an average
     return bool(same_weights.all() and not same_gradients.all() and not shares)
@@ -126,15 +126,15 @@ def check_arguments(
 
 def same_on_all(values: Tensor, comm: PeerComm, step: int = 0) -> Tensor:
     """For each integer in `values`, whether all workers have the same. All must call this."""
-    least = comm.least(values, step, counted=False)
-    return least == ~comm.least(~values, step, counted=False)  # the most: ~x is -x - 1
+    least = comm.minimum(values, step, counted=False)
+    return least == ~comm.minimum(~values, step, counted=False)  # the most: ~x is -x - 1
 
 
 def replace_different(
     tensors: Sequence[Tensor],
     exchange: Callable[[Tensor], Tensor],
     comm: PeerComm,
-    carriers: Carriers | None,
+    leaders: LeaderRanks | None,
     step: int = 0,
 ) -> None:
     """Replace the tensors that are not the same on all workers. All must call this.
@@ -143,10 +143,10 @@ def replace_different(
     """
     if not tensors:
         return
-    marks = fingerprints(tensors, comm.transport.device, carriers)
+    marks = fingerprints(tensors, comm.transport.device, leaders)
     same = same_on_all(marks, comm, step).tolist()
     for tensor in [tensor for tensor, is_same in zip(tensors, same, strict=True) if not is_same]:
-        parts = Parts([tensor], carriers)
+        parts = Shards([tensor], leaders)
         parts.distribute(exchange(parts.collect([tensor], parts.empty())), [tensor])
 
 

@@ -15,7 +15,7 @@ from torch.distributed.fsdp import FullyShardedDataParallel
 from torch.nn.parallel import DistributedDataParallel
 
 from decentral.errors import UserError
-from decentral.wrapper.replica_groups import Islands
+from decentral.wrapper.replica_groups import ReplicaGroups
 
 
 class DataParallel:
@@ -25,10 +25,10 @@ class DataParallel:
     one cannot be kept inside a worker. Nothing changes before `confine`.
     """
 
-    def __init__(self, model: nn.Module, islands: Islands):
-        self._model, self._islands = model, islands
+    def __init__(self, model: nn.Module, replica_groups: ReplicaGroups):
+        self._model, self._replica_groups = model, replica_groups
         self._found: list[DistributedDataParallel] = []
-        if len(islands.own) == dist.get_world_size():
+        if len(replica_groups.own) == dist.get_world_size():
             return
         for module in model.modules():
             if isinstance(module, FullyShardedDataParallel) and self._spans(module):
@@ -49,17 +49,17 @@ class DataParallel:
                     self._found += [state._ddp] if self._spans(state._ddp) else []
         self.check()
         for ddp in self._found:
-            if self._islands.own_group is None or len(self._islands.own) == 1:
+            if self._replica_groups.own_group is None or len(self._replica_groups.own) == 1:
                 turn_off(ddp)
             else:
-                ddp._update_process_group(self._islands.own_group)
+                ddp._update_process_group(self._replica_groups.own_group)
 
     def check(self) -> None:
         """Raise UserError if a DDP has what would be lost, or would still connect workers.
 
         A loop can add such things after `wrap`, so each step calls this.
         """
-        own = self._islands.own
+        own = self._replica_groups.own
         for ddp in self._found:
             if not {*own} <= {*_ranks(ddp)}:
                 raise UserError(
@@ -86,7 +86,7 @@ class DataParallel:
                 )
 
     def _spans(self, module: DistributedDataParallel | FullyShardedDataParallel) -> bool:
-        return not {*_ranks(module)} <= {*self._islands.own}
+        return not {*_ranks(module)} <= {*self._replica_groups.own}
 
 
 def turn_off(model: DistributedDataParallel) -> None:

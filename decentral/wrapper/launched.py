@@ -21,8 +21,8 @@ from torch import Tensor, nn
 
 from decentral.algorithms import Algorithm
 from decentral.config.schema import Config
-from decentral.elastic.control_channel import Line
-from decentral.elastic.rendezvous import Meeting, Meetings
+from decentral.elastic.control_channel import ControlChannel
+from decentral.elastic.rendezvous import Assignment, RendezvousClient
 from decentral.errors import UserError
 from decentral.network.comm import consecutive_groups
 from decentral.network.peer import PeerComm
@@ -44,7 +44,7 @@ from decentral.wrapper.checks import replace_different
 from decentral.wrapper.model import UserModel, averaged_buffers
 from decentral.wrapper.optimizer import AveragingOptimizer
 from decentral.wrapper.pace import MeasuredPace
-from decentral.wrapper.replica_groups import Islands, comm_of
+from decentral.wrapper.replica_groups import ReplicaGroups, comm_of
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -55,14 +55,25 @@ class Launched:
 
     worker: its number. Some of the others may be absent.
     processes: of each worker.
-    line: to the driver.
+    channel: to the driver.
     """
 
     current: ClassVar["Launched | None"] = None
     """Set where `decentral.launch` has started this process."""
 
-    def __init__(self, worker: int, processes: Sequence[int], line: Line, meetings: Meetings):
-        self.worker, self.processes, self.line, self.meetings = worker, processes, line, meetings
+    def __init__(
+        self,
+        worker: int,
+        processes: Sequence[int],
+        channel: ControlChannel,
+        rendezvous: RendezvousClient,
+    ):
+        self.worker, self.processes, self.channel, self.rendezvous = (
+            worker,
+            processes,
+            channel,
+            rendezvous,
+        )
         self.optimizer: LaunchedOptimizer | None = None  # that `wrap` has made
 
 
@@ -80,7 +91,7 @@ class LaunchedOptimizer(AveragingOptimizer):
         model: UserModel,
         algorithm: Algorithm,
         topology: Topology | None,
-        islands: Islands,
+        replica_groups: ReplicaGroups,
         *,
         launched: Launched,
         same: Mapping[str, Any],
@@ -91,11 +102,11 @@ class LaunchedOptimizer(AveragingOptimizer):
     ):
         device, self._timeout = str(model.parameters.device), FixedTimeout(timeout_s)
         comm = PeerComm(None, Transport(_alone(), device, self._timeout, "gloo"))
-        super().__init__(optimizers, model, algorithm, comm, topology, islands, **options)
+        super().__init__(optimizers, model, algorithm, comm, topology, replica_groups, **options)
         self.take_loaded_state()
         self.config = config
         self._launched, self._same, self._topology_of = launched, same, topology_of
-        self._meetings = launched.meetings
+        self._rendezvous = launched.rendezvous
         self._is_due = False  # whether to meet before the next step
         self._next: int | None = None  # the step of the next meeting, if this worker is behind
         self._owes_average = False  # whether a global average has failed since the last one
@@ -119,13 +130,13 @@ class LaunchedOptimizer(AveragingOptimizer):
         return self._model.module
 
     def _run_step(self, segment: Segment, rests: bool = False) -> None:
-        if not self._meetings.number:
+        if not self._rendezvous.number:
             raise UserError(
                 "the worker has not met the others; loop over worker.steps(...), which waits for"
                 " them"
             )
         exchanges = self._exchanges(segment)
-        if segment.global_average and self._meetings.has_ended:
+        if segment.global_average and self._rendezvous.has_ended:
             self._comm.leave(segment.start)  # it would fail
         super()._run_step(segment, rests)
         if self._next is not None:
@@ -175,7 +186,7 @@ class LaunchedOptimizer(AveragingOptimizer):
     def wait_for(self, saving: Future[None]) -> None:
         """Wait for a checkpoint. If a worker is lost meanwhile, the others meet, and give it up."""
         while self._any(not _has_ended(saving)):
-            if self._any(self._meetings.has_lost):
+            if self._any(self._rendezvous.has_lost):
                 self._meet(may_join=False)
                 if self._next is not None:
                     return
@@ -202,9 +213,11 @@ class LaunchedOptimizer(AveragingOptimizer):
 
         averages: whether all workers are here, so that they can agree.
         """
-        has_ended = self._number(self._meetings.has_ended)
+        has_ended = self._number(self._rendezvous.has_ended)
         if averages:
-            has_ended = self.islands.share(self._comm.mean(has_ended, self.steps, counted=False))
+            has_ended = self.replica_groups.share(
+                self._comm.mean(has_ended, self.steps, counted=False)
+            )
         return self._any(self._comm.failure is not None or bool(has_ended > 0))
 
     def _has_failed(self) -> bool:
@@ -218,14 +231,14 @@ class LaunchedOptimizer(AveragingOptimizer):
 
     def _any(self, value: bool) -> bool:
         """Whether it is true on any process of this worker."""
-        return bool(self.islands.sum(torch.tensor(float(value))) > 0)
+        return bool(self.replica_groups.sum(torch.tensor(float(value))) > 0)
 
     @torch.no_grad()
     def _meet(self, may_join: bool = True) -> None:
         """Wait for the others, and go on with those that are left, and with new ones."""
         while True:
-            is_first = not self._meetings.number
-            meeting = self._meetings.wait_for_others(
+            is_first = not self._rendezvous.number
+            assignment = self._rendezvous.wait_for_others(
                 self._comm,
                 step=self.steps,
                 averages=self._owes_average,
@@ -233,69 +246,69 @@ class LaunchedOptimizer(AveragingOptimizer):
                 same=self._same if is_first else None,
             )
             self._is_due, self._next = False, None
-            if meeting.step > self.steps and not is_first:
-                self._next = meeting.step
+            if assignment.step > self.steps and not is_first:
+                self._next = assignment.step
                 return
-            if self._join(meeting):
+            if self._join(assignment):
                 self._owes_average = False
                 return
 
-    def _join(self, meeting: Meeting) -> bool:
+    def _join(self, assignment: Assignment) -> bool:
         """Connect to the others. Returns whether that has worked for all."""
-        worker, members = self._launched.worker, [*meeting.members]
-        islands = self.islands._replace(workers=members, number=members.index(worker))
-        if islands.sizes:
+        worker, members = self._launched.worker, [*assignment.members]
+        replica_groups = self.replica_groups._replace(workers=members, number=members.index(worker))
+        if replica_groups.sizes:
             sizes = tuple(self._launched.processes[member] for member in members)
-            islands = islands._replace(sizes=sizes)
-        comm = self._connect(meeting, islands)
+            replica_groups = replica_groups._replace(sizes=sizes)
+        comm = self._connect(assignment, replica_groups)
         if self._any(comm is None):
             return False
         assert comm is not None, "checked on all processes"
-        self._comm, self.islands = comm, islands
-        self._meetings.begin(meeting)
-        self.stops = meeting.stops
+        self._comm, self.replica_groups = comm, replica_groups
+        self._rendezvous.begin(assignment)
+        self.stops = assignment.stops
         measures, self._pace = self._pace is not None, None  # a new worker takes over no pace
         with comm.doing("state"):
-            self._take_state(meeting, worker in meeting.new)
+            self._take_state(assignment, worker in assignment.new)
         if measures:
-            self._pace = MeasuredPace(comm, self.islands, self._replica.x.device)
+            self._pace = MeasuredPace(comm, self.replica_groups, self._replica.x.device)
         if self._has_failed():
             return False
         if dist.get_rank() == 0:
-            self._launched.line.say(kind="joined")
+            self._launched.channel.send(kind="joined")
         return True
 
-    def _connect(self, meeting: Meeting, islands: Islands) -> PeerComm | None:
+    def _connect(self, assignment: Assignment, replica_groups: ReplicaGroups) -> PeerComm | None:
         """Connections to the same part of the model on the other workers; None if that fails."""
-        members = meeting.members
+        members = assignment.members
         groups = consecutive_groups(len(members), self._algorithm.schedule.groups)
         connected = _alone(), None
-        if not islands.is_idle:
-            connected = self._meetings.connect(meeting, self._launched.worker, groups)
+        if not replica_groups.is_idle:
+            connected = self._rendezvous.connect(assignment, self._launched.worker, groups)
         if connected is None:
             return None
         group, own = connected
         self._topology = self._topology_of(members)
         device = str(self._replica.x.device)
         transport = Transport(group, device, self._timeout, "gloo", owns_group=True)
-        comm = comm_of(islands, self._algorithm.mixing(self._topology), transport, own)
+        comm = comm_of(replica_groups, self._algorithm.mixing(self._topology), transport, own)
         comm.carries_on, comm.bytes_sent = True, self._comm.bytes_sent
         return comm
 
-    def _take_state(self, meeting: Meeting, is_new: bool) -> None:
+    def _take_state(self, assignment: Assignment, is_new: bool) -> None:
         """After other workers have come: give the new ones the mean of the others.
 
         All models are averaged where a global average is due.
         """
-        members, module = meeting.members, unwrapped(self.module)
-        root = next(i for i, worker in enumerate(members) if worker not in meeting.new)
+        members, module = assignment.members, unwrapped(self.module)
+        root = next(i for i, worker in enumerate(members) if worker not in assignment.new)
         new = None
         begins, progress = self._comm.share(
             (self._is_new, self._position.tensor(self._comm)), root, self.steps
         )
         if begins:  # all start from the weights of the first
             self._take_tensors([*module.parameters(), *module.buffers()], root, is_new)
-        elif meeting.new:
+        elif assignment.new:
             self._take_blank_state(module, root, is_new)
             self._take_tensors(self._never_averaged(module), root, is_new)
             new = torch.tensor(is_new, device=self._replica.x.device)
@@ -304,7 +317,7 @@ class LaunchedOptimizer(AveragingOptimizer):
         self._model.gather()
         with self._user_optimizers.exchanging():
             change_workers(self._replica, self._comm, new)
-        if meeting.averages:
+        if assignment.averages:
             between = self._algorithm.between
             self._replica.run(
                 Segment(self.steps, self.steps, between, global_average=True, record=False)
@@ -353,7 +366,7 @@ class LaunchedOptimizer(AveragingOptimizer):
             copy = self._comm.copy_of(own, root, self.steps)
             return copy if is_new else own
 
-        replace_different(tensors, exchange, self._comm, self.islands.carriers)
+        replace_different(tensors, exchange, self._comm, self.replica_groups.leaders)
 
 
 def _alone() -> dist.ProcessGroup:

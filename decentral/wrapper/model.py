@@ -22,7 +22,7 @@ from decentral.errors import UserError
 from decentral.network.comm import BLOCK_BYTES
 from decentral.training.flat_model import Layout, local
 from decentral.training.segment import Batches
-from decentral.wrapper.resharding import Carriers, Parts
+from decentral.wrapper.resharding import LeaderRanks, Shards
 
 PLACE = 0x2545F4914F6CDD1D  # odd and large, so that equal numbers differ at different places
 
@@ -36,20 +36,20 @@ class UserModel:
     of an island, they hold this process's shards, or what else it exchanges: see unequal.py.
 
     parameters: by name.
-    island: the ranks of the processes that train one model together.
-    carriers: if other islands have another number of them.
+    replica_group: the ranks of the processes that train one model together.
+    leaders: if other islands have another number of them.
     """
 
     def __init__(
         self,
         module: nn.Module,
         parameters: Mapping[str, nn.Parameter],
-        island: Sequence[int],
-        carriers: Carriers | None = None,
+        replica_group: Sequence[int],
+        leaders: LeaderRanks | None = None,
     ):
-        self.module, self._island, self.carriers = module, island, carriers
+        self.module, self._replica_group, self.leaders = module, replica_group, leaders
         self._sharded = [part for part in module.modules() if isinstance(part, FSDPModule)]
-        self.has_idle = carriers is not None and carriers.has_idle
+        self.has_idle = leaders is not None and leaders.has_idle
         # For Replica.
         self.counters: dict[str, Tensor] = {}
         self.batches, self.measures = Batches(1), False
@@ -67,16 +67,16 @@ class UserModel:
         inside = {name: p for name, p in self.module.named_parameters() if name in parameters}
         # Each number of the whole model is counted by one process of the island. What this process
         # counts comes first, so that a norm of the whole model is a sum over slices.
-        counted = {name: p for name, p in inside.items() if is_counted_here(p, self._island)}
+        counted = {name: p for name, p in inside.items() if is_counted_here(p, self._replica_group)}
         self.named = counted | inside
         self._parameters = [*self.named.values()]
-        self._parts = Parts(self._parameters, self.carriers)
+        self._parts = Shards(self._parameters, self.leaders)
         self.parameters = self._parts.empty()
         places = self._parts.views(self.parameters)
         self.layout = Layout(dict(zip(self.named, places, strict=True)))
         self.counted = slice(sum(place.numel() for place in places[: len(counted)]))
         self._buffers = [*averaged_buffers(self.module)]
-        self._buffer_parts = Parts(self._buffer_tensors(), self.carriers)
+        self._buffer_parts = Shards(self._buffer_tensors(), self.leaders)
         self.buffers = self._buffer_parts.empty(self.parameters)
         self._loss = torch.zeros((), dtype=torch.float64, device=self.parameters.device)
         self._gradient: Tensor | None = None  # the flat copy, made when a rule first reads it
@@ -229,18 +229,18 @@ def averaged_buffers(module: nn.Module) -> Iterator[tuple[nn.Module, str]]:
 
 
 def fingerprints(
-    tensors: Sequence[Tensor | None], device: torch.device, carriers: Carriers | None = None
+    tensors: Sequence[Tensor | None], device: torch.device, leaders: LeaderRanks | None = None
 ) -> Tensor:
     """The `fingerprint` of what this process has of each tensor, [T]; 0 for None.
 
-    With `carriers`, it is that of the whole tensor, which workers with other numbers of processes
+    With `leaders`, it is that of the whole tensor, which workers with other numbers of processes
     can compare. All processes of the worker must call that.
     """
     marks = torch.zeros(len(tensors), dtype=torch.int64, device=device)
     for mark, tensor in zip(marks, tensors, strict=True):
-        if tensor is not None and (carriers is None or is_counted_here(tensor, carriers.ranks)):
+        if tensor is not None and (leaders is None or is_counted_here(tensor, leaders.ranks)):
             mark.copy_(fingerprint(tensor), non_blocking=True)
-    return marks if carriers is None else carriers.sum(marks)
+    return marks if leaders is None else leaders.sum(marks)
 
 
 def fingerprint(tensor: Tensor) -> Tensor:
@@ -284,13 +284,13 @@ def shaped_like(tensor: Tensor, part: Tensor) -> Tensor:
     return DTensor(part, whole._spec, requires_grad=False)
 
 
-def is_counted_here(parameter: Tensor, island: Sequence[int]) -> bool:
+def is_counted_here(parameter: Tensor, replica_group: Sequence[int]) -> bool:
     """Whether this process is the first of the island that has its part of a parameter."""
     if not isinstance(parameter, DTensor):
-        return dist.get_rank() == island[0]
+        return dist.get_rank() == replica_group[0]
     mesh = parameter.device_mesh
     place = mesh.get_coordinate()
     assert place is not None, "the process has a part"
     copies = zip(place, parameter.placements, strict=True)
     first = all(number == 0 for number, placement in copies if placement.is_replicate())
-    return first and island[0] in mesh.mesh.flatten().tolist()
+    return first and replica_group[0] in mesh.mesh.flatten().tolist()

@@ -31,8 +31,8 @@ from decentral.wrapper.checks import (
 from decentral.wrapper.ddp import DataParallel
 from decentral.wrapper.model import UserModel, number_of, trained_parameters
 from decentral.wrapper.pace import StepTimer
-from decentral.wrapper.replica_groups import Islands
-from decentral.wrapper.uneven_inputs import RollCall, call_roll, check_uneven
+from decentral.wrapper.replica_groups import ReplicaGroups
+from decentral.wrapper.uneven_inputs import JoinStatus, check_join, gather_join_status
 from decentral.wrapper.worker_state import WorkerState
 
 
@@ -50,13 +50,13 @@ class AveragingOptimizer(WorkerState):
         algorithm: Algorithm,
         comm: PeerComm,
         topology: Topology | None,
-        islands: Islands,
+        replica_groups: ReplicaGroups,
         *,
         ddp: DataParallel,
         **options: Any,
     ):
         """options: of `WorkerState`."""
-        super().__init__(optimizers, model, algorithm, comm, islands, **options)
+        super().__init__(optimizers, model, algorithm, comm, replica_groups, **options)
         self._topology, self._ddp = topology, ddp
         self._has_stepped = False  # in this process
         self._timer = StepTimer(algorithm.rule.delay)
@@ -76,7 +76,7 @@ class AveragingOptimizer(WorkerState):
 
     def confine_ddp(self) -> None:
         """Keep a DDP that has come after `wrap` inside this worker. All must call this."""
-        self._ddp = DataParallel(self._model.module, self.islands)
+        self._ddp = DataParallel(self._model.module, self.replica_groups)
         self._ddp.confine()
 
     @torch.no_grad()
@@ -108,7 +108,7 @@ class AveragingOptimizer(WorkerState):
             return loss
         self._check_step(loss)
         self._follow_changes()
-        self._call_roll()
+        self._announce_batch()
         self._model.begin_step()
         while self._hooks:
             self._hooks.pop().remove()
@@ -129,11 +129,11 @@ class AveragingOptimizer(WorkerState):
         segment, self._begun = self._begun or self._next_segment(), None
         if not self._has_stepped and not self._algorithm.rule.one_model:
             self._user_optimizers.after_first_step = check_no_master_weights
-        is_apart = not self._has_stepped and trains_apart(self._model, self.islands)
+        is_apart = not self._has_stepped and trains_apart(self._model, self.replica_groups)
         self._run_step(segment)
         if is_apart and not self._user_optimizers.collectives.has_seen:
             raise UserError(
-                f"the ranks {self.islands.own} train one model together, but they have different"
+                f"the ranks {self.replica_groups.own} train one model together, but they have different"
                 " gradients; share the model by DistributedDataParallel or fully_shard before wrap"
             )
         self._has_stepped = True
@@ -211,7 +211,7 @@ class AveragingOptimizer(WorkerState):
             return True
         self._loaded_weights.check()
         self._follow_changes()
-        self._call_roll()
+        self._announce_batch()
         self._run_step(self._next_segment(), rests=True)
         return True
 
@@ -231,7 +231,7 @@ class AveragingOptimizer(WorkerState):
 
         Raises UserError if the method needs a gradient of each worker in each step.
         """
-        check_uneven(self._algorithm)
+        check_join(self._algorithm)
         self._agree_on_state()
         self._discard_begun()
         self._is_joined = True
@@ -246,25 +246,25 @@ class AveragingOptimizer(WorkerState):
         """Rest, without a batch, until no worker has one."""
         finished = self.steps
         while True:
-            step = next(step for step in count(self.steps) if self._calls_roll_at(step))
-            roll = call_roll(self._comm, step, False, finished, self._replica.lr)
-            self._check_first_batch(roll)
-            while self.steps < (step if roll.anyone else roll.steps):
+            step = next(step for step in count(self.steps) if self._gathers_status_at(step))
+            status = gather_join_status(self._comm, step, False, finished, self._replica.lr)
+            self._check_first_batch(status)
+            while self.steps < (step if status.anyone else status.steps):
                 self._run_step(self._next_segment(), rests=True)
-            if not roll.anyone:
+            if not status.anyone:
                 return
-            self._replica.lr_of_all = roll.lr
+            self._replica.lr_of_all = status.lr
             if not (self._scales and self._any_overflows(False)):
                 self._run_step(self._next_segment(), rests=True)
 
-    def _call_roll(self) -> None:
+    def _announce_batch(self) -> None:
         """In `join`, tell the others that this worker has a batch, if they meet in this step."""
-        if self._is_joined and self._calls_roll_at(self.steps):
-            roll = call_roll(self._comm, self.steps, True, self.steps, self._replica.lr)
-            self._check_first_batch(roll)
-            self._replica.lr_of_all = roll.lr
+        if self._is_joined and self._gathers_status_at(self.steps):
+            status = gather_join_status(self._comm, self.steps, True, self.steps, self._replica.lr)
+            self._check_first_batch(status)
+            self._replica.lr_of_all = status.lr
 
-    def _calls_roll_at(self, step: int) -> bool:
+    def _gathers_status_at(self, step: int) -> bool:
         """Whether workers in `join` tell each other before `step` whether they have a batch.
 
         They do so before an exchange. After a global average they do so because the schedule may
@@ -274,8 +274,8 @@ class AveragingOptimizer(WorkerState):
             return True
         return self._exchanges(next_segment(self._algorithm, step, stops=[step + 1]))
 
-    def _check_first_batch(self, roll: RollCall) -> None:
-        if self._is_new and roll.anyone and not roll.everyone:
+    def _check_first_batch(self, status: JoinStatus) -> None:
+        if self._is_new and status.anyone and not status.everyone:
             raise UserError("each worker needs at least one batch before the first step")
 
     def _check_connections(self) -> None:
@@ -319,7 +319,7 @@ class AveragingOptimizer(WorkerState):
         new = [p for name, p in now.items() if name not in model.named]
         self._comm.parameters = number_of(now)
         self._together(
-            "parameters", lambda: make_equal(trained, new, self._comm, model.carriers, self.steps)
+            "parameters", lambda: make_equal(trained, new, self._comm, model.leaders, self.steps)
         )
         parts = parts_by_parameter(old, model)
         model.average_only(now)
@@ -390,8 +390,8 @@ class AveragingOptimizer(WorkerState):
         assert square is not None, "measured with `moved`"
         assert self._topology is not None, "the models moved along its links"
         of_this_process = torch.from_numpy(np.concatenate([moved, square]))
-        of_this_worker = self.islands.sum(of_this_process.to(self._replica.x.device))
-        means = self.islands.share(self._comm.mean(of_this_worker, step, counted=False))
+        of_this_worker = self.replica_groups.sum(of_this_process.to(self._replica.x.device))
+        means = self.replica_groups.share(self._comm.mean(of_this_worker, step, counted=False))
         moved_mean, square_mean = means.tolist()
         lr = self._replica.common_lr
         show_distance(self._algorithm, self._topology, step, moved_mean, square_mean, lr)

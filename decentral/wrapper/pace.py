@@ -10,7 +10,7 @@ import torch
 from decentral.network.comm import PendingMean
 from decentral.network.peer import PeerComm
 from decentral.training.pace import pace_of
-from decentral.wrapper.replica_groups import Islands
+from decentral.wrapper.replica_groups import ReplicaGroups
 
 log = logging.getLogger(__name__)
 
@@ -48,9 +48,9 @@ class MeasuredPace:
     own: 1 until all workers have told each other how long their steps take.
     """
 
-    def __init__(self, comm: PeerComm, islands: Islands, device: torch.device):
+    def __init__(self, comm: PeerComm, replica_groups: ReplicaGroups, device: torch.device):
         self.own = 1.0
-        self._comm, self._islands = comm, islands
+        self._comm, self._replica_groups = comm, replica_groups
         self._seconds, self._steps = 0.0, 0  # since the workers last told each other
         self._step_s = torch.zeros(1, device=device)
         self._times: PendingMean | None = None  # of all workers, in flight
@@ -68,11 +68,11 @@ class MeasuredPace:
         if self._times is None and self._has_told:  # lost with a checkpoint
             self._tell(step)
         if self._times is not None:
-            times = self._islands.share(self._times()).cpu().numpy() * self._comm.n
+            times = self._replica_groups.share(self._times()).cpu().numpy() * self._comm.n
             self.own = pace_of(times)[self._comm.rank]
         if self._steps:  # a very slow worker may have rested all the time
             self._step_s.fill_(self._seconds / self._steps)
-            self._islands.mean(self._step_s)
+            self._replica_groups.mean(self._step_s)
         self._tell(step)
         self._seconds, self._steps = 0.0, 0
 

@@ -27,7 +27,7 @@ from decentral.network.own_sockets import OwnSockets
 from decentral.network.peer import PeerComm
 from decentral.network.transport import Transport, for_distance, sends_from_host
 from decentral.network.transport import open_group as open_apart
-from decentral.wrapper.resharding import Carriers, UnequalComm
+from decentral.wrapper.resharding import LeaderRanks, ReshardingComm
 
 log = logging.getLogger(__name__)
 CONNECT_S = 30.0  # how long the workers may need to connect a group of their own
@@ -35,7 +35,7 @@ TRIES = 3  # of the time that an answer takes
 _numbers = itertools.count()  # of the groups that this process has opened in the default store
 
 
-class Islands(NamedTuple):
+class ReplicaGroups(NamedTuple):
     """The place of this process among all.
 
     workers: the ranks with the same part of the model, one of each island, in the order of workers.
@@ -50,7 +50,7 @@ class Islands(NamedTuple):
     group: dist.ProcessGroup | None  # of `workers`; None: the default group
     own_group: dist.ProcessGroup | None  # of `own`; None if the process is alone
     sizes: tuple[int, ...] = ()
-    carriers: Carriers | None = None  # if the sizes differ
+    leaders: LeaderRanks | None = None  # if the sizes differ
 
     def sum(self, values: Tensor) -> Tensor:
         """The sum over the processes of the island, in place."""
@@ -64,7 +64,7 @@ class Islands(NamedTuple):
     def share(self, values: Tensor) -> Tensor:
         """Let the processes that exchange nothing with other islands have the `values` that the
         others have got, in place."""
-        return values if self.carriers is None else self.carriers.share(values)
+        return values if self.leaders is None else self.leaders.share(values)
 
     @property
     def processes(self) -> int | list[int]:
@@ -74,12 +74,12 @@ class Islands(NamedTuple):
     @property
     def is_idle(self) -> bool:
         """Whether this process exchanges nothing with other islands."""
-        return self.carriers is not None and self.carriers.is_idle
+        return self.leaders is not None and self.leaders.is_idle
 
 
-def find_islands(
+def find_replica_groups(
     mesh: DeviceMesh | dist.ProcessGroup | None, model: nn.Module, timeout_s: float
-) -> Islands:
+) -> ReplicaGroups:
     """The islands that `mesh` connects, or else those whose processes share a sharded `model`. All
     processes of the default group must call it.
 
@@ -105,63 +105,70 @@ def find_islands(
     workers = meshes[rank]
     number = workers.index(rank)
     own = [ranks[number] for ranks in groups]
-    return Islands(workers, own, number, group, open_group(own) if len(own) > 1 else None)
+    return ReplicaGroups(workers, own, number, group, open_group(own) if len(own) > 1 else None)
 
 
-def _sharing(model: nn.Module, timeout_s: float) -> Islands:
+def _sharing(model: nn.Module, timeout_s: float) -> ReplicaGroups:
     """The islands whose processes share a model, as its sharded parameters say."""
     rank, world = dist.get_rank(), list(range(dist.get_world_size()))
     sharded = [p for p in model.parameters() if isinstance(p, DTensor)]
     meshes = [parameter.device_mesh.mesh.flatten().tolist() for parameter in sharded]
     found = gather(max(meshes, key=len, default=[rank]), timeout_s)
-    islands = sorted({tuple(ranks) for ranks in found})
-    if len(islands) in (1, len(world)) or sorted(r for own in islands for r in own) != world:
-        return Islands(world, [rank], rank, None, None)  # `wrap` refuses a model that others share
+    replica_groups = sorted({tuple(ranks) for ranks in found})
+    if (
+        len(replica_groups) in (1, len(world))
+        or sorted(r for own in replica_groups for r in own) != world
+    ):
+        return ReplicaGroups(
+            world, [rank], rank, None, None
+        )  # `wrap` refuses a model that others share
     # torch names a group after how many its members have opened, which may differ between workers.
     opened = len(dist.distributed_c10d._world.pg_names)
     for _ in range(opened, max(gather(opened, timeout_s))):
         open_group([rank])
-    own, sizes = found[rank], tuple(map(len, islands))
-    number, count = islands.index(tuple(own)), min(sizes)
-    workers = [ranks[own.index(rank) % count] for ranks in islands]
+    own, sizes = found[rank], tuple(map(len, replica_groups))
+    number, count = replica_groups.index(tuple(own)), min(sizes)
+    workers = [ranks[own.index(rank) % count] for ranks in replica_groups]
     group, own_group = open_group(workers), open_group(own)
     if len({*sizes}) == 1:
-        return Islands(workers, own, number, group, own_group)
-    carriers = Carriers(count, own, number, own_group)
-    return Islands(workers, own, number, group, own_group, sizes, carriers)
+        return ReplicaGroups(workers, own, number, group, own_group)
+    leaders = LeaderRanks(count, own, number, own_group)
+    return ReplicaGroups(workers, own, number, group, own_group, sizes, leaders)
 
 
 def comm_of(
-    islands: Islands,
+    replica_groups: ReplicaGroups,
     mixing: Mixing | None,
     transport: Transport,
     own_group: dist.ProcessGroup | None = None,
 ) -> PeerComm:
     """What connects this process to those with the same part of the model on other workers."""
-    carriers = islands.carriers
-    if carriers is None or not carriers.has_idle:
+    leaders = replica_groups.leaders
+    if leaders is None or not leaders.has_idle:
         return PeerComm(mixing, transport, own_group)
-    place = len(islands.workers), islands.number
-    return UnequalComm(carriers, *place, mixing, transport, own_group)
+    place = len(replica_groups.workers), replica_groups.number
+    return ReshardingComm(leaders, *place, mixing, transport, own_group)
 
 
-def site_islands() -> Islands:
+def replica_group_of_site() -> ReplicaGroups:
     """Of a site, whose processes all train one model. The first one exchanges all of it."""
     own = list(range(dist.get_world_size()))
     if len(own) == 1:
-        return Islands([0], own, 0, None, None)
+        return ReplicaGroups([0], own, 0, None, None)
     group = dist.group.WORLD
-    return Islands([0], own, 0, None, group, carriers=Carriers(1, own, 0, group))
+    return ReplicaGroups([0], own, 0, None, group, leaders=LeaderRanks(1, own, 0, group))
 
 
-def launched_islands(worker: int, processes: Sequence[int]) -> Islands:
+def launched_replica_groups(worker: int, processes: Sequence[int]) -> ReplicaGroups:
     """Under `decentral.launch`, where the default group has the processes of one worker."""
     own, workers = list(range(dist.get_world_size())), [*range(len(processes))]
-    islands = Islands(workers, own, worker, None, dist.group.WORLD if own[1:] else None)
+    replica_groups = ReplicaGroups(
+        workers, own, worker, None, dist.group.WORLD if own[1:] else None
+    )
     if len({*processes}) == 1:
-        return islands
-    carriers = Carriers(min(processes), own, worker, islands.own_group)
-    return islands._replace(sizes=tuple(processes), carriers=carriers)
+        return replica_groups
+    leaders = LeaderRanks(min(processes), own, worker, replica_groups.own_group)
+    return replica_groups._replace(sizes=tuple(processes), leaders=leaders)
 
 
 def _group(mesh: DeviceMesh | dist.ProcessGroup | None) -> dist.ProcessGroup | None:
@@ -187,52 +194,52 @@ def open_group(ranks: list[int]) -> dist.ProcessGroup:
     return group
 
 
-def open_lines(
-    islands: Islands, device: torch.device, timeout_s: float
+def open_exchange_group(
+    replica_groups: ReplicaGroups, device: torch.device, timeout_s: float
 ) -> dist.ProcessGroup | None:
     """The group in which workers exchange tensors of `device`: one of their own if they are far
     from each other.
 
     None: the default group. All processes of that must call this.
     """
-    group = islands.group or dist.group.WORLD
+    group = replica_groups.group or dist.group.WORLD
     assert group is not None, "torch.distributed is initialised"
     uses_gloo = sends_from_host(group) and (
         device.type == "cpu" or dist.get_backend(group) == "gloo"
     )
-    if not uses_gloo or len(islands.workers) == 1:
-        return islands.group
+    if not uses_gloo or len(replica_groups.workers) == 1:
+        return replica_groups.group
     # An all-reduce takes longer than a round trip. If it is short, the workers are near.
     taken_s = math.inf
     for _ in range(TRIES):
         began = time.perf_counter()
         dist.all_reduce(torch.zeros(1), group=group)
         taken_s = min(taken_s, time.perf_counter() - began)
-    if connections_for(max(gather(taken_s, timeout_s))) == 1 or islands.is_idle:
-        return islands.group
-    name = f"decentral/lines/{next(_numbers)}/{islands.workers[0]}"
+    if connections_for(max(gather(taken_s, timeout_s))) == 1 or replica_groups.is_idle:
+        return replica_groups.group
+    name = f"decentral/lines/{next(_numbers)}/{replica_groups.workers[0]}"
     place, timeout = dist.PrefixStore(name, default_store()), timedelta(seconds=timeout_s)
     sockets = OwnSockets()
     with sockets:
-        near = open_apart(place, islands.number, group.size(), timeout)
+        near = open_apart(place, replica_groups.number, group.size(), timeout)
     round_trip_s = sockets.round_trip_s()
     sockets.forget()
     return for_distance(near, round_trip_s, place, timeout)
 
 
-def open_notices(islands: Islands, timeout_s: float) -> dist.ProcessGroup | None:
+def open_header_group(replica_groups: ReplicaGroups, timeout_s: float) -> dist.ProcessGroup | None:
     """A gloo group of the workers, if theirs sends nothing from host memory: see `Transport`.
 
     All processes of the default group must call it. Where gloo cannot connect, they train without.
     """
-    group = islands.group or dist.group.WORLD
+    group = replica_groups.group or dist.group.WORLD
     assert group is not None, "torch.distributed is initialised"
     if sends_from_host(group):
         return None
     opened = None
     try:
         limit = timedelta(seconds=min(timeout_s, CONNECT_S))
-        ranks = [dist.get_rank()] if islands.is_idle else islands.workers
+        ranks = [dist.get_rank()] if replica_groups.is_idle else replica_groups.workers
         opened = dist.new_group(ranks, limit, "gloo", use_local_synchronization=True)
     except RuntimeError as error:
         log.warning("gloo cannot connect the workers: %s", error)

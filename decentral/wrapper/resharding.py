@@ -2,8 +2,8 @@
 
 The model is cut as if every worker had as many processes as the smallest one. In each worker, so
 many processes exchange these parts with the other workers: its carriers, the first ones. In a
-worker with more processes, `Parts` moves the model between its processes and the carriers. The idle
-ones have empty parts. So whatever averages works as with equal workers.
+worker with more processes, `Shards` moves the model between its processes and the carriers. The
+idle ones have empty parts. So whatever averages works as with equal workers.
 """
 
 from collections.abc import Callable, Sequence
@@ -27,7 +27,7 @@ T = TypeVar("T")
 SEES = "another process of this worker has failed; its own error says why"
 
 
-class Carriers:
+class LeaderRanks:
     """The place of this process in its worker, where workers have different numbers of processes.
 
     count: of carriers in each worker.
@@ -83,13 +83,13 @@ class Carriers:
         )
 
 
-class UnequalComm(PeerComm):
+class ReshardingComm(PeerComm):
     """A PeerComm on a process of a worker that has idle ones. On these it exchanges nothing, and
     every mean is the process's own value."""
 
     def __init__(
         self,
-        carriers: Carriers,
+        leaders: LeaderRanks,
         workers: int,
         number: int,
         mixing: Mixing | None,
@@ -97,31 +97,31 @@ class UnequalComm(PeerComm):
         own_group: dist.ProcessGroup | None = None,
     ):
         super().__init__(mixing, transport, own_group)
-        self.n, self.rank, self._carriers = workers, number, carriers
+        self.n, self.rank, self._leaders = workers, number, leaders
 
-    def least(self, x: Tensor, step: int, counted: bool = True) -> Tensor:
+    def minimum(self, x: Tensor, step: int, counted: bool = True) -> Tensor:
         """x is that of the whole worker, and so is the result."""
-        return self._carriers.share(super().least(x, step, counted))
+        return self._leaders.share(super().minimum(x, step, counted))
 
     def share(self, value: Any, root: int, step: int) -> Any:
-        if not self._carriers.is_idle:
+        if not self._leaders.is_idle:
             value = super().share(value, root, step)
-        transport = Transport(self._carriers.group, timeout=self.transport.timeout)
+        transport = Transport(self._leaders.group, timeout=self.transport.timeout)
         return PeerComm(None, transport).share(value, 0, step)
 
     def _unless_failed(
         self, step: int, call: Callable[P, T], *args: P.args, **kwargs: P.kwargs
     ) -> T | None:
-        if self._carriers.is_idle or self._carriers.error is not None:
+        if self._leaders.is_idle or self._leaders.error is not None:
             return None
         try:
             return super()._unless_failed(step, call, *args, **kwargs)
         except (PeerError, UserError) as error:
-            self._carriers.error = error
+            self._leaders.error = error
             return None
 
 
-class Parts:
+class Shards:
     """What this process exchanges of some tensors, one after another in a flat tensor.
 
     If no process of the worker is idle, that is what the process has of each tensor. Otherwise all
@@ -130,11 +130,11 @@ class Parts:
     Each carrier has the whole of a tensor that is not sharded. Idle processes take it from them.
     """
 
-    def __init__(self, tensors: Sequence[Tensor], carriers: Carriers | None = None):
+    def __init__(self, tensors: Sequence[Tensor], leaders: LeaderRanks | None = None):
         own = [local(tensor) for tensor in tensors]
-        self._carriers = carriers if carriers is not None and carriers.has_idle else None
+        self._leaders = leaders if leaders is not None and leaders.has_idle else None
         self._own_shapes = self._shapes = [tensor.shape for tensor in own]
-        if self._carriers is not None:
+        if self._leaders is not None:
             # Of sharded tensors.
             self._rows = [t.shape[0] if isinstance(t, DTensor) else None for t in tensors]
             self._shapes = [self._shape(*pair) for pair in zip(own, self._rows, strict=True)]
@@ -159,7 +159,7 @@ class Parts:
     def collect(self, tensors: Sequence[Tensor], flat: Tensor) -> Tensor:
         """Copy the tensors into `flat`, and return that."""
         parts = self.views(flat)
-        if self._carriers is None:
+        if self._leaders is None:
             copy_tensors(tensors, parts)
         elif tensors:
             own = [local(tensor) for tensor in tensors]
@@ -169,17 +169,17 @@ class Parts:
     def distribute(self, flat: Tensor, tensors: Sequence[Tensor]) -> None:
         """Copy `flat` into the tensors."""
         parts = self.views(flat)
-        if self._carriers is None:
+        if self._leaders is None:
             copy_tensors(parts, tensors)
         elif tensors:
             own = [local(tensor) for tensor in tensors]
-            self._carriers.agree(flat.device)
+            self._leaders.agree(flat.device)
             self._move(self._pieces(parts, True, True), self._pieces(own, False, True), flat)
 
     def shards(self, flat: Tensor) -> list[Tensor]:
         """What this process has of each tensor if their values are in `flat`. It may share the
         memory of `flat`."""
-        if self._carriers is None:
+        if self._leaders is None:
             return self.views(flat)
         there = flat.to(self._device)  # processes exchange it where the model is
         own = [there.new_empty(shape) for shape in self._own_shapes]
@@ -188,11 +188,11 @@ class Parts:
 
     def _shape(self, own: Tensor, rows: int | None) -> torch.Size:
         """The shape of this process's part of a tensor."""
-        carriers = self._carriers
-        assert carriers is not None, "checked"
+        leaders = self._leaders
+        assert leaders is not None, "checked"
         if rows is None:
-            return torch.Size([0]) if carriers.is_idle else own.shape
-        count = 0 if carriers.is_idle else len(_share(rows, carriers.count, carriers.process))
+            return torch.Size([0]) if leaders.is_idle else own.shape
+        count = 0 if leaders.is_idle else len(_share(rows, leaders.count, leaders.process))
         return torch.Size([count, *own.shape[1:]])
 
     def _pieces(self, tensors: Sequence[Tensor], are_parts: bool, back: bool) -> list[list[Tensor]]:
@@ -201,36 +201,36 @@ class Parts:
         are_parts: whether these are the parts, or what the processes have. `back`: whether the
             parts are distributed.
         """
-        carriers, found = self._carriers, []
-        assert carriers is not None, "checked"
-        for other in range(carriers.processes):
-            process, carrier = carriers.process, other
+        leaders, found = self._leaders, []
+        assert leaders is not None, "checked"
+        for other in range(leaders.processes):
+            process, leader = leaders.process, other
             if are_parts:
-                process, carrier = carrier, process
+                process, leader = leader, process
             pieces: list[Tensor] = []
             for tensor, rows in zip(tensors, self._rows, strict=True):
                 if rows is None:
-                    if carrier == (process % carriers.count if back else process):
+                    if leader == (process % leaders.count if back else process):
                         pieces.append(tensor)
                     continue
-                own = _share(rows, carriers.processes, process)
-                part = _share(rows, carriers.count, carrier)
+                own = _share(rows, leaders.processes, process)
+                part = _share(rows, leaders.count, leader)
                 start, stop = max(own.start, part.start), min(own.stop, part.stop)
                 first = part.start if are_parts else own.start
                 if start < stop:
                     pieces.append(tensor[start - first : stop - first])
-            found.append(pieces if carrier < carriers.count else [])
+            found.append(pieces if leader < leaders.count else [])
         return found
 
     def _move(self, sent: list[list[Tensor]], received: list[list[Tensor]], flat: Tensor) -> None:
         """Send pieces to each process of the worker, as numbers like those of `flat`, and write
         what comes from each into the `received` ones."""
-        carriers = self._carriers
-        assert carriers is not None, "checked"
-        here = carriers.process
+        leaders = self._leaders
+        assert leaders is not None, "checked"
+        here = leaders.process
         copy_tensors(sent[here], received[here])
         sent[here] = received[here] = []
-        on_host = dist.get_backend(carriers.group) == "gloo"  # it sends such messages from there
+        on_host = dist.get_backend(leaders.group) == "gloo"  # it sends such messages from there
         device = torch.device("cpu") if on_host else flat.device
         outgoing = torch.cat([flat[:0], *(t.flatten().to(flat) for of in sent for t in of)])
         sizes = [
@@ -239,7 +239,7 @@ class Parts:
         incoming = flat.new_empty(sum(sizes[0]) // flat.itemsize, device=device)
         # Backends do not support every dtype, but bytes.
         both = incoming.view(torch.uint8), outgoing.to(device).view(torch.uint8)
-        dist.all_to_all_single(*both, *sizes, group=carriers.group)
+        dist.all_to_all_single(*both, *sizes, group=leaders.group)
         into = [t for of in received for t in of]
         pieces = incoming.to(flat.device).split([t.numel() for t in into])
         copy_tensors([piece.view(t.shape) for piece, t in zip(pieces, into, strict=True)], into)

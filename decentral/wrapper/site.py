@@ -23,11 +23,11 @@ from decentral.records.storage import StorageError
 from decentral.sites import SITE, Bucket
 from decentral.sites.files import Change, Files
 from decentral.sites.outer import OuterModel, OwnPart, Plan
-from decentral.sites.sync_thread import Courier, Skipped
+from decentral.sites.sync_thread import Skipped, SyncThread
 from decentral.training.host_threads import host_threads, own_cores
 from decentral.wrapper.model import UserModel, fingerprints, plain_name
 from decentral.wrapper.optimizer import AveragingOptimizer
-from decentral.wrapper.replica_groups import Islands
+from decentral.wrapper.replica_groups import ReplicaGroups
 
 log = logging.getLogger(__name__)
 
@@ -53,12 +53,12 @@ def about(same: Mapping[str, Any], model: UserModel) -> dict[str, Any]:
     for number, (name, p) in enumerate(model.named.items()):
         found[f"parameter {number}"] = f"{plain_name(name)} {p.dtype} {[*p.shape]}"
     frozen = [p for p in model.module.parameters() if not p.requires_grad]
-    marks = fingerprints(frozen, model.parameters.device, model.carriers)
+    marks = fingerprints(frozen, model.parameters.device, model.leaders)
     found["the checksum of the frozen weights"] = int(marks.sum())
     return json.loads(json.dumps(found, default=str))
 
 
-class Progress:
+class Trained:
     """What a site has trained of a part since it last contributed."""
 
     def __init__(self) -> None:
@@ -69,7 +69,7 @@ class Progress:
         self.trained += 1
         self.tokens, self.loss = self.tokens + tokens, self.loss + loss
 
-    def restore(self, other: "Progress") -> None:
+    def restore(self, other: "Trained") -> None:
         """Count again what came too late."""
         self.trained, self.tokens = self.trained + other.trained, self.tokens + other.tokens
         self.loss += other.loss
@@ -86,7 +86,7 @@ class SiteOptimizer(AveragingOptimizer):
         optimizers: Sequence[torch.optim.Optimizer],
         model: UserModel,
         comm: PeerComm,
-        islands: Islands,
+        replica_groups: ReplicaGroups,
         *,
         plan: Plan,
         over: Bucket,
@@ -95,14 +95,16 @@ class SiteOptimizer(AveragingOptimizer):
     ):
         self._is_closed = False
         alone = algorithms.local(Never(), "")
-        super().__init__(optimizers, model, alone, comm, None, islands, by_speed=False, **options)
+        super().__init__(
+            optimizers, model, alone, comm, None, replica_groups, by_speed=False, **options
+        )
         self.take_loaded_state()
         self._plan, self._over = plan, over
         self._warned = -1  # in this round, that the model is not finite
-        self._leads = not islands.is_idle  # whether this process exchanges for the site
+        self._leads = not replica_groups.is_idle  # whether this process exchanges for the site
         self._turns = plan.turns() if self._leads else []
-        self._progress = [Progress() for _ in self._turns]
-        self._sent: list[tuple[Progress, Change] | None] = [None for _ in self._turns]
+        self._progress = [Trained() for _ in self._turns]
+        self._sent: list[tuple[Trained, Change] | None] = [None for _ in self._turns]
         self._model.gather()
         try:
             if self._leads:
@@ -129,11 +131,11 @@ class SiteOptimizer(AveragingOptimizer):
                 state = files.saved(number, newest, self._outer[number].state)
                 self._restart(number, newest, state)
             x[place] = self._outer[number].phi.to(x)
-        self._courier = Courier(files, self.site, [*self._rounds], over, self._outer)
-        self._courier.look(time.monotonic())
+        self._sync_thread = SyncThread(files, self.site, [*self._rounds], over, self._outer)
+        self._sync_thread.look(time.monotonic())
         for number, place in enumerate(plan.places):
             self._take(number, x[place])
-        self._courier.start()
+        self._sync_thread.start()
 
     def _restart(self, number: int, newest: int, state: dict[str, Tensor]) -> None:
         """Take over the outer model of a part before a round."""
@@ -182,7 +184,7 @@ class SiteOptimizer(AveragingOptimizer):
                     "The last steps of this site are not in the model of all sites, because too few"
                     " others have contributed to the last round"
                 )
-            self._courier.finish()
+            self._sync_thread.finish()
         self._model.scatter()
 
     def average(self) -> None:
@@ -192,12 +194,12 @@ class SiteOptimizer(AveragingOptimizer):
 
     def _finish(self, x: Tensor) -> bool:
         """Contribute what is left of x, and take its rounds. Returns whether all were closed."""
-        courier, over = self._courier, self._over
+        sync_thread, over = self._sync_thread, self._over
         heard = active = time.monotonic()  # when a round was closed, and when one made progress
         while True:
-            looked, now = courier.looked, time.monotonic()
+            looked, now = sync_thread.looked, time.monotonic()
             for number, place in enumerate(self._plan.places):
-                if courier.has_closed(number):
+                if sync_thread.has_closed(number):
                     heard = active = now
                 self._take(number, x[place])
                 if not self._turns[number].is_sent and self._progress[number].trained:
@@ -205,7 +207,7 @@ class SiteOptimizer(AveragingOptimizer):
             waiting = [number for number, turn in enumerate(self._turns) if turn.is_sent]
             if not waiting:
                 return True
-            if courier.is_sending or any(map(courier.is_closing, waiting)):
+            if sync_thread.is_sending or any(map(sync_thread.is_closing, waiting)):
                 active = now
             lacks_quorum = looked > active + over.grace_s + over.look_s
             if lacks_quorum or now > heard + over.patience_s + over.grace_s + over.look_s:
@@ -285,19 +287,19 @@ class SiteOptimizer(AveragingOptimizer):
 
     def _any(self, value: bool) -> bool:
         """Whether it is true on any process of this site."""
-        if self.islands.own_group is None:
+        if self.replica_groups.own_group is None:
             return value
         device = self._replica.x.device
-        return bool(self.islands.sum(torch.tensor(float(value), device=device)) > 0)
+        return bool(self.replica_groups.sum(torch.tensor(float(value), device=device)) > 0)
 
     def _is_due(self, number: int) -> bool:
         """Whether a part has something to contribute."""
-        turn, is_closing = self._turns[number], self._courier.is_closing(number)
+        turn, is_closing = self._turns[number], self._sync_thread.is_closing(number)
         return self._progress[number].trained > 0 and turn.is_due(self._plan.period, is_closing)
 
     def _has_news(self, number: int) -> bool:
         must_wait = self._turns[number].must_wait(self._over.delay)
-        return self._courier.has_closed(number) or self._is_due(number) or must_wait
+        return self._sync_thread.has_closed(number) or self._is_due(number) or must_wait
 
     def _exchange(self, x: Tensor) -> bool:
         """Change the flat model as the rounds say. Returns whether it was finite."""
@@ -315,7 +317,7 @@ class SiteOptimizer(AveragingOptimizer):
         """Send what x, a part, has changed. If that is not finite, take over the outer model, and
         return False."""
         phi, progress, turn = self._outer[number].phi, self._progress[number], self._turns[number]
-        self._progress[number], turn.steps = Progress(), 0
+        self._progress[number], turn.steps = Trained(), 0
         key = hash64(torch.tensor(self.steps), number)
         message = self._own[number].change(x.cpu(), phi, key)
         if message is None:
@@ -331,20 +333,20 @@ class SiteOptimizer(AveragingOptimizer):
         loss = round(float(progress.loss) / progress.trained, 4)  # as the name of the file has it
         change = Change(self.site, progress.trained, progress.tokens, loss, len(message))
         self._sent[number], turn.is_sent = (progress, change), True
-        self._courier.send(number, self._rounds[number], change, message.numpy().tobytes())
+        self._sync_thread.send(number, self._rounds[number], change, message.numpy().tobytes())
         self._comm.bytes_sent += len(message)
         return True
 
     def _take(self, number: int, x: Tensor) -> bool:
         """Take over the closed rounds of x, a part. Returns whether it was finite."""
         part, own, is_sound = self._outer[number], self._own[number], True
-        while (closed := self._courier.take(number)) is not None:
+        while (closed := self._sync_thread.take(number)) is not None:
             sent, self._sent[number] = self._sent[number], None
             self._turns[number].is_sent = False
             if isinstance(closed, Skipped):
                 self._restart(number, closed.number, closed.model)
                 x.copy_(part.phi)
-                self._progress[number] = Progress()
+                self._progress[number] = Trained()
                 continue
             self._rounds[number] += 1
             counts = sent is not None and any(c.name == sent[1].name for c in closed.changes)
@@ -353,14 +355,14 @@ class SiteOptimizer(AveragingOptimizer):
             was_finite = all_finite(x)
             x.copy_(own.follow(x.cpu(), old, part.phi, counts))
             if not was_finite:  # then x is the outer model now
-                is_sound, self._progress[number] = False, Progress()
+                is_sound, self._progress[number] = False, Trained()
             elif sent is not None and not counts:
                 self._progress[number].restore(sent[0])
             names = [change.site for change in closed.changes]
             log.info("Round %d of part %d: %s", closed.number + 1, number, ", ".join(names))
             if (closed.number + 1) % SAVE_EVERY == 0 and names[:1] == [self.site]:
                 state = {name: value.clone() for name, value in part.state.items()}
-                self._courier.save(number, closed.number + 1, state)
+                self._sync_thread.save(number, closed.number + 1, state)
         return is_sound
 
 

@@ -13,7 +13,7 @@ from decentral.errors import UserError
 from decentral.network.peer import PeerComm
 
 
-class RollCall(NamedTuple):
+class JoinStatus(NamedTuple):
     """What the workers have told each other.
 
     anyone, everyone: whether one worker has a batch for the coming step, and whether all have.
@@ -27,16 +27,18 @@ class RollCall(NamedTuple):
     lr: float
 
 
-def call_roll(comm: PeerComm, step: int, has_batch: bool, steps: int, lr: float) -> RollCall:
+def gather_join_status(
+    comm: PeerComm, step: int, has_batch: bool, steps: int, lr: float
+) -> JoinStatus:
     """All workers call this before the same `step`. `steps` is what this one has finished."""
     own = [-has_batch, has_batch, -steps, -lr if has_batch else 0.0]
     values = torch.tensor(own, dtype=torch.float64, device=comm.transport.device)
-    with comm.doing("roll call"):
-        anyone, everyone, most, highest = comm.least(values, step, counted=False).tolist()
-    return RollCall(anyone < 0, everyone > 0, int(-most), -highest)
+    with comm.doing("join"):
+        anyone, everyone, most, highest = comm.minimum(values, step, counted=False).tolist()
+    return JoinStatus(anyone < 0, everyone > 0, int(-most), -highest)
 
 
-def check_uneven(algorithm: Algorithm) -> None:
+def check_join(algorithm: Algorithm) -> None:
     """Raise UserError if the method needs a gradient of each worker in each step."""
     rule = algorithm.rule
     if algorithm.schedule.needs_plain_average or not (rule.plain_average or rule.has_schedule):

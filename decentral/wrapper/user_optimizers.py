@@ -11,7 +11,7 @@ from decentral.errors import UserError
 from decentral.wrapper.collectives import Collectives
 from decentral.wrapper.model import UserModel
 from decentral.wrapper.nested import load_nested, state_of_nested
-from decentral.wrapper.resharding import Parts
+from decentral.wrapper.resharding import Shards
 
 
 def innermost(optimizer: Any) -> Any:
@@ -81,7 +81,7 @@ class UserOptimizers:
         for of_parameter in state.values() if self._model.has_idle else ():
             for name, tensor in sorted(of_parameter.items()):
                 if isinstance(tensor, Tensor) and tensor.dim():
-                    parts = Parts([tensor], self._model.carriers)
+                    parts = Shards([tensor], self._model.leaders)
                     of_parameter[name] = flat = parts.collect([tensor], parts.empty())
                     moved.append((parts, flat, tensor))
         self._exchanged = state
@@ -151,7 +151,7 @@ class UserOptimizers:
         """Let `average` change z in place, as the parameters have been averaged."""
         models = self.remembered_models(self._model.named.values())
         if models:
-            parts = Parts(models, self._model.carriers)
+            parts = Shards(models, self._model.leaders)
             z = parts.collect(models, parts.empty())
             average(z)
             parts.distribute(z, models)

@@ -32,7 +32,7 @@ from decentral.wrapper.collectives import Collectives
 from decentral.wrapper.model import UserModel, fingerprints
 from decentral.wrapper.pace import MeasuredPace
 from decentral.wrapper.position import Position, has_begun
-from decentral.wrapper.replica_groups import Islands
+from decentral.wrapper.replica_groups import ReplicaGroups
 from decentral.wrapper.state import (
     ANCHOR,
     PREFIX,
@@ -49,14 +49,14 @@ from decentral.wrapper.user_optimizers import UserOptimizers
 T = TypeVar("T")
 
 
-class UnequalReplica(Replica):
+class ReshardingReplica(Replica):
     """Of a worker that has idle processes: all of them move what its optimizers remember."""
 
     def _repair(self) -> None:
-        carriers, own = cast(UserModel, self._gradient).carriers, cast(Any, self.optimizer)
-        assert carriers is not None, "some processes are idle"
-        found = self.comm.left_out is not None or self.comm.mended is not None
-        if carriers.sum(torch.tensor(float(found), device=self.x.device)) > 0:
+        leaders, own = cast(UserModel, self._gradient).leaders, cast(Any, self.optimizer)
+        assert leaders is not None, "some processes are idle"
+        found = self.comm.left_out is not None or self.comm.masked is not None
+        if leaders.sum(torch.tensor(float(found), device=self.x.device)) > 0:
             with own.exchanging():
                 super()._repair()
 
@@ -74,7 +74,7 @@ class WorkerState(torch.optim.Optimizer):
         model: UserModel,
         algorithm: Algorithm,
         comm: PeerComm,
-        islands: Islands,
+        replica_groups: ReplicaGroups,
         *,
         seed: int,
         average_buffers: bool,
@@ -92,12 +92,12 @@ class WorkerState(torch.optim.Optimizer):
         self.defaults = getattr(optimizers[0], "defaults", {})  # not all call torch's __init__
         device = model.parameters.device
         self._make_replica = partial(
-            UnequalReplica if model.has_idle else Replica,
+            ReshardingReplica if model.has_idle else Replica,
             model,
             rule,
             make_optimizer=lambda flat: cast(torch.optim.Optimizer, own),
             make_scheduler=None,
-            key=worker_keys(seed, torch.tensor(islands.number)).to(device),
+            key=worker_keys(seed, torch.tensor(replica_groups.number)).to(device),
             shared_key=common_key(seed).to(device),
             outer_device=outer_device,
             outer_threads=None if outer_device is None else own_cores(),
@@ -106,12 +106,17 @@ class WorkerState(torch.optim.Optimizer):
             group_period=algorithm.schedule.group_period,
             average_buffers=average_buffers,
         )
-        self._model, self._algorithm, self._comm, self.islands = model, algorithm, comm, islands
+        self._model, self._algorithm, self._comm, self.replica_groups = (
+            model,
+            algorithm,
+            comm,
+            replica_groups,
+        )
         self._replica = self._new_replica()
         self._begun: Segment | None = None  # the next step, if its averaging is in flight
         self._has_lost_average = False  # whether a loaded state was saved with one in flight
         self._position = Position(algorithm.schedule, device)
-        self._pace = MeasuredPace(comm, islands, device) if by_speed else None
+        self._pace = MeasuredPace(comm, replica_groups, device) if by_speed else None
         self._is_new = True  # whether nobody has taken a step or loaded a state
         self._has_moved: bool | None = None  # for `_agree_on_state`
         self._has_state = False  # whether `state` has that of the method
@@ -126,7 +131,7 @@ class WorkerState(torch.optim.Optimizer):
             outer=None if outer is None else outer.for_model(self._model.module),
             counted=self._model.counted,
             clips=None if limit is None else Clipping(limit, self._model.layout),
-            workers=[self.islands.number],
+            workers=[self.replica_groups.number],
             name_at=self._model.layout.name_at,
         )
 
@@ -192,8 +197,10 @@ class WorkerState(torch.optim.Optimizer):
         def measure() -> float:
             x, counted = self._replica.x, self._model.counted
             mean = self._comm.mean(x, self.steps, counted=False)
-            square = self.islands.sum(squared_distance(x[counted], mean[counted]))
-            return float(self.islands.share(self._comm.mean(square, self.steps, counted=False)))
+            square = self.replica_groups.sum(squared_distance(x[counted], mean[counted]))
+            return float(
+                self.replica_groups.share(self._comm.mean(square, self.steps, counted=False))
+            )
 
         return math.sqrt(self._together("distance", measure))
 
@@ -378,10 +385,10 @@ class WorkerState(torch.optim.Optimizer):
         self._model.gather()
         device = self._replica.x.device
         broken = torch.tensor(float(not all_finite(self._replica.x)), device=device)
-        is_broken = bool(self.islands.sum(broken) > 0)
+        is_broken = bool(self.replica_groups.sum(broken) > 0)
         broken = torch.tensor(float(is_broken), device=device)
         mean = self._together("save", lambda: self._comm.mean(broken, self.steps, False))
-        share = float(self.islands.share(mean))
+        share = float(self.replica_groups.share(mean))
         if share == 1:
             raise UserError(
                 f"the model is not finite after {self.steps} steps, so it is not saved; continue"
@@ -403,7 +410,8 @@ class WorkerState(torch.optim.Optimizer):
         """
         here = torch.zeros(1, device=self._replica.x.device)
         self._together(
-            "save", lambda: self.islands.share(self._comm.mean(here, self.steps, counted=False))
+            "save",
+            lambda: self.replica_groups.share(self._comm.mean(here, self.steps, counted=False)),
         )
         return text
 
@@ -417,20 +425,22 @@ class WorkerState(torch.optim.Optimizer):
         must call this."""
         if not tensors:
             return {}
-        marks = fingerprints([*tensors.values()], self._replica.x.device, self.islands.carriers)
+        marks = fingerprints(
+            [*tensors.values()], self._replica.x.device, self.replica_groups.leaders
+        )
         same = self._together("saving", lambda: same_on_all(marks, self._comm, self.steps))
         if self._comm.failure is not None:  # it has compared nothing
             same = torch.zeros_like(same)
-        differ = self.islands.sum((~same).double()).tolist()  # on any process of this worker
+        differ = self.replica_groups.sum((~same).double()).tolist()  # on any process of this worker
         marked = zip(tensors, marks.tolist(), differ, strict=True)
         return {name: mark for name, mark, differs in marked if not differs}
 
     def _mean_of_all(self, value: Tensor) -> Tensor:
         """The mean over all processes, the same on each."""
-        if self.islands.carriers is None:
-            return self.islands.mean(self._comm.mean(value, self.steps, counted=False))
-        of_worker = self.islands.mean(value)  # first, so that all get the same bits
-        return self.islands.share(self._comm.mean(of_worker, self.steps, counted=False))
+        if self.replica_groups.leaders is None:
+            return self.replica_groups.mean(self._comm.mean(value, self.steps, counted=False))
+        of_worker = self.replica_groups.mean(value)  # first, so that all get the same bits
+        return self.replica_groups.share(self._comm.mean(of_worker, self.steps, counted=False))
 
     def _together(self, purpose: str, exchange: Callable[[], T]) -> T:
         """What `exchange` returns, in which all workers take part for the same `purpose`."""

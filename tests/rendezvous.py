@@ -7,11 +7,11 @@ from datetime import timedelta
 
 import torch.distributed as dist
 
-from decentral.cluster.worker import Member
+from decentral.cluster.worker import ClusterWorker
 from decentral.config.reading import load
-from decentral.elastic.control_channel import Line
-from decentral.elastic.rendezvous import Meetings
-from decentral.elastic.rendezvous_server import Organizer, Participant
+from decentral.elastic.control_channel import ControlChannel
+from decentral.elastic.rendezvous import RendezvousClient
+from decentral.elastic.rendezvous_server import Participant, RendezvousServer
 from decentral.experiment import build
 from decentral.network.sockets import open_store
 
@@ -26,17 +26,17 @@ def hosting(workers, runs=1, address=LOCAL):
     stores, organizers, has_ended = [], [], threading.Event()
     for _ in range(runs):
         stores.append(open_store(address, timedelta(seconds=60)))
-        organizer = Organizer(stores[-1][0], len(numbers), lambda reunion: None)
-        organizer.participants = {
+        server = RendezvousServer(stores[-1][0], len(numbers), lambda result: None)
+        server.participants = {
             number: Participant(number, f"worker-{number}") for number in numbers
         }
-        organizers.append(organizer)
+        organizers.append(server)
 
     def serve():
         while not has_ended.is_set():
-            for organizer in organizers:
-                list(organizer.read())
-                organizer.arrange_meeting()
+            for server in organizers:
+                list(server.read())
+                server.complete_rendezvous()
             time.sleep(0.002)
 
     thread = threading.Thread(target=serve)
@@ -48,15 +48,15 @@ def hosting(workers, runs=1, address=LOCAL):
         thread.join()
 
 
-def meetings(port, worker, address=LOCAL):
+def rendezvous(port, worker, address=LOCAL):
     """The end of a worker."""
     store, alerts = (dist.TCPStore(address, port, is_master=False) for _ in range(2))
-    return Meetings(0, Line(store, f"worker-{worker}/0"), store, alerts, address)
+    return RendezvousClient(0, ControlChannel(store, f"worker-{worker}/0"), store, alerts, address)
 
 
 def member(config, port, number, device="cpu", address=LOCAL):
     """A worker that has met the others."""
-    made = Member(build(load(config)), number, meetings(port, number, address), device)
+    made = ClusterWorker(build(load(config)), number, rendezvous(port, number, address), device)
     made.meet()
     return made
 

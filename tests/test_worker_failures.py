@@ -19,7 +19,7 @@ from test_cli import call
 import decentral
 from decentral import PeerError
 from decentral.cluster import engine as engines
-from decentral.cluster.engine import RayEngine, on_member
+from decentral.cluster.engine import RayEngine, on_worker
 from decentral.config.reading import load
 from decentral.elastic import rendezvous_server
 from decentral.errors import WorkerError
@@ -60,10 +60,10 @@ class Running:
 
     def on(self, worker, function, *arguments):
         """Call a function in the worker's process, with its Member."""
-        return self.engine._ask([worker], on_member, function, *arguments)[worker][0]
+        return self.engine._ask([worker], on_worker, function, *arguments)[worker][0]
 
     def pid(self, worker):
-        return self.engine._crew.workers[worker].pid
+        return self.engine._worker_group.workers[worker].pid
 
     def kill(self, worker):
         os.kill(self.pid(worker), signal.SIGKILL)
@@ -182,7 +182,7 @@ def test_workers_may_be_killed_while_the_others_meet(cluster, quick):
 
 
 def die_as_groups_open(member):
-    member._meetings.connect = lambda *_: die()
+    member._rendezvous.connect = lambda *_: die()
 
 
 AHEAD = {"ahead_s": 1000}  # all that is left is one call, once the first segment is over
@@ -460,7 +460,7 @@ def test_a_run_stops_below_the_minimum_of_workers(cluster, quick, monkeypatch, t
 
     def killing(engine):
         values = evaluate(engine)
-        os.kill(engine._crew.workers[engine.members[-1]].pid, signal.SIGKILL)
+        os.kill(engine._worker_group.workers[engine.members[-1]].pid, signal.SIGKILL)
         return values
 
     monkeypatch.setattr(RayEngine, "evaluate", killing)
