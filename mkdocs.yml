@@ -43,7 +43,7 @@ plugins:
         fault_scripts.md: faults.md
         figures.md: compare.md
         idea_to_figure.md: compare.md
-        launched_loop.md: wrapper.md
+        launched_loop.md: launch.md
         observability.md: run_directory.md
         own_graph.md: topology.md
         paper.md: benchmarks/README.md
@@ -91,6 +91,7 @@ nav:  # a page's own title is its name here
   - How to:
       - plan.md
       - wrapper.md
+      - launch.md
       - launch/README.md
       - sites.md
       - compare.md

@@ -1,6 +1,6 @@
 """What the site has beside the pages in docs/, made while `mkdocs build` runs.
 
-- the topologies, with figures and pictures, from the table of generators
+- the topologies, with metrics and pictures, from the table of generators
 - a picture of how fast topologies mix
 - the keys of a config, from its schema, and the names that it chooses from
 - the pages and files of launch/ and benchmarks/, and the graphs in topologies/
@@ -57,7 +57,7 @@ log = logging.getLogger("mkdocs.hooks")
 
 ROOT = Path(__file__).parents[1]
 BESIDE = ("launch", "benchmarks", "topologies")  # folders of the repository that are on the site
-SMALL, LARGE = 16, 64  # workers, for the figures of a topology
+SMALL, LARGE = 16, 64  # workers, for the metrics of a topology
 SIZES = (8, 16, 32, 64, 128, 256)  # workers, for the picture of the spectral gap
 SHOWN = {
     "ring": "ring",
@@ -76,7 +76,7 @@ CHOICES: dict[str, tuple[str, Mapping[str, Callable[..., Any]], Collection[str]]
     "Mixing weights": ("topology.weights", WEIGHTS, ("graph",)),
     "Schedules of global averages": ("algorithm.schedule.name", SCHEDULES, ()),
     "Outer optimizers": ("algorithm.outer.name", OUTER, ()),
-    "Wire formats": ("algorithm.wire.name", WIRE, ()),
+    "Codecs": ("algorithm.wire.name", WIRE, ()),
     "Variation of compute times": ("network.jitter.kind", JITTERS, ()),
 }
 # Drawn the same at every build, on no ground, so that both colour schemes can have them.
@@ -97,6 +97,8 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
             if source.is_file() and "__pycache__" not in source.parts and not is_note:
                 path = source.relative_to(ROOT).as_posix()
                 files.append(File.generated(config, path, abs_src_path=str(source)))
+    # launch.md and launch/README.md would both be written to launch/index.html, without a warning.
+    files.src_uris["launch.md"].dest_uri = "fault_tolerance/index.html"
     return files
 
 

@@ -25,7 +25,7 @@ ROOT = Path(__file__).parents[1]
 README = ROOT / "README.md"
 QUICKSTART = ROOT / "configs/quickstart.yaml"
 NO_CODE = {"", "text", "math"}
-# Figures are the same on all processors, but for rounding, which grows where a model is trained.
+# Numbers are the same on all processors, but for rounding, which grows where a model is trained.
 TOLERANCES = {  # relative, absolute
     "output": (1e-3, 1e-6),
     "output, of training": (0.1, 0.02),
