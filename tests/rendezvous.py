@@ -57,7 +57,7 @@ def rendezvous(port, worker, address=LOCAL):
 def member(config, port, number, device="cpu", address=LOCAL):
     """A worker that has met the others."""
     made = ClusterWorker(build(load(config)), number, rendezvous(port, number, address), device)
-    made.meet()
+    made.rendezvous()
     return made
 
 

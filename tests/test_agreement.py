@@ -51,7 +51,7 @@ def run_all(rank, configs, ports, _):
     for config, port in zip(configs, ports, strict=True):
         experiment = build(load(config))
         member = ClusterWorker(experiment, rank, rendezvous(port, rank))
-        member.meet()
+        member.rendezvous()
         engine: Any = OneProcess(member)
         records = list(Coordinator(experiment, engine).run())
         ends.append((records, member._trained.x.numpy()))

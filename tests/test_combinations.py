@@ -15,7 +15,7 @@ from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 
 import decentral
-from decentral import UserError
+from decentral import UserError, validation
 from decentral import topology as topologies
 from decentral.algorithms import OUTER, PRESETS, SCHEDULES, typical
 from decentral.algorithms.compression import WIRE

@@ -136,8 +136,8 @@ def mix_with_one_that_leaves(rank, sends_a_piece):
                 work.wait()
         store.wait(["failed on 2"])
         return None
-    comm = PeerComm(Mixing(topologies.build(3, "path")), Transport(timeout=AdaptiveTimeout(1, 1)))
-    comm.carries_on = True
+    connected = Transport(timeout=AdaptiveTimeout(1, 1))
+    comm = PeerComm(Mixing(topologies.build(3, "path")), connected, carries_on=True)
     sent, own = x, x + 1
     before = own.clone()
     comm.start_mix_(sent, 0)(own)

@@ -330,13 +330,12 @@ def test_the_clock_continues_for_the_remaining_workers():
 def _cut_off(rank):
     """Three in a ring; 2 does not come to the second exchange."""
     AdaptiveTimeout.FLOOR_S = 0.5
-    comm = PeerComm(Mixing(topologies.build(3, "ring")))
+    comm = PeerComm(Mixing(topologies.build(3, "ring")), carries_on=True)
     x = torch.full((2,), float(rank), dtype=torch.float64)
     first = comm.mix(x, 0)
     if rank == 2:
         time.sleep(5)
         return first.tolist(), None, None, None
-    comm.carries_on = True
     started = time.monotonic()
     second = comm.mix(x, 1)
     waited_s = time.monotonic() - started

@@ -262,7 +262,7 @@ def own_model(member):
 
 def miss_average(member, step):
     """Let the average of `step` fail on this worker, while the others get it."""
-    comm = member._comm
+    comm = member._joined
     start = comm.start_mean
 
     def hooked(x, at, *arguments, **options):
@@ -355,7 +355,7 @@ def test_a_hanging_worker_is_lost_after_a_timeout(cluster, quick, monkeypatch, s
 
 
 def set_patience(member, floor_s):
-    member._comm.transport.timeout.FLOOR_S = floor_s
+    member._joined.transport.timeout.FLOOR_S = floor_s
 
 
 def test_a_long_evaluation_does_not_time_out(cluster, quick, monkeypatch):
@@ -404,8 +404,8 @@ def test_workers_reconnect_after_a_timeout(cluster, quick):
 
 def lose_patience(member):
     """Let the next exchange fail."""
-    comm = member._comm
-    comm.failure = PeerError(comm.rank, member._step, 0, "cut off")
+    comm = member._joined
+    comm.failure = PeerError(comm.rank, member.steps, 0, "cut off")
 
 
 DEADLY = """

@@ -152,7 +152,7 @@ class RayEngine(Engine):
         for worker, handle in workers.items():
             handle.has_state = worker in members and worker not in new
         self._sent_before += sum(self._sent.pop(worker, 0) for worker in new)
-        self._meet([worker for worker in members if worker in workers])
+        self._rendezvous([worker for worker in members if worker in workers])
 
     def renumber(self, members: Sequence[int]) -> None:
         spare = [worker for worker in self._worker_group.workers if worker not in members]
@@ -271,7 +271,7 @@ class RayEngine(Engine):
             elif config.processes_per_worker > 1:
                 why = "workers have several processes"
             say(f"{why}, so all exchange through gloo and host memory, not NCCL")
-        self._meet(range(count))
+        self._rendezvous(range(count))
 
     def _begin(self, handle: WorkerHandle) -> None:
         """What a new worker does first."""
@@ -280,13 +280,13 @@ class RayEngine(Engine):
         else:
             handle.call(arrive)
 
-    def _meet(self, members: Iterable[int]) -> None:
+    def _rendezvous(self, members: Iterable[int]) -> None:
         """Connect these workers, as far as they are still there."""
         workers, server = self._worker_group.workers, self._worker_group.server
         handles = [workers[worker] for worker in members]
         while True:
             server.awaited = {handle.worker for handle in handles}
-            self._ask(server.awaited, call_worker, "meet")
+            self._ask(server.awaited, call_worker, "rendezvous")
             handles = [handle for handle in handles if workers.get(handle.worker) is handle]
             if not server.has_ended and all(handle.has_state for handle in handles):
                 return
@@ -294,7 +294,7 @@ class RayEngine(Engine):
     def _on_all(self, method: str, *arguments: Any, **limits: float) -> dict[int, list[Any]]:
         """What a method returns on each process of each member that is left at its end."""
         if self._worker_group.server.has_ended:
-            self._meet(self.members)
+            self._rendezvous(self.members)
         return self._ask(self.members, call_worker, method, *arguments, **limits)
 
     def _ask(

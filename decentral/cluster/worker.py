@@ -17,6 +17,7 @@ from torch import Tensor
 from decentral.cluster.asynchronous_peer import PeerReplica
 from decentral.cluster.worker_parts import WorkerParts
 from decentral.config.user_code import user_traceback
+from decentral.elastic.group import ElasticGroup
 from decentral.elastic.rendezvous import Assignment, RendezvousClient
 from decentral.errors import StepError, UserError, WorkerError
 from decentral.evaluation.averaged_model import averaged_buffers, averaged_metrics, mean_of_workers
@@ -62,7 +63,7 @@ class ClusterWorker:
     ):
         config = experiment.config.ray
         self._experiment, self._number, self._rendezvous = experiment, number, rendezvous
-        self._process, self._processes = part
+        self._local_rank, self._processes = part
         kind = FlatModel
         if self._processes > 1:
             from decentral.cluster.sharded_model import ShardedModel  # takes seconds
@@ -76,15 +77,13 @@ class ClusterWorker:
         self._diagnostics = diagnostics_of(experiment, device)
         self._timeout = AdaptiveTimeout(config.patience, config.timeout_s)
         self._replica: Replica | PeerReplica | None = None
-        self._comm: PeerComm | None = None
-        self._step = 0  # finished steps
-        self._alone_to: int | None = None  # the step at which to meet the others
-        self._owes_average = False  # whether a global average has failed since the last meeting
+        self._elastic = ElasticGroup(rendezvous, self)
+        self.steps = 0  # finished steps
         self._has_begun = False
         self._plan: Sequence[Segment] = ()  # that the driver has asked for last
         self._reports: list[Report] = []  # of its segments, as far as they are finished
         self._writing: Writing | None = None
-        own = f"-{self._process}" if self._process else ""
+        own = f"-{self._local_rank}" if self._local_rank else ""
         self._file = f"worker-{number}{own}.pt"  # of a checkpoint
         self._gauges = None
         if any(logger.name == "ray" for logger in experiment.config.loggers):
@@ -94,9 +93,9 @@ class ClusterWorker:
 
     def close(self) -> None:
         """Leave the run."""
-        if self._comm is not None:
-            self._comm.leave(self._step)
-            self._comm.close()
+        if (comm := self._elastic.comm) is not None:
+            comm.leave(self.steps)
+            comm.close()
         self._rendezvous.end()
         if self._gauges is not None:
             self._gauges.close()
@@ -145,7 +144,7 @@ class ClusterWorker:
 
         Returns the reports of those that are finished, and the error that has ended the run.
         """
-        self._plan, self._step, error = plan, plan[0].start, None
+        self._plan, self.steps, error = plan, plan[0].start, None
         self._began, self._has_begun = time.perf_counter(), True
         try:
             if all(map(self._run_segment, plan)):
@@ -184,21 +183,13 @@ class ClusterWorker:
         return self._model.state_dict(*averaged, self._trained.counters)
 
     def _together(self, purpose: str, exchange: Callable[[], T]) -> T | None:
-        """What `exchange` gives. If it fails, the workers that are left meet, and repeat it. None
-        if the others have finished it."""
-        while True:
-            if self._joined.failure is not None:
-                self._meet()
-                if self._joined.failure is not None:
-                    return None
-            with self._joined.doing(purpose):
-                result = exchange()
-            if not self._joined.has_failed(self._step):
-                return result
+        """What an exchange of all workers gives; None if the others have finished it already."""
+        result, is_of_all = self._elastic.together(purpose, exchange)
+        return result if is_of_all else None
 
     def _wait_for_all(self) -> None:
         nothing = torch.zeros(1, device=self._model.device)
-        self._joined.start_mean(nothing, self._step, counted=False)()
+        self._joined.start_mean(nothing, self.steps, counted=False)()
 
     def _run_segment(self, segment: Segment) -> bool:
         """Take the steps of a segment. If an exchange fails, meet the others after that step.
@@ -206,23 +197,25 @@ class ClusterWorker:
         Returns whether it is finished. It is not if another worker has ended the run by an error.
         """
         done: Report | None = None
-        while done is None or self._step < segment.stop:
-            if self._alone_to == self._step:
-                self._meet()
-                if self._alone_to == self._step:
+        elastic = self._elastic
+        while done is None or self.steps < segment.stop:
+            if elastic.alone_until == self.steps:
+                elastic.rendezvous(may_join=False)
+                if elastic.alone_until == self.steps:
                     return False
-            stop = segment.stop if self._alone_to is None else min(self._alone_to, segment.stop)
-            piece = replace(segment, start=self._step, stop=stop)
+            until = elastic.alone_until
+            stop = segment.stop if until is None else min(until, segment.stop)
+            piece = replace(segment, start=self.steps, stop=stop)
             if stop < segment.stop:
                 piece = replace(piece, **dict.fromkeys(AT_THE_END, False))
             report = self._take_steps(piece)
             done = report if done is None else combine_reports(done, report)
-            self._step = report.stop
+            self.steps = report.stop
             if self._joined.failure is not None:
-                if self._step == segment.stop:
-                    self._owes_average |= segment.global_average
+                if self.steps == segment.stop:
+                    elastic.owes_average |= segment.global_average
                     done = replace(done, **dict.fromkeys(CUT_SHORT))
-                self._alone_to = self._alone_to or self._step
+                elastic.alone_until = elastic.alone_until or self.steps
         self._reports.append(done)
         return True
 
@@ -258,41 +251,31 @@ class ClusterWorker:
         return self._rendezvous.round_trips()
 
     def _mean(self) -> tuple[Tensor, Tensor]:
-        x, buffers = mean_of_workers(self._trained, self._step)
+        x, buffers = mean_of_workers(self._trained, self.steps)
         if self._is_first:  # the others need no averaged model
             buffers = averaged_buffers(self._model, self._experiment, x, buffers)
         return x, buffers
 
-    # Meetings.
+    # Fault tolerance: see elastic/group.py.
 
-    def meet(self) -> None:
-        """Meet the others between two calls. New workers may join, and take the others' mean."""
-        self._meet(may_join=True)
+    def rendezvous(self) -> None:
+        """Wait for the others between two calls. New workers may join, with the others' mean."""
+        self._elastic.rendezvous(may_join=True)
 
-    def _meet(self, may_join: bool = False) -> None:
-        """Wait for the others, and go on with those who are left. If the others are ahead, go on
-        alone up to `_alone_to`."""
-        while True:
-            assignment = self._rendezvous.wait_for_others(
-                self._comm, step=self._step, averages=self._owes_average, may_join=may_join
-            )
-            if not assignment.members:
-                self._alone_to = assignment.step
-                return
-            if self._join(assignment):
-                self._alone_to, self._owes_average = None, False
-                return
+    def has_failed(self) -> bool:
+        return self._joined.has_failed(self.steps)
 
-    def _join(self, assignment: Assignment) -> bool:
-        """Connect to the others. Returns whether that has worked."""
-        comm = self._connect(assignment)
-        if self._on_any_process(comm is None) or comm is None:
-            return False
-        comm.carries_on, self._comm = True, comm
+    def on_any_process(self, value: bool) -> bool:
+        if self._processes == 1:
+            return value
+        total = torch.tensor(float(value))
+        dist.all_reduce(total)
+        return bool(total > 0)
+
+    def transfer_state(self, assignment: Assignment, comm: PeerComm) -> None:
         if self._experiment.config.ray.backend == "nccl":
             # NCCL opens its connections at the first collective; point to point needs them.
-            comm.mean(torch.zeros(1, device=self._model.device), self._step, counted=False)
-        self._rendezvous.begin(assignment)
+            comm.mean(torch.zeros(1, device=self._model.device), self.steps, counted=False)
         sampler = self._parts.sampler(assignment.members)
         if self._replica is None:
             self._gradient = self._parts.gradient(sampler)
@@ -300,23 +283,9 @@ class ClusterWorker:
             store = self._rendezvous.store_of(assignment)
             self._replica = self._parts.replica(self._gradient, comm, store)
         self._gradient.sampler = sampler
-        with comm.doing("state"):
-            self._change_workers(assignment)
-        if comm.has_failed(self._step):
-            return False
-        if self._process == 0:
-            self._rendezvous.report_joined()
-        return True
+        self._change_workers(assignment)
 
-    def _on_any_process(self, value: bool) -> bool:
-        """Whether it is true on any process of this worker."""
-        if self._processes == 1:
-            return value
-        total = torch.tensor(float(value))
-        dist.all_reduce(total)
-        return bool(total > 0)
-
-    def _connect(self, assignment: Assignment) -> PeerComm | None:
+    def connect(self, assignment: Assignment) -> PeerComm | None:
         members, experiment = assignment.members, self._experiment
         try:
             topology = experiment.topology_of(members)
@@ -333,7 +302,7 @@ class ClusterWorker:
         self._timeout = self._timeout.for_new_group()
         transport = Transport(group, device, self._timeout, backend, owns_group=True)
         mixing = experiment.mixing(topology, members)
-        return PeerComm(mixing, transport, own, self._on_any_process)
+        return PeerComm(mixing, transport, own, self.on_any_process, carries_on=True)
 
     def _change_workers(self, assignment: Assignment) -> None:
         """Give new workers the mean of the others. Repeat what has failed at the end of a segment:
@@ -342,7 +311,7 @@ class ClusterWorker:
         root = next(row for row, worker in enumerate(members) if worker not in assignment.new)
         begins = not self._has_begun
         if assignment.new:
-            begins = comm.share(begins, root, self._step)
+            begins = comm.share(begins, root, self.steps)
         if begins:
             return
         assert isinstance(replica, Replica), "asynchronous workers stay"
@@ -350,20 +319,20 @@ class ClusterWorker:
         if assignment.new:
             is_new = self._number in assignment.new
             blank = blank_state(replica) if comm.rank == root else None
-            blank = comm.share(blank, root, self._step)
+            blank = comm.share(blank, root, self.steps)
             if is_new and blank is not None:
                 self._as_new.restore()
                 replica.load_state_dict(with_zeros(blank))
-                self._step, self._has_begun = assignment.step, True
+                self.steps, self._has_begun = assignment.step, True
             new = torch.tensor(is_new, device=self._model.device)
         change_workers(replica, comm, new)
         ended = next(
-            (i for i, _ in enumerate(self._reports) if self._plan[i].stop == self._step), None
+            (i for i, _ in enumerate(self._reports) if self._plan[i].stop == self.steps), None
         )
         records = ended is not None and self._plan[ended].record
         if assignment.averages or records:
             between = self._experiment.algorithm.between
-            rest = Segment(self._step, self._step, between, assignment.averages, records)
+            rest = Segment(self.steps, self.steps, between, assignment.averages, records)
             report = replica.run(rest)
             if ended is not None and records:
                 changed = dict.fromkeys(CUT_SHORT) | {"deviation": report.deviation}
@@ -371,12 +340,12 @@ class ClusterWorker:
 
     @property
     def _joined(self) -> PeerComm:
-        assert self._comm is not None, "meet comes first"
-        return self._comm
+        assert self._elastic.comm is not None, "a rendezvous comes first"
+        return self._elastic.comm
 
     @property
     def _trained(self) -> Replica | PeerReplica:
-        assert self._replica is not None, "meet comes first"
+        assert self._replica is not None, "a rendezvous comes first"
         return self._replica
 
     @property

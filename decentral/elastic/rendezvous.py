@@ -53,7 +53,8 @@ class Assignment(NamedTuple):
 class RendezvousClient:
     """One process of a worker meets the others.
 
-    part: the number of the process in its worker. It connects to the same part of other workers.
+    local_rank: the number of the process in its worker. It connects to the same part of other
+        workers.
     store: in which processes meet to connect. `alerts` is a connection of its own to the same
         store, on which a thread waits.
     number: of the last meeting whose workers have connected; 0 before the first.
@@ -62,14 +63,14 @@ class RendezvousClient:
 
     def __init__(
         self,
-        part: int,
+        local_rank: int,
         channel: ControlChannel,
         store: dist.Store,
         alerts: dist.Store,
         address: str = LOCAL,
     ):
         self.number = 0
-        self._part = part
+        self._local_rank = local_rank
         self._channel, self._store, self._alerts = channel, store, alerts
         self._address = address
         self._port: socket.socket | None = None  # at which others test whether they reach this node
@@ -79,7 +80,7 @@ class RendezvousClient:
         self._on_gpus: list[dist.ProcessGroup] = []
         self._members: Sequence[int] = ()  # of that meeting
         self._ended = 0  # the last one whose workers are to meet again
-        self._lost = 0  # the last one of whose workers one is lost
+        self._failed = 0  # the last one of whose workers one is lost
 
     @property
     def has_ended(self) -> bool:
@@ -87,9 +88,9 @@ class RendezvousClient:
         return self._ended >= self.number
 
     @property
-    def has_lost(self) -> bool:
+    def has_failure(self) -> bool:
         """Whether one of the workers is lost."""
-        return self._lost >= self.number
+        return self._failed >= self.number
 
     def round_trips(self) -> dict[str, float]:
         """Seconds to the address of each other node and back."""
@@ -196,11 +197,12 @@ class RendezvousClient:
 
     def store_of(self, assignment: Assignment) -> dist.Store:
         """Where this process meets the same part of the other workers."""
-        return dist.PrefixStore(f"meeting/{assignment.number}/{self._part}", self._store)
+        return dist.PrefixStore(f"meeting/{assignment.number}/{self._local_rank}", self._store)
 
     def report_joined(self) -> None:
-        """Tell the driver that this worker has the state of the others."""
-        self._channel.send(kind="joined")
+        """Tell the driver that this worker has the state of the others. One process does so."""
+        if self._local_rank == 0:
+            self._channel.send(kind="joined")
 
     def begin(self, assignment: Assignment) -> None:
         """Go on with the workers of this meeting, and notice if the driver ends it.
@@ -216,7 +218,7 @@ class RendezvousClient:
                 self._ended = max(self._ended, number)
                 while self.number == number:
                     if self._alerts.check([failure_key(number)]):
-                        self._lost = number
+                        self._failed = number
                         break
                     time.sleep(0.2)
                 connections.close()

@@ -101,11 +101,11 @@ class Comm(ABC):
 
     mixing: who averages with whom; None if neighbours do not average.
     bytes_sent: by all workers if they are stacked, or by this one.
-    events: the exchanges of the method so far. Whoever reads them clears the list.
+    events: the exchanges of the method since `take_events`.
     history: belongs into a checkpoint. Only the simulator delays messages.
     failure: the failed exchange after which this worker goes on alone.
 
-    Averages are taken without what is not finite. Whoever reads these clears them:
+    Averages are taken without what is not finite. `take_not_finite` clears these:
 
     left_out: the workers that a counted mean of all lacked, bool [...]; None if it lacked none. All
         workers know it.
@@ -130,6 +130,31 @@ class Comm(ABC):
     def _mixing(self) -> Mixing:
         assert self._given_mixing is not None, "the method has a topology"
         return self._given_mixing
+
+    def continue_from(self, bytes_sent: int, history: History | None = None) -> None:
+        """Go on from what a checkpoint, or the connections before a failure, had counted."""
+        self.bytes_sent = bytes_sent
+        if history is not None:
+            self.history = history
+
+    def count_sent(self, size: int) -> None:
+        """Count bytes that have gone another way, such as through a bucket."""
+        self.bytes_sent += size
+
+    def count_compute(self, step: int, load: float) -> None:
+        """Put a pass between the exchanges, for the simulated clock."""
+        self.events.append(Event("compute", step, 0, load))
+
+    def take_events(self) -> list[Event]:
+        """The events since the last call."""
+        events, self.events = self.events, []
+        return events
+
+    def take_not_finite(self) -> tuple[Tensor | None, Tensor | None, dict[int, tuple[int, int]]]:
+        """`left_out`, `masked` and `not_finite` since the last call."""
+        found = self.left_out, self.masked, self.not_finite
+        self.left_out, self.masked, self.not_finite = None, None, {}
+        return found
 
     def _count(self, kind: Kind, step: int, size: int, sent: int) -> None:
         """Count an exchange with messages of `size` bytes. `sent`: bytes of all of them."""

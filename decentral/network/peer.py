@@ -57,9 +57,7 @@ class PeerComm(Comm):
     Workers tell each other what an exchange is for, and raise UserError if they do not mean the
     same: see meaning.py.
 
-    parameters: a number that follows from the names and shapes of what is averaged, if they may
-        differ between the workers.
-
+    advice: for users, at the start of each PeerError.
     own_group: the worker's own group, if the method averages in groups.
     on_any_process: whether something is true on any process of this worker, if it has several. Each
         of them has a PeerComm for its part of the model.
@@ -71,13 +69,15 @@ class PeerComm(Comm):
         transport: Transport | None = None,
         own_group: dist.ProcessGroup | None = None,
         on_any_process: Callable[[bool], bool] = bool,
+        *,
+        carries_on: bool = False,
+        advice: str = "",
     ):
         self.transport = transport or Transport()
         super().__init__(self.transport.n, mixing)
         self.rank = self.transport.rank
-        self.carries_on = False
-        self.advice = ""  # for users, at the start of each PeerError
-        self.parameters = 0
+        self._carries_on, self._advice = carries_on, advice
+        self._parameters = 0
         self._purpose, self._calls = "step", 0  # what the worker does now, and how often it began
         self._occasion = (-1, "", 0)  # step, purpose and call of the last exchange
         self._checks: dict[Partners, Callable[[], None]] = {}  # of that occasion
@@ -96,6 +96,10 @@ class PeerComm(Comm):
             yield
         finally:
             self._purpose = before
+
+    def expect_parameters(self, number: int) -> None:
+        """From now on, all workers must average parameters whose names and shapes give `number`."""
+        self._parameters = number
 
     def start_mix(self, message: Tensor, step: int, decode: Decode = identity) -> Pending:
         own_weight, weights, receive = self._start_messages(message, step)
@@ -405,7 +409,7 @@ class PeerComm(Comm):
         if known is not None:
             return known
         send_to, receive_from = self._partners(step, partners)
-        header = Header(step, self._purpose, self.parameters)
+        header = Header(step, self._purpose, self._parameters)
         in_flight: Exchange | None = None
         if (send_to or receive_from) and self.transport.header_group is not None:
             start = self.transport.start_header
@@ -482,9 +486,9 @@ class PeerComm(Comm):
                 return call(*args, **kwargs)
         except TransportError as error:
             remaining_s = self.transport.timeout.remaining_s
-            reason = f"{self.advice}{error}"
+            reason = f"{self._advice}{error}"
             self.failure = PeerError(self.rank, step, error.peer, reason, remaining_s)
-            if not self.carries_on:
+            if not self._carries_on:
                 raise self.failure from error
         return None
 

@@ -77,7 +77,7 @@ class SiteReplicas(StackedReplicas):
             return
         change = Change(str(worker), steps, 0, 0.0, len(message))
         self._sent[part].setdefault(number, {})[worker] = change, message
-        self.comm.bytes_sent += len(message)
+        self.comm.count_sent(len(message))
 
     def _take(self, worker: int, part: int, number: int) -> None:
         outer, models, sent = self._outer[part], self._models[part], self._sent[part]

@@ -203,11 +203,10 @@ class AsynchronousReplica:
                 for value in self.state.values():
                     if value.numel():
                         value.copy_(of_all(value))
-        events, self.comm.events = self.comm.events, []
         report = self._measured.report(
             stop=segment.stop,
             bytes_sent=self.comm.bytes_sent,
-            events=events,
+            events=self.comm.take_events(),
             lr=self._settings.lr(segment.stop - 1),
             next_lr=self._settings.lr(segment.stop),
         )
@@ -240,7 +239,7 @@ class AsynchronousReplica:
             mine.copy_(saved)
         for own, saved in zip(self._own, state["optimizers"], strict=True):
             own.optimizer.load_state_dict(saved)
-        self.comm.bytes_sent = state["bytes_sent"]
+        self.comm.continue_from(state["bytes_sent"])
 
 
 class StackedReplicas(AsynchronousReplica):

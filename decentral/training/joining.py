@@ -18,7 +18,8 @@ def change_workers(replica: Replica, comm: Comm, new: Tensor | None) -> None:
     method keeps all models equal, every worker takes this mean, because a failure may have moved
     some of them apart.
     """
-    comm.bytes_sent, replica.comm = replica.comm.bytes_sent, comm
+    comm.continue_from(replica.comm.bytes_sent)
+    replica.comm = comm
     replica.in_flight.clear()
     for name in replica.rule.of_place:
         replica.state.pop(name, None)

@@ -16,7 +16,7 @@ from torch import Tensor
 
 from decentral.counter_random import hash64
 from decentral.errors import UserError
-from decentral.network.comm import Comm, Event, Finish, Pending
+from decentral.network.comm import Comm, Finish, Pending
 from decentral.released import data
 from decentral.training.buffer_averages import BufferAverages, with_change
 from decentral.training.clipping import Clipping
@@ -239,7 +239,7 @@ class Replica:
         if not self._has_loss:
             self._measured.add_losses(self.step, losses)
             self._has_loss = True
-        self.comm.events.append(Event("compute", self.step, 0, self._load))
+        self.comm.count_compute(self.step, self._load)
 
     def record(self, x: Tensor, mean: Tensor | None = None) -> None:
         """Record the consensus distance and the drift of x, if this step is recorded.
@@ -295,12 +295,11 @@ class Replica:
                     break
             if segment.start == segment.stop:
                 self._complete_step(segment)
-        events, self.comm.events = self.comm.events, []
         return self._measured.report(
             stop=stop,
             variance=per_worker(self._gradient.variance if segment.measure else None),
             bytes_sent=self.comm.bytes_sent,
-            events=events,
+            events=self.comm.take_events(),
             lr=lr,
             next_lr=self.lr,
         )
@@ -409,11 +408,11 @@ class Replica:
         self.optimizer.load_state_dict(state["optimizer"])
         if self.scheduler is not None:
             self.scheduler.load_state_dict(state["scheduler"])
-        self.comm.bytes_sent = state["bytes_sent"]
-        self.comm.history = {
+        history = {
             number: [(step, x.to(device, copy=True)) for step, x in past]
             for number, past in state["history"].items()
         }
+        self.comm.continue_from(state["bytes_sent"], history)
 
     # Private.
 
@@ -444,9 +443,7 @@ class Replica:
         comm = self.comm
         if comm.left_out is None and comm.masked is None:
             return
-        left_out, masked, found = comm.left_out, comm.masked, comm.not_finite
-        comm.left_out = comm.masked = None
-        comm.not_finite = {}
+        left_out, masked, found = comm.take_not_finite()
         for row in found.keys() - self._named:
             self._named.add(row)
             place, size = found[row]

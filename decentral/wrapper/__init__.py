@@ -163,13 +163,13 @@ def wrap(
         if replica_groups.number in group
     ]
     own_group = open_group(*own) if own else None
-    comm = comm_of(replica_groups, chosen.mixing(graph), transport, own_group)
-    comm.advice = (
+    advice = (
         f"another worker has ended, or this one has waited for timeout_s={timeout_s:g}. If another"
         " worker has an error of its own, mend that first. If workers have unequal numbers of"
         " batches, put the loop over them into `with optimizer.join():`. Call averaged(), save()"
         " and the like on all workers. For longer pauses, give wrap a larger timeout_s. Details: "
     )
+    comm = comm_of(replica_groups, chosen.mixing(graph), transport, own_group, advice=advice)
     tensors = [*model.parameters(), *model.buffers()]
     if checked.resumes:  # each worker goes on from its own model
         tensors = [parameter for parameter in model.parameters() if not parameter.requires_grad]

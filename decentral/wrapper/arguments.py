@@ -281,10 +281,10 @@ def _check_sharding(model: nn.Module, replica_groups: ReplicaGroups) -> None:
                 ranks != sorted(replica_groups.own) or sharding != [Shard(0)]
             ):
                 raise UserError(
-                    f"the workers have {replica_groups.processes} processes. If the numbers differ, each"
-                    f" must share its model by rows, but {name} is sharded as {sharding} over the"
-                    f" ranks {ranks}. Use fully_shard alone, with a mesh of one dimension and ranks"
-                    " that rise, or give all workers the same number of processes"
+                    f"the workers have {replica_groups.processes} processes. If the numbers differ,"
+                    f" each must share its model by rows, but {name} is sharded as {sharding} over"
+                    f" the ranks {ranks}. Use fully_shard alone, with a mesh of one dimension and"
+                    " ranks that rise, or give all workers the same number of processes"
                 )
 
 

@@ -22,6 +22,7 @@ from torch import Tensor, nn
 from decentral.algorithms import Algorithm
 from decentral.config.schema import Config
 from decentral.elastic.control_channel import ControlChannel
+from decentral.elastic.group import ElasticGroup
 from decentral.elastic.rendezvous import Assignment, RendezvousClient
 from decentral.errors import UserError
 from decentral.network.comm import consecutive_groups
@@ -68,12 +69,8 @@ class Launched:
         channel: ControlChannel,
         rendezvous: RendezvousClient,
     ):
-        self.worker, self.processes, self.channel, self.rendezvous = (
-            worker,
-            processes,
-            channel,
-            rendezvous,
-        )
+        self.worker, self.processes = worker, processes
+        self.channel, self.rendezvous = channel, rendezvous
         self.optimizer: LaunchedOptimizer | None = None  # that `wrap` has made
 
 
@@ -105,11 +102,10 @@ class LaunchedOptimizer(AveragingOptimizer):
         super().__init__(optimizers, model, algorithm, comm, topology, replica_groups, **options)
         self.take_loaded_state()
         self.config = config
-        self._launched, self._same, self._topology_of = launched, same, topology_of
+        self._launched, self._topology_of = launched, topology_of
         self._rendezvous = launched.rendezvous
-        self._is_due = False  # whether to meet before the next step
-        self._next: int | None = None  # the step of the next meeting, if this worker is behind
-        self._owes_average = False  # whether a global average has failed since the last one
+        self._elastic = ElasticGroup(launched.rendezvous, self, same)
+        self._is_due = False  # whether a rendezvous comes before the next step
         self._others: Mapping[str, Stateful] = {}
         self.stops = False  # whether the user stops the run after the present step
         self._groups = len(self.param_groups)
@@ -118,7 +114,7 @@ class LaunchedOptimizer(AveragingOptimizer):
     def start(self, others: Mapping[str, Stateful]) -> None:
         """Meet the others. New workers take the state of `others` from an old one."""
         self._others = others
-        self._meet()
+        self._elastic.rendezvous(may_join=True)
 
     @property
     def is_new(self) -> bool:
@@ -139,11 +135,10 @@ class LaunchedOptimizer(AveragingOptimizer):
         if segment.global_average and self._rendezvous.has_ended:
             self._comm.leave(segment.start)  # it would fail
         super()._run_step(segment, rests)
-        if self._next is not None:
-            self._owes_average |= segment.global_average
-            self._is_due = self.steps == self._next
-        elif exchanges and self._must_meet(segment.global_average):
-            self._owes_average, self._is_due = segment.global_average, True
+        if self._elastic.alone_until is not None:
+            self._elastic.owes_average |= segment.global_average
+        elif exchanges and self._needs_rendezvous(segment.global_average):
+            self._elastic.owes_average, self._is_due = segment.global_average, True
 
     def _follow_changes(self) -> None:
         if len(self.param_groups) != self._groups:
@@ -160,8 +155,9 @@ class LaunchedOptimizer(AveragingOptimizer):
 
         Not in `step`: a new worker takes over the state of schedulers, which step after it.
         """
-        if self._is_due:
-            self._meet()
+        until = self._elastic.alone_until
+        if self._is_due if until is None else until == self.steps:
+            self._elastic.rendezvous(may_join=True)
 
     def join(self) -> NoReturn:
         raise UserError(
@@ -170,26 +166,20 @@ class LaunchedOptimizer(AveragingOptimizer):
         )
 
     def _together(self, purpose: str, exchange: Callable[[], T]) -> T:
-        while True:
-            result = super()._together(purpose, exchange)
-            if self._next is None and not self._has_failed():
-                return result
-            if self._next is None:
-                self._meet(may_join=False)
-            if self._next is not None:
-                log.warning("Lost the others at step %d; took only this model.", self.steps)
-                return result
+        result, is_of_all = self._elastic.together(purpose, exchange)
+        if not is_of_all:
+            log.warning("Lost the others at step %d; took only this model.", self.steps)
+        return result
 
     def shared(self, text: str) -> str:
         return self._together("saving", lambda: self._comm.share(text, 0, self.steps))
 
     def wait_for(self, saving: Future[None]) -> None:
         """Wait for a checkpoint. If a worker is lost meanwhile, the others meet, and give it up."""
-        while self._any(not _has_ended(saving)):
-            if self._any(self._rendezvous.has_lost):
-                self._meet(may_join=False)
-                if self._next is not None:
-                    return
+        while self.on_any_process(not _has_ended(saving)):
+            has_failure = self.on_any_process(self._rendezvous.has_failure)
+            if has_failure and not self._elastic.rendezvous(may_join=False):
+                return
             time.sleep(0.05)
 
     def has_saved(self, saving: Future[None]) -> bool:
@@ -199,16 +189,16 @@ class LaunchedOptimizer(AveragingOptimizer):
         """
         self.wait_for(saving)
         error = saving.exception()
-        lacks = self._number(self._any(error is not None))
+        lacks = self._number(self.on_any_process(error is not None))
         lacks = self._together("saving", lambda: self._comm.mean(lacks, self.steps, counted=False))
         if isinstance(error, NotWrittenError):
             raise error
-        return not self._any(bool(lacks > 0))
+        return not self.on_any_process(bool(lacks > 0))
 
     def _check_connections(self) -> None:
         """An exchange that has failed leads to a meeting, not to an error."""
 
-    def _must_meet(self, averages: bool) -> bool:
+    def _needs_rendezvous(self, averages: bool) -> bool:
         """Whether an exchange has failed, or the driver wants a meeting.
 
         averages: whether all workers are here, so that they can agree.
@@ -218,69 +208,24 @@ class LaunchedOptimizer(AveragingOptimizer):
             has_ended = self.replica_groups.share(
                 self._comm.mean(has_ended, self.steps, counted=False)
             )
-        return self._any(self._comm.failure is not None or bool(has_ended > 0))
+        return self.on_any_process(self._comm.failure is not None or bool(has_ended > 0))
 
-    def _has_failed(self) -> bool:
+    def has_failed(self) -> bool:
         """Whether an exchange of all workers has failed for one of them."""
         self._comm.mean(self._number(0), self.steps, counted=False)
-        return self._any(self._comm.failure is not None)
+        return self.on_any_process(self._comm.failure is not None)
 
     def _number(self, value: float) -> Tensor:
         """A number to exchange with the other workers."""
         return torch.tensor([value], dtype=torch.float64, device=self._replica.x.device)
 
-    def _any(self, value: bool) -> bool:
+    def on_any_process(self, value: bool) -> bool:
         """Whether it is true on any process of this worker."""
         return bool(self.replica_groups.sum(torch.tensor(float(value))) > 0)
 
-    @torch.no_grad()
-    def _meet(self, may_join: bool = True) -> None:
-        """Wait for the others, and go on with those that are left, and with new ones."""
-        while True:
-            is_first = not self._rendezvous.number
-            assignment = self._rendezvous.wait_for_others(
-                self._comm,
-                step=self.steps,
-                averages=self._owes_average,
-                may_join=may_join,
-                same=self._same if is_first else None,
-            )
-            self._is_due, self._next = False, None
-            if assignment.step > self.steps and not is_first:
-                self._next = assignment.step
-                return
-            if self._join(assignment):
-                self._owes_average = False
-                return
-
-    def _join(self, assignment: Assignment) -> bool:
-        """Connect to the others. Returns whether that has worked for all."""
-        worker, members = self._launched.worker, [*assignment.members]
-        replica_groups = self.replica_groups._replace(workers=members, number=members.index(worker))
-        if replica_groups.sizes:
-            sizes = tuple(self._launched.processes[member] for member in members)
-            replica_groups = replica_groups._replace(sizes=sizes)
-        comm = self._connect(assignment, replica_groups)
-        if self._any(comm is None):
-            return False
-        assert comm is not None, "checked on all processes"
-        self._comm, self.replica_groups = comm, replica_groups
-        self._rendezvous.begin(assignment)
-        self.stops = assignment.stops
-        measures, self._pace = self._pace is not None, None  # a new worker takes over no pace
-        with comm.doing("state"):
-            self._take_state(assignment, worker in assignment.new)
-        if measures:
-            self._pace = MeasuredPace(comm, self.replica_groups, self._replica.x.device)
-        if self._has_failed():
-            return False
-        if dist.get_rank() == 0:
-            self._launched.channel.send(kind="joined")
-        return True
-
-    def _connect(self, assignment: Assignment, replica_groups: ReplicaGroups) -> PeerComm | None:
-        """Connections to the same part of the model on the other workers; None if that fails."""
-        members = assignment.members
+    def connect(self, assignment: Assignment) -> PeerComm | None:
+        """Connect to the same shard of the model on the other workers; None if that fails."""
+        members, replica_groups = assignment.members, self._replica_groups_of(assignment)
         groups = consecutive_groups(len(members), self._algorithm.schedule.groups)
         connected = _alone(), None
         if not replica_groups.is_idle:
@@ -291,15 +236,25 @@ class LaunchedOptimizer(AveragingOptimizer):
         self._topology = self._topology_of(members)
         device = str(self._replica.x.device)
         transport = Transport(group, device, self._timeout, "gloo", owns_group=True)
-        comm = comm_of(replica_groups, self._algorithm.mixing(self._topology), transport, own)
-        comm.carries_on, comm.bytes_sent = True, self._comm.bytes_sent
+        mixing = self._algorithm.mixing(self._topology)
+        comm = comm_of(replica_groups, mixing, transport, own, carries_on=True)
+        comm.continue_from(self._comm.bytes_sent)
         return comm
 
-    def _take_state(self, assignment: Assignment, is_new: bool) -> None:
-        """After other workers have come: give the new ones the mean of the others.
+    def _replica_groups_of(self, assignment: Assignment) -> ReplicaGroups:
+        members, every = [*assignment.members], self._launched.processes
+        sizes = tuple(every[member] for member in members) if self.replica_groups.sizes else ()
+        number = members.index(self._launched.worker)
+        return self.replica_groups._replace(workers=members, number=number, sizes=sizes)
 
-        All models are averaged where a global average is due.
-        """
+    @torch.no_grad()
+    def transfer_state(self, assignment: Assignment, comm: PeerComm) -> None:
+        """Give new workers the mean of the others, and take a global average that is due."""
+        self._comm, self.replica_groups = comm, self._replica_groups_of(assignment)
+        self.stops, self._is_due = assignment.stops, False
+        if self._pace is not None:
+            self._pace = MeasuredPace(comm, self.replica_groups, self._replica.x.device)
+        is_new = self._launched.worker in assignment.new
         members, module = assignment.members, unwrapped(self.module)
         root = next(i for i, worker in enumerate(members) if worker not in assignment.new)
         new = None

@@ -133,8 +133,9 @@ class AveragingOptimizer(WorkerState):
         self._run_step(segment)
         if is_apart and not self._user_optimizers.collectives.has_seen:
             raise UserError(
-                f"the ranks {self.replica_groups.own} train one model together, but they have different"
-                " gradients; share the model by DistributedDataParallel or fully_shard before wrap"
+                f"the ranks {self.replica_groups.own} train one model together, but they have"
+                " different gradients; share the model by DistributedDataParallel or fully_shard"
+                " before wrap"
             )
         self._has_stepped = True
         self._start_next_average()
@@ -317,7 +318,7 @@ class AveragingOptimizer(WorkerState):
         trained = [p for name, p in model.named.items() if starts_anew or name not in now]
         trained += self._user_optimizers.remembered_models(trained)
         new = [p for name, p in now.items() if name not in model.named]
-        self._comm.parameters = number_of(now)
+        self._comm.expect_parameters(number_of(now))
         self._together(
             "parameters", lambda: make_equal(trained, new, self._comm, model.leaders, self.steps)
         )
@@ -370,7 +371,7 @@ class AveragingOptimizer(WorkerState):
                 replica.run_step(segment, step)
             self._model.scatter()
             self._user_optimizers.average_remembered(replica.mix_)
-        self._comm.events.clear()  # only the simulated clock reads them
+        self._comm.take_events()  # only the simulated clock reads them
         if self._pace is not None or rule.delay:  # on a GPU, reading the stopwatch takes a wait
             step_s = self._timer.end_step(stopwatch.take())
             if self._pace is not None:

@@ -78,7 +78,8 @@ class Position:
                 "the optimizer's state is that of another averaging schedule; call wrap as in the"
                 " run that saved it, or load only the model"
             )
-        workers, number, self.steps, self._since, comm.bytes_sent = map(int, saved[:5].tolist())
+        workers, number, self.steps, self._since, sent = map(int, saved[:5].tolist())
+        comm.continue_from(sent)
         self._loss.fill_(float(saved[7]))
         self.load_schedule(saved)
         return (workers, number) != (comm.n, comm.rank)

@@ -11,6 +11,7 @@ import math
 import time
 from collections.abc import Sequence
 from datetime import timedelta
+from functools import partial
 from typing import NamedTuple
 
 import torch
@@ -141,13 +142,15 @@ def comm_of(
     mixing: Mixing | None,
     transport: Transport,
     own_group: dist.ProcessGroup | None = None,
+    *,
+    carries_on: bool = False,
+    advice: str = "",
 ) -> PeerComm:
     """What connects this process to those with the same part of the model on other workers."""
-    leaders = replica_groups.leaders
-    if leaders is None or not leaders.has_idle:
-        return PeerComm(mixing, transport, own_group)
-    place = len(replica_groups.workers), replica_groups.number
-    return ReshardingComm(leaders, *place, mixing, transport, own_group)
+    leaders, make = replica_groups.leaders, PeerComm
+    if leaders is not None and leaders.has_idle:
+        make = partial(ReshardingComm, leaders, len(replica_groups.workers), replica_groups.number)
+    return make(mixing, transport, own_group, carries_on=carries_on, advice=advice)
 
 
 def replica_group_of_site() -> ReplicaGroups:

@@ -95,8 +95,9 @@ class ReshardingComm(PeerComm):
         mixing: Mixing | None,
         transport: Transport,
         own_group: dist.ProcessGroup | None = None,
+        **options: Any,
     ):
-        super().__init__(mixing, transport, own_group)
+        super().__init__(mixing, transport, own_group, **options)
         self.n, self.rank, self._leaders = workers, number, leaders
 
     def minimum(self, x: Tensor, step: int, counted: bool = True) -> Tensor:

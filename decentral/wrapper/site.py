@@ -334,7 +334,7 @@ class SiteOptimizer(AveragingOptimizer):
         change = Change(self.site, progress.trained, progress.tokens, loss, len(message))
         self._sent[number], turn.is_sent = (progress, change), True
         self._sync_thread.send(number, self._rounds[number], change, message.numpy().tobytes())
-        self._comm.bytes_sent += len(message)
+        self._comm.count_sent(len(message))
         return True
 
     def _take(self, number: int, x: Tensor) -> bool:

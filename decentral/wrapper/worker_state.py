@@ -106,12 +106,8 @@ class WorkerState(torch.optim.Optimizer):
             group_period=algorithm.schedule.group_period,
             average_buffers=average_buffers,
         )
-        self._model, self._algorithm, self._comm, self.replica_groups = (
-            model,
-            algorithm,
-            comm,
-            replica_groups,
-        )
+        self._model, self._algorithm = model, algorithm
+        self._comm, self.replica_groups = comm, replica_groups
         self._replica = self._new_replica()
         self._begun: Segment | None = None  # the next step, if its averaging is in flight
         self._has_lost_average = False  # whether a loaded state was saved with one in flight
@@ -151,7 +147,7 @@ class WorkerState(torch.optim.Optimizer):
         return self._comm.bytes_sent
 
     def forget_bytes_sent(self) -> None:
-        self._comm.bytes_sent = 0
+        self._comm.continue_from(0)
 
     def train(self) -> None:
         """Call this before you train with a schedule-free optimizer."""
