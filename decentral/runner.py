@@ -203,20 +203,20 @@ def _execute(
             status = reached
         except BaseException as error:
             summary = _summary(experiment, coordinator, output, "failed", started)
-            output.fail(summary | {"error": str(error)})
+            output.writer.finish(summary | {"error": str(error)})
             raise
         finally:
             watcher.end()
-            output.loggers.close(status)
+            output.writer.close_loggers(status)
     summary = _summary(experiment, coordinator, output, status, started)
-    output.finish(summary)
+    output.writer.finish(summary)
     import pandas  # slow to import
 
     own = [pandas.DataFrame(row) for row in output.of_workers]  # a row for each worker
     workers = pandas.concat(own, ignore_index=True) if own else pandas.DataFrame()
     return Result(
         experiment.config,
-        pandas.DataFrame(output.records),
+        pandas.DataFrame(output.writer.records),
         model,
         summary,
         out,
@@ -296,7 +296,7 @@ def _summary(
         evaluation_s=coordinator.evaluation_s,
         parameters=sum(p.numel() for p in model.parameters() if p.requires_grad),
         topology=topology.name if topology else None,
-        final=output.records[-1] if output.records else None,
+        final=output.writer.records[-1] if output.writer.records else None,
         failures=coordinator.failures,
     )
     if coordinator.not_finite is not None:

@@ -13,6 +13,7 @@ import torch.distributed as dist
 from decentral.elastic.control_channel import Inbox
 from decentral.elastic.rendezvous import Assignment, ending_key, failure_key
 from decentral.errors import WorkerError
+from decentral.network.agreement import differing
 
 OVERDUE_S = 10.0  # that a worker has at least to come to a meeting
 
@@ -272,10 +273,8 @@ class RendezvousServer(Generic[G]):
 
 def require_same(first: int, expected: dict[str, Any], worker: int, same: dict[str, Any]) -> None:
     """Raise WorkerError if two workers have called `wrap` with different arguments."""
-    for name in dict.fromkeys([*expected, *same]):
-        ours, theirs = expected.get(name), same.get(name)
-        if ours != theirs:
-            raise WorkerError(
-                "all workers must call wrap with the same method, topology and model, but"
-                f" {name} is {ours!r} on worker {first} and {theirs!r} on worker {worker}"
-            )
+    for name in differing(expected, same):
+        raise WorkerError(
+            f"all workers must call wrap with the same method, topology and model, but {name} is"
+            f" {expected.get(name)!r} on worker {first} and {same.get(name)!r} on worker {worker}"
+        )

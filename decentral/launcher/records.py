@@ -8,26 +8,24 @@ from typing import Any
 from decentral.config.reading import load
 from decentral.errors import RunError
 from decentral.launcher.request import Request
-from decentral.records.loggers import Loggers, build
 from decentral.records.progress import Watcher
-from decentral.records.run_directory import Record, RunDirectory
+from decentral.records.run_directory import Record
 from decentral.records.summary import summary_of
+from decentral.records.writer import RecordWriter, bytes_of_absent
 
 
 class Records:
-    """`watcher` shows the progress. Nothing is written if the run has no folder."""
+    """Makes records of what the workers log, and shows them to `watcher`."""
 
     def __init__(self, request: Request, watcher: Watcher):
-        self.config, self._out, self._watcher = request.config, request.out, watcher
-        self._directory = None if request.out is None else RunDirectory(request.out, watcher.say)
-        self._loggers = Loggers({}, watcher.say)
+        self.config, self._watcher = request.config, watcher
+        self._writer = RecordWriter(request.out, watcher.say)
         self._parameters = 0  # of the model
         # By step and the life of a worker: the bytes that it has sent, and its numbers.
         self._logged: dict[int, dict[str, tuple[int, Mapping[str, float]]]] = {}
         self._sent: dict[str, int] = {}  # until the last record, also by workers that were lost
         self._sent_at_start: dict[str, int] = {}  # more than 0 in a resumed run
         self._recorded_at_start = 0  # bytes in the last record before that
-        self._last: Record | None = None
         self._step = -1  # of the last record; -1: nobody trains yet
         self._started = self._began = time.monotonic()
 
@@ -51,17 +49,15 @@ class Records:
         self._watcher.begin(steps, step)  # from now on, a signal ends the run with a checkpoint
         self.config = load(self.config, {**chosen, "steps": steps})
         if not is_first:  # the function has another loop
-            if self._directory is not None:
-                self._directory.save_config(self.config)
+            if self._writer.directory is not None:
+                self._writer.directory.save_config(self.config)
             return
         self._step, self._parameters, self._began = step, parameters, time.monotonic()
-        rows = [] if self._directory is None else self._directory.start(self.config, step)
-        if rows:
-            self._last = rows[-1]
-            self._began -= self._last["time_s"] or 0
-            self._recorded_at_start = self._last.get("bytes_sent") or 0
-        self._loggers = Loggers(build(self.config, self._out), self._watcher.say)
-        self._loggers.start(step)
+        self._writer.open_loggers(self.config)
+        self._writer.start(self.config, step)
+        for last in self._writer.records[-1:]:
+            self._began -= last["time_s"] or 0
+            self._recorded_at_start = int(last.get("bytes_sent") or 0)
 
     def add(self, incarnation: str, step: int, sent: int, values: Mapping[str, float]) -> None:
         """What a worker has logged at a step, and how many bytes it had sent by then."""
@@ -99,21 +95,19 @@ class Records:
                 seconds=time.monotonic() - self._started,
                 parameters=self._parameters,
                 topology=topology and (topology.name or topology.file),
-                final=self._last,
+                final=self._writer.records[-1] if self._writer.records else None,
                 failures=failures,
             )
-            if self._directory is not None:
-                self._directory.finish(summary | error)
+            self._writer.finish(summary | error)
         except RunError:
             if not error:  # else the caller raises what ended the run
                 raise
         finally:
-            self._loggers.close(status)
+            self._writer.close_loggers(status)
 
     def _write(self, newest: int, absent: Mapping[str, int]) -> None:
         """Write the records up to the step `newest`."""
-        # By workers that a resumed run does not have.
-        sent_by_gone = max(0, self._recorded_at_start - sum(self._sent_at_start.values()))
+        sent_by_gone = bytes_of_absent(self._recorded_at_start, sum(self._sent_at_start.values()))
         for step in sorted(step for step in self._logged if step <= newest):
             self._step, of = step, self._logged.pop(step)
             self._sent |= {incarnation: sent for incarnation, (sent, _) in of.items()}
@@ -129,8 +123,5 @@ class Records:
                 "workers": len(of),
                 **absent,
             }
-            self._last = record
             self._watcher.advance(step, record)
-            self._loggers.log(record)
-            if self._directory is not None:
-                self._directory.append(record)
+            self._writer.add(record)

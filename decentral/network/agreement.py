@@ -33,6 +33,14 @@ def find_disagreement(own: Mapping[str, Any] | str, timeout_s: float) -> str | N
     return difference
 
 
+def differing(*settings: Mapping[str, Any]) -> list[str]:
+    """The names whose values are not the same in all mappings. One that is missing is None."""
+    names = dict.fromkeys(name for own in settings for name in own)
+    return [
+        name for name in names if any(own.get(name) != settings[0].get(name) for own in settings)
+    ]
+
+
 def gather(own: Any, timeout_s: float) -> list[Any]:
     """The value of each process of the default group, by rank. JSON must be able to hold them.
 
@@ -99,19 +107,16 @@ def _wait(store: dist.Store, keys: list[str], timeout_s: float) -> bool:
 
 
 def _difference(calls: list[dict[str, Any]]) -> str | None:
-    """Compare what all ranks said."""
-    if all(own == calls[0] for own in calls):
-        return None
+    """What differs between the values of the ranks; None if nothing does."""
     differences = []
-    for name in dict.fromkeys(name for own in calls for name in own):
+    for name in differing(*calls):
         ranks: dict[str, list[int]] = {}  # by value
         for rank, own in enumerate(calls):
             value = json.dumps(own[name]) if name in own else "missing"
             ranks.setdefault(value, []).append(rank)
-        if len(ranks) > 1:
-            values = [f"{value} on {_ranks(those)}" for value, those in ranks.items()]
-            differences.append(f"{name} is {_listed(values, ' but ')}")
-    return _listed(differences, "; ")
+        values = [f"{value} on {_ranks(those)}" for value, those in ranks.items()]
+        differences.append(f"{name} is {_listed(values, ' but ')}")
+    return _listed(differences, "; ") or None
 
 
 def _ranks(ranks: list[int]) -> str:

@@ -25,6 +25,7 @@ from decentral.config.schema import Config, DiagnosticsConfig
 from decentral.evaluation import own_models
 from decentral.experiment import Experiment
 from decentral.records.run_directory import Record
+from decentral.records.writer import bytes_of_absent
 from decentral.runs.engine import Engine
 from decentral.runs.membership import Membership
 from decentral.runs.planner import MeanLoss, Planner
@@ -246,8 +247,8 @@ class Coordinator:
         self.step, self._seconds_before = state["step"], state["seconds"]
         self._loss = MeanLoss(**state["recorded"])
         known = self._engine.bytes_sent()
-        self._sent = max(state["bytes_sent"], known)
-        self._sent_by_gone = self._sent - known
+        self._sent_by_gone = bytes_of_absent(state["bytes_sent"], known)
+        self._sent = self._sent_by_gone + known
 
 
 def _compute_s(experiment: Experiment, engine: Engine) -> np.ndarray:

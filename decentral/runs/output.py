@@ -1,7 +1,6 @@
 """What a run gives beside its model: records, checkpoints, and the files of its run directory."""
 
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -9,11 +8,10 @@ from torch import Tensor
 
 from decentral.clock.timeline import Timeline
 from decentral.config.schema import Config
-from decentral.errors import RunError
 from decentral.experiment import Experiment
 from decentral.records import data_files, run_directory
-from decentral.records.loggers import Loggers, build
-from decentral.records.run_directory import Record, RunDirectory
+from decentral.records.run_directory import Record
+from decentral.records.writer import RecordWriter
 from decentral.runs.checkpoints import Checkpoints
 from decentral.runs.coordinator import Coordinator
 from decentral.runs.engine import Engine
@@ -24,18 +22,17 @@ class Output:
 
     def __init__(self, config: Config, say: Callable[[str], None], path: Path | None = None):
         self.resumes = False
-        self.records: list[Record] = []
         self.of_workers: list[dict[str, Any]] = []  # at each evaluation, see RunDirectory
-        self.loggers = Loggers(build(config, path), say)
+        self.writer = RecordWriter(path, say)
+        self.writer.open_loggers(config)
 
     def start(self, experiment: Experiment, coordinator: Coordinator, engine: Engine) -> None:
         """Before the first step. A resumed run goes back to its checkpoint here."""
 
     def add(self, record: Record, own: dict[str, Any] | None) -> None:
         """own: the figures of each worker, if this record has an evaluation."""
-        self.records.append(record)
         self.of_workers += [] if own is None else [own]
-        self.loggers.log(record)
+        self.writer.add(record, own)
 
     def save_checkpoint(self, coordinator: Coordinator, engine: Engine) -> None:
         """Begin a checkpoint. The workers go on while it is written."""
@@ -54,12 +51,6 @@ class Output:
     def save(self, model: Mapping[str, Tensor], timeline: Timeline | None) -> None:
         """Write the averaged model, and the timeline if the config asks for one."""
 
-    def finish(self, summary: Mapping[str, Any]) -> None:
-        """Write the summary."""
-
-    def fail(self, summary: Mapping[str, Any]) -> None:
-        """Write the summary of a failed run, as far as that is possible."""
-
 
 class WrittenOutput(Output):
     """Writes to the run directory `path`.
@@ -74,7 +65,8 @@ class WrittenOutput(Output):
         if not resumes:
             run_directory.check(path)
         self._checkpoints.check(new=not resumes)
-        self._directory = RunDirectory(path, say)
+        assert self.writer.directory is not None, "it has a path"
+        self._directory = self.writer.directory
 
     @property
     def checkpoint_error(self) -> str | None:
@@ -84,7 +76,7 @@ class WrittenOutput(Output):
         engine.check_storage(self._checkpoints.storage)
         if self.resumes:
             self._checkpoints.restore(coordinator, engine)
-        self.records += self._directory.start(
+        self.writer.start(
             experiment.config,
             coordinator.step,
             experiment.shards,
@@ -92,11 +84,6 @@ class WrittenOutput(Output):
             data_files.contents(experiment.config),
         )
         self.of_workers += run_directory.read_workers(self._directory.path)
-        self.loggers.start(coordinator.step)
-
-    def add(self, record: Record, own: dict[str, Any] | None) -> None:
-        super().add(record, own)
-        self._directory.append(record, own)
 
     def save_checkpoint(self, coordinator: Coordinator, engine: Engine) -> None:
         self._checkpoints.begin(coordinator, engine)
@@ -111,11 +98,3 @@ class WrittenOutput(Output):
         if timeline is not None:
             timeline.write(self._directory.path / "timeline.json")
         self._directory.save_model(model)
-
-    def finish(self, summary: Mapping[str, Any]) -> None:
-        self._directory.finish(summary)
-
-    def fail(self, summary: Mapping[str, Any]) -> None:
-        if self._directory.started:
-            with suppress(RunError):  # the caller raises the error that ended the run
-                self._directory.finish(summary)

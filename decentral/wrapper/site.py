@@ -17,6 +17,7 @@ from decentral.algorithms import algorithm as algorithms
 from decentral.algorithms.schedules import Never
 from decentral.counter_random import hash64
 from decentral.errors import UserError
+from decentral.network.agreement import differing
 from decentral.network.comm import all_finite
 from decentral.network.peer import PeerComm
 from decentral.records.storage import StorageError
@@ -375,13 +376,12 @@ def _begin(files: Files, about: Mapping[str, Any], x: Tensor) -> Tensor:
     """The model that all sites start from: that of the first one, whose model is x."""
     is_first = files.begin(about)
     found = files.about()
-    for key in dict.fromkeys([*about, *found]):
-        if found.get(key) != about.get(key):
-            raise UserError(
-                f"there is a run at this place already, and {key} is {found.get(key)} there but"
-                f" {about.get(key)} here; use the same arguments and model, or another place",
-                "over",
-            )
+    for key in differing(about, found):
+        raise UserError(
+            f"there is a run at this place already, and {key} is {found.get(key)} there but"
+            f" {about.get(key)} here; use the same arguments and model, or another place",
+            "over",
+        )
     patience = time.monotonic() + START_S
     while not is_first and not files.starts() and time.monotonic() < patience:
         time.sleep(0.2)
