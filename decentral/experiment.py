@@ -45,6 +45,7 @@ from decentral.training.clipping import Clipping
 from decentral.training.flat_model import Layout, trained_parts
 from decentral.training.interfaces import Gradient
 from decentral.training.keys import common_key, worker_keys
+from decentral.training.recovery import Repair
 from decentral.training.replica import Replica
 from decentral.validation import (
     check_learning_rates,
@@ -163,8 +164,7 @@ class Experiment:
             average_buffers=self.config.buffers == "average",
             watches_drift=self.watches_drift,
             clips=None if limit is None else Clipping(limit, layout),
-            workers=workers.reshape(-1).tolist(),
-            name_at=layout.name_at,
+            repair=Repair(workers.reshape(-1).tolist(), layout.name_at),
         )
 
     def mixing(

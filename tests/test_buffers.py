@@ -20,7 +20,7 @@ from decentral.simulator.engine import Simulator
 from decentral.tasks import Task, fetch, length
 from decentral.training.buffer_averages import BufferAverages
 from decentral.training.flat_model import FlatModel
-from decentral.training.joining import blank_state, with_zeros
+from decentral.training.recovery import blank_state, with_zeros
 
 N, SAMPLES, D = 3, 60, 6 * 5 + 5 + 5 + 5 + 5 * 3 + 3 + 3 + 3
 

@@ -22,7 +22,7 @@ from decentral.network.mixing import Mixing
 from decentral.network.peer import PeerComm
 from decentral.network.timeout import AdaptiveTimeout
 from decentral.simulator.engine import Simulator
-from decentral.training.joining import change_workers
+from decentral.training.recovery import change_workers
 from decentral.training.replica import Replica
 from decentral.training.segment import Averaging, Segment
 

@@ -26,7 +26,7 @@ ALLOWED = {
     "records/loggers/tensorboard.py": "hyperparameters in the run's own file",
     "states.py": "pytree",
     "training/flat_model.py": "copies many tensors at once, also shards",
-    "training/joining.py": "pytree",
+    "training/recovery.py": "pytree",
     "training/module_copies.py": "the hooks of parameters",
     "optim/without_compiler.py": "a trick for speed, with a fallback",
     "simulator/pass_sizes.py": "the base class of convolutions",

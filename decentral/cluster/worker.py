@@ -31,8 +31,8 @@ from decentral.network.transport import Transport
 from decentral.records.storage import Storage, StorageError, Written
 from decentral.runs.state_files import Writing
 from decentral.training.flat_model import FlatModel
-from decentral.training.joining import blank_state, change_workers, with_zeros
 from decentral.training.module_pass import ModulePass
+from decentral.training.recovery import blank_state, change_workers, with_zeros
 from decentral.training.replica import Replica
 from decentral.training.segment import Batches, Report, Segment, combine_reports
 from decentral.training.snapshot import Snapshot

@@ -26,9 +26,9 @@ from decentral.simulator.worker_modules import WorkerModules
 from decentral.sites.stacked import SiteReplicas
 from decentral.training.asynchronous import AsynchronousRule, StackedReplicas
 from decentral.training.flat_model import FlatModel
-from decentral.training.joining import change_workers, rows_of
 from decentral.training.module_copies import copy_module
 from decentral.training.module_gradient import ModuleGradient
+from decentral.training.recovery import change_workers, rows_of
 from decentral.training.replica import Replica
 from decentral.training.segment import Report, Segment
 from decentral.training.snapshot import restoring

@@ -1,16 +1,16 @@
 """Workers of unequal speed: slow ones take fewer steps between two exchanges, so nobody waits.
 
 The steps of a run are common to all workers. A worker with pace 0.5 trains in every second of them,
-and rests in the others: its model stays as it is.
+and skips the others: its model stays as it is.
 
 Dynamic local updates: Liu et al. 2024, arXiv 2401.09135.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
-import torch
+from torch import Tensor
 
 LEAST_PACE = 0.01  # of a worker that has batches
 ROUNDING = 1e-6  # 100 steps with pace 0.29 are 29, and not 29 and a bit
@@ -30,8 +30,26 @@ def trains(pace: Sequence[float], step: int) -> np.ndarray:
 
 
 def count_step(state: Mapping[Any, Mapping[str, Any]]) -> None:
-    """Count a step in which this worker rests, in the `state` of its optimizer. All workers count
+    """Count a step that this worker skips, in the `state` of its optimizer. All workers count
     the same steps."""
     for held in state.values():
-        if isinstance(count := held.get("step"), torch.Tensor):
+        if isinstance(count := held.get("step"), Tensor):
             count += 1
+
+
+def undoing(
+    skips: Tensor, tensors: Sequence[Tensor], state: Mapping[Any, Mapping[str, Any]]
+) -> Callable[[], None]:
+    """A function that undoes a step for the stacked workers that skip it, bool [n].
+
+    It restores their rows of `tensors`, and of the `state` of their optimizer.
+    """
+    every = [*tensors, *(value for held in state.values() for value in held.values())]
+    own = [tensor for tensor in every if isinstance(tensor, Tensor) and tensor.dim()]
+    before = [tensor[skips] for tensor in own]
+
+    def undo() -> None:
+        for tensor, old in zip(own, before, strict=True):
+            tensor[skips] = old
+
+    return undo

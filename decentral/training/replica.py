@@ -4,10 +4,8 @@ A `Replica` holds one worker of a cluster, [D], or all workers of the simulator,
 and that of every step rule, works on the last axis, so it is the same for both.
 """
 
-import logging
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import partial
 from typing import Any
 
 import numpy as np
@@ -20,7 +18,6 @@ from decentral.network.comm import Comm, Finish, Pending
 from decentral.released import data
 from decentral.training.buffer_averages import BufferAverages, with_change
 from decentral.training.clipping import Clipping
-from decentral.training.flat_model import local
 from decentral.training.host_threads import host_threads
 from decentral.training.interfaces import Compressor, Gradient, Outer
 from decentral.training.measurements import (
@@ -30,11 +27,10 @@ from decentral.training.measurements import (
     squared_distance,
     squared_norm,
 )
-from decentral.training.pace import LEAST_PACE, count_step, trains
+from decentral.training.pace import LEAST_PACE, count_step, trains, undoing
+from decentral.training.recovery import Repair
 from decentral.training.rule import StepRule
 from decentral.training.segment import Averaging, Report, Segment
-
-log = logging.getLogger(__name__)
 
 REBOUND = (
     "a step rule must change replica.x in place, and this one gives it another tensor; write"
@@ -62,7 +58,7 @@ class Replica:
         watches_drift: whether to keep `anchor`, the model from which drift is measured: the one
             after the last global average, or the initial one.
         clips: for `clip_`. It needs `anchor` too.
-        workers: their numbers, for warnings. `name_at`: the parameter that has a place in x.
+        repair: lets workers whose model is not finite train on.
     """
 
     def __init__(
@@ -84,8 +80,7 @@ class Replica:
         counted: slice = slice(None),
         watches_drift: bool = False,
         clips: Clipping | None = None,
-        workers: Sequence[int] = (),
-        name_at: Callable[[int], str] = "number {} of the model".format,
+        repair: Repair | None = None,
         outer_threads: int | None = None,
     ):
         self._x = gradient.parameters
@@ -112,12 +107,11 @@ class Replica:
         self._gossip_period, self._group_period = gossip_period, group_period
         self._average_buffers, self._counted = average_buffers, counted
         self._clips = clips
-        self._workers, self._name_at = workers, name_at
-        self._named: set[int] = set()  # workers that a warning has named
+        self._repair = repair or Repair()
         self._measured = Measurements(self.x)
         self._load = 1.0
         self._has_loss = False  # whether the present step has one
-        self._weights: Tensor | None = None  # of the losses, where workers rest; 0 for those
+        self._weights: Tensor | None = None  # of the losses, where workers skip steps; 0 for those
         self._pending_average: Callable[[], None] | None = None
         self._sent: Tensor | None = None  # memory for the models of a pending average
 
@@ -327,7 +321,7 @@ class Replica:
             self._measured.repeat_losses()
         if self._measured.deviation is None:  # the rule has not averaged in this step
             self.record(self._x)
-        self._repair()
+        self._repair(self)
         if last and segment.global_average:
             self._set_anchor()
         if self.scheduler is not None:
@@ -342,24 +336,6 @@ class Replica:
         if segment.between is Averaging.NEIGHBOURS and (step + 1) % self._gossip_period:
             return Averaging.NOBODY
         return segment.between
-
-    def take_mean_of_others(self, new: Tensor) -> None:
-        """Give `new` workers, bool [...], the mean of the others: of their models, and of the state
-        of their optimizers and step rules. If the method keeps all models equal, all take it."""
-        takes_mean = (new | self.rule.one_model).unsqueeze(-1)
-        for tensor in self._own_floats():
-            flat = tensor.flatten(self.x.dim() - 1)  # an optimizer may remember whole matrices
-            of_others = partial(self.comm.mean_of_others, new=new.to(flat.device))
-            if tensor is self.buffers:
-                mean = self.buffer_averages.mean(flat, of_others, self.comm.n)
-            else:
-                mean = of_others(flat)
-            tensor.copy_(torch.where(takes_mean.to(flat.device), mean, flat).view_as(tensor))
-
-    def forget_not_finite(self) -> None:
-        """Let what is not finite in the state of the optimizer and the method start from 0."""
-        for tensor in self._remembered():
-            tensor.nan_to_num_(0.0, 0.0, 0.0)
 
     def start_average_early(self, segment: Segment) -> None:
         """Start the average of the next step, the only one of `segment`, before its gradient.
@@ -416,70 +392,17 @@ class Replica:
 
     # Private.
 
-    def _own_floats(self) -> list[Tensor]:
-        """All floats that each worker has for itself, [..., *]."""
-        own = [self.x, self.buffers, *([] if self.anchor is None else [self.anchor])]
-        return [*(tensor for tensor in own if tensor.numel()), *self._remembered()]
-
-    def _remembered(self) -> list[Tensor]:
-        """Those of the method and the optimizer."""
-        remembered = [self.state, *self.optimizer.state.values()]
-        # Workers may have created their state in a different order.
-        state = [values[name] for values in remembered for name in sorted(values)]
-        tensors = [local(tensor) for tensor in state if isinstance(tensor, Tensor)]
-        return [
-            tensor
-            for tensor in tensors
-            if tensor.dim() >= self.x.dim() and tensor.is_floating_point() and tensor.numel()
-        ]
-
-    def _repair(self) -> None:
-        """Let workers train on whose model was not finite, and so was left out of an average.
-
-        After an average of all, everyone knows it, and they go on from the mean of the others, as
-        new workers do. After one of neighbours, they have a model again, and what is not finite in
-        the state of their optimizer starts from 0.
-        """
-        comm = self.comm
-        if comm.left_out is None and comm.masked is None:
-            return
-        left_out, masked, found = comm.take_not_finite()
-        for row in found.keys() - self._named:
-            self._named.add(row)
-            place, size = found[row]
-            worker = self._workers[row if self.x.dim() > 1 else 0] if self._workers else row
-            where = f", first in {self._name_at(place)}" if size == self.x.shape[-1] else ""
-            log.warning(
-                "Worker %d is not finite after step %d%s. Averages are taken without it, and it"
-                " goes on from that of the others. Look at its data, GPU and learning rate.",
-                worker,
-                self.step + 1,
-                where,
-            )
-        if comm.failure is not None:
-            return
-        if left_out is not None:
-            if self.rule.starts_anew:
-                self.state.clear()
-            self.take_mean_of_others(left_out)
-        if masked is not None:
-            self.forget_not_finite()
-
-    def _start_step_of_some(self, rests: Tensor) -> Callable[[], None]:
-        """Like `start_local_step`. All that belongs to a resting worker stays as it is."""
-        if rests.all():
-            self.count(torch.zeros_like(rests, dtype=self.x.dtype))
+    def _start_step_of_some(self, skips: Tensor) -> Callable[[], None]:
+        """Like `start_local_step`, where some workers, bool [...], skip the step."""
+        if skips.all():
+            self.count(torch.zeros_like(skips, dtype=self.x.dtype))
             return lambda: count_step(self.optimizer.state)
-        of_optimizer = [v for held in self.optimizer.state.values() for v in held.values()]
-        own = [self.x, self.buffers, *self.counters.values(), *of_optimizer]
-        own = [tensor for tensor in own if isinstance(tensor, Tensor) and tensor.dim()]
-        before = [tensor[rests] for tensor in own]
+        undo = undoing(skips, [self.x, self.buffers, *self.counters.values()], self.optimizer.state)
         self._compute_gradient()
 
         def finish() -> None:
             self.optimizer.step()
-            for tensor, old in zip(own, before, strict=True):
-                tensor[rests] = old
+            undo()
 
         return finish
 

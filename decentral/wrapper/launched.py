@@ -30,7 +30,7 @@ from decentral.network.peer import PeerComm
 from decentral.network.timeout import FixedTimeout
 from decentral.network.transport import Transport, open_group
 from decentral.topology import Topology
-from decentral.training.joining import change_workers
+from decentral.training.recovery import change_workers
 from decentral.training.segment import Segment
 from decentral.wrapper.checkpoint import (
     Stateful,

@@ -26,6 +26,7 @@ from decentral.sites.files import Change, Files
 from decentral.sites.outer import OuterModel, OwnPart, Plan
 from decentral.sites.sync_thread import Skipped, SyncThread
 from decentral.training.host_threads import host_threads, own_cores
+from decentral.training.recovery import forget_not_finite
 from decentral.wrapper.model import UserModel, fingerprints, plain_name
 from decentral.wrapper.optimizer import AveragingOptimizer
 from decentral.wrapper.replica_groups import ReplicaGroups
@@ -284,7 +285,7 @@ class SiteOptimizer(AveragingOptimizer):
             is_sound = not self._leads or self._exchange(self._model.parameters)
         self._model.scatter()
         if self._any(not is_sound):
-            self._replica.forget_not_finite()
+            forget_not_finite(self._replica)
 
     def _any(self, value: bool) -> bool:
         """Whether it is true on any process of this site."""

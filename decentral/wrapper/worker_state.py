@@ -22,9 +22,9 @@ from decentral.training.asynchronous import AsynchronousRule
 from decentral.training.clipping import Clipping
 from decentral.training.flat_model import copy_tensors
 from decentral.training.host_threads import own_cores
-from decentral.training.joining import change_workers
 from decentral.training.keys import common_key, worker_keys
 from decentral.training.measurements import squared_distance
+from decentral.training.recovery import Repair, change_workers
 from decentral.training.replica import Replica
 from decentral.training.segment import Segment
 from decentral.wrapper.checks import LoadedWeights, same_on_all
@@ -49,16 +49,19 @@ from decentral.wrapper.user_optimizers import UserOptimizers
 T = TypeVar("T")
 
 
-class ReshardingReplica(Replica):
-    """Of a worker that has idle processes: all of them move what its optimizers remember."""
+class ReshardingRepair(Repair):
+    """Repairs a worker that has idle processes: all of them move what its optimizers remember."""
 
-    def _repair(self) -> None:
-        leaders, own = cast(UserModel, self._gradient).leaders, cast(Any, self.optimizer)
-        assert leaders is not None, "some processes are idle"
-        found = self.comm.left_out is not None or self.comm.masked is not None
-        if leaders.sum(torch.tensor(float(found), device=self.x.device)) > 0:
-            with own.exchanging():
-                super()._repair()
+    def __init__(self, workers: Sequence[int], model: UserModel, optimizers: UserOptimizers):
+        super().__init__(workers, model.layout.name_at)
+        self._leaders, self._optimizers = model.leaders, optimizers
+
+    def __call__(self, replica: Replica) -> None:
+        assert self._leaders is not None, "some processes are idle"
+        found = replica.comm.left_out is not None or replica.comm.masked is not None
+        if self._leaders.sum(torch.tensor(float(found), device=replica.x.device)) > 0:
+            with self._optimizers.exchanging():
+                super().__call__(replica)
 
 
 class WorkerState(torch.optim.Optimizer):
@@ -92,7 +95,7 @@ class WorkerState(torch.optim.Optimizer):
         self.defaults = getattr(optimizers[0], "defaults", {})  # not all call torch's __init__
         device = model.parameters.device
         self._make_replica = partial(
-            ReshardingReplica if model.has_idle else Replica,
+            Replica,
             model,
             rule,
             make_optimizer=lambda flat: cast(torch.optim.Optimizer, own),
@@ -122,13 +125,16 @@ class WorkerState(torch.optim.Optimizer):
         """A replica of the parameters that are averaged now, which remembers nothing yet."""
         self._model.gather()
         outer, limit = self._algorithm.outer, self._algorithm.clip_changes
+        workers = [self.replica_groups.number]
+        repair = Repair(workers, self._model.layout.name_at)
+        if self._model.has_idle:
+            repair = ReshardingRepair(workers, self._model, self._user_optimizers)
         return self._make_replica(
             comm=self._comm,
             outer=None if outer is None else outer.for_model(self._model.module),
             counted=self._model.counted,
             clips=None if limit is None else Clipping(limit, self._model.layout),
-            workers=[self.replica_groups.number],
-            name_at=self._model.layout.name_at,
+            repair=repair,
         )
 
     @property
