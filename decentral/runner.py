@@ -57,7 +57,7 @@ class Result:
 
     `metrics` has a row for each record, with the columns of metrics.jsonl. `model` is the averaged
     model, `summary` the content of summary.json. `directory` is None if nothing was written.
-    `workers` has a row for each worker at each evaluation, with the figures of its own model.
+    `workers` has a row for each worker at each evaluation, with the metrics of its own model.
     """
 
     config: Config
@@ -88,7 +88,7 @@ def run(
     `**{"algorithm.period": 4}`.
 
     out: the run directory to create; without it nothing is written.
-    callbacks: functions that are called with a `Progress` at each record. They may return figures,
+    callbacks: functions that are called with a `Progress` at each record. They may return metrics,
         which are recorded with the others, and may stop the run.
     watcher: shows the progress. By default a notebook shows a bar and the loss, and a script
         nothing.
@@ -138,7 +138,7 @@ def _check_unchanged(before: Config, now: Config) -> None:
     """Raise UserError if a key differs that a resumed run may not change."""
     old, new = (
         config.model_dump(mode="json", exclude={*MAY_CHANGE})
-        # Each process has saved its own part of the model.
+        # Each process has saved its own shard of the model.
         | {"ray.processes_per_worker": config.ray.processes_per_worker}
         for config in (before, now)
     )
@@ -236,7 +236,7 @@ def _engine(experiment: Experiment, watcher: Watcher) -> Engine:
 @contextmanager
 def _completing_checkpoint(output: Output, engine: Engine) -> Iterator[None]:
     """At the end, wait for the checkpoint that is being written. Also after an error, unless a
-    worker or the run directory is lost."""
+    worker has failed or the run directory is gone."""
     try:
         yield
     except Exception as error:

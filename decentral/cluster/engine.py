@@ -1,13 +1,13 @@
 """The engine whose workers are processes on a Ray cluster.
 
-The driver asks all workers for the same part of the run. They finish it together even if some of
-them are lost meanwhile.
+The driver asks all workers for the same segments of the run. They finish them together even if some
+of them fail meanwhile.
 
     ray_cluster.py     starts a cluster or joins one
-    crew.py            starts the processes of workers, and others in place of those that are lost
-    process.py         is such a process
-    member.py          is the worker in it: it trains, and meets the others after a loss
-    deadly_samples.py  finds samples that kill every process that reads them
+    worker_group.py    starts the processes of workers, and replaces those that fail
+    actor.py           is such a process
+    worker.py          is the worker in it: it trains, and goes to a rendezvous after a failure
+    poison_samples.py  finds samples that kill every process that reads them
 """
 
 import logging
@@ -40,7 +40,7 @@ from decentral.training.segment import Batches, Report, Segment, joined, of_work
 log = logging.getLogger(__name__)
 
 OVERDUE_S = 30.0  # that a worker has at least to answer after another one has
-CALLED_S = 10.0  # that it has, after that, to come to a meeting instead
+CALLED_S = 10.0  # that it has, after that, to come to a rendezvous instead
 LONGEST = 12  # times ray.timeout_s, an hour by default: for an evaluation, or to load a checkpoint
 Parts = tuple[Config, Topology | None]  # what a worker is built from
 
@@ -138,7 +138,7 @@ class RayEngine(Engine):
             except RayActorError:
                 return True
         except RayError as error:
-            log.warning("cannot repeat a step in which worker %d was lost: %s", worker, error)
+            log.warning("cannot repeat a step in which worker %d failed: %s", worker, error)
         finally:
             ray.kill(actor)
         return False
@@ -180,7 +180,7 @@ class RayEngine(Engine):
             if averaged is not None and len(known) == len(answers):
                 seconds = time.monotonic() - began
                 self._evaluation_s = max(OVERDUE_S, self._experiment.config.ray.patience * seconds)
-                own = [figures for _, figures in answers]
+                own = [metrics for _, metrics in answers]
                 return averaged, {name: [f[name][0] for f in own] for name in own[0]}
 
     def diagnose(self, step: int) -> dict[str, float]:
@@ -190,7 +190,7 @@ class RayEngine(Engine):
         return self._from_first("average_model")
 
     def _from_first(self, method: str, *arguments: Any) -> Any:
-        """What a method gives on the first member. If that is lost meanwhile, on the next one."""
+        """What a method gives on the first member. If that fails meanwhile, on the next one."""
         while True:
             for answer in self._on_all(method, *arguments, overdue_s=self._evaluation_s).values():
                 if answer[0] is not None:
@@ -215,7 +215,7 @@ class RayEngine(Engine):
     def saved(self, wait: bool) -> list[Written] | None:
         gone = sorted({*self._saving} - {*self.members})
         if gone:
-            raise StorageError(f"worker {gone[0]} was lost before it had written its file")
+            raise StorageError(f"worker {gone[0]} failed before it had written its file")
         answers = self._ask(self._saving, call_worker, "saved", wait)
         return all_written([file for of in answers.values() for file in of])
 

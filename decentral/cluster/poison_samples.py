@@ -1,6 +1,6 @@
 """Finds training samples that kill every process that reads them, as a broken image file may.
 
-Without this, each worker that takes over the data of a lost one would die too.
+Without this, each worker that takes over the data of a failed one would die too.
 """
 
 from collections.abc import Callable, Sequence
@@ -16,7 +16,7 @@ Kills = Callable[[int, int, Sequence[int], Batches], bool]
 
 
 class PoisonSamples:
-    """Remembers which samples the lost workers read last.
+    """Remembers which samples the failed workers read last.
 
     kills: whether a step of a worker, while these members train on these batches, kills another
         process that repeats it.
@@ -29,9 +29,9 @@ class PoisonSamples:
     def check(
         self, worker: int, missed: int | None, plan: Sequence[Segment], members: Sequence[int]
     ) -> None:
-        """Raise WorkerError if the worker, which was lost in `plan`, died of a sample.
+        """Raise WorkerError if the worker, which failed in `plan`, died of a sample.
 
-        If a worker that was lost before read the same samples in its last steps, another process
+        If a worker that failed before read the same samples in its last steps, another process
         reads them too. If it lives, the samples are harmless.
 
         missed: the step at which the others have missed the worker, if they have.
@@ -58,7 +58,7 @@ class PoisonSamples:
                 more = f" and {len(samples) - LISTED} more" if len(samples) > LISTED else ""
                 raise WorkerError(
                     f"worker {worker} died at step {step}, and another process that repeated"
-                    " this step died too. A worker that was lost before read the same training"
+                    " this step died too. A worker that failed before read the same training"
                     f" samples: {', '.join(names)}{more}. Correct or remove"
                     " them"
                 )

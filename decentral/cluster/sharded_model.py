@@ -18,7 +18,7 @@ T = TypeVar("T")
 
 
 class ShardedModel(FlatModel):
-    """A FlatModel of which `x` is the part of this process. The default process group shares it.
+    """A FlatModel of which `x` is the shard of this process. The default process group shares it.
 
     All its processes must call the methods, in the same order.
     """
@@ -58,7 +58,7 @@ class ShardedModel(FlatModel):
                 state[name] = copy_to_host(whole)
         return state
 
-    def sum_parts(self, values: Tensor) -> Tensor:
+    def sum_shards(self, values: Tensor) -> Tensor:
         dist.all_reduce(values)
         return values
 

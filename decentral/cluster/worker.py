@@ -1,7 +1,7 @@
 """One worker of a run on a cluster: what its process does when the driver asks.
 
-The driver calls a method of all members at the same time. If workers are lost meanwhile, the others
-meet (elastic/rendezvous.py), and finish the call together.
+The driver calls a method of all members at the same time. If workers fail meanwhile, the others
+hold a rendezvous (elastic/group.py), and finish the call together.
 """
 
 import time
@@ -44,10 +44,10 @@ T = TypeVar("T")
 
 
 class ClusterWorker:
-    """Worker `number`, or one of its processes. Call `meet` first.
+    """Worker `number`, or one of its processes. Call `rendezvous` first.
 
     Methods in which workers exchange something return None if the connections fail when others have
-    finished the call already. Then call `meet` again.
+    finished the call already. Then call `rendezvous` again.
 
     part: the number of this process among those of the worker, and how many these are. They share
         the model, and are torch's default process group.
@@ -108,7 +108,7 @@ class ClusterWorker:
     def rehearse(
         self, step: int = 0, members: Sequence[int] | None = None, batches: Batches | None = None
     ) -> None:
-        """See `WorkerParts`. Needs no `meet`."""
+        """See `WorkerParts`. Needs no `rendezvous`."""
         self._parts.rehearse(step, members, batches)
 
     def save(self, storage: Storage, folder: str) -> None:
@@ -157,7 +157,7 @@ class ClusterWorker:
         return reports, error
 
     def evaluate(self) -> tuple[dict[str, float] | None, dict[str, list[float]]] | None:
-        """The figures of the averaged model, on the first member, and those of this model."""
+        """The metrics of the averaged model, on the first member, and those of this model."""
         averaged = self._together("evaluation", self._mean)
         if averaged is None:
             return None
@@ -192,7 +192,7 @@ class ClusterWorker:
         self._joined.start_mean(nothing, self.steps, counted=False)()
 
     def _run_segment(self, segment: Segment) -> bool:
-        """Take the steps of a segment. If an exchange fails, meet the others after that step.
+        """Take the steps of a segment. If an exchange fails, a rendezvous follows that step.
 
         Returns whether it is finished. It is not if another worker has ended the run by an error.
         """

@@ -1,8 +1,8 @@
 """The workers of a run on a Ray cluster.
 
-A `WorkerGroup` starts their processes, notices who is lost, starts others in their place, and lets
-workers meet (elastic/rendezvous_server.py). `decentral.launch` asks each process to run one
-function of the user; `decentral run` asks for one part of the run after the other.
+A `WorkerGroup` starts their processes, notices who has failed, replaces them, and runs the
+rendezvous server (elastic/). `decentral.launch` asks each process to run one function of the user;
+`decentral run` asks for one segment of the run after the other.
 """
 
 import time
@@ -32,7 +32,7 @@ from decentral.network.sockets import open_store
 
 POLL_S = 0.02  # between looks at messages
 GRACE_S = 3.0  # an error may be the first sign that another process of the worker has died
-RETRIES = 10  # losses in a row without a step
+RETRIES = 10  # worker failures in a row without a step
 NOBODY = "nobody is left"
 ROOM_S = 5.0  # in which Ray finds room for a worker, if there is some
 
@@ -43,7 +43,7 @@ class Needs:
 
     processes: of each worker. `cpus`, `gpus`: of each process.
     cpu_workers: so many, the last ones, have no GPU.
-    on_failure: what to do without a lost worker: "replace", "shrink" or "stop".
+    on_failure: what to do without a failed worker: "replace", "shrink" or "stop".
     least: the run stops when fewer workers are left.
     """
 
@@ -101,7 +101,7 @@ class WorkerHandle(Participant):
 
 @dataclass
 class FailedWorkers:
-    """Workers that are lost, and when that was noticed. `what` says it for each."""
+    """Workers that have failed, and when that was noticed. `what` says it for each."""
 
     workers: list[int] = field(default_factory=list)
     what: list[str] = field(default_factory=list)
@@ -112,11 +112,11 @@ class WorkerGroup:
     """`workers` has those that are there, by number.
 
     failures: what has happened to workers, and how long it took until the others went on.
-    missed: the workers that were lost, each with the step at which the others have missed it.
+    missed: the workers that failed, each with the step at which the others have missed it.
 
     begin: asks a new worker for its first call.
     expected: how many there are at the start.
-    ending: what an error says beside the loss that ends the run.
+    ending: what an error says beside the failure that ends the run.
     stays: whether this process stays in the cluster after the run.
     """
 
@@ -139,18 +139,16 @@ class WorkerGroup:
         )
         self.failures: list[dict[str, Any]] = []
         self.missed: list[tuple[int, int | None]] = []
-        self._failed: FailedWorkers | None = None  # after which the others have not met yet
+        self._failed: FailedWorkers | None = None  # after which there was no rendezvous yet
         self._head = ClusterHead()
         self._paths = DriverPaths.of_this_process()
         # Where Ray places each worker, and later the one that takes its place.
         self._places: dict[int, PlacementGroup] = {}
         self._incarnations = count()
-        self._failures_in_a_row, self._lost_at = (
-            0,
-            0,
-        )  # in a row, since the last meeting at another step
-        self._reasons: deque[str] = deque(maxlen=3)  # why workers were lost
-        self._without_room: set[str] = set()  # the lives of workers that Ray cannot place
+        # Since the last rendezvous at another step, and that step.
+        self._failures_in_a_row, self._lost_at = 0, 0
+        self._reasons: deque[str] = deque(maxlen=3)  # why workers failed
+        self._without_room: set[str] = set()  # the incarnations of workers that Ray cannot place
         self._looked = time.monotonic()  # when it last looked for them
 
     @property
@@ -159,7 +157,7 @@ class WorkerGroup:
 
     @property
     def absent(self) -> dict[str, int]:
-        """For the records: how many workers were lost so far, and how many will yet join."""
+        """For the records: how many workers failed so far, and how many will yet join."""
         lost = sum(len(failure["lost"]) for failure in self.failures)
         waiting = sum(not handle.has_state for handle in self.workers.values())
         return {"workers_lost": lost, "workers_waiting": waiting}
@@ -207,7 +205,7 @@ class WorkerGroup:
         ).remote(worker, Place(incarnation, process, processes, threads), self._at, self._paths)
 
     def rename(self, names: Mapping[int, int]) -> None:
-        """Give workers other numbers, before they meet."""
+        """Give workers other numbers, before their rendezvous."""
         workers, places = dict(self.workers), dict(self._places)
         for old in names:
             del self.workers[old], self._places[old]
@@ -264,7 +262,7 @@ class WorkerGroup:
             self.lose(handle, f"lost a connection: {failure.what.splitlines()[0]}")
 
     def lose(self, handle: WorkerHandle, what: str) -> None:
-        """Go on without a worker, or start another in its place."""
+        """Replace a worker that has failed, or go on without it."""
         needs, worker = self._needs, handle.worker
         self.server.lose(handle)
         _end(handle)
@@ -286,7 +284,7 @@ class WorkerGroup:
         if handle.has_state and left < needs.least:
             reasons = [f"{left} workers are left, and it needs {needs.least}" if left else NOBODY]
         elif self._failures_in_a_row > RETRIES:
-            reasons = [f"{RETRIES} workers were lost without a step: {'; '.join(self._reasons)}"]
+            reasons = [f"{RETRIES} workers failed without a step: {'; '.join(self._reasons)}"]
         if reasons or needs.on_failure == "stop":
             raise WorkerError("; ".join(filter(None, [what, *reasons, self._ending()])))
         if not self.server.stops and (needs.on_failure == "replace" or not handle.has_state):
@@ -295,7 +293,7 @@ class WorkerGroup:
             self._say(f"{what}; another takes its place")
 
     def _tell(self, result: RendezvousResult) -> None:
-        """Say who trains together now, and why they had to meet."""
+        """Say who trains together now, and why they needed a rendezvous."""
         step, left, failed = result.step, len(result.members), self._failed
         if failed is not None or result.failures:
             failed, self._failed = failed or FailedWorkers(since=result.since), None

@@ -1,7 +1,7 @@
-"""How the processes of a run find each other again after some were lost, or have come.
+"""A worker's side of the rendezvous, at which workers find each other after a failure or a join.
 
-All workers meet: each tells the driver how many steps it has finished, and waits for the answer,
-which says who trains together from now on. Then they connect anew. The launcher's driver answers.
+Each worker tells the driver how many steps it has finished, and waits for an `Assignment`, which
+says who trains together from now on. Then they connect anew. rendezvous_server.py answers.
 """
 
 import logging
@@ -32,12 +32,12 @@ GLOO_FACTOR = 5  # gloo waits so many times as long for a connection
 class Assignment(NamedTuple):
     """The driver's answer to a worker that waits for the others.
 
-    step: at which they meet. A worker that is not there yet trains alone up to it, and asks again.
-    number: of the meeting.
+    step: of the rendezvous. A worker that is not there yet trains alone up to it, and asks again.
+    number: of the rendezvous.
     members: the workers that train together from now on, sorted.
     new: those among them that have no state yet.
     averages: whether a global average is due.
-    attempt: counts the meetings in a row at which not all could connect.
+    attempt: counts how often in a row not all could connect.
     stops: whether the user stops the run here.
     """
 
@@ -51,13 +51,13 @@ class Assignment(NamedTuple):
 
 
 class RendezvousClient:
-    """One process of a worker meets the others.
+    """Takes one process of a worker to each rendezvous, and connects it to the others.
 
-    local_rank: the number of the process in its worker. It connects to the same part of other
+    local_rank: the number of the process in its worker. It connects to the same local rank of other
         workers.
-    store: in which processes meet to connect. `alerts` is a connection of its own to the same
+    store: in which processes find each other. `alerts` is a connection of its own to the same
         store, on which a thread waits.
-    number: of the last meeting whose workers have connected; 0 before the first.
+    number: of the last rendezvous whose workers have connected; 0 before the first.
     address: of this node.
     """
 
@@ -78,18 +78,18 @@ class RendezvousClient:
         self._tries_until = 0.0  # when others give up, if not all can connect (time.monotonic)
         self._connections = OwnSockets()
         self._on_gpus: list[dist.ProcessGroup] = []
-        self._members: Sequence[int] = ()  # of that meeting
-        self._ended = 0  # the last one whose workers are to meet again
-        self._failed = 0  # the last one of whose workers one is lost
+        self._members: Sequence[int] = ()  # of that rendezvous
+        self._ended = 0  # the last one whose workers are asked to another
+        self._failed = 0  # the last one of which a worker has failed
 
     @property
     def has_ended(self) -> bool:
-        """Whether the driver wants the workers to meet again."""
+        """Whether the driver asks for another rendezvous."""
         return self._ended >= self.number
 
     @property
     def has_failure(self) -> bool:
-        """Whether one of the workers is lost."""
+        """Whether one of the workers has failed."""
         return self._failed >= self.number
 
     def round_trips(self) -> dict[str, float]:
@@ -97,13 +97,13 @@ class RendezvousClient:
         return self._connections.round_trips()
 
     def close(self) -> None:
-        """Close the connections of the last meeting. The others notice it at once."""
+        """Close the connections of the last rendezvous. The others notice it at once."""
         self._connections.close()
         while self._on_gpus:
             self._on_gpus.pop().abort()
 
     def end(self) -> None:
-        """Take part in no more meetings."""
+        """Take part in no further rendezvous."""
         self.close()
         if self._port is not None:
             self._port.close()
@@ -117,11 +117,11 @@ class RendezvousClient:
         may_join: bool,
         same: Mapping[str, Any] | None = None,
     ) -> Assignment:
-        """Leave the others of the last meeting, and wait for the next one.
+        """Leave the others of the last rendezvous, and wait for the next one.
 
         comm: has connected this worker with them.
         step: finished steps. `averages`: whether a global average has failed since the last
-            meeting. `may_join`: whether new workers may come now.
+            rendezvous. `may_join`: whether new workers may come now.
         same: what must be the same on all workers.
         """
         failed, usual_s = None, 0.0
@@ -138,7 +138,7 @@ class RendezvousClient:
             comm.close()
         self.close()
         answer = self._channel.ask(
-            kind="meet",
+            kind="rendezvous",
             step=step,
             averages=averages,
             may_join=may_join,
@@ -196,8 +196,8 @@ class RendezvousClient:
             self._unreachable = {worker: why for worker, why in reasons if why is not None}
 
     def store_of(self, assignment: Assignment) -> dist.Store:
-        """Where this process meets the same part of the other workers."""
-        return dist.PrefixStore(f"meeting/{assignment.number}/{self._local_rank}", self._store)
+        """Where this process finds the same local rank of the other workers."""
+        return dist.PrefixStore(f"rendezvous/{assignment.number}/{self._local_rank}", self._store)
 
     def report_joined(self) -> None:
         """Tell the driver that this worker has the state of the others. One process does so."""
@@ -205,9 +205,9 @@ class RendezvousClient:
             self._channel.send(kind="joined")
 
     def begin(self, assignment: Assignment) -> None:
-        """Go on with the workers of this meeting, and notice if the driver ends it.
+        """Go on with the workers of this rendezvous, and notice if the driver ends it.
 
-        If one of them is lost, close the connections, because others may be waiting for it.
+        If one of them fails, close the connections, because others may be waiting for it.
         """
         number, connections, on_gpus = assignment.number, self._connections, self._on_gpus
         self.number, self._members, self._tries_until = number, assignment.members, 0.0
@@ -228,11 +228,11 @@ class RendezvousClient:
         threading.Thread(target=wait, name="decentral-alerts", daemon=True).start()
 
 
-def ending_key(assignment: int) -> str:
-    """What the driver sets if the workers of a meeting are to meet again."""
-    return f"meeting/{assignment}/ends"
+def ending_key(number: int) -> str:
+    """The key that the driver sets if the workers of a rendezvous are to hold another one."""
+    return f"rendezvous/{number}/ends"
 
 
-def failure_key(assignment: int) -> str:
-    """What it sets, after that, if one of them is lost."""
-    return f"meeting/{assignment}/lost"
+def failure_key(number: int) -> str:
+    """The key that the driver sets, after `ending_key`, if one of these workers has failed."""
+    return f"rendezvous/{number}/failed"

@@ -1,7 +1,4 @@
-"""The driver's side of the meetings of workers: who is here, and who trains together.
-
-What a meeting is: see meetings.py.
-"""
+"""The driver's side of the rendezvous (rendezvous.py): who is here, and who trains together."""
 
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -15,7 +12,7 @@ from decentral.elastic.rendezvous import Assignment, ending_key, failure_key
 from decentral.errors import WorkerError
 from decentral.network.agreement import differing
 
-OVERDUE_S = 10.0  # that a worker has at least to come to a meeting
+OVERDUE_S = 10.0  # that a worker has at least to come to a rendezvous
 
 
 @dataclass
@@ -23,8 +20,8 @@ class Participant:
     """A worker, as the driver sees it.
 
     incarnation: differs between workers that had the same number.
-    asks: what its processes say that wait for a meeting.
-    has_state: whether it has met the others.
+    asks: what its processes say that wait for a rendezvous.
+    has_state: whether it has joined the others.
     node, pid: where its first process runs.
     until: when it must have caught up with the others, if it was told to do so.
     is_idle: whether it has finished what the driver has asked for, and waits for the next call.
@@ -59,7 +56,7 @@ G = TypeVar("G", bound=Participant)
 
 
 class RendezvousResult(NamedTuple):
-    """A meeting whose workers have all connected.
+    """A rendezvous whose workers have all connected.
 
     new: those who have joined.
     failures: the exchanges that had failed before, with the worker that reports each.
@@ -74,12 +71,13 @@ class RendezvousResult(NamedTuple):
 
 
 class RendezvousServer(Generic[G]):
-    """Lets the `participants` meet, by the number of the worker, through `store`.
+    """Holds the rendezvous of the `participants`, by the number of the worker, through `store`.
 
-    expected: how many workers the first meeting has. `awaited`: those that the next one must have.
+    expected: how many workers the first rendezvous has. `awaited`: those that the next one must
+        have.
     tell: is called when all have connected.
-    step: of the last meeting. `stops`: whether the workers stop where they meet next.
-    has_ended: whether the workers are to meet again.
+    step: of the last rendezvous. `stops`: whether the workers stop at the next one.
+    has_ended: whether another rendezvous is asked for.
     """
 
     def __init__(self, store: dist.Store, expected: int, tell: Callable[[RendezvousResult], None]):
@@ -98,7 +96,7 @@ class RendezvousServer(Generic[G]):
         self._same: tuple[int, dict[str, Any]] | None = None  # arguments of `wrap`, and of whom
 
     def read(self) -> Iterator[tuple[G, dict[str, Any]]]:
-        """The new messages that are not about meetings, with who has sent each."""
+        """The new messages that are not about a rendezvous, with who has sent each."""
         senders = {
             f"{participant.incarnation}/{process}": (participant, process)
             for participant in self.participants.values()
@@ -106,7 +104,7 @@ class RendezvousServer(Generic[G]):
         }
         for sender, message in self._inbox.take(senders):
             participant, process = senders[sender]
-            if message["kind"] == "meet":
+            if message["kind"] == "rendezvous":
                 participant.asks[process] = message | {"since": time.monotonic()}
                 participant.until = None
                 if message["failure"] is not None:
@@ -129,7 +127,7 @@ class RendezvousServer(Generic[G]):
         """If all workers wait, tell them who trains together from now on.
 
         Returns the workers that cannot take part, because their node and another one cannot reach
-        each other, and why. Then there is no meeting yet.
+        each other, and why. Then there is no rendezvous yet.
         """
         if any(not self.participants[worker].is_waiting for worker in self.awaited):
             return {}
@@ -239,13 +237,13 @@ class RendezvousServer(Generic[G]):
             self._inbox.answer(f"{participant.incarnation}/{process}", assignment)
 
     def request_rendezvous(self) -> None:
-        """Let the workers meet after their next exchange."""
+        """Let the workers come to a rendezvous after their next exchange."""
         if not self.has_ended:
             self.has_ended = True
             self._store.set(ending_key(self._generation), "")
 
     def lose(self, participant: G) -> None:
-        """Forget a worker. The others meet at once, if it was one of them."""
+        """Forget a worker. The others hold a rendezvous at once, if it was one of them."""
         self.participants.pop(participant.worker, None)
         self.awaited.discard(participant.worker)
         if participant.has_state and not participant.has_finished:

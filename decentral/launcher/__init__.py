@@ -1,4 +1,4 @@
-"""`launch` runs a training loop of your own on a Ray cluster, and goes on when workers are lost.
+"""`launch` runs a training loop of your own on a Ray cluster, and goes on when workers fail.
 
     request.py  the arguments, as the config of a run
     driver.py   lets workers run your function; cluster/worker_group.py starts them
@@ -7,7 +7,7 @@
     batches.py  which batches a process trains on
     records.py  the run directory, with what workers log
 
-How workers meet is in wrapper/launched.py.
+How workers go on after a failure is in wrapper/launched.py and elastic/.
 """
 
 import inspect
@@ -60,7 +60,7 @@ def launch(
     sizes: how many times the processes, GPUs and CPUs above each worker has, such as 1,2 if the
         second of two has twice as many.
     address: of a Ray cluster, or auto; by default one is started on this machine.
-    on_worker_failure: if a worker is lost, start another in its place (replace), go on without it
+    on_worker_failure: if a worker fails, start another in its place (replace), go on without it
         (shrink), or stop.
     min_workers: start with as many workers as fit, but at least so many; others join when there is
         room. With fewer the run stops.

@@ -1,7 +1,7 @@
 """Which batches a process trains on.
 
 All batches of the run stand in one endless sequence. In each step, each process takes the next that
-is its own. So no batch is taken twice, whoever is lost or joins.
+is its own. So no batch is taken twice, whoever fails or joins.
 """
 
 from collections.abc import Callable, Iterator

@@ -86,7 +86,8 @@ class Driver:
             raise KeyboardInterrupt(f"stopped after step {server.step}")
 
     def _wants_stop(self) -> bool:
-        """Whether workers stop when they meet; raises KeyboardInterrupt if nothing is saved."""
+        """Whether workers stop at the next rendezvous; raises KeyboardInterrupt if nothing is
+        saved."""
         if not self._watcher.wants_stop():
             return False
         if self._request.out is None:

@@ -21,9 +21,9 @@ class Records:
         self.config, self._watcher = request.config, watcher
         self._writer = RecordWriter(request.out, watcher.say)
         self._parameters = 0  # of the model
-        # By step and the life of a worker: the bytes that it has sent, and its numbers.
+        # By step and the incarnation of a worker: the bytes that it has sent, and its numbers.
         self._logged: dict[int, dict[str, tuple[int, Mapping[str, float]]]] = {}
-        self._sent: dict[str, int] = {}  # until the last record, also by workers that were lost
+        self._sent: dict[str, int] = {}  # until the last record, also by workers that failed
         self._sent_at_start: dict[str, int] = {}  # more than 0 in a resumed run
         self._recorded_at_start = 0  # bytes in the last record before that
         self._step = -1  # of the last record; -1: nobody trains yet

@@ -46,7 +46,7 @@ class Worker:
         """The number and the batch of each step, from the one at which the others are.
 
         Call it after `decentral.wrap`, and `optimizer.step()` in the loop. Each process gets
-        batches of its own. A worker that takes the place of a lost one goes on with its batches.
+        batches of its own. A worker that takes the place of a failed one goes on with its batches.
 
         data: a DataLoader over all samples, or a function that makes the batch of a number. The
             numbers are different in all processes and steps.

@@ -80,7 +80,7 @@ def masked_average(own: Tensor, total: Tensor, weight: Tensor) -> Tensor:
 
 
 def identity(message: Tensor) -> Tensor:
-    """The decoder of messages that are not coded."""
+    """The decoder of messages that are not encoded."""
     return message
 
 
@@ -227,7 +227,7 @@ class Comm(ABC):
     def minimum(self, x: Tensor, step: int, counted: bool = True) -> Tensor:
         """min_j x_j, element by element, a new tensor that broadcasts against x."""
 
-    # Messages from each worker to each other one, for sums of coded numbers.
+    # Messages from each worker to each other one, for sums of encoded numbers.
 
     @abstractmethod
     def start_scatter(self, messages: Tensor, step: int) -> Pending:

@@ -1,7 +1,7 @@
-"""What distance does to connections, and how many of them a long line needs.
+"""What distance does to connections, and how many of them a long link needs.
 
 One TCP connection carries at most what fits into its send buffer for each round trip: about 200
-Mbit/s at 100 ms, whatever the line can do. So workers that are far from each other have several.
+Mbit/s at 100 ms, whatever the link can do. So workers that are far from each other have several.
 """
 
 import math
@@ -14,8 +14,8 @@ import numpy as np
 LIMITS = Path("/proc/sys/net/ipv4")
 USUAL_BUFFER = 4 * 2**20  # bytes, on most Linux systems
 DATA = 0.6  # of a buffer, measured; the rest is the system's own
-# Bytes a second that workers open enough connections for, 1 Gbit/s. To measure what a line can do
-# would take seconds at each meeting, and each connection of a long line takes most of a second.
+# Bytes a second that workers open enough connections for, 1 Gbit/s. To measure what a link can do
+# would take seconds at each rendezvous, and each connection of a long link takes most of a second.
 LINE = 1.25e8
 MOST_CONNECTIONS = 8
 IDLE_S = 0.2  # after this and a round trip, Linux halves the window of an idle connection
@@ -61,12 +61,12 @@ def slow_start_s(
 ) -> np.ndarray:
     """How much longer `size` bytes take because the window was `halved` so often in a pause.
 
-    The window doubles with each round trip, until it fills the line, which needs `byte_s` for a
-    byte. Until then, the line sends for w, 2w, 4w, ... seconds of each round trip R. After k of
+    The window doubles with each round trip, until it fills the link, which needs `byte_s` for a
+    byte. Until then, the link sends for w, 2w, 4w, ... seconds of each round trip R. After k of
     them it is behind by k R - (2^k - 1) w. With h halvings that is R (h - 1 + 2^-h) in the end.
     """
     first_s = np.maximum(round_trip_s * 0.5**halved, connections * FIRST_WINDOW * byte_s)
-    first_s = np.maximum(first_s, 1e-15)  # the line may have no latency and no limit
+    first_s = np.maximum(first_s, 1e-15)  # the link may have no latency and no limit
     until_full = np.ceil(np.log2(np.maximum(round_trip_s / first_s, 1)))
     until_sent = np.floor(np.log2(1 + size * byte_s / first_s))
     k = np.minimum(until_full, until_sent)

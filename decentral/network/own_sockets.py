@@ -1,4 +1,4 @@
-"""Closes connections that gloo has opened, so that a thread that waits for a lost peer goes on.
+"""Closes connections that gloo has opened, so that a thread that waits for a failed peer goes on.
 
 Gloo itself waits until its timeout if a machine disappears without closing its connections.
 """
@@ -50,7 +50,7 @@ class OwnSockets:
     def pace(self) -> None:
         """Let Linux spread the packets of each window over a round trip.
 
-        Otherwise it sends them in bursts, which overflow the queue before a long line. Then packets
+        Otherwise it sends them in bursts, which overflow the queue before a long link. Then packets
         are lost, and the windows shrink. Linux does this where a limit to the rate is set.
         """
         for own in self._sockets:

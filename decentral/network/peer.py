@@ -55,12 +55,12 @@ class PeerComm(Comm):
     place needs memory for one message from each neighbour.
 
     Workers tell each other what an exchange is for, and raise UserError if they do not mean the
-    same: see meaning.py.
+    same: see headers.py.
 
     advice: for users, at the start of each PeerError.
     own_group: the worker's own group, if the method averages in groups.
     on_any_process: whether something is true on any process of this worker, if it has several. Each
-        of them has a PeerComm for its part of the model.
+        of them has a PeerComm for its shard of the model.
     """
 
     def __init__(

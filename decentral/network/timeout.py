@@ -1,4 +1,4 @@
-"""How long a worker waits for the others before it takes them for lost."""
+"""How long a worker waits for the others before it takes them for failed."""
 
 import time
 from datetime import timedelta

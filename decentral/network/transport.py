@@ -117,7 +117,7 @@ class Transport:
         """Send `message` to some ranks, and receive a tensor of the same shape from others.
 
         one_each: `message[i]` is for `send_to[i]`, and what is received has the shape of a row.
-        repeats: the same ranks will send such messages again. On a long line, the next ones then
+        repeats: the same ranks will send such messages again. On a long link, the next ones then
             need not wait until they are expected, but nobody else may use the group from then on.
         pieces: in how many each message travels, between CPUs. `Exchange.wait` waits for one.
         """

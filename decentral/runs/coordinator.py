@@ -1,7 +1,7 @@
 """The loop of a run.
 
 The coordinator asks its `Planner` for the next segment, lets the engine run it, moves the simulated
-clock and makes the record. `Membership` handles workers that are lost or join.
+clock and makes the record. `Membership` handles workers that fail or join.
 """
 
 import logging
@@ -42,7 +42,7 @@ T = TypeVar("T")
 
 
 class Coordinator:
-    """Runs an experiment on an engine. `step` counts the finished steps. `own` has the figures of
+    """Runs an experiment on an engine. `step` counts the finished steps. `own` has the metrics of
     each worker at the last evaluation.
 
     `say` is told what happens to workers, and `on_evaluation` is called before each evaluation.
@@ -171,7 +171,7 @@ class Coordinator:
             "bytes_sent": self._sent,
             "time_s": self._seconds_before + (report.ended or time.perf_counter()) - self._started,
             "sim_time_s": self._clock.time_s,
-            # Without workers that died before they had reported their figures.
+            # Without workers that died before they had reported their metrics.
             "workers": min(len(self._engine.members), len(report.deviation)),
             **self._engine.absent,
         }

@@ -1,4 +1,4 @@
-"""The interface of the two engines: the simulator in sim.py, and workers on Ray in ray.py."""
+"""The interface of the two engines: simulator/engine.py and cluster/engine.py."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any, Protocol
@@ -13,7 +13,7 @@ from decentral.training.segment import Report, Segment
 class Engine(Protocol):
     """Holds the workers of a run until `close`. Arrays in reports have one entry for each member.
 
-    If workers are lost during a call, the others finish it, and `members` has changed. WorkerError
+    If workers fail during a call, the others finish it, and `members` has changed. WorkerError
     is raised, with worker and step, if a worker's code fails, or if too few workers are left.
     """
 
@@ -26,7 +26,7 @@ class Engine(Protocol):
 
     @property
     def absent(self) -> dict[str, int]:
-        """Columns of a record: how many workers were lost so far, and how many will yet join."""
+        """Columns of a record: how many workers failed so far, and how many will yet join."""
         return {}
 
     @property

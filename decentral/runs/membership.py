@@ -10,7 +10,7 @@ from decentral.runs.engine import Engine
 
 
 class Membership:
-    """Changes the workers of `engine`, and keeps `clock` in step with them, also if some are lost.
+    """Changes the workers of `engine`, and keeps `clock` in step with them, also if some fail.
 
     `say` is told of each change.
     """
@@ -24,7 +24,7 @@ class Membership:
 
     def update(self, step: int) -> None:
         """Before `step`: play the scripted faults, and take in workers that have started."""
-        if self._engine.members != self._members:  # some were lost
+        if self._engine.members != self._members:  # some failed
             self._move_clock()
         self._play_faults(step)
         config = self._experiment.config

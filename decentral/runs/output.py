@@ -30,7 +30,7 @@ class Output:
         """Before the first step. A resumed run goes back to its checkpoint here."""
 
     def add(self, record: Record, own: dict[str, Any] | None) -> None:
-        """own: the figures of each worker, if this record has an evaluation."""
+        """own: the metrics of each worker, if this record has an evaluation."""
         self.of_workers += [] if own is None else [own]
         self.writer.add(record, own)
 

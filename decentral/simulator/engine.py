@@ -149,14 +149,14 @@ class Simulator(Engine):
 
     def _own_metrics(self) -> dict[str, list[float]]:
         """Evaluate the workers' own models: together, unless their modules differ."""
-        n, figures = len(self.members), defaultdict(list)
+        n, metrics = len(self.members), defaultdict(list)
         at_once = n if self._gradient.is_uniform else 1
         for row in range(0, n, at_once):
             model, rows = self._gradient.model_of(row), slice(row, row + at_once)
             own = self.replica.x[rows], self.replica.buffers[rows], self.members[rows]
             for name, values in own_metrics(model, self._experiment, *own).items():
-                figures[name] += values
-        return dict(figures)
+                metrics[name] += values
+        return dict(metrics)
 
     def diagnose(self, step: int) -> dict[str, float]:
         assert self._diagnostics is not None, "asked for"

@@ -243,7 +243,7 @@ class AsynchronousReplica:
 
 
 class StackedReplicas(AsynchronousReplica):
-    """All workers of the simulator. It carries out the moments of a segment, in order.
+    """All workers of the simulator. It carries out the events of a segment, in order.
 
     A gradient belongs to the model at its start, and is applied at its finish. So the gradients in
     progress are computed together, when the first of them finishes. Gradients and exchanges that

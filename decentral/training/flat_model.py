@@ -123,7 +123,7 @@ class FlatModel:
         copied.caller, copied.reshaped = _Caller(copied.module), {*self.reshaped}
         return copied
 
-    def sum_parts(self, values: Tensor) -> Tensor:
+    def sum_shards(self, values: Tensor) -> Tensor:
         """The sum over the processes that share the model. Here it is one process alone."""
         return values
 
@@ -140,7 +140,7 @@ class FlatModel:
 
 
 def trained_parts(module: nn.Module) -> dict[str, Tensor]:
-    """The parameters that train: of sharded ones, the parts of this process."""
+    """The parameters that train: of sharded ones, the shards of this process."""
     return {name: local(p) for name, p in module.named_parameters() if p.requires_grad}
 
 
@@ -170,26 +170,26 @@ class _Caller(nn.Module):
 
 
 def local(tensor: Tensor) -> Tensor:
-    """The part of a tensor that this process has. It shares the memory of `tensor`."""
-    part = _part(tensor)
-    return part.detach() if part is tensor else part
+    """The shard of a tensor that this process has. It shares the memory of `tensor`."""
+    shard = _shard(tensor)
+    return shard.detach() if shard is tensor else shard
 
 
-def _part(tensor: Tensor) -> Tensor:
+def _shard(tensor: Tensor) -> Tensor:
     # Only a DTensor has this attribute. It takes more than a second to import that class.
-    part = getattr(tensor, "_local_tensor", None)
-    return tensor if part is None else part
+    shard = getattr(tensor, "_local_tensor", None)
+    return tensor if shard is None else shard
 
 
 @torch.no_grad()
 def copy_tensors(tensors: Sequence[Tensor], into: Sequence[Tensor]) -> None:
-    """Copy tensors into others of the same shapes; of sharded ones, the parts of this process."""
+    """Copy tensors into others of the same shapes; of sharded ones, the shards of this process."""
     if into:
-        torch._foreach_copy_([_part(t) for t in into], [_part(t) for t in tensors])
+        torch._foreach_copy_([_shard(t) for t in into], [_shard(t) for t in tensors])
 
 
 def copy_gradients(parameters: Sequence[Tensor], into: Sequence[Tensor]) -> None:
     """Copy the gradients of parameters. Where there is none, `into` stays as it is."""
     pairs = zip(parameters, into, strict=True)
-    found = [(_part(p.grad).to_dense(), place) for p, place in pairs if p.grad is not None]
+    found = [(_shard(p.grad).to_dense(), place) for p, place in pairs if p.grad is not None]
     copy_tensors([gradient for gradient, _ in found], [place for _, place in found])

@@ -30,18 +30,18 @@ def lower_precision(autocast: str | None, device: str) -> torch.autocast:
 
 
 def clip_(
-    gradient: Tensor, max_norm: float, sum_parts: Callable[[Tensor], Tensor] | None = None
+    gradient: Tensor, max_norm: float, sum_shards: Callable[[Tensor], Tensor] | None = None
 ) -> None:
     """Scale the gradient of each worker, [..., D], so that its norm is at most `max_norm`.
 
     g_i <- g_i min(1, max_norm / (||g_i|| + 1e-6)), as torch.nn.utils.clip_grad_norm_ does.
 
-    sum_parts: adds up a number of all processes, if each has a part of the gradient.
+    sum_shards: adds up a number of all processes, if each has a shard of the gradient.
     """
     dtype = accumulation_dtype(gradient.dtype)
     norm = torch.linalg.vector_norm(gradient, dim=-1, keepdim=True, dtype=dtype)
-    if sum_parts is not None:
-        norm = sum_parts(norm.square()).sqrt()
+    if sum_shards is not None:
+        norm = sum_shards(norm.square()).sqrt()
     gradient.mul_((max_norm / (norm + 1e-6)).clamp_(max=1.0))
 
 
@@ -54,11 +54,11 @@ def average_and_clip(
     losses: list[Tensor],
     gradient: Tensor,
     clip_norm: float | None,
-    sum_parts: Callable[[Tensor], Tensor] | None = None,
+    sum_shards: Callable[[Tensor], Tensor] | None = None,
 ) -> Tensor:
     """Turn a sum of gradients into their mean, clipped as by `clip_`. Returns the mean loss."""
     if len(losses) > 1:
         gradient.div_(len(losses))
     if clip_norm is not None:
-        clip_(gradient, clip_norm, sum_parts)
+        clip_(gradient, clip_norm, sum_shards)
     return losses[0] if len(losses) == 1 else torch.stack(losses).mean(0)

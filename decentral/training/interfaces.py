@@ -1,4 +1,4 @@
-"""What a replica is built from: a gradient, an outer optimizer, and a code for messages."""
+"""What a replica is built from: a gradient, an outer optimizer, and a codec for messages."""
 
 from typing import Protocol
 
@@ -59,7 +59,8 @@ class Outer:
         return self
 
     def start(self, x: Tensor, parts: int = 1) -> dict[str, Tensor]:
-        """The first state, where x is the initial model. `parts` of x take their steps in turn."""
+        """The first state, where x is the initial model. So many `parts` of x, its fragments, take
+        their steps in turn."""
         zeros = {name: torch.zeros_like(x) for name in self.remembers}
         counts = x.new_zeros((*x.shape[:-1], parts), dtype=torch.float32)
         return zeros | {"outer_model": x.clone()} | {name: counts.clone() for name in self.counts}
@@ -74,7 +75,7 @@ class Outer:
 
 
 class Compressor:
-    """A code for messages: see algorithms/compression.py."""
+    """A codec for messages: see algorithms/compression.py."""
 
     sparse = False
     """Whether only a few numbers are sent."""

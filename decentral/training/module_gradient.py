@@ -93,7 +93,7 @@ class ModuleGradient:
         self._module.store(self._places)
         if self.measures:
             self.variance = gradient_variance(square, self.value, len(losses))
-        return average_and_clip(losses, self.value, self._clip_norm, self._model.sum_parts)
+        return average_and_clip(losses, self.value, self._clip_norm, self._model.sum_shards)
 
     def losses(self, step: int) -> Tensor:
         with self.stopwatch, self._slowed(step), torch.no_grad():

@@ -49,7 +49,7 @@ class Replica:
         outer: what turns a global average into the next model.
         outer_device: where the outer optimizer keeps its state; None: where x is.
         outer_threads: how many threads it uses there; None: as many as all else.
-        wire: a code for the models that neighbours send each other.
+        wire: a codec for the models that neighbours send each other.
         gossip_period: neighbours average in every so many steps.
         group_period: groups average in every so many steps; None if there are no groups.
         average_buffers: whether float buffers are averaged like the parameters.

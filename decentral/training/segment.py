@@ -37,8 +37,9 @@ class AsyncEvent(NamedTuple):
     the gradient: gradients of all workers are numbered from 0 in the order in which they finish.
     `time` is the number of gradients started so far, per worker.
 
-    With a bucket, a worker can also "send" a change, "count" in a round when that is closed, and
-    "take" the outer step of a round. Then `other` is the part of the model, and `round` its round.
+    With a bucket, a worker can also "send" a pseudo-gradient, "count" in a round when that is
+    closed, and
+    "take" the outer step of a round. Then `other` is the fragment, and `round` its round.
     """
 
     kind: str

@@ -8,7 +8,7 @@ Each process of the torch.distributed group is a worker, or a part of one. The l
 zero_grad, backward, step. Each step is a step of a `Replica`, as in `decentral run`.
 
 `arguments.py` checks what `wrap` gets, `replica_groups.py` finds the processes of each worker, and
-`model.py` copies the model to and from flat tensors. `unequal.py` is for workers with different
+`model.py` copies the model to and from flat tensors. `resharding.py` is for workers with different
 numbers of processes. `ddp.py` and `collectives.py` keep DDP and the user's optimizer from mixing
 workers. Of the optimizer that `wrap` returns, `optimizer.py` has the steps, and `worker_state.py`
 all else. `checkpoint.py` saves and loads all workers.
@@ -73,7 +73,7 @@ def wrap(
     optimizer: the one that has all parameters that train, or several that share them.
     algorithm, options: as in a config: "gossip_pga", period=8, or {"name": ..., "period": ...}.
     topology: a name, or as in a config: {"name": "torus"}, {"file": "wan12.gml"}.
-    mesh: the processes that have the same part of the model, one of each worker, if several
+    mesh: the processes that have the same shard of the model, one of each worker, if several
         processes train one model together by DDP. With FSDP and tensor parallelism it can be left
         out, because the model says which processes share it. Otherwise each process is a worker.
     over: the URL of a folder in a bucket, through which sites exchange that have no connection to
@@ -165,7 +165,7 @@ def wrap(
     own_group = open_group(*own) if own else None
     advice = (
         f"another worker has ended, or this one has waited for timeout_s={timeout_s:g}. If another"
-        " worker has an error of its own, mend that first. If workers have unequal numbers of"
+        " worker has an error of its own, fix that first. If workers have unequal numbers of"
         " batches, put the loop over them into `with optimizer.join():`. Call averaged(), save()"
         " and the like on all workers. For longer pauses, give wrap a larger timeout_s. Details: "
     )

@@ -266,7 +266,7 @@ def _fingerprint(topology: Topology) -> str:
 
 
 def _check_sharding(model: nn.Module, replica_groups: ReplicaGroups) -> None:
-    """Check that what torch shards stays within an island."""
+    """Check that what torch shards stays within a replica group."""
     remedy = "give it the processes of one worker alone"
     for name, parameter in model.named_parameters():
         if isinstance(parameter, DTensor):

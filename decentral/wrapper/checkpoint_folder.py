@@ -100,7 +100,7 @@ class Unfinished:
             if self._failed.exists():
                 raise NotWrittenError("another worker could not write its part")
             if self.has_changed():
-                raise WorkersChanged("a worker was lost or joined before all had written")
+                raise WorkersChanged("a worker failed or joined before all had written")
             if time.monotonic() > end:
                 raise TimeoutError(
                     f"after {self.timeout_s:g} s, {self.path} is still incomplete: a process has"

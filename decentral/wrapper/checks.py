@@ -146,8 +146,8 @@ def replace_different(
     marks = fingerprints(tensors, comm.transport.device, leaders)
     same = same_on_all(marks, comm, step).tolist()
     for tensor in [tensor for tensor, is_same in zip(tensors, same, strict=True) if not is_same]:
-        parts = Shards([tensor], leaders)
-        parts.distribute(exchange(parts.collect([tensor], parts.empty())), [tensor])
+        shards = Shards([tensor], leaders)
+        shards.distribute(exchange(shards.collect([tensor], shards.empty())), [tensor])
 
 
 class LoadedWeights:

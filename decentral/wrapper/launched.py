@@ -1,10 +1,9 @@
-"""`wrap` in a process that `decentral.launch` has started, where workers may be lost or join.
+"""`wrap` in a process that `decentral.launch` has started, where workers may fail or join.
 
-Then all workers meet (elastic/rendezvous.py), and new ones take the mean of the others. If a global
-average was due, they take it now. The user's loop notices nothing.
+Then all workers hold a rendezvous (elastic/group.py), and new ones take the mean of the others. If
+a global average was due, they take it now. The user's loop notices nothing.
 
-Workers meet after an exchange: if it has failed, or if the driver has asked for a meeting. One that
-is behind the others first trains alone up to their step.
+A rendezvous comes after an exchange: if that has failed, or if the driver has asked for one.
 """
 
 import logging
@@ -112,7 +111,7 @@ class LaunchedOptimizer(AveragingOptimizer):
         launched.optimizer = self
 
     def start(self, others: Mapping[str, Stateful]) -> None:
-        """Meet the others. New workers take the state of `others` from an old one."""
+        """Hold the first rendezvous. New workers take the state of `others` from an old one."""
         self._others = others
         self._elastic.rendezvous(may_join=True)
 
@@ -125,16 +124,16 @@ class LaunchedOptimizer(AveragingOptimizer):
     def module(self) -> nn.Module:
         return self._model.module
 
-    def _run_step(self, segment: Segment, rests: bool = False) -> None:
+    def _run_step(self, segment: Segment, skips: bool = False) -> None:
         if not self._rendezvous.number:
             raise UserError(
-                "the worker has not met the others; loop over worker.steps(...), which waits for"
+                "the worker has not joined the others; loop over worker.steps(...), which waits for"
                 " them"
             )
         exchanges = self._exchanges(segment)
         if segment.global_average and self._rendezvous.has_ended:
             self._comm.leave(segment.start)  # it would fail
-        super()._run_step(segment, rests)
+        super()._run_step(segment, skips)
         if self._elastic.alone_until is not None:
             self._elastic.owes_average |= segment.global_average
         elif exchanges and self._needs_rendezvous(segment.global_average):
@@ -151,7 +150,7 @@ class LaunchedOptimizer(AveragingOptimizer):
         super()._follow_changes()
 
     def end_step(self) -> None:
-        """Meet the others if that is due.
+        """Go to a rendezvous if one is due.
 
         Not in `step`: a new worker takes over the state of schedulers, which step after it.
         """
@@ -168,14 +167,14 @@ class LaunchedOptimizer(AveragingOptimizer):
     def _together(self, purpose: str, exchange: Callable[[], T]) -> T:
         result, is_of_all = self._elastic.together(purpose, exchange)
         if not is_of_all:
-            log.warning("Lost the others at step %d; took only this model.", self.steps)
+            log.warning("Without the others at step %d, the mean is this model alone.", self.steps)
         return result
 
     def shared(self, text: str) -> str:
         return self._together("saving", lambda: self._comm.share(text, 0, self.steps))
 
     def wait_for(self, saving: Future[None]) -> None:
-        """Wait for a checkpoint. If a worker is lost meanwhile, the others meet, and give it up."""
+        """Wait for a checkpoint. If a worker fails meanwhile, the others give it up."""
         while self.on_any_process(not _has_ended(saving)):
             has_failure = self.on_any_process(self._rendezvous.has_failure)
             if has_failure and not self._elastic.rendezvous(may_join=False):
@@ -196,10 +195,10 @@ class LaunchedOptimizer(AveragingOptimizer):
         return not self.on_any_process(bool(lacks > 0))
 
     def _check_connections(self) -> None:
-        """An exchange that has failed leads to a meeting, not to an error."""
+        """An exchange that has failed leads to a rendezvous, not to an error."""
 
     def _needs_rendezvous(self, averages: bool) -> bool:
-        """Whether an exchange has failed, or the driver wants a meeting.
+        """Whether an exchange has failed, or the driver wants a rendezvous.
 
         averages: whether all workers are here, so that they can agree.
         """

@@ -33,11 +33,12 @@ class UserModel:
     The model keeps its own tensors, so that everything that saves, loads or shards it works as
     before. `parameters` [D] and `buffers` [B] are flat copies, which are averaged: `gather` fills
     them from the model, and `scatter` writes them back. If the model is sharded over the processes
-    of an island, they hold this process's shards, or what else it exchanges: see unequal.py.
+    of a replica group, they hold this process's shards, or what else it exchanges: see
+    resharding.py.
 
     parameters: by name.
     replica_group: the ranks of the processes that train one model together.
-    leaders: if other islands have another number of them.
+    leaders: if other replica groups have another number of them.
     """
 
     def __init__(
@@ -65,19 +66,19 @@ class UserModel:
                 parameter.grad = None  # or momentum and weight decay would go on moving it
         # In the order of the model, whatever the order of the parameter groups.
         inside = {name: p for name, p in self.module.named_parameters() if name in parameters}
-        # Each number of the whole model is counted by one process of the island. What this process
-        # counts comes first, so that a norm of the whole model is a sum over slices.
+        # Each number of the whole model is counted by one process of the replica group. What this
+        # process counts comes first, so that a norm of the whole model is a sum over slices.
         counted = {name: p for name, p in inside.items() if is_counted_here(p, self._replica_group)}
         self.named = counted | inside
         self._parameters = [*self.named.values()]
-        self._parts = Shards(self._parameters, self.leaders)
-        self.parameters = self._parts.empty()
-        places = self._parts.views(self.parameters)
+        self._shards = Shards(self._parameters, self.leaders)
+        self.parameters = self._shards.empty()
+        places = self._shards.views(self.parameters)
         self.layout = Layout(dict(zip(self.named, places, strict=True)))
         self.counted = slice(sum(place.numel() for place in places[: len(counted)]))
         self._buffers = [*averaged_buffers(self.module)]
-        self._buffer_parts = Shards(self._buffer_tensors(), self.leaders)
-        self.buffers = self._buffer_parts.empty(self.parameters)
+        self._buffer_shards = Shards(self._buffer_tensors(), self.leaders)
+        self.buffers = self._buffer_shards.empty(self.parameters)
         self._loss = torch.zeros((), dtype=torch.float64, device=self.parameters.device)
         self._gradient: Tensor | None = None  # the flat copy, made when a rule first reads it
         self._has_gradient = False  # whether that copy is of this step
@@ -90,17 +91,17 @@ class UserModel:
     def gather(self, parameters: bool = True, buffers: bool = True) -> None:
         """Copy the model into the flat tensors."""
         if parameters:
-            self._parts.collect(self._parameters, self.parameters)
+            self._shards.collect(self._parameters, self.parameters)
         if buffers:
-            self._buffer_parts.collect(self._buffer_tensors(), self.buffers)
+            self._buffer_shards.collect(self._buffer_tensors(), self.buffers)
 
     def scatter(self, parameters: bool = True, buffers: bool = True) -> None:
         """Copy the flat tensors into the model."""
         if parameters:
             self._reshard()
-            self._parts.distribute(self.parameters, self._parameters)
+            self._shards.distribute(self.parameters, self._parameters)
         if buffers:
-            self._buffer_parts.distribute(self.buffers, self._buffer_tensors())
+            self._buffer_shards.distribute(self.buffers, self._buffer_tensors())
 
     def begin_step(self) -> None:
         """`backward` has computed new gradients."""
@@ -114,12 +115,12 @@ class UserModel:
         if not self._has_gradient:
             own = [(local(p), p.grad) for p in self._parameters]
             gradients = [torch.zeros_like(p) if g is None else local(g).to_dense() for p, g in own]
-            self._parts.collect(gradients, self._gradient)
+            self._shards.collect(gradients, self._gradient)
             self._has_gradient = True
         return self._gradient
 
     def gradients(self) -> list[Tensor]:
-        """This process's part of each gradient that there is."""
+        """This process's shard of each gradient that there is."""
         return [local(p.grad) for p in self._parameters if p.grad is not None]
 
     def fingerprints(self) -> Tensor:
@@ -128,8 +129,8 @@ class UserModel:
 
     def set_gradient(self, gradient: Tensor) -> None:
         """Let `gradient` [D] be that of the parameters, which then share its memory."""
-        for parameter, part in zip(self._parameters, self.shards(gradient), strict=True):
-            parameter.grad = shaped_like(parameter, part.to(parameter.device, parameter.dtype))
+        for parameter, shard in zip(self._parameters, self.shards(gradient), strict=True):
+            parameter.grad = shaped_like(parameter, shard.to(parameter.device, parameter.dtype))
 
     @contextmanager
     def with_gradient(self, direction: Tensor) -> Iterator[None]:
@@ -143,12 +144,12 @@ class UserModel:
                 parameter.grad = gradient
 
     def views(self, flat: Tensor) -> Iterable[Tensor]:
-        """The part of each parameter in a tensor like `parameters`, in the order of `named`."""
-        return self._parts.views(flat)
+        """The shard of each parameter in a tensor like `parameters`, in the order of `named`."""
+        return self._shards.views(flat)
 
     def shards(self, flat: Tensor) -> list[Tensor]:
         """What this process has of each parameter, if `flat`, like `parameters`, has the values."""
-        return self._parts.shards(flat)
+        return self._shards.shards(flat)
 
     def flatten(self, tensors: Sequence[Tensor], device: torch.device) -> Tensor:
         """A flat tensor like `parameters` on `device`, with the values of tensors like those of the
@@ -156,7 +157,7 @@ class UserModel:
         dtype = reduce(torch.promote_types, {tensor.dtype for tensor in tensors})
         place = None if self.has_idle else device  # processes exchange it where the model is
         flat = torch.empty_like(self.parameters, dtype=dtype, device=place)
-        return self._parts.collect(tensors, flat).to(device)
+        return self._shards.collect(tensors, flat).to(device)
 
     def __call__(self, step: int) -> Tensor:
         self.parameters.grad = None  # the gradient is in the model's own parameters
@@ -244,7 +245,7 @@ def fingerprints(
 
 
 def fingerprint(tensor: Tensor) -> Tensor:
-    """A number that follows from the bits of this process's part of a tensor, int64 [].
+    """A number that follows from the bits of this process's shard of a tensor, int64 [].
 
     The numbers of the rows that processes have of a tensor add up to that of the whole.
 
@@ -264,33 +265,33 @@ def fingerprint(tensor: Tensor) -> Tensor:
 
 
 def offset_of(tensor: Tensor) -> Sequence[int]:
-    """Where this process's part begins in the whole tensor."""
+    """Where this process's shard begins in the whole tensor."""
     if not isinstance(tensor, DTensor):
         return [0] * tensor.dim()
     shape, mesh, placements = tensor.shape, tensor.device_mesh, tensor.placements
     return compute_local_shape_and_global_offset(shape, mesh, placements)[1]
 
 
-def shaped_like(tensor: Tensor, part: Tensor) -> Tensor:
-    """`part`, which this process has, as a part of a whole that is sharded like `tensor`."""
+def shaped_like(tensor: Tensor, shard: Tensor) -> Tensor:
+    """`shard`, which this process has, as a shard of a whole that is sharded like `tensor`."""
     if not isinstance(tensor, DTensor):
-        return part
-    # `from_local` would move a part in host memory to the GPU, so it gets one without numbers.
+        return shard
+    # `from_local` would move a shard in host memory to the GPU, so it gets one without numbers.
     shape, stride = tensor.shape, tensor.stride()
-    mesh, placements, no_numbers = tensor.device_mesh, tensor.placements, part.to("meta")
+    mesh, placements, no_numbers = tensor.device_mesh, tensor.placements, shard.to("meta")
     whole = DTensor.from_local(
         no_numbers, mesh, placements, run_check=False, shape=shape, stride=stride
     )
-    return DTensor(part, whole._spec, requires_grad=False)
+    return DTensor(shard, whole._spec, requires_grad=False)
 
 
 def is_counted_here(parameter: Tensor, replica_group: Sequence[int]) -> bool:
-    """Whether this process is the first of the island that has its part of a parameter."""
+    """Whether this process is the first of the replica group that has its shard of a parameter."""
     if not isinstance(parameter, DTensor):
         return dist.get_rank() == replica_group[0]
     mesh = parameter.device_mesh
     place = mesh.get_coordinate()
-    assert place is not None, "the process has a part"
+    assert place is not None, "the process has a shard"
     copies = zip(place, parameter.placements, strict=True)
     first = all(number == 0 for number, placement in copies if placement.is_replicate())
     return first and replica_group[0] in mesh.mesh.flatten().tolist()

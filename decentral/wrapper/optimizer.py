@@ -213,7 +213,7 @@ class AveragingOptimizer(WorkerState):
         self._loaded_weights.check()
         self._follow_changes()
         self._announce_batch()
-        self._run_step(self._next_segment(), rests=True)
+        self._run_step(self._next_segment(), skips=True)
         return True
 
     @contextmanager
@@ -251,15 +251,16 @@ class AveragingOptimizer(WorkerState):
             status = gather_join_status(self._comm, step, False, finished, self._replica.lr)
             self._check_first_batch(status)
             while self.steps < (step if status.anyone else status.steps):
-                self._run_step(self._next_segment(), rests=True)
+                self._run_step(self._next_segment(), skips=True)
             if not status.anyone:
                 return
             self._replica.lr_of_all = status.lr
             if not (self._scales and self._any_overflows(False)):
-                self._run_step(self._next_segment(), rests=True)
+                self._run_step(self._next_segment(), skips=True)
 
     def _announce_batch(self) -> None:
-        """In `join`, tell the others that this worker has a batch, if they meet in this step."""
+        """In `join`, tell the others that this worker has a batch, if they exchange in this
+        step."""
         if self._is_joined and self._gathers_status_at(self.steps):
             status = gather_join_status(self._comm, self.steps, True, self.steps, self._replica.lr)
             self._check_first_batch(status)
@@ -349,20 +350,21 @@ class AveragingOptimizer(WorkerState):
         self._position.tell_schedule(self._replica.common_lr)
         return next_segment(self._algorithm, self.steps, stops=[self.steps + 1])
 
-    def _run_step(self, segment: Segment, rests: bool = False) -> None:
+    def _run_step(self, segment: Segment, skips: bool = False) -> None:
         stopwatch = self._comm.transport.stopwatch
         stopwatch.reset()  # forget waits outside steps
         step, replica, rule = segment.start, self._replica, self._algorithm.rule
-        if rests:
+        if skips:
             segment = replace(segment, pace=(0.0,))
         if not self._exchanges(segment):  # without a copy of the model
-            if rests:
+            if skips:
                 count_step(self._user_optimizers.state)
             else:
                 self._user_optimizers.run()
         else:
-            # The local step gathers the parameters itself, but there is none if this worker rests.
-            self._model.gather(parameters=rests or not rule.plain_average)
+            # The local step gathers the parameters itself, but there is none if this worker skips
+            # it.
+            self._model.gather(parameters=skips or not rule.plain_average)
             if segment.watch:
                 report = replica.run(segment)
                 if report.moved is not None:
@@ -375,11 +377,11 @@ class AveragingOptimizer(WorkerState):
         if self._pace is not None or rule.delay:  # on a GPU, reading the stopwatch takes a wait
             step_s = self._timer.end_step(stopwatch.take())
             if self._pace is not None:
-                if not rests:
+                if not skips:
                     self._pace.add(step_s)
                 if segment.global_average or (rule.period and (step + 1) % rule.period == 0):
                     self._pace.share(step)
-        self._position.end_step(not rests, segment.global_average, self._mean_of_all)
+        self._position.end_step(not skips, segment.global_average, self._mean_of_all)
 
     def _exchanges(self, segment: Segment) -> bool:
         """Whether workers send each other something in the one step of `segment`."""

@@ -70,7 +70,7 @@ class MeasuredPace:
         if self._times is not None:
             times = self._replica_groups.share(self._times()).cpu().numpy() * self._comm.n
             self.own = pace_of(times)[self._comm.rank]
-        if self._steps:  # a very slow worker may have rested all the time
+        if self._steps:  # a very slow worker may have skipped all steps
             self._step_s.fill_(self._seconds / self._steps)
             self._replica_groups.mean(self._step_s)
         self._tell(step)

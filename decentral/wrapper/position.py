@@ -47,7 +47,7 @@ class Position:
     ) -> None:
         """Count a step.
 
-        trained: False if the worker rested.
+        trained: False if the worker skipped the step.
         mean_of_all: returns the mean of a number over all processes.
         """
         self.steps, self._since = self.steps + 1, self._since + trained

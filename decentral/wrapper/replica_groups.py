@@ -1,8 +1,9 @@
 """Which processes average with each other, and which train one model together.
 
-By default each process is a worker. A worker can also be an island: several processes that share
-its model by FSDP, tensor parallelism or DDP. Process r of an island averages its part of the model
-with process r of the other islands. If some islands have more processes, see unequal.py.
+By default each process is a worker. A worker can also be a replica group: several processes that
+share its model by FSDP, tensor parallelism or DDP. Process r of a replica group averages its shard
+of the model with process r of the other replica groups. If some replica groups have more processes,
+see resharding.py.
 """
 
 import itertools
@@ -37,12 +38,13 @@ _numbers = itertools.count()  # of the groups that this process has opened in th
 
 
 class ReplicaGroups(NamedTuple):
-    """The place of this process among all.
+    """The place of this process among the replica groups: the processes of each worker.
 
-    workers: the ranks with the same part of the model, one of each island, in the order of workers.
-    own: the ranks of this process's island. Its first one counts what all have.
+    workers: the ranks with the same shard of the model, one of each replica group, in the order of
+        workers.
+    own: the ranks of this process's replica group. Its first one counts what all have.
     number: of this worker, its place in `workers`.
-    sizes: of the islands, if they differ.
+    sizes: of the replica groups, if they differ.
     """
 
     workers: list[int]
@@ -54,7 +56,7 @@ class ReplicaGroups(NamedTuple):
     leaders: LeaderRanks | None = None  # if the sizes differ
 
     def sum(self, values: Tensor) -> Tensor:
-        """The sum over the processes of the island, in place."""
+        """The sum over the processes of the replica group, in place."""
         if self.own_group is not None:
             dist.all_reduce(values, group=self.own_group)
         return values
@@ -63,26 +65,26 @@ class ReplicaGroups(NamedTuple):
         return self.sum(values).div_(len(self.own))
 
     def share(self, values: Tensor) -> Tensor:
-        """Let the processes that exchange nothing with other islands have the `values` that the
-        others have got, in place."""
+        """Let the processes that exchange nothing with other replica groups have the `values` that
+        the others have got, in place."""
         return values if self.leaders is None else self.leaders.share(values)
 
     @property
     def processes(self) -> int | list[int]:
-        """Of each island; a number for each if they differ."""
+        """Of each replica group; a number for each if they differ."""
         return [*self.sizes] or len(self.own)
 
     @property
     def is_idle(self) -> bool:
-        """Whether this process exchanges nothing with other islands."""
+        """Whether this process exchanges nothing with other replica groups."""
         return self.leaders is not None and self.leaders.is_idle
 
 
 def find_replica_groups(
     mesh: DeviceMesh | dist.ProcessGroup | None, model: nn.Module, timeout_s: float
 ) -> ReplicaGroups:
-    """The islands that `mesh` connects, or else those whose processes share a sharded `model`. All
-    processes of the default group must call it.
+    """The replica groups that `mesh` connects, or else those whose processes share a sharded
+    `model`. All processes of the default group must call it.
 
     Raises UserError on all of them if the meshes do not fit together.
     """
@@ -98,7 +100,7 @@ def find_replica_groups(
     groups: list[tuple[int, ...]] = sorted({tuple(ranks or ()) for ranks in meshes})
     if sorted(r for ranks in groups for r in ranks) != world or len({*map(len, groups)}) > 1:
         raise UserError(
-            "must connect one process of each island, and each process must be in one such group;"
+            "must connect one process of each worker, and each process must be in one such group;"
             f" got the groups {', '.join(str([*ranks]) for ranks in groups)}. If fully_shard shares"
             " the models, leave it out",
             "mesh",
@@ -110,7 +112,7 @@ def find_replica_groups(
 
 
 def _sharing(model: nn.Module, timeout_s: float) -> ReplicaGroups:
-    """The islands whose processes share a model, as its sharded parameters say."""
+    """The replica groups whose processes share a model, as its sharded parameters say."""
     rank, world = dist.get_rank(), list(range(dist.get_world_size()))
     sharded = [p for p in model.parameters() if isinstance(p, DTensor)]
     meshes = [parameter.device_mesh.mesh.flatten().tolist() for parameter in sharded]
@@ -146,7 +148,7 @@ def comm_of(
     carries_on: bool = False,
     advice: str = "",
 ) -> PeerComm:
-    """What connects this process to those with the same part of the model on other workers."""
+    """What connects this process to those with the same shard of the model on other workers."""
     leaders, make = replica_groups.leaders, PeerComm
     if leaders is not None and leaders.has_idle:
         make = partial(ReshardingComm, leaders, len(replica_groups.workers), replica_groups.number)
@@ -220,7 +222,7 @@ def open_exchange_group(
         taken_s = min(taken_s, time.perf_counter() - began)
     if connections_for(max(gather(taken_s, timeout_s))) == 1 or replica_groups.is_idle:
         return replica_groups.group
-    name = f"decentral/lines/{next(_numbers)}/{replica_groups.workers[0]}"
+    name = f"decentral/exchanges/{next(_numbers)}/{replica_groups.workers[0]}"
     place, timeout = dist.PrefixStore(name, default_store()), timedelta(seconds=timeout_s)
     sockets = OwnSockets()
     with sockets:

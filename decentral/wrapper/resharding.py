@@ -1,9 +1,9 @@
-"""Workers with different numbers of processes, each of which shares its model by FSDP.
+"""Resharding between workers with different numbers of processes, which share models by FSDP.
 
 The model is cut as if every worker had as many processes as the smallest one. In each worker, so
-many processes exchange these parts with the other workers: its carriers, the first ones. In a
-worker with more processes, `Shards` moves the model between its processes and the carriers. The
-idle ones have empty parts. So whatever averages works as with equal workers.
+many processes exchange these shards with the other workers: its leader ranks, the first ones. In a
+worker with more processes, `Shards` moves the model between its processes and the leader ranks. The
+idle ones have empty shards. So whatever averages works as with equal workers.
 """
 
 from collections.abc import Callable, Sequence
@@ -30,7 +30,7 @@ SEES = "another process of this worker has failed; its own error says why"
 class LeaderRanks:
     """The place of this process in its worker, where workers have different numbers of processes.
 
-    count: of carriers in each worker.
+    count: of leader ranks in each worker.
     ranks: of the processes of this worker, which are in `group`.
     worker: its number.
     error: what an exchange has raised on this process. All raise it together: see `agree`.
@@ -128,7 +128,8 @@ class Shards:
     If no process of the worker is idle, that is what the process has of each tensor. Otherwise all
     processes of the worker must call the methods together.
 
-    Each carrier has the whole of a tensor that is not sharded. Idle processes take it from them.
+    Each leader rank has the whole of a tensor that is not sharded. Idle processes take it from
+    them.
     """
 
     def __init__(self, tensors: Sequence[Tensor], leaders: LeaderRanks | None = None):
@@ -145,7 +146,7 @@ class Shards:
             self._device = own[0].device
 
     def empty(self, like: Tensor | None = None) -> Tensor:
-        """A flat tensor of zeros that can hold the parts without loss. `like`: if there are none,
+        """A flat tensor of zeros that can hold the shards without loss. `like`: if there are none,
         it has the dtype and device of this one."""
         if not self._sizes:
             assert like is not None, "a model has parameters"
@@ -153,29 +154,29 @@ class Shards:
         return torch.zeros(sum(self._sizes), dtype=self._dtype, device=self._device)
 
     def views(self, flat: Tensor) -> list[Tensor]:
-        """The part of each tensor."""
+        """The shard of each tensor."""
         pieces = flat.split(self._sizes)
         return [piece.view(shape) for piece, shape in zip(pieces, self._shapes, strict=True)]
 
     def collect(self, tensors: Sequence[Tensor], flat: Tensor) -> Tensor:
         """Copy the tensors into `flat`, and return that."""
-        parts = self.views(flat)
+        shards = self.views(flat)
         if self._leaders is None:
-            copy_tensors(tensors, parts)
+            copy_tensors(tensors, shards)
         elif tensors:
             own = [local(tensor) for tensor in tensors]
-            self._move(self._pieces(own, False, False), self._pieces(parts, True, False), flat)
+            self._move(self._pieces(own, False, False), self._pieces(shards, True, False), flat)
         return flat
 
     def distribute(self, flat: Tensor, tensors: Sequence[Tensor]) -> None:
         """Copy `flat` into the tensors."""
-        parts = self.views(flat)
+        shards = self.views(flat)
         if self._leaders is None:
-            copy_tensors(parts, tensors)
+            copy_tensors(shards, tensors)
         elif tensors:
             own = [local(tensor) for tensor in tensors]
             self._leaders.agree(flat.device)
-            self._move(self._pieces(parts, True, True), self._pieces(own, False, True), flat)
+            self._move(self._pieces(shards, True, True), self._pieces(own, False, True), flat)
 
     def shards(self, flat: Tensor) -> list[Tensor]:
         """What this process has of each tensor if their values are in `flat`. It may share the
@@ -188,7 +189,7 @@ class Shards:
         return [tensor.to(flat.device) for tensor in own]
 
     def _shape(self, own: Tensor, rows: int | None) -> torch.Size:
-        """The shape of this process's part of a tensor."""
+        """The shape of this process's shard of a tensor."""
         leaders = self._leaders
         assert leaders is not None, "checked"
         if rows is None:
@@ -196,17 +197,19 @@ class Shards:
         count = 0 if leaders.is_idle else len(_share(rows, leaders.count, leaders.process))
         return torch.Size([count, *own.shape[1:]])
 
-    def _pieces(self, tensors: Sequence[Tensor], are_parts: bool, back: bool) -> list[list[Tensor]]:
+    def _pieces(
+        self, tensors: Sequence[Tensor], are_shards: bool, back: bool
+    ) -> list[list[Tensor]]:
         """For each process of the worker, the pieces of `tensors` that it and this one exchange.
 
-        are_parts: whether these are the parts, or what the processes have. `back`: whether the
-            parts are distributed.
+        are_shards: whether these are the shards, or what the processes have. `back`: whether the
+            shards are distributed.
         """
         leaders, found = self._leaders, []
         assert leaders is not None, "checked"
         for other in range(leaders.processes):
             process, leader = leaders.process, other
-            if are_parts:
+            if are_shards:
                 process, leader = leader, process
             pieces: list[Tensor] = []
             for tensor, rows in zip(tensors, self._rows, strict=True):
@@ -215,9 +218,9 @@ class Shards:
                         pieces.append(tensor)
                     continue
                 own = _share(rows, leaders.processes, process)
-                part = _share(rows, leaders.count, leader)
-                start, stop = max(own.start, part.start), min(own.stop, part.stop)
-                first = part.start if are_parts else own.start
+                shard = _share(rows, leaders.count, leader)
+                start, stop = max(own.start, shard.start), min(own.stop, shard.stop)
+                first = shard.start if are_shards else own.start
                 if start < stop:
                     pieces.append(tensor[start - first : stop - first])
             found.append(pieces if leader < leaders.count else [])

@@ -21,7 +21,7 @@ from decentral.wrapper.position import has_begun, survives_rounding
 
 PREFIX = "decentral_"
 PROGRESS = "progress"
-WHOLE = "all_"  # of tensors that have no part for each parameter
+WHOLE = "all_"  # of tensors that have no shard for each parameter
 NUMBER = "number_"  # of plain numbers
 ANCHOR = "clipping_anchor"  # the model from which `clip_changes` measures changes
 DTYPES = (torch.uint8, torch.bfloat16, torch.float16, torch.float32, torch.float64)  # by a number
@@ -36,7 +36,7 @@ State = dict[str, Any]
 def by_parameter(
     remembered: Mapping[str, Tensor], progress: Tensor, model: UserModel
 ) -> dict[Tensor, State]:
-    """The tensors that a method remembers, flat like the model, as parts for each parameter.
+    """The tensors that a method remembers, flat like the model, as shards for each parameter.
 
     The first parameter also gets those of other shapes.
     """
@@ -45,8 +45,8 @@ def by_parameter(
         if tensor.shape != model.parameters.shape:
             next(iter(states.values()))[PREFIX + WHOLE + name] = tensor
             continue
-        for (parameter, state), part in zip(states.items(), model.shards(tensor), strict=True):
-            state[PREFIX + name] = shaped_like(parameter, part)
+        for (parameter, state), shard in zip(states.items(), model.shards(tensor), strict=True):
+            state[PREFIX + name] = shaped_like(parameter, shard)
     return states
 
 

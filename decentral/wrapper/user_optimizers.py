@@ -81,16 +81,16 @@ class UserOptimizers:
         for of_parameter in state.values() if self._model.has_idle else ():
             for name, tensor in sorted(of_parameter.items()):
                 if isinstance(tensor, Tensor) and tensor.dim():
-                    parts = Shards([tensor], self._model.leaders)
-                    of_parameter[name] = flat = parts.collect([tensor], parts.empty())
-                    moved.append((parts, flat, tensor))
+                    shards = Shards([tensor], self._model.leaders)
+                    of_parameter[name] = flat = shards.collect([tensor], shards.empty())
+                    moved.append((shards, flat, tensor))
         self._exchanged = state
         try:
             yield
         finally:
             self._exchanged = None
-        for parts, flat, tensor in moved:
-            parts.distribute(flat, [tensor])
+        for shards, flat, tensor in moved:
+            shards.distribute(flat, [tensor])
 
     def step(self) -> None:
         """A step on the flat copy of the parameters."""
@@ -151,10 +151,10 @@ class UserOptimizers:
         """Let `average` change z in place, as the parameters have been averaged."""
         models = self.remembered_models(self._model.named.values())
         if models:
-            parts = Shards(models, self._model.leaders)
-            z = parts.collect(models, parts.empty())
+            shards = Shards(models, self._model.leaders)
+            z = shards.collect(models, shards.empty())
             average(z)
-            parts.distribute(z, models)
+            shards.distribute(z, models)
 
     def add_param_group(self, group: dict[str, Any]) -> None:
         if len(self._optimizers) > 1:
