@@ -37,7 +37,7 @@ from rich.table import Table
 from torch import Tensor, nn
 
 import decentral
-from decentral.sites.files import Change, Files
+from decentral.sites.files import Contribution, Files
 from decentral.tasks.text import GPT, next_character_loss
 from decentral.wrapper.site import SiteOptimizer
 
@@ -183,8 +183,10 @@ def run_trial(settings: Settings, hosts: list[str]) -> dict[str, Any]:
     bucket.pipe.send("end")
     return {
         "sites": [{"site": name, **told[name], **rounds_of(name, rounds)} for name in SITES],
-        "rounds": [[change.site for change in changes] for changes in rounds],
-        "tokens": sum(change.tokens for changes in rounds for change in changes),
+        "rounds": [[each.site for each in contributions] for contributions in rounds],
+        "tokens": sum(
+            contribution.tokens for contributions in rounds for contribution in contributions
+        ),
         "loss": loss,
     }
 
@@ -203,16 +205,18 @@ def read(pipe: Connection, settings: Settings) -> None:
         pipe.send((rounds, held_out_loss(model)))
 
 
-def closed_rounds(files: Files) -> Iterator[list[Change]]:
+def closed_rounds(files: Files) -> Iterator[list[Contribution]]:
     for number in itertools.count():
         if not files.look(0, number).is_closed:
             return
         yield files.closed(0, number)
 
 
-def rounds_of(name: str, rounds: list[list[Change]]) -> dict[str, int]:
+def rounds_of(name: str, rounds: list[list[Contribution]]) -> dict[str, int]:
     """In how many a site took part. missed: between its first and last one."""
-    numbers = [n for n, changes in enumerate(rounds) if name in {c.site for c in changes}]
+    numbers = [
+        n for n, contributions in enumerate(rounds) if name in {c.site for c in contributions}
+    ]
     between = numbers[-1] - numbers[0] + 1 if numbers else 0
     return {"rounds": len(numbers), "missed": between - len(numbers)}
 

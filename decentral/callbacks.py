@@ -51,18 +51,18 @@ def check_callbacks(callbacks: Sequence[Callback]) -> None:
 def call_callbacks(
     callbacks: Sequence[Callback], record: Record, average_model: Callable[[], nn.Module]
 ) -> bool:
-    """Call them, and add the figures that they return to the record. Returns whether one of them
-    stops the run. Raises TypeError or ValueError for figures that cannot be recorded."""
+    """Call them, and add the metrics that they return to the record. Returns whether one of them
+    stops the run. Raises TypeError or ValueError for metrics that cannot be recorded."""
     progress = Progress(record, average_model)
     for callback in callbacks:
         name = getattr(callback, "__name__", type(callback).__name__)
-        figures = callback(progress)
-        if not isinstance(figures, Mapping | None):
+        metrics = callback(progress)
+        if not isinstance(metrics, Mapping | None):
             raise TypeError(
                 f"the callback {name} must return None or a mapping of names to numbers; got"
-                f" {figures!r:.80}. To end the run, call stop()"
+                f" {metrics!r:.80}. To end the run, call stop()"
             )
-        for column, value in (figures or {}).items():
+        for column, value in (metrics or {}).items():
             if column in (*record, *AXES) or str(column).startswith(OWN_COLUMNS):
                 told = f"the callback {name} returns {column!r}, which is recorded already"
                 raise ValueError(f"{told}; rename it")

@@ -201,7 +201,7 @@ class Experiment:
             batch_size=task.batch_size,
             seed=self.config.seed,
             sampling=task.sampling,
-            part=part,
+            local_rank=part,
         )
 
 

@@ -203,23 +203,23 @@ def _processes_errors(config: Config, algorithm: Algorithm) -> Iterator[str]:
         yield f"algorithm.name: {name} needs a whole model in each process; use another method"
     if outer is not None and outer.needs_matrices:
         yield (
-            f"algorithm.name: {name} needs whole matrices, and each process has a part of them; use"
-            " diloco"
+            f"algorithm.name: {name} needs whole matrices, and each process has a shard of them;"
+            " use diloco"
         )
     if algorithm.clip_changes:
         yield (
-            "algorithm.clip_changes: needs whole parameters, and each process has a part of them;"
+            "algorithm.clip_changes: needs whole parameters, and each process has a shard of them;"
             " remove it"
         )
     if config.optimizer.name is None:
         yield (
-            "optimizer.matrices: needs whole matrices, and each process has a part of them; use one"
-            " optimizer, such as adamw"
+            "optimizer.matrices: needs whole matrices, and each process has a shard of them;"
+            " use one optimizer, such as adamw"
         )
     for key, optimizer in config.optimizer.each.items():
         if excluded(optimizer.options) != "none":
             yield (
-                f"{key}.weight_decay_exclude: needs whole parameters, and each process has a part"
+                f"{key}.weight_decay_exclude: needs whole parameters, and each process has a shard"
                 " of them; remove it"
             )
     if config.diagnostics is not None and config.diagnostics.of_the_model:
@@ -292,8 +292,8 @@ def _fault_errors(config: Config, algorithm: Algorithm, topology: Topology | Non
 def pace_errors(algorithm: Algorithm) -> Iterator[str]:
     """Errors where slow workers skip steps."""
     name, rule = algorithm.name, algorithm.rule
-    rests = algorithm.between is Averaging.NOBODY or algorithm.gossip_period > 1
-    if rule.asynchronous or not (rule.plain_average or rule.has_schedule) or not rests:
+    has_local_steps = algorithm.between is Averaging.NOBODY or algorithm.gossip_period > 1
+    if rule.asynchronous or not (rule.plain_average or rule.has_schedule) or not has_local_steps:
         yield (
             f"pace: in {name} workers exchange at every step, so none can skip one; use local_sgd,"
             " diloco or gossip_sgd with a gossip_period, or remove pace"
@@ -336,7 +336,7 @@ def task_errors(config: Config, task: Task) -> Iterator[str]:
             if isinstance(layer, _NormBase) and layer.track_running_stats:
                 yield (
                     f"task.model: the layer {name} takes its statistics from a whole batch, but"
-                    " each process of a worker has a part of the batch; use a model with GroupNorm"
+                    " each process of a worker has a share of the batch; use a model with GroupNorm"
                     " or LayerNorm, or set ray.processes_per_worker=1"
                 )
 

@@ -11,7 +11,7 @@ import decentral
 from decentral import UserError
 from decentral.cli import main
 from decentral.tasks.models import cnn, mlp
-from decentral.tools.connectivity import Line, connectivity
+from decentral.tools.connectivity import Interpolation, connectivity
 from decentral.tools.matching import chain_of
 
 NORMED = nn.Sequential(
@@ -109,9 +109,11 @@ def test_a_structure_that_matching_does_not_know_is_refused(model, what):
 
 
 def test_the_barrier_is_the_rise_above_the_ends():
-    line = Line(("a", "b"), False, "test", 1.0, [0, 0.25, 0.5, 1], [1.0, 2.0, 2.4, 3.0], None)
+    line = Interpolation(
+        ("a", "b"), False, "test", 1.0, [0, 0.25, 0.5, 1], [1.0, 2.0, 2.4, 3.0], None
+    )
     assert line.barrier == pytest.approx(0.5)  # at 1/4: 2 - (3/4 + 3/4)
-    flat = Line(("a", "b"), False, "test", 1.0, [0, 0.5, 1], [1.0, 0.5, 1.0], None)
+    flat = Interpolation(("a", "b"), False, "test", 1.0, [0, 0.5, 1], [1.0, 0.5, 1.0], None)
     assert flat.barrier == 0
 
 

@@ -243,7 +243,7 @@ def test_diagnostics_change_nothing_but_their_columns(quick):
 
 
 @pytest.mark.slow
-def test_a_resumed_run_has_the_same_figures(quick, tmp_path):
+def test_a_resumed_run_has_the_same_metrics(quick, tmp_path):
     """The run stops two steps after a global average, so the checkpoint needs the model from which
     drift is measured.
     """

@@ -1,4 +1,4 @@
-"""Outer steps on parts of the model, with a delay and few bits."""
+"""Outer steps on fragments of the model, with a delay and quantization."""
 
 import os
 
@@ -58,32 +58,32 @@ def test_one_part_without_delay_is_diloco():
 
 
 def test_parts_are_merged_after_the_delay():
-    """Two parts, each every 4 steps, merged 1 step later: written out."""
+    """Two fragments, each every 4 steps, merged 1 step later: written out."""
     problem, lr, momentum, keep = Quadratic(), 0.7, 0.9, 0.25
     seen = run(streaming(fragments=2, delay=1, keep=keep), problem, 11)
 
     a, c = problem.a.numpy(), problem.c.numpy()
     x = np.zeros_like(a)
     half = x.shape[1] // 2
-    parts = slice(0, half), slice(half, None)
+    fragments = slice(0, half), slice(half, None)
     outer, velocity = np.zeros(x.shape[1]), np.zeros(x.shape[1])
     on_its_way = {}
     for step in range(1, 12):
         x = x - 0.1 * a * (x - c)
-        if step % 2 == 0:  # parts 0, 1, 0, ... after steps 2, 4, 6, ...
-            part = parts[(step // 2 - 1) % 2]
-            on_its_way[step + 1] = part, outer[part] - x[:, part].mean(0)
+        if step % 2 == 0:  # fragments 0, 1, 0, ... after steps 2, 4, 6, ...
+            fragment = fragments[(step // 2 - 1) % 2]
+            on_its_way[step + 1] = fragment, outer[fragment] - x[:, fragment].mean(0)
         if step in on_its_way:
-            part, d = on_its_way[step]
-            velocity[part] = momentum * velocity[part] + d
-            outer[part] = outer[part] - lr * (d + momentum * velocity[part])
-            x[:, part] = keep * x[:, part] + (1 - keep) * outer[part]
+            fragment, d = on_its_way[step]
+            velocity[fragment] = momentum * velocity[fragment] + d
+            outer[fragment] = outer[fragment] - lr * (d + momentum * velocity[fragment])
+            x[:, fragment] = keep * x[:, fragment] + (1 - keep) * outer[fragment]
     np.testing.assert_allclose(seen.x, x, rtol=1e-12)
 
 
 @pytest.mark.slow
 def test_what_a_code_loses_is_sent_later():
-    """Over many rounds, the outer model is on average where it would be without a code."""
+    """Over many rounds, the outer model is on average where it would be without a codec."""
 
     def mean_outer_model(wire):
         plain = {"name": "sgd", "lr": 1.0}
@@ -99,7 +99,7 @@ def test_what_a_code_loses_is_sent_later():
         torch.testing.assert_close(mean_outer_model(wire), without, atol=0.01, rtol=0)
 
 
-@pytest.mark.parametrize("steps", [7, 8])  # before and after the first of two coded exchanges
+@pytest.mark.parametrize("steps", [7, 8])  # before and after the first of two encoded exchanges
 @pytest.mark.parametrize(
     "wire",
     [None, {"name": "bfloat16"}, {"name": "int4"}, {"name": "random_k", "fraction": 0.4}],
@@ -190,7 +190,7 @@ def test_gasloc_written_out():
 
 
 def test_sparseloco_written_out():
-    """What is not sent decays, and is added to the next change."""
+    """What is not sent decays, and is added to the next pseudo-gradient."""
     problem, decay, lr = Quadratic(), 0.5, 0.8
     algorithm = PRESETS["sparseloco"](period=2, density=0.34, decay=decay, lr=lr)  # 1 of 3 numbers
     seen = run(algorithm, problem, 10)

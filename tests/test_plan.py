@@ -39,7 +39,7 @@ from decentral.tools.plan.language_models import BACKWARD, bytes_of_number, seco
 from decentral.tools.plan.options import ClusterOptions, PlanOptions, Work
 from decentral.tools.plan.planning import plan
 from decentral.tools.plan.quality import reported
-from decentral.tools.plan.search import Progress, Search, Target, race, undominated
+from decentral.tools.plan.search import ArmProgress, Search, Target, race, undominated
 from decentral.topology import build as topology
 from decentral.topology import read
 from decentral.topology.theory import Transient
@@ -340,7 +340,7 @@ def racing(curves, max_time=1e9):
             short = curves[arm](now) if now else None
             there = short is not None and short <= 0
             over = there or now >= max_time
-            made.append(Progress(short, float(now) if there else None, over, now))
+            made.append(ArmProgress(short, float(now) if there else None, over, now))
         return made
 
     return advance, costs
@@ -364,11 +364,11 @@ def test_an_arm_too_slow_to_be_looked_at_is_not_dropped():
         return 0.0 if t >= 50 else None
 
     advance, _ = racing(curves)
-    before = Progress()
+    before = ArmProgress()
 
     def with_late(arms, budget_s):
         others = iter(advance([arm for arm in arms if arm != "late"], budget_s))
-        done = Progress(0.0, 50.0, True, 1) if late(budget_s) is not None else before
+        done = ArmProgress(0.0, 50.0, True, 1) if late(budget_s) is not None else before
         return [done if arm == "late" else next(others) for arm in arms]
 
     latest = race([*curves, "late"], with_late, 2.0, lambda line: None)

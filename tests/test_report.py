@@ -245,7 +245,7 @@ def test_targets_are_reached_or_not(fake, tmp_path):
     assert tables.first_at(a, "loss", 2.0, "step") == 10
     assert tables.first_at(b, "loss", 2.0, "sim_time_s") == math.inf
     assert tables.first_at(b, "eval_accuracy", 0.9, "bytes_sent") == 5000
-    found = tables.finals(tables.figures(made, made[0], {"loss": 3.0, "eval_accuracy": 0.9}))
+    found = tables.finals(tables.final_results(made, made[0], {"loss": 3.0, "eval_accuracy": 0.9}))
     shown = dict(zip(found.head, found.rows[0], strict=True))
     assert shown["steps to training loss ≤ 3"] == "7.5 ± 3.5"
     assert shown["steps to test accuracy ≥ 0.9"] == "1 of 2 reach it"
@@ -263,7 +263,7 @@ def test_tables_hold_what_the_tests_found(fake, tmp_path):
     three_seeds(fake)
     made = grouped(tmp_path)
     baseline = groups.choose_baseline(made, None)
-    figures = tables.figures(tables.ranked(made), baseline, {})
+    figures = tables.final_results(tables.ranked(made), baseline, {})
     table = tables.differences(figures, figures.main)
     expected = ["gossip_sgd", "+2", "-0.484 to +4.48", "0.074", "0.074", "paired", "5"]
     assert table.rows == [expected]
@@ -283,7 +283,7 @@ def test_a_run_that_diverged_is_said_to_have(fake, tmp_path):
     fake("a", [record(5, 4.0), record(10, None)])
     fake("b", [record(5, 4.0), record(10, 1.0)], seed=1)
     made = grouped(tmp_path)
-    assert tables.finals(tables.figures(made, made[0], {})).rows[0][2] == "1 of 2 finite"
+    assert tables.finals(tables.final_results(made, made[0], {})).rows[0][2] == "1 of 2 finite"
 
 
 def test_a_label_names_the_users_graph_and_not_its_code(fake, tmp_path):

@@ -68,12 +68,12 @@ def events(async_events, kind):
 def test_rounds_by_hand():
     """Steps take 1 and 3 s. A round takes 4 steps, and the slow worker joins in with what it has.
 
-    look_s is 1, so a file is seen after 0.5 s. A change needs 0.25 s.
+    look_s is 1, so a file is seen after 0.5 s. An upload needs 0.25 s.
     """
     over = Bucket("", quorum=1, grace_s=5)
     queue = SiteQueue(2, [Turn(0)], 4, over, lambda i, _: [1, 3][i], lambda i, size: size / 4, [1])
     # The fast worker sends at 4. At 4.75 the slow one sees it, and sends after its second step, at
-    # 6. The round is closed at 4.75 + 5. Both have read the other's change at 9.75 + 0.5 + 0.25.
+    # 6. The round is closed at 4.75 + 5. Both have read the other's file at 9.75 + 0.5 + 0.25.
     async_events = queue.run(6)
     assert events(async_events, "send") == [(0, 0), (1, 0)]
     assert queue.time_s == 9
@@ -99,7 +99,7 @@ def test_nobody_waits_unless_asked_to():
 
 
 def test_a_resumed_run_goes_on_as_if_it_had_not_stopped(tmp_path):
-    """Also with changes on their way, of which one comes too late."""
+    """Also with pseudo-gradients on their way, of which one comes too late."""
     method = {"name": "streaming_diloco", "period": 10, "fragments": 2, "delay": 0}
     keys = {"task": {"name": "digits"}, "dtype": "float64", "workers": 4, "steps": 45} | {
         "optimizer": {"name": "adamw", "lr": 0.01},
@@ -127,7 +127,7 @@ def test_a_plan_knows_how_often_rounds_really_close(period, fragments):
     clock = Clock(np.full(4, 1.0), 0.05, 1e6)
     candidate = Candidate("diloco", None, period, fragments)
     estimate = estimate_for_bucket(candidate, clock, 1e7, 10_000, price_per_gb=0.5)
-    turns = [Turn(period - (part + 1) * candidate.every) for part in range(fragments)]
+    turns = [Turn(period - (fragment + 1) * candidate.every) for fragment in range(fragments)]
     sizes = [round(1e7 / fragments)] * fragments
     seconds = clock.compute_s_of, clock.bucket_s
     queue = SiteQueue(4, turns, period, Bucket(""), *seconds, sizes)

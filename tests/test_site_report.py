@@ -7,33 +7,33 @@ from test_cli import call
 
 import decentral
 from decentral import UserError
-from decentral.sites.files import Change, Files
+from decentral.sites.files import Contribution, Files
 from decentral.tools.report import runs, write
 
 METHOD = {"algorithm.name": "diloco", "algorithm.period": 10, "the model": 7}
 
 
-def write_rounds(folder, *rounds, part=0):
-    """A bucket with these closed rounds: the changes of each."""
+def write_rounds(folder, *rounds, fragment=0):
+    """A bucket with these closed rounds: the contributions of each."""
     files = Files(str(folder))
     files.begin(METHOD)
-    for number, changes in enumerate(rounds):
-        for change in changes:
-            files.write(part, number, change, b"x" * change.size)
-        files.close(part, number, changes)
+    for number, contributions in enumerate(rounds):
+        for contribution in contributions:
+            files.write(fragment, number, contribution, b"x" * contribution.size)
+        files.close(fragment, number, contributions)
     return str(folder)
 
 
-def change(site, steps, loss=1.0, tokens=0):
-    return Change(site, steps, tokens, loss, 8)
+def contribution(site, steps, loss=1.0, tokens=0):
+    return Contribution(site, steps, tokens, loss, 8)
 
 
 @pytest.fixture
 def bucket(tmp_path):
     """Three sites, of which `cloud` misses the third round."""
-    home, office = change("home", 10, 3.0, 100), change("office", 5, 1.5, 50)
-    cloud = change("cloud", 4, 2.0, 40)
-    everyone, faster = [cloud, home, office], [change("cloud", 6, 2.0, 60), home, office]
+    home, office = contribution("home", 10, 3.0, 100), contribution("office", 5, 1.5, 50)
+    cloud = contribution("cloud", 4, 2.0, 40)
+    everyone, faster = [cloud, home, office], [contribution("cloud", 6, 2.0, 60), home, office]
     return write_rounds(tmp_path / "run", everyone, faster, [home, office], everyone)
 
 
@@ -52,9 +52,11 @@ def test_rounds_are_the_records_of_a_run(bucket):
     assert (run.config.algorithm.name, run.config.workers, run.config.steps) == ("diloco", 3, 40)
 
 
-def test_the_bytes_are_those_of_all_parts_of_the_model(tmp_path):
-    for part in (0, 1):
-        place = write_rounds(tmp_path, [change("a", 3)], [change("a", 4)], part=part)
+def test_the_bytes_are_those_of_all_fragments_of_the_model(tmp_path):
+    for fragment in (0, 1):
+        place = write_rounds(
+            tmp_path, [contribution("a", 3)], [contribution("a", 4)], fragment=fragment
+        )
     [run] = runs.read_all([place], print)
     assert run.columns["bytes_sent"].tolist() == [16, 32]
 
@@ -78,7 +80,7 @@ def test_the_report_says_who_is_missing(bucket, tmp_path, monkeypatch, capsys):
 
 
 def test_runs_in_two_buckets_are_two_curves(bucket, tmp_path):
-    other = write_rounds(tmp_path / "other", [change("a", 10)], [change("a", 10, 0.5)])
+    other = write_rounds(tmp_path / "other", [contribution("a", 10)], [contribution("a", 10, 0.5)])
     page = write([bucket, other], tmp_path / "out", x="rounds", figures=False)
     assert "2 configurations compared" in page.read_text()
 
@@ -90,7 +92,9 @@ def test_a_figure_has_rounds_and_tokens_as_axes(bucket):
 
 
 def test_a_loss_that_no_site_tells_is_left_out(tmp_path):
-    place = write_rounds(tmp_path / "run", [change("a", 2, math.nan)], [change("a", 2, math.nan)])
+    place = write_rounds(
+        tmp_path / "run", [contribution("a", 2, math.nan)], [contribution("a", 2, math.nan)]
+    )
     [run] = runs.read_all([place], print)
     assert "loss" not in run.columns
     assert write([place], tmp_path / "out", figures=False).exists()

@@ -23,8 +23,8 @@ from decentral import Bucket, UserError
 from decentral.algorithms.compression import TopK
 from decentral.algorithms.outer import diloco
 from decentral.records.storage import Storage, StorageError
-from decentral.sites.files import Change, Files
-from decentral.sites.outer import OuterModel, OwnPart, Plan, parts_of, weights_of
+from decentral.sites.files import Contribution, Files
+from decentral.sites.outer import OuterModel, OwnFragment, Plan, cut_between_tensors, weights_of
 from decentral.sites.sync_thread import Closed, Skipped, SyncThread
 from decentral.tools.watch import is_bucket
 from decentral.tools.watch_sites import watch_sites
@@ -157,21 +157,21 @@ def test_an_outer_step_by_hand():
     """Two sites have changed the model 1 by 0.2 in 1 step, and by 0.5 in 2 steps."""
     method, key = plan(0.5, 1), torch.tensor(0)
     outer = OuterModel(method, slice(0, 1), torch.tensor([1.0]))
-    own = OwnPart(method, outer.phi)
-    message = own.change(torch.tensor([0.8]), outer.phi, key)
+    own = OwnFragment(method, outer.phi)
+    message = own.encode(torch.tensor([0.8]), outer.phi, key)
     assert message is not None
-    changes = [Change("a", 1, 0, 0.0, 4), Change("b", 2, 0, 0.0, 4)]
+    contributions = [Contribution("a", 1, 0, 0.0, 4), Contribution("b", 2, 0, 0.0, 4)]
     messages = [message, torch.tensor([0.5]).view(torch.uint8)]
     # The outer model becomes 1 - 0.5 (0.2 + 2 * 0.5) / 3 = 0.8. What was trained since is kept.
     old = outer.phi.clone()
-    outer.step(0, changes, messages)
+    outer.step(0, contributions, messages)
     assert outer.phi.item() == pytest.approx(0.8)
     theta = own.follow(torch.tensor([0.7]), old, outer.phi, counts=True)
     assert theta.item() == pytest.approx(0.8 + 0.7 - 0.8)
-    # A change that comes too late is not lost: the distance to the outer model stays.
-    own.change(torch.tensor([0.5]), outer.phi, key)
+    # A pseudo-gradient that comes too late is not lost: the distance to the outer model stays.
+    own.encode(torch.tensor([0.5]), outer.phi, key)
     old = outer.phi.clone()
-    outer.step(0, changes[1:], messages[1:])
+    outer.step(0, contributions[1:], messages[1:])
     assert outer.phi.item() == pytest.approx(0.8 - 0.25)
     theta = own.follow(torch.tensor([0.5]), old, outer.phi, counts=False)
     assert theta.item() == pytest.approx(0.55 + 0.5 - 0.8)
@@ -180,9 +180,9 @@ def test_an_outer_step_by_hand():
 def test_a_short_round_takes_the_plain_average_and_keeps_the_momentum():
     method = Plan(diloco(lr=1.0, momentum=0.5), 10, [slice(0, 1)])
     outer, seen = OuterModel(method, slice(0, 1), torch.zeros(1)), []
-    for number, (steps, change) in enumerate([(10, 1.0), (2, 0.25), (10, 1.0)]):
-        message = torch.tensor([change]).view(torch.uint8)
-        outer.step(number, [Change("a", steps, 0, 0.0, 4)], [message])
+    for number, (steps, gradient) in enumerate([(10, 1.0), (2, 0.25), (10, 1.0)]):
+        message = torch.tensor([gradient]).view(torch.uint8)
+        outer.step(number, [Contribution("a", steps, 0, 0.0, 4)], [message])
         seen.append(outer.phi.item())
     # The momentum is 1, stays so, and becomes 0.5 + 1.
     assert seen == [-(1 + 0.5), -1.5 - 0.25, -1.75 - (1 + 0.5 * 1.5)]
@@ -193,33 +193,33 @@ def test_what_is_wrong_does_not_count(clips):
     clipping = clips and Clipping(clips, Layout({"x": torch.zeros(2)}))
     method = plan(1.0, 2, clips=clipping)
     outer = OuterModel(method, slice(0, 2), torch.zeros(2))
-    changes = [Change(name, 1, 0, 0.0, 8) for name in "abc"]
+    contributions = [Contribution(name, 1, 0, 0.0, 8) for name in "abc"]
     sound, broken = torch.tensor([1.0, 2.0]), torch.tensor([math.nan, 1.0])
     short = torch.zeros(5, dtype=torch.uint8)
-    outer.step(0, changes, [sound.view(torch.uint8), broken.view(torch.uint8), short])
+    outer.step(0, contributions, [sound.view(torch.uint8), broken.view(torch.uint8), short])
     assert outer.phi.tolist() == [-1, -2]
-    assert OwnPart(method, outer.phi).change(broken, outer.phi, torch.tensor(0)) is None
+    assert OwnFragment(method, outer.phi).encode(broken, outer.phi, torch.tensor(0)) is None
 
 
 def test_a_message_that_names_places_outside_of_the_model_does_not_count():
     method = plan(1.0, 4, wire=TopK(0.5))
     outer = OuterModel(method, slice(0, 4), torch.zeros(4))
-    sound = OwnPart(method, outer.phi).change(torch.tensor([0, 2.0, 3, 0]), outer.phi, None)
-    changes = [Change(name, 1, 0, 0.0, len(sound)) for name in "ab"]
-    outer.step(0, changes, [sound, torch.full_like(sound, 60)])
+    sound = OwnFragment(method, outer.phi).encode(torch.tensor([0, 2.0, 3, 0]), outer.phi, None)
+    contributions = [Contribution(name, 1, 0, 0.0, len(sound)) for name in "ab"]
+    outer.step(0, contributions, [sound, torch.full_like(sound, 60)])
     assert outer.phi.tolist() == [0, 2, 3, 0]
 
 
 def test_sites_count_by_their_steps_unless_all_tell_their_tokens():
-    a, b = Change("a", 10, 1000, 0.0, 1), Change("b", 20, 4000, 0.0, 1)
+    a, b = Contribution("a", 10, 1000, 0.0, 1), Contribution("b", 20, 4000, 0.0, 1)
     assert weights_of([a, b]) == [(1000**2 / 10) / (4000**2 / 20), 1]
     assert weights_of([a, b._replace(tokens=0)]) == [0.5, 1]
 
 
 def test_parts_end_between_tensors():
-    assert parts_of([4, 4, 2, 6], 1) == [slice(0, 16)]
-    assert parts_of([4, 4, 2, 6], 2) == [slice(0, 8), slice(8, 16)]
-    assert parts_of([10, 1, 1], 3) == [slice(0, 10), slice(10, 11), slice(11, 12)]
+    assert cut_between_tensors([4, 4, 2, 6], 1) == [slice(0, 16)]
+    assert cut_between_tensors([4, 4, 2, 6], 2) == [slice(0, 8), slice(8, 16)]
+    assert cut_between_tensors([10, 1, 1], 3) == [slice(0, 10), slice(10, 11), slice(11, 12)]
 
 
 def test_of_many_who_create_a_file_one_succeeds(tmp_path):
@@ -235,7 +235,7 @@ def test_of_many_who_create_a_file_one_succeeds(tmp_path):
 
 def test_files_of_strangers_are_ignored(tmp_path):
     files, folder = Files(str(tmp_path)), tmp_path / "part-0" / "0" / "000000"
-    good = Change("home", 3, 0, 0.5, 4)
+    good = Contribution("home", 3, 0, 0.5, 4)
     files.write(0, 0, good, b"1234")
     for name, content in (
         ("home_3_0_0.5000_9", b"half"),  # still being written
@@ -245,21 +245,25 @@ def test_files_of_strangers_are_ignored(tmp_path):
         ("notes.txt", b""),
     ):
         (folder / name).write_bytes(content)
-    assert files.look(0, 0).changes == [good]
+    assert files.look(0, 0).contributions == [good]
     assert files.close(0, 0, [good])
     assert not files.close(0, 0, [])
     assert files.closed(0, 0) == [good]
 
 
-def courier_of(files, site, number, over):
-    """For a model of one number, whose changes have 4 bytes."""
+def sync_thread_of(files, site, number, over):
+    """For a model of one number, whose pseudo-gradients have 4 bytes."""
     outer = OuterModel(plan(1.0, 1), slice(0, 1), torch.zeros(1))
     return SyncThread(files, site, [number], over, [outer]), outer
 
 
-def test_a_change_of_another_size_is_not_read(tmp_path):
-    files, good, large = Files(str(tmp_path)), Change("a", 1, 0, 0.0, 4), Change("b", 1, 0, 0.0, 9)
-    sync_thread, _ = courier_of(files, "c", 0, Bucket(str(tmp_path), grace_s=0))
+def test_a_contribution_of_another_size_is_not_read(tmp_path):
+    files, good, large = (
+        Files(str(tmp_path)),
+        Contribution("a", 1, 0, 0.0, 4),
+        Contribution("b", 1, 0, 0.0, 9),
+    )
+    sync_thread, _ = sync_thread_of(files, "c", 0, Bucket(str(tmp_path), grace_s=0))
     files.write(0, 0, large, b"too large")
     sync_thread.look(0)
     assert not sync_thread.is_closing(0)
@@ -270,13 +274,13 @@ def test_a_change_of_another_size_is_not_read(tmp_path):
 
 
 def test_a_round_closes_with_a_quorum_after_the_grace(tmp_path):
-    """Two couriers by hand, on a clock of their own."""
+    """Two sync threads by hand, on a clock of their own."""
     files = Files(str(tmp_path))
     over = Bucket(str(tmp_path), grace_s=10, patience_s=60)
-    sync_thread, _ = courier_of(files, "a", 0, over)
+    sync_thread, _ = sync_thread_of(files, "a", 0, over)
     sync_thread.look(0)
     assert not sync_thread.is_closing(0)
-    files.write(0, 0, Change("b", 1, 0, 0.0, 4), b"1234")
+    files.write(0, 0, Contribution("b", 1, 0, 0.0, 4), b"1234")
     sync_thread.look(5)
     assert sync_thread.is_closing(0)
     files.announce(0, 0, "c")
@@ -285,34 +289,34 @@ def test_a_round_closes_with_a_quorum_after_the_grace(tmp_path):
     sync_thread.look(66)
     closed = sync_thread.take(0)
     assert closed is not None
-    assert [change.site for change in closed.changes] == ["b"]
-    late, _ = courier_of(files, "d", 0, over)
+    assert [contribution.site for contribution in closed.contributions] == ["b"]
+    late, _ = sync_thread_of(files, "d", 0, over)
     late.look(0)
     assert late.take(0) == closed
 
 
 def test_of_old_rounds_it_stays_known_who_took_part(tmp_path):
     """A site that was away takes the newest model, and never a part of a round."""
-    files, changes = Files(str(tmp_path)), [Change(site, 1, 0, 0.0, 4) for site in "bc"]
-    _, outer = courier_of(files, "a", 0, Bucket(str(tmp_path)))
+    files, contributions = Files(str(tmp_path)), [Contribution(site, 1, 0, 0.0, 4) for site in "bc"]
+    _, outer = sync_thread_of(files, "a", 0, Bucket(str(tmp_path)))
     for number in range(32):
-        for change in changes:
-            files.announce(0, number, change.site)
-            files.write(0, number, change, b"1234")
-        files.close(0, number, changes)
+        for contribution in contributions:
+            files.announce(0, number, contribution.site)
+            files.write(0, number, contribution, b"1234")
+        files.close(0, number, contributions)
         if number % 10 == 9:
             files.save(0, number + 1, outer.state | {"outer_model": torch.ones(1)})
-    for number, kept in ((0, []), (9, []), (10, changes)):
-        assert files.look(0, number).changes == kept
-        assert files.closed(0, number) == changes
-    (tmp_path / "part-0" / "0" / "000012" / changes[0].name).unlink()
+    for number, kept in ((0, []), (9, []), (10, contributions)):
+        assert files.look(0, number).contributions == kept
+        assert files.closed(0, number) == contributions
+    (tmp_path / "part-0" / "0" / "000012" / contributions[0].name).unlink()
     for number in (3, 12):
-        away, _ = courier_of(files, "a", number, Bucket(str(tmp_path)))
+        away, _ = sync_thread_of(files, "a", number, Bucket(str(tmp_path)))
         away.look(0)
         skipped = away.take(0)
         assert isinstance(skipped, Skipped)
         assert (skipped.number, skipped.model["outer_model"].tolist()) == (30, [1])
-        assert away.take(0) == Closed(30, changes, [b"1234"] * 2)
+        assert away.take(0) == Closed(30, contributions, [b"1234"] * 2)
 
 
 def check_rounds(seen):
@@ -341,7 +345,7 @@ def test_sites_may_be_slow_late_broken_or_killed(tmp_path):
     seen = [each.rounds() for each in sites]
     assert check_rounds(seen) >= 8
     errors = [each.error for each in sites if each is not sites[3]]
-    assert max(errors) < 0.3  # at first it is 2; on a busy machine, changes come late
+    assert max(errors) < 0.3  # at first it is 2; on a busy machine, contributions come late
 
 
 @pytest.mark.slow
@@ -409,10 +413,10 @@ def test_watch_tells_who_is_missing(tmp_path):
     files.begin({"the model": "1"})
     assert is_bucket(str(tmp_path))
     for number, sites in enumerate(("ab", "a")):
-        changes = [Change(site, 10, 500, 2.5, 1) for site in sites]
-        for change in changes:
-            files.write(0, number, change, b"x")
-        files.close(0, number, changes)
+        contributions = [Contribution(site, 10, 500, 2.5, 1) for site in sites]
+        for contribution in contributions:
+            files.write(0, number, contribution, b"x")
+        files.close(0, number, contributions)
 
     def wait():
         raise KeyboardInterrupt

@@ -13,7 +13,7 @@ class A2CiD2(AsynchronousRule):
     """Like AD-PSGD, but each worker has a second model y, and x and y draw near each other.
 
         between events:             dx = eta (y - x) dt,    dy = eta (x - y) dt
-        on a meeting of i and j:    x_i <- x_i + (x_j - x_i) / 2
+        when i and j meet:          x_i <- x_i + (x_j - x_i) / 2
                                     y_i <- y_i + alpha (x_j - x_i)
         on a gradient:              both by the local optimizer's step, -gamma g
 

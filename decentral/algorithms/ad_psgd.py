@@ -8,12 +8,12 @@ from decentral.training.asynchronous import AsynchronousRule, OwnModel
 class ADPSGD(AsynchronousRule):
     """Two neighbours that meet average their models. A worker applies a gradient when it is ready.
 
-        on a meeting of i and j:    x_i, x_j <- (x_i + x_j) / 2
+        when i and j meet:          x_i, x_j <- (x_i + x_j) / 2
         on a gradient:              x_i <- x_i - gamma g(x_i as it was when the gradient began)
 
-    Each of the two adds half the difference that both saw when they met. So a meeting keeps the sum
-    of the models, whatever the workers do meanwhile. Pairs come from random maximal matchings of
-    the graph, `exchanges` of them per step.
+    Each of the two adds half the difference that both saw when they met. So an exchange keeps the
+    sum of the models, whatever the workers do meanwhile. Pairs come from random maximal matchings
+    of the graph, `exchanges` of them per step.
 
     Source: Lian et al. 2018 (arXiv 1710.06952), algorithm 1.
     """

@@ -1,4 +1,5 @@
-"""Compressors: they turn the numbers that workers send into fewer bytes.
+"""Compressors, or codecs: they turn what workers send into fewer bytes, by quantization or
+sparsification.
 
 `encode` turns floats [..., D] into bytes, uint8 [..., M], and `decode` turns them back to Q(x). All
 of them contract, in expectation where Q is random: ||x - Q(x)||^2 <= (1 - delta) ||x||^2 with a
@@ -36,7 +37,7 @@ class BFloat16(Compressor):
 
 
 class _Levels(Compressor):
-    """Round each number to a level between -m and m, m the largest magnitude in its block.
+    """Quantize each number to a level from -m to m, m the largest magnitude in its block.
 
     With one m for the whole model, layers with small numbers would lose all of them.
     """
@@ -44,24 +45,24 @@ class _Levels(Compressor):
     block: int
     top: int  # levels above 0
 
-    def _codes(self, x: Tensor) -> tuple[Tensor, Tensor]:
+    def _quantize(self, x: Tensor) -> tuple[Tensor, Tensor]:
         """For each number its level + top + 1, uint8 [..., D], and the scales, [..., blocks]."""
         size = x.shape[-1]
         whole = size - size % self.block
         if 0 < whole < size:  # only the last block needs a longer copy
-            first, last = self._codes(x[..., :whole]), self._codes(x[..., whole:])
+            first, last = self._quantize(x[..., :whole]), self._quantize(x[..., whole:])
             return torch.cat([first[0], last[0]], dim=-1), torch.cat([first[1], last[1]], dim=-1)
         blocks = torch.nn.functional.pad(x, (0, -size % self.block)).unflatten(-1, (-1, self.block))
         largest = torch.maximum(blocks.amax(-1, keepdim=True), -blocks.amin(-1, keepdim=True))
         scale = largest.to(torch.float32) / self.top
         inverse = torch.where(scale > 0, 1 / scale, 0).to(x.dtype)
         # Adding a half and cutting the fraction off rounds to the nearest level.
-        codes = (blocks * inverse).add_(self.top + 1.5).to(torch.uint8)
-        return codes.flatten(-2)[..., :size], scale.squeeze(-1)
+        quantized = (blocks * inverse).add_(self.top + 1.5).to(torch.uint8)
+        return quantized.flatten(-2)[..., :size], scale.squeeze(-1)
 
-    def _floats(self, codes: Tensor, scale: Tensor, like: Tensor) -> Tensor:
-        size = codes.shape[-1]
-        blocks = torch.nn.functional.pad(codes, (0, -size % self.block)).to(like.dtype)
+    def _dequantize(self, quantized: Tensor, scale: Tensor, like: Tensor) -> Tensor:
+        size = quantized.shape[-1]
+        blocks = torch.nn.functional.pad(quantized, (0, -size % self.block)).to(like.dtype)
         blocks = blocks.unflatten(-1, (-1, self.block)).sub_(self.top + 1)
         return blocks.mul_(scale.to(like.dtype).unsqueeze(-1)).flatten(-2)[..., :size]
 
@@ -72,13 +73,13 @@ class Int8(_Levels):
     block, top = 1024, 127
 
     def encode(self, x: Tensor, key: Tensor) -> Tensor:
-        codes, scale = self._codes(x)
-        return torch.cat([codes, _bytes(scale)], dim=-1)
+        quantized, scale = self._quantize(x)
+        return torch.cat([quantized, _bytes(scale)], dim=-1)
 
     def decode(self, message: Tensor, like: Tensor) -> Tensor:
         size = like.shape[-1]
         scale = _floats(message[..., size:], torch.float32)
-        return self._floats(message[..., :size], scale, like)
+        return self._dequantize(message[..., :size], scale, like)
 
 
 class Int4(_Levels):
@@ -87,17 +88,17 @@ class Int4(_Levels):
     block, top = 128, 7
 
     def encode(self, x: Tensor, key: Tensor) -> Tensor:
-        codes, scale = self._codes(x)
-        codes = torch.nn.functional.pad(codes, (0, codes.shape[-1] % 2)).contiguous()
-        two = codes.view(torch.int16)  # several times as fast as every second element
+        quantized, scale = self._quantize(x)
+        quantized = torch.nn.functional.pad(quantized, (0, quantized.shape[-1] % 2)).contiguous()
+        two = quantized.view(torch.int16)  # several times as fast as every second element
         return torch.cat([(two | two >> 4).to(torch.uint8), _bytes(scale)], dim=-1)
 
     def decode(self, message: Tensor, like: Tensor) -> Tensor:
         size = like.shape[-1]
         pairs, scale = message[..., : (size + 1) // 2], message[..., (size + 1) // 2 :]
         two = pairs.to(torch.int16)
-        codes = ((two | two << 4) & 0x0F0F).view(torch.uint8)[..., :size]
-        return self._floats(codes, _floats(scale, torch.float32), like)
+        quantized = ((two | two << 4) & 0x0F0F).view(torch.uint8)[..., :size]
+        return self._dequantize(quantized, _floats(scale, torch.float32), like)
 
 
 class Sign(Compressor):
@@ -153,8 +154,8 @@ class TopKTwoBits(Compressor):
         sizes = values.abs()
         large = sizes > sizes.mean(dim=-1, keepdim=True)
         scales = torch.stack([_mean_where(~large, sizes), _mean_where(large, sizes)], dim=-1)
-        codes = places + self.block * (2 * (values > 0) + large)  # 14 bits
-        bits = (codes.unsqueeze(-1) >> torch.arange(14, device=x.device)) & 1
+        quantized = places + self.block * (2 * (values > 0) + large)  # 14 bits
+        bits = (quantized.unsqueeze(-1) >> torch.arange(14, device=x.device)) & 1
         return torch.cat([_packed(bits.flatten(-3)), _bytes(scales.float().flatten(-2))], dim=-1)
 
     def decode(self, message: Tensor, like: Tensor) -> Tensor:
@@ -163,12 +164,12 @@ class TopKTwoBits(Compressor):
         scales = _floats(message[..., -8 * blocks :], torch.float32).to(like.dtype)
         bits = _unpacked(message[..., : -8 * blocks])[..., : 14 * blocks * count]
         weights = 2 ** torch.arange(14, device=message.device)
-        codes = (bits.unflatten(-1, (blocks, count, 14)) * weights).sum(dim=-1)
-        signs = codes // (2 * self.block) * 2 - 1
-        large = codes // self.block % 2
+        quantized = (bits.unflatten(-1, (blocks, count, 14)) * weights).sum(dim=-1)
+        signs = quantized // (2 * self.block) * 2 - 1
+        large = quantized // self.block % 2
         values = signs * scales.unflatten(-1, (blocks, 2)).gather(-1, large)
         whole = values.new_zeros(*values.shape[:-1], block)
-        return whole.scatter_(-1, codes % self.block, values).flatten(-2)[..., : like.shape[-1]]
+        return whole.scatter_(-1, quantized % self.block, values).flatten(-2)[..., : like.shape[-1]]
 
     def _sizes(self, x: Tensor) -> tuple[int, int]:
         """How many numbers are in a block, and how many of them are sent."""

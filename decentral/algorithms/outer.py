@@ -1,7 +1,7 @@
 """Outer optimizers: they take a step along a global average instead of taking over the average.
 
 xbar is the global average, and x_old the outer model: that after the last average, at first the
-initial model. The optimizers take d = x_old - xbar as a gradient:
+initial model. The optimizers take the pseudo-gradient d = x_old - xbar as their gradient:
 
     plain      x <- xbar
     SlowMo     u <- beta u + d / gamma;   x <- x_old - alpha gamma u
@@ -57,26 +57,26 @@ class TorchOptimizer(Outer):
         self.equation = f"x <- {name} step from x_old with the gradient x_old - xbar"
         # Steps as a trial, to see which tensors like x and which single numbers it remembers.
         first, held = self._step(torch.zeros(1), torch.ones(1), {})
-        zeros = {part: torch.zeros_like(value) for part, value in held.items()}
+        zeros = {entry: torch.zeros_like(value) for entry, value in held.items()}
         self._starts_from_zeros = torch.equal(
             self._step(torch.zeros(1), torch.ones(1), zeros)[0], first
         )
-        self._tensors = [part for part, value in held.items() if value.dim()]
-        self._numbers = [part for part, value in held.items() if not value.dim()]
-        self.remembers = "outer_model", *(f"outer_{part}" for part in self._tensors)
-        self.counts = tuple(f"outer_{part}" for part in self._numbers)
+        self._tensors = [entry for entry, value in held.items() if value.dim()]
+        self._numbers = [entry for entry, value in held.items() if not value.dim()]
+        self.remembers = "outer_model", *(f"outer_{entry}" for entry in self._tensors)
+        self.counts = tuple(f"outer_{entry}" for entry in self._numbers)
         if not self._starts_from_zeros:
             self.counts += ("outer_steps",)
 
     def step(self, x: Tensor, state: dict[str, Tensor], lr: float) -> None:
         old, held = state["outer_model"], {}
         if self._starts_from_zeros or (state["outer_steps"] > 0).any():
-            held = {part: state[f"outer_{part}"] for part in self._tensors}
+            held = {name: state[f"outer_{name}"] for name in self._tensors}
             # Numbers are the same for all workers.
-            held |= {part: state[f"outer_{part}"].flatten()[0].clone() for part in self._numbers}
+            held |= {name: state[f"outer_{name}"].flatten()[0].clone() for name in self._numbers}
         new, held = self._step(old, old - x, held)
-        for part, value in held.items():
-            state[f"outer_{part}"].copy_(value)
+        for name, value in held.items():
+            state[f"outer_{name}"].copy_(value)
         if not self._starts_from_zeros:
             state["outer_steps"] += 1
         x.copy_(new)
@@ -92,7 +92,7 @@ class TorchOptimizer(Outer):
         stepper.step()
         x.grad = None
         held = stepper.state[x]
-        return x, {part: value for part, value in held.items() if isinstance(value, Tensor)}
+        return x, {name: value for name, value in held.items() if isinstance(value, Tensor)}
 
 
 def diloco(lr: Positive = 0.7, momentum: Fraction = 0.9, nesterov: bool = True) -> TorchOptimizer:
@@ -129,11 +129,11 @@ class IsoLoCo(Outer):
         return own
 
     def step(self, x: Tensor, state: dict[str, Tensor], lr: float) -> None:
-        change = state["outer_model"] - x
+        pseudo_gradient = state["outer_model"] - x
         for place, shape in self._places:
-            matrices = change[..., place].unflatten(-1, shape)
-            change[..., place] = with_equal_singular_values(matrices).flatten(-2)
-        x.copy_(state["outer_model"] - change)
+            matrices = pseudo_gradient[..., place].unflatten(-1, shape)
+            pseudo_gradient[..., place] = with_equal_singular_values(matrices).flatten(-2)
+        x.copy_(state["outer_model"] - pseudo_gradient)
         self._sgd.step(x, state, lr)
 
 

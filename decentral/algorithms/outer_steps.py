@@ -1,4 +1,4 @@
-"""Outer steps: workers train alone, and now and then take a step along their average change."""
+"""Outer steps: workers train alone, and now and then take a step along the mean pseudo-gradient."""
 
 import math
 from collections.abc import Callable
@@ -21,19 +21,19 @@ TakeStep = Callable[[Tensor, dict[str, Tensor]], Tensor]  # from an average and 
 
 
 class OuterSteps(StepRule):
-    """Workers train alone, and take outer steps on one part of the model at a time.
+    """Workers train alone, and take outer steps on one fragment of the model at a time.
 
-    theta is the model that trains, phi the outer model. The parameters are cut into P parts, and
-    each has its turn every H steps:
+    theta is the model that trains, phi the outer model. The parameters are cut into P fragments,
+    and each has its turn every H steps. d is the pseudo-gradient:
 
         theta   <- theta - gamma g(theta)                             at every step
-        d       <- phi_p - theta_p + decay e_p,  e_p <- d - Q(d)      when part p has its turn
+        d       <- phi_p - theta_p + decay e_p,  e_p <- d - Q(d)      when fragment p has its turn
         phi_p   <- outer step with the gradient mean_j Q(d_j)         `delay` steps later
         theta_p <- keep theta_p + (1 - keep) phi_p
 
-    Q is a code with few bits, the wire format. What it loses, e, is sent the next time. With one
-    part, no delay, no code and keep 0, this is DiLoCo. A delay needs memory for D more floats, and
-    so does a code.
+    Q is the codec of the wire format, which quantizes or sparsifies. What it loses, e, is sent the
+    next time: this is error feedback. With one fragment, no delay, no codec and keep 0, this is
+    DiLoCo. A delay needs memory for D more floats, and so does a codec.
 
     With `neighbours`, workers exchange models along the topology, and each has its own phi. The
     outer optimizer then gets W theta_p in place of the average. With heavy-ball momentum this is
@@ -101,8 +101,8 @@ class OuterSteps(StepRule):
                 "  theta_p <- keep theta_p + (1 - keep) phi_p"
             )
             self.sends = "all-reduce of D / fragments, every period / fragments steps"
-        # What happens so many steps after the turn of a part. The sum of coded numbers needs two
-        # exchanges, one after the other.
+        # What happens so many steps after the turn of a fragment. The sum of quantized numbers
+        # needs two exchanges, one after the other.
         self._sums_after = (delay + 1) // 2
         self._exchanges = (0, self._send), (self._sums_after, self._sum), (delay, self._merge)
         self._actions = self._exchanges
@@ -110,7 +110,7 @@ class OuterSteps(StepRule):
         self._may_begin_early = delay - 1 > (self._sums_after if adds_up else 0)
 
     def is_local(self, step: int) -> bool:
-        return not any(self._part(step, lag) is not None for lag, _ in self._actions)
+        return not any(self._fragment(step, lag) is not None for lag, _ in self._actions)
 
     def start(self, replica: Replica) -> None:
         in_host_memory = torch.device(replica.outer_device).type == "cpu" and not replica.x.is_cpu
@@ -119,37 +119,39 @@ class OuterSteps(StepRule):
         state = self.outer.start(replica.x.to(replica.outer_device), self.fragments)
         own = [name for name in self.remembers if name not in state]
         replica.state |= state | {name: torch.zeros_like(replica.x) for name in own}
-        if self._neighbours and self.delay:  # they send models, the others send changes
+        if self._neighbours and self.delay:  # they send models, not pseudo-gradients
             replica.state["sent"].copy_(replica.x)
 
     def step(self, replica: Replica) -> None:
         replica.local_step()
         replica.record(replica.x)
         for lag, act in self._actions:
-            part = self._part(replica.step, lag)
-            if part is None or replica.comm.failure is not None:
+            fragment = self._fragment(replica.step, lag)
+            if fragment is None or replica.comm.failure is not None:
                 continue
-            if replica.x[self._places(replica, part)].numel():  # none of a tiny model
-                act(replica, part)
+            if replica.x[self._places(replica, fragment)].numel():  # none of a tiny model
+                act(replica, fragment)
 
-    def _part(self, step: int, lag: int) -> int | None:
-        """The part whose turn was `lag` steps before `step`, if there is one."""
+    def _fragment(self, step: int, lag: int) -> int | None:
+        """The fragment whose turn was `lag` steps before `step`, if there is one."""
         turn, rest = divmod(step + 1 - lag, self._every)
         return None if rest or turn < 1 else (turn - 1) % self.fragments
 
-    def _places(self, replica: Replica, part: int) -> tuple[Any, slice]:
+    def _places(self, replica: Replica, fragment: int) -> tuple[Any, slice]:
         size = replica.x.shape[-1]
-        start, stop = part * size // self.fragments, (part + 1) * size // self.fragments
+        start, stop = fragment * size // self.fragments, (fragment + 1) * size // self.fragments
         return ..., slice(start, stop)
 
-    def _outer_state(self, replica: Replica, part: int) -> dict[str, Tensor]:
-        places, state = self._places(replica, part), replica.state
+    def _outer_state(self, replica: Replica, fragment: int) -> dict[str, Tensor]:
+        places, state = self._places(replica, fragment), replica.state
         tensors = {name: state[name][places] for name in self.outer.remembers}
-        return tensors | {name: state[name][..., part : part + 1] for name in self.outer.counts}
+        return tensors | {
+            name: state[name][..., fragment : fragment + 1] for name in self.outer.counts
+        }
 
-    def _send(self, replica: Replica, part: int) -> None:
-        places, state = self._places(replica, part), replica.state
-        own, outer = replica.x[places], self._outer_state(replica, part)
+    def _send(self, replica: Replica, fragment: int) -> None:
+        places, state = self._places(replica, fragment), replica.state
+        own, outer = replica.x[places], self._outer_state(replica, fragment)
         if self._neighbours:
             sent = self.outer.message(own.to(replica.outer_device), outer).to(own.device, copy=True)
         else:
@@ -160,13 +162,13 @@ class OuterSteps(StepRule):
         if self._has_error:
             sent.add_(state["unsent"][places], alpha=self.decay)
             sent[~is_finite(sent)] = math.nan  # each worker that gets a piece of it must see it
-        arrives = self._start(replica, part, sent, replica.step)
+        arrives = self._start(replica, fragment, sent, replica.step)
         if self._has_error:
             state["unsent"][places] = sent - arrives
         if self.delay:
             state["sent"][places] = arrives
 
-    def _start(self, replica: Replica, part: int, sent: Tensor, step: int) -> Tensor:
+    def _start(self, replica: Replica, fragment: int, sent: Tensor, step: int) -> Tensor:
         """Start the average of `sent` over the workers, or over the neighbours at `step`.
 
         Returns what the others can read from the message.
@@ -174,107 +176,112 @@ class OuterSteps(StepRule):
         comm, wire = replica.comm, self.wire
         if self._neighbours:
             if wire is None:
-                replica.in_flight[part] = comm.start_mix(sent, step)
+                replica.in_flight[fragment] = comm.start_mix(sent, step)
             else:
                 change = replica.start_change(sent, step, wire)
-                replica.in_flight[part] = lambda: sent + change()
+                replica.in_flight[fragment] = lambda: sent + change()
         elif wire is None:
-            replica.in_flight[part] = comm.start_mean(sent, step)
+            replica.in_flight[fragment] = comm.start_mean(sent, step)
         elif wire.sparse:
             message = wire.encode(sent, replica.key())
-            self._start_coded(replica, part, message, comm.start_gather, step)
+            self._start_encoded(replica, fragment, message, comm.start_gather, step)
             return wire.decode(message, sent)
         else:  # worker j adds up the j-th piece
             pieces = pad(sent, (0, -sent.shape[-1] % comm.n)).unflatten(-1, (comm.n, -1))
             message = wire.encode(pieces, replica.key())
-            self._start_coded(replica, part, message, comm.start_scatter, step)
+            self._start_encoded(replica, fragment, message, comm.start_scatter, step)
             return wire.decode(message, pieces).flatten(-2)[..., : sent.shape[-1]]
         return sent
 
-    def _start_coded(
-        self, replica: Replica, part: int, message: Tensor, start: Start, step: int
+    def _start_encoded(
+        self, replica: Replica, fragment: int, message: Tensor, start: Start, step: int
     ) -> None:
-        """Start an exchange of coded numbers, and keep the message for a checkpoint.
+        """Start an exchange of encoded numbers, and keep the message for a checkpoint.
 
         It could not be made again from what the others read: the scale may be rounded otherwise.
         """
-        replica.in_flight[part] = start(message, step)
+        replica.in_flight[fragment] = start(message, step)
         if self.delay:
-            replica.state[f"message_{part}"] = message
+            replica.state[f"message_{fragment}"] = message
 
-    def _start_again(self, replica: Replica, part: int, lag: int) -> None:
+    def _start_again(self, replica: Replica, fragment: int, lag: int) -> None:
         """Repeat an exchange that was lost with a checkpoint, or because other workers came.
 
-        lag: steps since the part had its turn.
+        lag: steps since the fragment had its turn.
         """
-        message, comm, step = replica.state.get(f"message_{part}"), replica.comm, replica.step - lag
+        message, comm, step = (
+            replica.state.get(f"message_{fragment}"),
+            replica.comm,
+            replica.step - lag,
+        )
         if message is not None:
             adds_up = lag == self._sums_after and self.wire is not None and not self.wire.sparse
             start = comm.start_scatter if adds_up else comm.start_gather
-            replica.in_flight[part] = start(message, step)
+            replica.in_flight[fragment] = start(message, step)
             return
-        self._start(replica, part, replica.state["sent"][self._places(replica, part)], step)
+        self._start(replica, fragment, replica.state["sent"][self._places(replica, fragment)], step)
         if lag > self._sums_after:
-            self._sum(replica, part)
+            self._sum(replica, fragment)
 
-    def _sum(self, replica: Replica, part: int) -> None:
-        """Add up this worker's piece of all coded messages, and send the mean to everyone."""
+    def _sum(self, replica: Replica, fragment: int) -> None:
+        """Add up this worker's piece of all encoded messages, and send the mean to everyone."""
         wire = self.wire
         if self._neighbours or wire is None or wire.sparse:
             return
-        if part not in replica.in_flight:
-            self._start_again(replica, part, self._sums_after)
-        piece = self._piece(replica, part)
-        mean = replica.comm.mean_of(wire.decode(replica.in_flight.pop(part)(), piece))
-        name = self.of_place[part]
+        if fragment not in replica.in_flight:
+            self._start_again(replica, fragment, self._sums_after)
+        piece = self._piece(replica, fragment)
+        mean = replica.comm.mean_of(wire.decode(replica.in_flight.pop(fragment)(), piece))
+        name = self.of_place[fragment]
         if name in replica.state:
             mean += replica.state[name]
         message = wire.encode(mean, replica.key())
         replica.state[name] = mean - wire.decode(message, piece)
-        self._start_coded(replica, part, message, replica.comm.start_gather, replica.step)
+        self._start_encoded(replica, fragment, message, replica.comm.start_gather, replica.step)
 
-    def _piece(self, replica: Replica, part: int) -> Tensor:
-        """An empty tensor as large as the piece of a part that one worker adds up."""
-        size = replica.x[self._places(replica, part)].shape[-1]
+    def _piece(self, replica: Replica, fragment: int) -> Tensor:
+        """An empty tensor as large as the piece of a fragment that one worker adds up."""
+        size = replica.x[self._places(replica, fragment)].shape[-1]
         return replica.x.new_empty(-(-size // replica.comm.n))
 
-    def _begin_outer_step(self, replica: Replica, part: int) -> None:
+    def _begin_outer_step(self, replica: Replica, fragment: int) -> None:
         """Let a thread of the host take the outer step, until `_merge` needs the new model."""
-        if part not in replica.in_flight:  # lost with a checkpoint: `_merge` repeats it
+        if fragment not in replica.in_flight:  # lost with a checkpoint: `_merge` repeats it
             return
-        average = self._average(replica, part)
+        average = self._average(replica, fragment)
         if replica.comm.failure is None:
-            average, outer = average.to(replica.outer_device), self._outer_state(replica, part)
-            replica.in_flight[part] = BegunStep(self._outer_step(replica), average, outer)
+            average, outer = average.to(replica.outer_device), self._outer_state(replica, fragment)
+            replica.in_flight[fragment] = BegunStep(self._outer_step(replica), average, outer)
 
-    def _merge(self, replica: Replica, part: int) -> None:
-        """Take the outer step of a part, and bring it into the model that trains."""
-        if part not in replica.in_flight:
-            self._start_again(replica, part, self.delay)
-        if isinstance(replica.in_flight[part], BegunStep):
-            new = replica.in_flight.pop(part)()
+    def _merge(self, replica: Replica, fragment: int) -> None:
+        """Take the outer step of a fragment, and bring it into the model that trains."""
+        if fragment not in replica.in_flight:
+            self._start_again(replica, fragment, self.delay)
+        if isinstance(replica.in_flight[fragment], BegunStep):
+            new = replica.in_flight.pop(fragment)()
         else:
-            average = self._average(replica, part)
+            average = self._average(replica, fragment)
             if replica.comm.failure is not None:
                 return
-            average, outer = average.to(replica.outer_device), self._outer_state(replica, part)
+            average, outer = average.to(replica.outer_device), self._outer_state(replica, fragment)
             new = self._outer_step(replica)(average, outer)
-        replica.state.pop(f"message_{part}", None)
-        own = replica.x[self._places(replica, part)]
+        replica.state.pop(f"message_{fragment}", None)
+        own = replica.x[self._places(replica, fragment)]
         own.mul_(self.keep).add_(new.to(own.device), alpha=1 - self.keep)
-        if part == self.fragments - 1:
+        if fragment == self.fragments - 1:
             mixed = replica.comm.mix if self._neighbours else replica.comm.mean
             replica.average_buffers(lambda buffers: buffers.copy_(mixed(buffers, replica.step)))
 
-    def _average(self, replica: Replica, part: int) -> Tensor:
-        """What has arrived for a part: the average change, or the average model of neighbours."""
-        mean, wire = replica.in_flight.pop(part)(), self.wire
+    def _average(self, replica: Replica, fragment: int) -> Tensor:
+        """What has arrived for a fragment: the mean pseudo-gradient, or the neighbours' mean
+        model."""
+        mean, wire = replica.in_flight.pop(fragment)(), self.wire
         if replica.comm.failure is not None or self._neighbours or wire is None:
             return mean
-        own = replica.x[self._places(replica, part)]
+        own = replica.x[self._places(replica, fragment)]
         if wire.sparse:
             return replica.comm.mean_of(wire.decode(mean, own))
-        pieces = wire.decode(mean, self._piece(replica, part))
+        pieces = wire.decode(mean, self._piece(replica, fragment))
         return pieces.flatten(-2)[..., : own.shape[-1]]
 
     def _outer_step(self, replica: Replica) -> TakeStep:

@@ -66,7 +66,7 @@ def slowmo(period: PositiveInt, beta: Fraction = 0.5, alpha: Positive = 1.0) -> 
 
 def diloco(period: PositiveInt = 500, lr: Positive = 0.7, momentum: Fraction = 0.9) -> Algorithm:
     """Workers train alone for hundreds of steps, usually with AdamW. Then an outer optimizer, SGD
-    with Nesterov momentum, steps along their mean change. Take it for large models on slow
+    with Nesterov momentum, steps along their mean pseudo-gradient. Take it for large models on slow
     networks.
     """
     outer = diloco_step(lr, momentum)
@@ -88,12 +88,12 @@ def streaming_diloco(
     wire: dict[str, Any] | None = None,
     outer: dict[str, Any] | None = None,
 ) -> Algorithm:
-    """DiLoCo that sends one part of the model at a time, while workers train on for `delay` steps.
-    Take it when the network is too slow for DiLoCo, with `wire: {name: int4}`.
+    """DiLoCo that sends one fragment of the model at a time, while workers train on for `delay`
+    steps. Take it when the network is too slow for DiLoCo, with `wire: {name: int4}`.
     """
-    code = None if wire is None else call_chosen(COMPRESSORS, wire, "algorithm.wire", "wire")
+    codec = None if wire is None else call_chosen(COMPRESSORS, wire, "algorithm.wire", "wire")
     step = choose_outer({"name": "diloco"} if outer is None else outer, "algorithm.outer")
-    rule = OuterSteps(step, period, fragments, delay, keep, code)
+    rule = OuterSteps(step, period, fragments, delay, keep, codec)
     return Algorithm(rule, Averaging.NOBODY, Never())
 
 
@@ -106,8 +106,8 @@ def sparseloco(
     delay: Count = 0,
     keep: Fraction = 0.0,
 ) -> Algorithm:
-    """DiLoCo that sends only the largest few percent of the changes, with two bits each. What is
-    left out adds up and takes the place of momentum. Take it on the slowest networks.
+    """DiLoCo that sends only the largest few percent of the pseudo-gradient, with two bits each.
+    What is left out adds up and takes the place of momentum. Take it on the slowest networks.
     """
     step = diloco_step(lr, momentum=0.0)
     rule = OuterSteps(step, period, fragments, delay, keep, TopKTwoBits(density), decay)

@@ -222,8 +222,8 @@ def _between_neighbours(
     source: str,
 ) -> Algorithm:
     """Outer steps between neighbours. `mixing`: lr and momentum where no worker trains."""
-    code = None if wire is None else call_chosen(WIRE, wire, "algorithm.wire", "wire")
-    rule = OuterSteps(outer, period, fragments, delay, keep, code, neighbours=True)
+    codec = None if wire is None else call_chosen(WIRE, wire, "algorithm.wire", "wire")
+    rule = OuterSteps(outer, period, fragments, delay, keep, codec, neighbours=True)
     rule.mixing_momentum = (*mixing, keep)
     return replace(gossip(rule), gossip_period=period // fragments, source=source)
 
@@ -248,8 +248,8 @@ def choco_sgd(compression: dict[str, Any], consensus_step: Positive) -> Algorith
     """Workers send their neighbours only compressed changes of their models. Take it when bandwidth
     is the bottleneck.
     """
-    code = call_chosen(COMPRESSORS, compression, "algorithm.compression", "compressor")
-    return gossip(Choco(code, consensus_step))
+    codec = call_chosen(COMPRESSORS, compression, "algorithm.compression", "compressor")
+    return gossip(Choco(codec, consensus_step))
 
 
 def zo_sgd(directions: PositiveInt = 10, mu: Positive = 1e-3) -> Algorithm:

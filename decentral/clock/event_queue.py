@@ -94,13 +94,13 @@ class EventQueue:
             partner = self._matchings.partners(turn)
             for i in np.flatnonzero(partner > np.arange(n)).tolist():
                 j = int(partner[i])
-                meet = max(now, self._free[i], self._free[j])
-                self._free[i] = self._free[j] = part = meet + self._link_s(i, j)
-                self._plan(meet, "meet", i, j)
-                self._plan(part, "part", i, j)
+                begin_s = max(now, self._free[i], self._free[j])
+                self._free[i] = self._free[j] = end_s = begin_s + self._link_s(i, j)
+                self._plan(begin_s, "meet", i, j)
+                self._plan(end_s, "part", i, j)
                 for one, other in ((i, j), (j, i)):
                     facts = {"with worker": other}
-                    self._draw(one, "exchange", self._started // n, meet, part, facts)
+                    self._draw(one, "exchange", self._started // n, begin_s, end_s, facts)
 
     def _draw(
         self, worker: int, kind: str, step: int, start: float, end: float, facts: dict[str, int]

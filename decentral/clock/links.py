@@ -290,8 +290,8 @@ class GossipStep:
         if start.max(initial=0.0) - idle_from.min() > IDLE_S:  # or else no window has shrunk
             pause_s = start - np.maximum(idle_from[self.senders], idle_from[self.receivers])
             halved = halvings(pause_s, self._round_trip_s)
-            line = self._byte_s, self._round_trip_s
-            sent += slow_start_s(size, *line, halved, self._links.connections)
+            link = self._byte_s, self._round_trip_s
+            sent += slow_start_s(size, *link, halved, self._links.connections)
         return start, sent, sent + self._latency_s
 
 

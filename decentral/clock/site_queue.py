@@ -33,16 +33,16 @@ STATE = (
     "reads_until_s",
     "counted",
 )
-NO_PART, NEVER = -1, -1.0
+NO_FRAGMENT, NEVER = -1, -1.0
 
 
 class SiteQueue:
     """The order of steps and rounds.
 
-    turns: of each part of the model, at the start. period: steps between two contributions.
-    compute_s(worker, m): seconds of a worker's m-th step. line_s(worker, bytes): seconds that these
-        take between a worker and the bucket. Each worker has a line of its own.
-    sizes: bytes of a message with each part.
+    turns: of each fragment of the model, at the start. period: steps between two contributions.
+    compute_s(worker, m): seconds of a worker's m-th step. link_s(worker, bytes): seconds that these
+        take between a worker and the bucket. Each worker has a link of its own.
+    sizes: bytes of a message with each fragment.
     """
 
     def __init__(
@@ -52,41 +52,41 @@ class SiteQueue:
         period: int,
         over: Bucket,
         compute_s: Callable[[int, int], float],
-        line_s: Callable[[int, int], float],
+        link_s: Callable[[int, int], float],
         sizes: Sequence[int],
         timeline: Timeline | None = None,
     ):
         self.time_s = 0.0
         self._n, self._period, self._over, self._timeline = n, period, over, timeline
-        self._compute_s, self._line_s, self._sizes = compute_s, line_s, sizes
-        # A courier looks now and then, so it sees a file half an interval late, on average.
+        self._compute_s, self._link_s, self._sizes = compute_s, link_s, sizes
+        # A sync thread looks now and then, so it sees a file half an interval late, on average.
         self._late_s = over.look_s / 2
-        parts = range(len(turns))
+        fragments = range(len(turns))
         self._of_each = [0] * n  # steps that each worker has started
         self._finished = self._started = 0  # steps, of all workers together
         self._turns = [copy.deepcopy([*turns]) for _ in range(n)]
-        self._rounds = [[0 for _ in parts] for _ in range(n)]  # that each worker is in
-        self._blocked = [NO_PART] * n  # the part that each worker waits for
+        self._rounds = [[0 for _ in fragments] for _ in range(n)]  # that each worker is in
+        self._blocked = [NO_FRAGMENT] * n  # the fragment that each worker waits for
         self._blocked_s = [0.0] * n  # and since when
-        self._open = [0 for _ in parts]  # the round that is not closed yet
-        self._coming = [0 for _ in parts]  # changes for it that are on their way
-        self._there: list[list[int]] = [[] for _ in parts]  # workers whose change has arrived
-        self._ready_s = [NEVER for _ in parts]  # when couriers saw its quorum
+        self._open = [0 for _ in fragments]  # the round that is not closed yet
+        self._coming = [0 for _ in fragments]  # contributions to it that are on their way
+        self._there: list[list[int]] = [[] for _ in fragments]  # who has uploaded to it
+        self._ready_s = [NEVER for _ in fragments]  # when sync threads saw its quorum
         # When each worker has read the closed rounds that it has not taken yet.
-        self._closed_s: list[list[list[float]]] = [[[] for _ in parts] for _ in range(n)]
+        self._closed_s: list[list[list[float]]] = [[[] for _ in fragments] for _ in range(n)]
         self._sends_until_s, self._reads_until_s = [0.0] * n, [0.0] * n
-        self._counted = 0  # changes, in all closed rounds
-        self._ahead: list[list[Any]] = []  # time, order, kind, worker, part, round
+        self._counted = 0  # contributions, in all closed rounds
+        self._ahead: list[list[Any]] = []  # time, order, kind, worker, fragment, round
         self._planned = 0  # orders events at the same time
 
     @property
     def rounds(self) -> int:
-        """Closed rounds of the first part."""
+        """Closed rounds of the first fragment."""
         return self._open[0]
 
     @property
     def workers_per_round(self) -> float:
-        """Mean number of workers whose change has counted."""
+        """Mean number of workers whose contribution has counted."""
         return self._counted / max(1, sum(self._open))
 
     def run(self, stop: int, together: bool = False) -> list[AsyncEvent]:
@@ -102,10 +102,10 @@ class SiteQueue:
                 self._plan(0.0, "start", worker)
         while self._ahead:
             if self._finished == target and (
-                self._ahead[0][2] == "finish" or self._blocked.count(NO_PART) == self._n
+                self._ahead[0][2] == "finish" or self._blocked.count(NO_FRAGMENT) == self._n
             ):
                 break
-            now, _, kind, worker, part, number = heapq.heappop(self._ahead)
+            now, _, kind, worker, fragment, number = heapq.heappop(self._ahead)
             self.time_s = now
             if kind == "start":
                 async_events.append(AsyncEvent("start", worker, 0, self._started / self._n))
@@ -120,19 +120,19 @@ class SiteQueue:
                 self._exchange(worker, now, 0, async_events)
             elif kind == "go on":
                 self._draw(worker, "wait", self._blocked_s[worker], now)
-                self._blocked[worker] = NO_PART
-                self._take(worker, part, now, async_events)
-                self._exchange(worker, now, part + 1, async_events)
-            elif number == self._open[part]:  # not for a round that is over
+                self._blocked[worker] = NO_FRAGMENT
+                self._take(worker, fragment, now, async_events)
+                self._exchange(worker, now, fragment + 1, async_events)
+            elif number == self._open[fragment]:  # not for a round that is over
                 if kind == "arrive":
-                    self._arrive(worker, part, now)
-                self._close(part, now, async_events)
+                    self._arrive(worker, fragment, now)
+                self._close(fragment, now, async_events)
         return async_events
 
     def _plan(
-        self, time_s: float, kind: str, worker: int = 0, part: int = 0, number: int = 0
+        self, time_s: float, kind: str, worker: int = 0, fragment: int = 0, number: int = 0
     ) -> None:
-        heapq.heappush(self._ahead, [time_s, self._planned, kind, worker, part, number])
+        heapq.heappush(self._ahead, [time_s, self._planned, kind, worker, fragment, number])
         self._planned += 1
 
     def _start(self, worker: int, now: float) -> None:
@@ -145,70 +145,78 @@ class SiteQueue:
     def _exchange(
         self, worker: int, now: float, first: int, async_events: list[AsyncEvent]
     ) -> None:
-        """Take closed rounds and contribute to the next ones, from part `first` on. Then train on,
-        unless the worker must wait."""
-        for part in range(first, len(self._open)):
-            self._take(worker, part, now, async_events)
-            turn, ready_s = self._turns[worker][part], self._ready_s[part]
-            is_open = self._rounds[worker][part] == self._open[part]
+        """Take closed rounds and contribute to the next ones, from fragment `first` on. Then train
+        on, unless the worker must wait."""
+        for fragment in range(first, len(self._open)):
+            self._take(worker, fragment, now, async_events)
+            turn, ready_s = self._turns[worker][fragment], self._ready_s[fragment]
+            is_open = self._rounds[worker][fragment] == self._open[fragment]
             others_are_ready = is_open and ready_s != NEVER and ready_s <= now
             if turn.is_due(self._period, others_are_ready):
-                self._send(worker, part, now, async_events)
+                self._send(worker, fragment, now, async_events)
             if turn.must_wait(self._over.delay):
-                self._blocked[worker], self._blocked_s[worker] = part, now
-                if closed_s := self._closed_s[worker][part]:
-                    self._plan(closed_s[0], "go on", worker, part)
+                self._blocked[worker], self._blocked_s[worker] = fragment, now
+                if closed_s := self._closed_s[worker][fragment]:
+                    self._plan(closed_s[0], "go on", worker, fragment)
                 return
         self._plan(now, "start", worker)
 
-    def _send(self, worker: int, part: int, now: float, async_events: list[AsyncEvent]) -> None:
-        turn, number = self._turns[worker][part], self._rounds[worker][part]
+    def _send(self, worker: int, fragment: int, now: float, async_events: list[AsyncEvent]) -> None:
+        turn, number = self._turns[worker][fragment], self._rounds[worker][fragment]
         turn.steps, turn.is_sent = 0, True
-        async_events.append(AsyncEvent("send", worker, part, self._started / self._n, number))
+        async_events.append(AsyncEvent("send", worker, fragment, self._started / self._n, number))
         began = max(now, self._sends_until_s[worker])
-        there = self._sends_until_s[worker] = began + self._line_s(worker, self._sizes[part])
-        if number == self._open[part]:
-            self._coming[part] += 1
-        self._plan(there, "arrive", worker, part, number)
+        there = self._sends_until_s[worker] = began + self._link_s(worker, self._sizes[fragment])
+        if number == self._open[fragment]:
+            self._coming[fragment] += 1
+        self._plan(there, "arrive", worker, fragment, number)
         self._draw(worker, "exchange", began, there, hidden=True)
 
-    def _arrive(self, worker: int, part: int, now: float) -> None:
-        there = self._there[part]
+    def _arrive(self, worker: int, fragment: int, now: float) -> None:
+        there = self._there[fragment]
         there.append(worker)
-        self._coming[part] -= 1
+        self._coming[fragment] -= 1
         if len(there) == self._over.quorum:
-            since = self._ready_s[part] = now + self._late_s
+            since = self._ready_s[fragment] = now + self._late_s
             for wait_s in (self._over.wait_s(0), self._over.wait_s(1)):
-                self._plan(since + wait_s, "look", 0, part, self._open[part])
+                self._plan(since + wait_s, "look", 0, fragment, self._open[fragment])
 
-    def _close(self, part: int, now: float, async_events: list[AsyncEvent]) -> None:
-        """Close the open round of a part, if it is complete, and let all workers read it."""
-        ready_s, there, number = self._ready_s[part], {*self._there[part]}, self._open[part]
-        if ready_s == NEVER or now < ready_s + self._over.wait_s(self._coming[part]):
+    def _close(self, fragment: int, now: float, async_events: list[AsyncEvent]) -> None:
+        """Close the open round of a fragment, if it is complete, and let all workers read it."""
+        ready_s, there, number = (
+            self._ready_s[fragment],
+            {*self._there[fragment]},
+            self._open[fragment],
+        )
+        if ready_s == NEVER or now < ready_s + self._over.wait_s(self._coming[fragment]):
             return
         for worker in sorted(there):
-            async_events.append(AsyncEvent("count", worker, part, self._started / self._n, number))
+            async_events.append(
+                AsyncEvent("count", worker, fragment, self._started / self._n, number)
+            )
         self._counted += len(there)
         for worker in range(self._n):
             others = len(there) - (worker in there)
             began = max(now + self._late_s, self._reads_until_s[worker])
-            end = began + self._line_s(worker, others * self._sizes[part])
+            end = began + self._link_s(worker, others * self._sizes[fragment])
             self._reads_until_s[worker] = end
-            self._closed_s[worker][part].append(end)
-            if self._blocked[worker] == part and len(self._closed_s[worker][part]) == 1:
-                self._plan(end, "go on", worker, part)
-        self._open[part] += 1
-        self._coming[part], self._there[part], self._ready_s[part] = 0, [], NEVER
+            self._closed_s[worker][fragment].append(end)
+            if self._blocked[worker] == fragment and len(self._closed_s[worker][fragment]) == 1:
+                self._plan(end, "go on", worker, fragment)
+        self._open[fragment] += 1
+        self._coming[fragment], self._there[fragment], self._ready_s[fragment] = 0, [], NEVER
 
-    def _take(self, worker: int, part: int, now: float, async_events: list[AsyncEvent]) -> None:
+    def _take(self, worker: int, fragment: int, now: float, async_events: list[AsyncEvent]) -> None:
         """Take the rounds that a worker has read."""
-        closed_s = self._closed_s[worker][part]
+        closed_s = self._closed_s[worker][fragment]
         while closed_s and closed_s[0] <= now:
             closed_s.pop(0)
-            number = self._rounds[worker][part]
-            async_events.append(AsyncEvent("take", worker, part, self._started / self._n, number))
-            self._rounds[worker][part] += 1
-            self._turns[worker][part].is_sent = False
+            number = self._rounds[worker][fragment]
+            async_events.append(
+                AsyncEvent("take", worker, fragment, self._started / self._n, number)
+            )
+            self._rounds[worker][fragment] += 1
+            self._turns[worker][fragment].is_sent = False
 
     def _draw(self, worker: int, kind: str, start: float, end: float, hidden: bool = False) -> None:
         step = self._of_each[worker]

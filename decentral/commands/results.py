@@ -55,7 +55,7 @@ def connectivity(
 
     find_user_code()
     line = tool.connectivity(directories, workers=workers, points=points, match=match, data=data)
-    print_result(as_json, line.json(), tool.line_table(line))
+    print_result(as_json, line.json(), tool.interpolation_table(line))
 
 
 @app.command(epilog="Example: decentral report runs --baseline parallel_sgd")

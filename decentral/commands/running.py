@@ -124,7 +124,7 @@ def launch(
     on_worker_failure: Annotated[
         str,
         Option(
-            help="If a worker is lost, start another in its place (replace), go on without it"
+            help="If a worker fails, start another in its place (replace), go on without it"
             " (shrink), or stop."
         ),
     ] = "replace",
@@ -153,9 +153,9 @@ def launch(
         Option(help="Directory of a run to continue. What you leave out stays as it was."),
     ] = None,
 ) -> None:
-    """Run a training loop of your own on workers that may be lost and replaced.
+    """Run a training loop of your own on workers that may fail and be replaced.
 
-    docs/wrapper.md shows how to write it.
+    docs/launch.md shows how to write it.
     """
     options = {k: v for k, v in locals().items() if k not in ("context", "words", "out", "resume")}
     if resume is not None and out is not None:

@@ -72,7 +72,7 @@ class LoseFault(_Window):
 
     kind: Literal["lose"]
     probability: Probability
-    """How likely a loss is."""
+    """How likely it is that a message is lost."""
     of: Literal["exchanges", "messages"] = "exchanges"
     """Lose both messages of two neighbours together, or each message by itself."""
 

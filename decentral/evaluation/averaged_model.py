@@ -45,7 +45,7 @@ def averaged_metrics(
 ) -> dict[str, float]:
     """The columns of a record for the averaged model, x [D] and buffers [B].
 
-    On the test set `eval_loss`, and `eval_accuracy` and so on for the task's `figures`. On the
+    On the test set `eval_loss`, and `eval_accuracy` and so on for the task's `metrics`. On the
     held-out samples `validation_loss` and so on. Columns are missing if the task has no such set.
     """
     task, held_out, columns = experiment.task, experiment.validation, {}
@@ -61,7 +61,7 @@ def averaged_metrics(
 def evaluate(
     model: FlatModel, task: Task, x: Tensor, buffers: Tensor, held_out: Tensor | None = None
 ) -> dict[str, float]:
-    """The mean `loss` and the task's `figures` of a model, x [D] and buffers [B], on the test set,
+    """The mean `loss` and the task's `metrics` of a model, x [D] and buffers [B], on the test set,
     or on the training samples `held_out` [v]."""
     data = task.test if held_out is None else task.train
     assert data is not None, "without a test set, there are samples `held_out`"
@@ -80,7 +80,7 @@ def means(
     x: Tensor,
     buffers: Tensor,
 ) -> Tensor:
-    """The means of the loss or figures with these names, for each of m models: float64 [names, m].
+    """The means of the loss or metrics with these names, for each of m models: float64 [names, m].
 
     samples: the same for all models, [s], or those of each model, [m, s].
     """
@@ -100,7 +100,7 @@ def means(
                 if not is_shared:
                     batch = model.cast(fetch(data, indices[rows.cpu()]))
                 own = x[rows], buffers[rows]
-                values, weights = _figures(model, task, names, *own, batch, is_shared)
+                values, weights = _metrics(model, task, names, *own, batch, is_shared)
                 sums[0, :, rows] += torch.where(weights > 0, values * weights, 0)
                 sums[1, :, rows] += weights
     finally:
@@ -108,7 +108,7 @@ def means(
     return (sums[0] / sums[1]).cpu()
 
 
-def _figures(
+def _metrics(
     model: FlatModel,
     task: Task,
     names: Sequence[str],

@@ -62,13 +62,13 @@ class Diagnostics:
 
     def measure(self, step: int, x: Tensor, buffers: Tensor) -> dict[str, float]:
         """The columns for the model x [D] with buffers [B], after `step` steps."""
-        device, config, figures = self._model.device, self._config, {}
+        device, config, metrics = self._model.device, self._config, {}
         x, buffers = x.to(self._model.dtype), buffers.to(self._model.dtype)
         with forked_generators(device):
             if config.gradient_norms is not None:
                 gradients = self._gradients(step, x, buffers, config.gradient_norms.batches)
                 norms = gradient_norms(gradients)._asdict()
-                figures |= {f"gradient_square_{name}": value for name, value in norms.items()}
+                metrics |= {f"gradient_square_{name}": value for name, value in norms.items()}
             objective = Objective(self._model, self._task, buffers, self._sample)
 
             def product(v: Tensor) -> Tensor:
@@ -76,15 +76,15 @@ class Diagnostics:
 
             if config.sharpness is not None:
                 start = normal(hash64(_START, self._seed, step), len(x), x.dtype).to(device)
-                figures["sharpness"] = top_eigenvalue(product, start, config.sharpness.tolerance)
+                metrics["sharpness"] = top_eigenvalue(product, start, config.sharpness.tolerance)
             if config.trace is not None:
                 vectors = (
                     signs(hash64(_SIGNS, self._seed, step, number), len(x), x.dtype).to(device)
                     for number in range(config.trace.vectors)
                 )
                 trace, error = hutchinson(product, vectors)
-                figures |= {"hessian_trace": trace, "hessian_trace_error": error}
-        return figures
+                metrics |= {"hessian_trace": trace, "hessian_trace_error": error}
+        return metrics
 
     def _gradients(self, step: int, x: Tensor, buffers: Tensor, m: int) -> Iterator[Tensor]:
         """m stochastic gradients [D] at x, each the mean over one batch of every worker."""

@@ -21,7 +21,7 @@ PASS = 512  # samples in a pass, at most: this limits the memory for activations
 _STREAM = int.from_bytes(b"sampled", "little")
 
 
-class Part(NamedTuple):
+class WeightedSamples(NamedTuple):
     """Samples for one pass, int64 [m], and the weight of their mean loss in the objective."""
 
     samples: Tensor
@@ -35,7 +35,7 @@ class Objective:
     model: FlatModel
     task: Task
     buffers: Tensor
-    parts: Sequence[Part]
+    parts: Sequence[WeightedSamples]
 
     def gradient(self, x: Tensor) -> Tensor:
         total = torch.zeros_like(x)
@@ -80,7 +80,7 @@ class Objective:
                 view += part
 
 
-def fixed_sample(shards: Sequence[Tensor], per_worker: int, seed: int) -> list[Part]:
+def fixed_sample(shards: Sequence[Tensor], per_worker: int, seed: int) -> list[WeightedSamples]:
     """At most `per_worker` samples of each worker, drawn without replacement; always the same.
     Every worker has the weight 1/n, so F is the mean of the workers' losses."""
     by_count: dict[int, list[Tensor]] = {}
@@ -97,6 +97,8 @@ def fixed_sample(shards: Sequence[Tensor], per_worker: int, seed: int) -> list[P
     ]
 
 
-def split(samples: Tensor, weight: float = 1.0) -> list[Part]:
+def split(samples: Tensor, weight: float = 1.0) -> list[WeightedSamples]:
     """Samples [m] of equal weight, which add up to `weight`, in parts that fit a pass."""
-    return [Part(some, weight * len(some) / len(samples)) for some in samples.split(PASS)]
+    return [
+        WeightedSamples(some, weight * len(some) / len(samples)) for some in samples.split(PASS)
+    ]

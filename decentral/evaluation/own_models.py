@@ -33,23 +33,23 @@ def own_metrics(
     names = ["loss", *task.all_metrics]
     every = math.ceil(length(task.test) / samples_of_worker(experiment.config))
     found = evaluate_workers(model, task, x, buffers, workers, every)
-    figures: dict[str, list[float]] = {"workers": [*workers]}
-    figures |= {f"eval_{name}": row for name, row in zip(names, found.tolist(), strict=True)}
+    metrics: dict[str, list[float]] = {"workers": [*workers]}
+    metrics |= {f"eval_{name}": row for name, row in zip(names, found.tolist(), strict=True)}
     if experiment.own_test is not None:
         parts = [experiment.own_test[worker] for worker in workers]
         found = _on_their_own(model, task, names, parts, x, buffers)
-        figures |= {f"own_{name}": row for name, row in zip(names, found.tolist(), strict=True)}
-    return figures
+        metrics |= {f"own_{name}": row for name, row in zip(names, found.tolist(), strict=True)}
+    return metrics
 
 
-def columns(figures: Mapping[str, Sequence[float]]) -> dict[str, float]:
+def columns(metrics: Mapping[str, Sequence[float]]) -> dict[str, float]:
     """The columns of a record: the mean over workers, and the worst worker. Of the losses only if
     there is nothing else."""
-    names = [name for name in figures if name != "workers"]
+    names = [name for name in metrics if name != "workers"]
     names = [name for name in names if not name.endswith("_loss")] or names
     made = {}
     for name in names:
-        values = figures[name]
+        values = metrics[name]
         worst = min(values) if higher_is_better(name) else max(values)
         made |= {f"{name}_workers": math.fsum(values) / len(values), f"{name}_worst": worst}
     return made
@@ -63,8 +63,8 @@ def evaluate_workers(
     workers: Sequence[int],
     every: int = 1,
 ) -> Tensor:
-    """The loss and the task's `figures`, such as accuracy, of each of m workers' own models, x
-    [m, D] and buffers [m, B], on the test set: float64 [1 + figures, m].
+    """The loss and the task's `metrics`, such as accuracy, of each of m workers' own models, x
+    [m, D] and buffers [m, B], on the test set: float64 [1 + metrics, m].
 
     Each worker takes only one sample in `every`. Worker i begins with sample i mod `every`, so that
     different workers use different samples.

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 STOPPING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 LONG_S = 5.0  # an evaluation that takes longer gets a line
 PLAIN_LINES = 20  # about this many lines for a run if the output is not a terminal
-FIGURES = {
+METRIC_FORMATS = {
     "loss": "loss {}",
     "consensus_distance": "consensus {}",
     "eval_loss": "eval loss {}",
@@ -112,7 +112,7 @@ class Bars(Progress):
             super().stop()
 
 
-class Line(Watcher):
+class RunDisplay(Watcher):
     """Shows a run by a bar on a terminal, and by lines of text elsewhere. The `name` of the run is
     at the beginning of each."""
 
@@ -141,7 +141,7 @@ class Line(Watcher):
         self._update(completed=step)
         if record is None:
             return
-        self._update(description="  ".join(_figures(record)[:2]))
+        self._update(description="  ".join(_metrics(record)[:2]))
         if "eval_loss" in record or (self._bars.disable and step >= self._next_line):
             self.say(record_line(record, self._steps))
             self._next_line = step + max(1, self._steps // PLAIN_LINES)
@@ -156,7 +156,7 @@ class Line(Watcher):
         self._bars.update(self._bar, **shown)
 
 
-class Terminal(Line):
+class Terminal(RunDisplay):
     """Shows a run on the console, and stops it when a signal of STOPPING arrives inside `with`.
 
     Before the first step such a signal raises KeyboardInterrupt, and so does a second Ctrl-C later.
@@ -267,15 +267,15 @@ def say(console: Console, line: str) -> None:
 def record_line(record: "Record", steps: int) -> str:
     """A record as one line of text."""
     step = f"step {record['step']:>{len(str(steps))}}/{steps}"
-    return "  ".join([step, *_figures(record)])
+    return "  ".join([step, *_metrics(record)])
 
 
-def _figures(record: "Record") -> list[str]:
+def _metrics(record: "Record") -> list[str]:
     # Records have null in place of numbers that are not finite.
     numbers = {name: "nan" if value is None else f"{value:.4f}" for name, value in record.items()}
     if "sim_time_s" not in record:  # of `launch`, where users choose what to log
         return [f"{name} {number}" for name, number in numbers.items() if name not in OF_LAUNCH]
-    known = [text.format(numbers[name]) for name, text in FIGURES.items() if name in numbers]
+    known = [text.format(numbers[name]) for name, text in METRIC_FORMATS.items() if name in numbers]
     return known + [f"{title} {numbers[name]}" for name, title in own_metrics(record).items()]
 
 
@@ -288,7 +288,7 @@ def own_metrics(record: "Record") -> dict[str, str]:
     return {
         name: name.removeprefix("eval_").replace("_", " ")
         for name in record
-        if name.startswith("eval_") and name not in FIGURES and not is_of_workers(name)
+        if name.startswith("eval_") and name not in METRIC_FORMATS and not is_of_workers(name)
     }
 
 

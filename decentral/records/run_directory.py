@@ -7,7 +7,7 @@
 | `split.npz` | which training samples each worker has | at the start |
 | `code/` | the user's own code that the config names | at the start |
 | `metrics.jsonl` | a record on each line | during the run, line by line |
-| `workers.jsonl` | the figures of each worker, a line for each evaluation | during the run |
+| `workers.jsonl` | the metrics of each worker, a line for each evaluation | during the run |
 | `model.pt` | state_dict of the averaged model | at the end |
 | `timeline.json` | what each worker did when, if the config asks for it | at the end |
 | `summary.json` | status, last record, failures, versions | at the end, after an error too |
@@ -60,7 +60,7 @@ DISK_FULL = (errno.ENOSPC, errno.EDQUOT)
 MOST_BYTES = 2**24  # of a small file, such as summary.json
 MOST_METRICS = 2**29  # bytes of metrics.jsonl: two million records
 LONGEST_LINE = 2**16
-LONGEST_EVALUATION = 2**25  # a line of workers.jsonl: a million figures
+LONGEST_EVALUATION = 2**25  # a line of workers.jsonl: a million metrics
 NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP)  # the file system has no locks
 
 log = logging.getLogger(__name__)
@@ -321,7 +321,7 @@ class RunDirectory:
             write_atomically(path, text.encode())
 
     def append(self, record: Record, own: Mapping[str, Any] | None = None) -> None:
-        """Write a line of metrics.jsonl, and one of workers.jsonl if there are figures of each
+        """Write a line of metrics.jsonl, and one of workers.jsonl if there are metrics of each
         worker. If the disk is full, `say` is told once. The lines are written later, when there is
         room."""
         self._metrics.add(record)
@@ -396,8 +396,8 @@ def read(metrics: Path) -> list[dict[str, Any]]:
 
 
 def read_workers(run: Path) -> list[dict[str, Any]]:
-    """The figures of each worker, a row for each evaluation: `step`, `workers`, and a list for each
-    figure, with None where it was not finite. Invalid lines are skipped. Raises OSError if the file
+    """The metrics of each worker, a row for each evaluation: `step`, `workers`, and a list for each
+    metric, with None where it was not finite. Invalid lines are skipped. Raises OSError if the file
     cannot be read."""
     try:
         with open_file(run / "workers.jsonl", MOST_METRICS) as file:

@@ -24,7 +24,7 @@ def summary_of(
     failures: Sequence[dict[str, Any]],
 ) -> dict[str, Any]:
     """status: done, stopped or failed. parameters: numbers that the model learns. final: the last
-    record. failures: see Crew."""
+    record. failures: see WorkerGroup."""
     return {
         "name": config.name,
         "status": status,

@@ -318,7 +318,7 @@ def _fits(state: dict[str, Any], other: dict[str, Any]) -> bool:
 def _has_events(queue: dict[str, Any], workers: range) -> bool:
     """Whether what an EventQueue or a SiteQueue has ahead are events of these workers."""
     kinds, numbers = ("start", "finish", "meet", "part"), [workers, workers]
-    if "open" in queue:  # a worker, a part of the model, and its round
+    if "open" in queue:  # a worker, a fragment of the model, and its round
         kinds = "start", "finish", "go on", "arrive", "look"
         numbers = [workers, range(len(queue["open"])), range(sys.maxsize)]
     return all(_is_event(event, kinds, numbers) for event in queue["ahead"])

@@ -1,10 +1,10 @@
 """Training at several sites that share nothing but storage, such as an S3 bucket.
 
 A site is a machine, or several that train one model together. Sites take outer steps together,
-round by round. They write what they have changed into the bucket, and read what the others have
-written. Nobody needs an address, and nobody waits for one that is missing.
+round by round. They write their pseudo-gradients into the bucket, and read those of the others.
+Nobody needs an address, and nobody waits for one that is missing.
 
-`files.py` has the files. `sync_thread.py` carries them in a thread, and closes rounds. `outer.py`
+`files.py` has the files. `sync_thread.py` uploads and downloads them, and closes rounds. `outer.py`
 is what a site does with them: its outer model, and how a round changes the model that trains.
 `decentral.wrap(..., over=URL)` connects a training loop to them: see wrapper/site.py.
 """

@@ -2,9 +2,9 @@
 
     run.json               the method, and the tensors of the model
     start                  the model that all sites start from
-    part-0/models/000010   the outer model of a part of the model before a round; only of some
+    part-0/models/000010   the outer model of fragment 0 before a round; only of some rounds
     part-0/0/000012/       a round, in a folder for each hundred of them
-        site_100_0_2.3_96  what a site has changed: its name, steps, tokens, loss, and the bytes
+        site_100_0_2.3_96  a site's pseudo-gradient, named by site, steps, tokens, loss and bytes
         site.comes         a site that is about to write that
         closed.json        who counts
 
@@ -31,18 +31,18 @@ from decentral.sites import SITE
 
 FORMAT = 1
 CLOSED, START, ABOUT, COMES = "closed.json", "start", "run.json", ".comes"
-CHANGE = re.compile(
+CONTRIBUTION = re.compile(
     rf"({SITE.pattern})_(\d{{1,15}})_(\d{{1,15}})_(nan|-?\d{{1,9}}\.\d{{1,6}})_(\d{{1,15}})"
 )
-REMOVABLE = re.compile(rf"{CHANGE.pattern}|{SITE.pattern}{re.escape(COMES)}")
+REMOVABLE = re.compile(rf"{CONTRIBUTION.pattern}|{SITE.pattern}{re.escape(COMES)}")
 HEADER = 10**6  # bytes that a file of tensors may have beside them
 MOST_JSON = 2**24  # bytes
 KEPT = 20  # rounds before the newest saved model that a slow site may still need
 CREDENTIALS = re.compile(r"://[^/@]*:[^@]*@|://.*\?")  # a password, or a query with a signature
 
 
-class Change(NamedTuple):
-    """What a site has contributed to a round. Its file has this in its name.
+class Contribution(NamedTuple):
+    """Describes the pseudo-gradient that a site has sent for a round. It is the name of its file.
 
     tokens: 0 if the loop does not tell them. loss: the mean over the steps, or NaN.
     """
@@ -58,24 +58,27 @@ class Change(NamedTuple):
         return f"{self.site}_{self.steps}_{self.tokens}_{self.loss:.4f}_{self.size}"
 
     @classmethod
-    def named(cls, name: object) -> "Change | None":
-        """The change whose file has this name, or None if it is no such name."""
-        match = CHANGE.fullmatch(name) if isinstance(name, str) else None
+    def named(cls, name: object) -> "Contribution | None":
+        """The contribution whose file has this name, or None if it is no such name."""
+        match = CONTRIBUTION.fullmatch(name) if isinstance(name, str) else None
         if match is None or int(match[2]) == 0:
             return None
         return cls(match[1], int(match[2]), int(match[3]), float(match[4]), int(match[5]))
 
 
 class Folder(NamedTuple):
-    """What there is of a round. coming: sites that are about to write their change."""
+    """Lists the files of a round. coming: sites that are about to write their pseudo-gradient."""
 
-    changes: list[Change]
+    contributions: list[Contribution]
     coming: set[str]
     is_closed: bool
 
 
 class Files:
-    """Those at a URL. Raises UserError if there is no way to them; `key` names the option."""
+    """Reads and writes the files of the run at a URL.
+
+    Raises UserError if they cannot be reached; `key` names the option.
+    """
 
     def __init__(self, url: str, key: str = "over"):
         if CREDENTIALS.search(url):  # messages and reports show the URL
@@ -131,44 +134,48 @@ class Files:
         return START in self._storage.files()
 
     def started(self, like: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """That model. It must have the names, shapes and dtypes of `like`."""
+        """Read the initial model. It must have the names, shapes and dtypes of `like`."""
         return self._tensors(START, like)
 
-    def look(self, part: int, number: int) -> Folder:
-        """What there is of a round."""
-        files = self._storage.files(_place(part, number))
-        changes = [c for c in map(Change.named, files) if c and files.get(c.name) == c.size]
+    def look(self, fragment: int, number: int) -> Folder:
+        """List the files of a round."""
+        files = self._storage.files(_place(fragment, number))
+        contributions = [
+            c for c in map(Contribution.named, files) if c and files.get(c.name) == c.size
+        ]
         coming = {name.removesuffix(COMES) for name in files if name.endswith(COMES)}
-        return Folder(sorted(changes), coming, CLOSED in files)
+        return Folder(sorted(contributions), coming, CLOSED in files)
 
-    def announce(self, part: int, number: int, site: str) -> None:
-        self._storage.create(f"{_place(part, number)}/{site}{COMES}", b"")
+    def announce(self, fragment: int, number: int, site: str) -> None:
+        self._storage.create(f"{_place(fragment, number)}/{site}{COMES}", b"")
 
-    def write(self, part: int, number: int, change: Change, message: bytes) -> None:
-        self._storage.create(f"{_place(part, number)}/{change.name}", message)
+    def write(self, fragment: int, number: int, contribution: Contribution, message: bytes) -> None:
+        self._storage.create(f"{_place(fragment, number)}/{contribution.name}", message)
 
-    def read(self, part: int, number: int, change: Change) -> bytes:
-        return self._storage.read(f"{_place(part, number)}/{change.name}", most=change.size)
+    def read(self, fragment: int, number: int, contribution: Contribution) -> bytes:
+        return self._storage.read(
+            f"{_place(fragment, number)}/{contribution.name}", most=contribution.size
+        )
 
-    def close(self, part: int, number: int, changes: list[Change]) -> bool:
-        """Let these count, unless another site has closed the round already."""
-        names = json.dumps([change.name for change in changes], indent=1)
-        return self._storage.create(f"{_place(part, number)}/{CLOSED}", names.encode())
+    def close(self, fragment: int, number: int, contributions: list[Contribution]) -> bool:
+        """Let these contributions count, unless another site has closed the round already."""
+        names = json.dumps([each.name for each in contributions], indent=1)
+        return self._storage.create(f"{_place(fragment, number)}/{CLOSED}", names.encode())
 
-    def closed(self, part: int, number: int) -> list[Change]:
-        """Who counts in a closed round. Their changes may have been removed since."""
-        names = self._json(f"{_place(part, number)}/{CLOSED}")
-        found = map(Change.named, names if isinstance(names, list) else [])
-        return sorted({change.name: change for change in found if change}.values())
+    def closed(self, fragment: int, number: int) -> list[Contribution]:
+        """Who counts in a closed round. Their pseudo-gradients may have been removed since."""
+        names = self._json(f"{_place(fragment, number)}/{CLOSED}")
+        found = map(Contribution.named, names if isinstance(names, list) else [])
+        return sorted({each.name: each for each in found if each}.values())
 
-    def save(self, part: int, number: int, state: dict[str, Tensor]) -> None:
+    def save(self, fragment: int, number: int, state: dict[str, Tensor]) -> None:
         """Write the outer model before a round, and remove what nobody needs now: older models, and
-        the changes of old rounds."""
-        self._storage.create(_model(part, number), save_tensors(state))
-        models = [_model(part, n) for n in self._models(part) if n < number - KEPT]
+        the pseudo-gradients of old rounds."""
+        self._storage.create(_model(fragment, number), save_tensors(state))
+        models = [_model(fragment, n) for n in self._models(fragment) if n < number - KEPT]
         self._storage.remove_files(models)
         old = []
-        for place in (_place(part, n) for n in range(number - KEPT - 1, -1, -1)):
+        for place in (_place(fragment, n) for n in range(number - KEPT - 1, -1, -1)):
             names = [f"{place}/{n}" for n in self._storage.files(place) if REMOVABLE.fullmatch(n)]
             if not names:  # nor are there any in earlier rounds
                 break
@@ -176,18 +183,18 @@ class Files:
         for names in reversed(old):  # the oldest first: this may be killed in between
             self._storage.remove_files(names)
 
-    def newest(self, part: int) -> int | None:
+    def newest(self, fragment: int) -> int | None:
         """The newest round with an outer model; None: only the start has one."""
-        return max(self._models(part), default=None)
+        return max(self._models(fragment), default=None)
 
-    def saved(self, part: int, number: int, like: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    def saved(self, fragment: int, number: int, like: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """The state that `save` has written. It must have the names, shapes and dtypes of
         `like`."""
-        return self._tensors(_model(part, number), like)
+        return self._tensors(_model(fragment, number), like)
 
-    def _models(self, part: int) -> list[int]:
+    def _models(self, fragment: int) -> list[int]:
         """The rounds with an outer model."""
-        return [int(n) for n in self._storage.files(f"part-{part}/models") if n.isdecimal()]
+        return [int(n) for n in self._storage.files(f"part-{fragment}/models") if n.isdecimal()]
 
     def _tensors(self, name: str, like: Mapping[str, Tensor]) -> dict[str, Tensor]:
         size = sum(tensor.nbytes for tensor in like.values())
@@ -212,10 +219,10 @@ def _kinds(tensors: Mapping[str, Tensor]) -> dict[str, object]:
     return {name: (tensor.shape, tensor.dtype) for name, tensor in tensors.items()}
 
 
-def _place(part: int, number: int) -> str:
+def _place(fragment: int, number: int) -> str:
     """If this folder is empty, s3fs also lists the one above. So that must stay small."""
-    return f"part-{part}/{number // 100}/{number:06}"
+    return f"part-{fragment}/{number // 100}/{number:06}"
 
 
-def _model(part: int, number: int) -> str:
-    return f"part-{part}/models/{number:06}"
+def _model(fragment: int, number: int) -> str:
+    return f"part-{fragment}/models/{number:06}"

@@ -1,16 +1,16 @@
 """What sites do in a round: the outer model, and how it changes the models that train.
 
 theta is the model that trains at a site, phi the outer model, which is the same at all sites. For
-each part of the model:
+each fragment of the model, with the pseudo-gradient d and the error feedback e:
 
-    d     <- phi - theta + e,  e <- d - Q(d)          when the part is due, or the others are ready
-    phi'  <- outer step with the gradient sum_j w_j Q(d_j) / sum_j w_j         when the round closes
+    d     <- phi - theta + e,  e <- d - Q(d)    when the fragment is due, or the others are ready
+    phi'  <- outer step with the gradient sum_j w_j Q(d_j) / sum_j w_j      when the round closes
     theta <- theta + phi' - reference
 
-Q is a code with few bits. The weights w_j are tokens^2 / steps, or the steps if a site does not
-tell its tokens. The reference is theta as it was when it was sent, so that what was trained since
-then is kept. If the change came too late to count, the reference is the old phi: nothing is lost,
-and the next round gets it.
+Q is a codec, which quantizes or sparsifies. The weights w_j are tokens^2 / steps, or the steps if a
+site does not tell its tokens. The reference is theta as it was when it was sent, so that what was
+trained since then is kept. If the pseudo-gradient came too late to count, the reference is the old
+phi: nothing is lost, and the next round gets it.
 
 A round is short if no site has trained for a whole period, as when a site ends. Then phi' is the
 plain average: a full step along the momentum would go too far, and no later round might correct it.
@@ -30,7 +30,7 @@ from decentral.algorithms import Algorithm
 from decentral.algorithms.outer import diloco
 from decentral.algorithms.outer_steps import OuterSteps
 from decentral.network.comm import is_finite
-from decentral.sites.files import Change
+from decentral.sites.files import Contribution
 from decentral.training.clipping import Clipping
 from decentral.training.flat_model import Layout
 from decentral.training.interfaces import Compressor, Outer
@@ -39,8 +39,8 @@ from decentral.training.interfaces import Compressor, Outer
 class Plan(NamedTuple):
     """A method with outer steps, as sites take them.
 
-    places: of the parts in the flat model, one for each fragment.
-    decay: of what the code has lost. keep: the share of theta that stays in an outer step.
+    places: where each fragment is in the flat model.
+    decay: of the error feedback. keep: the share of theta that stays in an outer step.
     """
 
     outer: Outer
@@ -52,7 +52,7 @@ class Plan(NamedTuple):
     clips: Clipping | None = None
 
     def turns(self) -> list["Turn"]:
-        """Those of each part, at the start."""
+        """The turn of each fragment at the start of a run."""
         every = self.period // len(self.places)
         return [Turn(self.period - (n + 1) * every) for n in range(len(self.places))]
 
@@ -66,15 +66,15 @@ def plan_of(algorithm: Algorithm, layout: Layout, model: nn.Module) -> Plan:
     assert period is not None, "checked before"
     sizes = layout.sizes(0, layout.size)
     if isinstance(rule, OuterSteps):
-        places = parts_of(sizes, rule.fragments)
+        places = cut_between_tensors(sizes, rule.fragments)
         return Plan(rule.outer, period, places, rule.keep, rule.wire, rule.decay, clips)
     outer = (algorithm.outer or diloco(lr=1.0, momentum=0.0)).for_model(model)
-    return Plan(outer, period, parts_of(sizes, 1), clips=clips)
+    return Plan(outer, period, cut_between_tensors(sizes, 1), clips=clips)
 
 
 @dataclass
 class Turn:
-    """When a site sends a part of the model, and when it waits for the round.
+    """When a site sends a fragment of the model, and when it waits for the round.
 
     steps: since it was last sent.
     """
@@ -90,9 +90,9 @@ class Turn:
 
 
 class OuterModel:
-    """A part of the outer model, the same at all sites. All tensors are flat, [M], on the CPU.
+    """A fragment of the outer model, the same at all sites. All tensors are flat, [M], on the CPU.
 
-    message_size: the bytes of a change.
+    message_size: the bytes of an encoded pseudo-gradient.
     """
 
     def __init__(self, plan: Plan, place: slice, x: Tensor):
@@ -104,30 +104,32 @@ class OuterModel:
     def phi(self) -> Tensor:
         return self.state["outer_model"]
 
-    def step(self, number: int, changes: Sequence[Change], messages: Sequence[Tensor]) -> None:
-        """Take the outer step of the round `number`. Changes that are not finite or have a wrong
-        size do not count."""
+    def step(
+        self, number: int, contributions: Sequence[Contribution], messages: Sequence[Tensor]
+    ) -> None:
+        """Take the outer step of the round `number`. Pseudo-gradients that are not finite or have
+        a wrong size do not count."""
         total, weight = torch.zeros_like(self.phi), 0.0
-        for each, value in self._sound(changes, messages):
+        for each, value in self._sound(contributions, messages):
             total.add_(value, alpha=each)
             weight += each
         if not weight:
             return
         new = self.phi - total / weight
         # Fragments have their first turn early, but there is no momentum yet.
-        if number > 0 and max(change.steps for change in changes) < self._plan.period:
+        if number > 0 and max(each.steps for each in contributions) < self._plan.period:
             self.phi.copy_(new)
         else:
             self._plan.outer.step(new, self.state, 1.0)
 
     def _sound(
-        self, changes: Sequence[Change], messages: Sequence[Tensor]
+        self, contributions: Sequence[Contribution], messages: Sequence[Tensor]
     ) -> Iterator[tuple[float, Tensor]]:
-        """The weights and values of changes that count."""
+        """The weights and values of the pseudo-gradients that count."""
         clips, values = self._plan.clips, map(self._decoded, messages)
         found = (
             (weight, value)
-            for weight, value in zip(weights_of(changes), values, strict=True)
+            for weight, value in zip(weights_of(contributions), values, strict=True)
             if value is not None and is_finite(value)
         )
         if clips is None:
@@ -139,7 +141,7 @@ class OuterModel:
         yield from ((weight, value) for weight, value in together if is_finite(value))
 
     def _decoded(self, message: Tensor) -> Tensor | None:
-        """The change in a message, or None if it is no such message."""
+        """The pseudo-gradient in a message, or None if it is no such message."""
         if len(message) != self.message_size:
             return None
         if self._plan.wire is None:
@@ -150,50 +152,50 @@ class OuterModel:
             return None
 
 
-def weights_of(changes: Sequence[Change]) -> list[float]:
-    """How much each change counts: more for more data, and for larger batches.
+def weights_of(contributions: Sequence[Contribution]) -> list[float]:
+    """How much each contribution counts: more for more data, and for larger batches.
 
     The largest is 1, so that sums do not overflow.
     """
-    by_tokens = all(change.tokens for change in changes)
-    weights = [c.tokens**2 / c.steps if by_tokens else c.steps for c in changes]
+    by_tokens = all(each.tokens for each in contributions)
+    weights = [c.tokens**2 / c.steps if by_tokens else c.steps for c in contributions]
     largest = max(weights, default=1)
     return [weight / largest for weight in weights]
 
 
-class OwnPart:
-    """What a site remembers of a part: theta as it was sent, and what the code has lost."""
+class OwnFragment:
+    """What a site remembers of a fragment: theta as it was sent, and the error feedback."""
 
     def __init__(self, plan: Plan, phi: Tensor):
         self._plan = plan
-        self.unsent = torch.zeros_like(phi) if plan.wire is not None else None
-        self.sent: tuple[Tensor, Tensor | None] | None = None  # theta, and `unsent` after it
+        self.error = torch.zeros_like(phi) if plan.wire is not None else None
+        self.sent: tuple[Tensor, Tensor | None] | None = None  # theta, and `error` after it
 
-    def change(self, theta: Tensor, phi: Tensor, key: Tensor) -> Tensor | None:
-        """The message, uint8 [B], with what theta has changed; None if that is not finite.
+    def encode(self, theta: Tensor, phi: Tensor, key: Tensor) -> Tensor | None:
+        """The message, uint8 [B], with the pseudo-gradient of theta; None if that is not finite.
 
-        key: random bits for the code.
+        key: random bits for the codec.
         """
-        plan, change = self._plan, phi - theta
-        if not is_finite(change):
+        plan, gradient = self._plan, phi - theta
+        if not is_finite(gradient):
             return None
-        if plan.wire is None or self.unsent is None:
+        if plan.wire is None or self.error is None:
             self.sent = theta.clone(), None
-            return change.view(torch.uint8)
-        change.add_(self.unsent, alpha=plan.decay)
-        message = plan.wire.encode(change, key)
-        self.sent = theta.clone(), change - plan.wire.decode(message, change)
+            return gradient.view(torch.uint8)
+        gradient.add_(self.error, alpha=plan.decay)
+        message = plan.wire.encode(gradient, key)
+        self.sent = theta.clone(), gradient - plan.wire.decode(message, gradient)
         return message
 
     def follow(self, theta: Tensor, old: Tensor, new: Tensor, counts: bool) -> Tensor:
         """What becomes of theta when a round has turned the outer model `old` into `new`.
 
-        counts: whether this site's change is in it.
+        counts: whether this site's pseudo-gradient is in it.
         """
         reference, sent, self.sent = old, self.sent, None
         if counts and sent is not None:
-            reference, unsent = sent
-            self.unsent = unsent if unsent is not None else self.unsent
+            reference, error = sent
+            self.error = error if error is not None else self.error
         if not is_finite(theta):
             return new.clone()
         return torch.lerp(new + (theta - reference), theta, self._plan.keep)
@@ -201,8 +203,8 @@ class OwnPart:
     def restart(self) -> None:
         """Forget all, because the site takes over the outer model."""
         self.sent = None
-        if self.unsent is not None:
-            self.unsent.zero_()
+        if self.error is not None:
+            self.error.zero_()
 
 
 def message_size(plan: Plan, phi: Tensor) -> int:
@@ -212,12 +214,12 @@ def message_size(plan: Plan, phi: Tensor) -> int:
     return plan.wire.encode(phi, torch.zeros((), dtype=torch.int64)).numel()
 
 
-def parts_of(sizes: Sequence[int], fragments: int) -> list[slice]:
-    """Cuts a flat model into fragments of about the same size, between tensors of these sizes."""
-    total, place, parts, begin = sum(sizes), 0, [], 0
+def cut_between_tensors(sizes: Sequence[int], count: int) -> list[slice]:
+    """Cuts a flat model into `count` fragments of similar size, between tensors of these sizes."""
+    total, place, fragments, begin = sum(sizes), 0, [], 0
     for size in sizes:
         place += size
-        if place >= total * (len(parts) + 1) / fragments:
-            parts.append(slice(begin, place))
+        if place >= total * (len(fragments) + 1) / count:
+            fragments.append(slice(begin, place))
             begin = place
-    return parts
+    return fragments

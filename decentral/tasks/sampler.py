@@ -32,8 +32,8 @@ class Sampler:
     shards: each worker's samples, int64 [m_i].
     sampling: "shuffle" takes the shard in a new random order in every epoch; a batch may cross the
         end of an epoch. "replacement" draws each sample independently.
-    part: (r, s) if s processes share a worker. This one takes every s-th sample of a batch, from
-        number r on.
+    local_rank: (r, s) for local rank r of s processes that share a worker. It takes every s-th
+        sample of a batch, from number r on.
 
     Raises UserError if a worker has no samples.
     """
@@ -45,11 +45,11 @@ class Sampler:
         seed: int,
         sampling: Literal["shuffle", "replacement"],
         workers: Sequence[int],
-        part: tuple[int, int] = (0, 1),
+        local_rank: tuple[int, int] = (0, 1),
     ):
         self.sampling = sampling
         self.batch_size = batch_size
-        self._set_seeds(seed, workers, part)
+        self._set_seeds(seed, workers, local_rank)
         # Workers with shards of the same size are always at the same place in an epoch.
         rows: dict[int, list[int]] = {}
         for row, worker in enumerate(workers):
@@ -70,9 +70,10 @@ class Sampler:
         # By their number. A dictionary, because processes that read ahead get a pickled sampler.
         self._blocks: dict[int, Tensor] = {}
 
-    def _set_seeds(self, seed: int, workers: Sequence[int], part: tuple[int, int]) -> None:
-        self._part = part
-        own = (part[0],) if part[0] else ()  # the first process draws as if it were alone
+    def _set_seeds(self, seed: int, workers: Sequence[int], local_rank: tuple[int, int]) -> None:
+        self._local_rank = local_rank
+        # The first process draws as if it were alone.
+        own = (local_rank[0],) if local_rank[0] else ()
         self.workers = [*workers]
         self._seeds: list[int] = hash64(_DROPOUT, seed, torch.tensor(workers), *own).tolist()
         self._sample_seeds = hash64(_SAMPLES, seed, torch.tensor(workers), *own)
@@ -86,7 +87,7 @@ class Sampler:
         return hash64(self._sample_seeds, step)
 
     def indices(self, step: int) -> Tensor:
-        """Dataset indices of the batches of `step`, int64 [workers, batch]: this process's part."""
+        """This local rank's dataset indices in the batches of `step`, int64 [workers, batch]."""
         number, place = divmod(step, self._at_once)
         if number not in self._blocks:
             if len(self._blocks) == KEPT:
@@ -103,7 +104,7 @@ class Sampler:
         return self._own(drawn)
 
     def _own(self, drawn: Tensor) -> Tensor:
-        first, processes = self._part
+        first, processes = self._local_rank
         return drawn[..., first::processes]
 
 
@@ -111,9 +112,13 @@ class StreamSampler(Sampler):
     """The next samples of some `workers` in a Stream."""
 
     def __init__(
-        self, batch_size: int, seed: int, workers: Sequence[int], part: tuple[int, int] = (0, 1)
+        self,
+        batch_size: int,
+        seed: int,
+        workers: Sequence[int],
+        local_rank: tuple[int, int] = (0, 1),
     ):
-        self._set_seeds(seed, workers, part)
+        self._set_seeds(seed, workers, local_rank)
         self._first = torch.tensor(workers)[:, None] * MOST_SAMPLES + torch.arange(batch_size)
 
     def indices(self, step: int) -> Tensor:

@@ -84,9 +84,9 @@ class Task:
                     " _workers, and is not loss or accuracy, which a task has already; got"
                     f" {name!r}"
                 )
-        figures = {"loss": self.loss, **self.all_metrics}
-        self.take_model = frozenset(name for name in figures if _takes_model(figures[name]))
-        if len(self.take_model) < len(figures):
+        metrics = {"loss": self.loss, **self.all_metrics}
+        self.take_model = frozenset(name for name in metrics if _takes_model(metrics[name]))
+        if len(self.take_model) < len(metrics):
             for data in (self.train, self.test):
                 if data is not None and len(_sample(data, 0)) < 2:
                     raise UserError(
@@ -107,8 +107,8 @@ class Task:
         names: Sequence[str] = ("loss",),
         instead: Mapping[str, Metric] | None = None,
     ) -> list[Tensor]:
-        """The loss, or the `figures` with these names, of a batch. The model runs once for all that
-        take its output. `instead`: functions that replace some of the figures."""
+        """The loss, or the `metrics` with these names, of a batch. The model runs once for all that
+        take its output. `instead`: functions that replace some of the metrics."""
         *inputs, target = batch
         output, found = None, []
         for name in names:

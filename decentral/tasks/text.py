@@ -56,18 +56,18 @@ def text(
         )
     name = file or "the text"
     content = _read(file) if file is not None else call_chosen(TEXTS, data, "task.data", "data set")
-    vocabulary, codes = _coded(content)
+    vocabulary, tokens = _tokenized(content)
     del content
-    count = (len(codes) - 1) // context
+    count = (len(tokens) - 1) // context
     tests = max(1, round(count * test_fraction))
     if count - tests < max(1, workers):
         raise UserError(
             f"{workers} workers need {workers} samples to train on and {tests} to test, but {name}"
-            f" has {len(codes)} characters, or {max(count, 0)} samples; use a longer text or a"
+            f" has {len(tokens)} characters, or {max(count, 0)} samples; use a longer text or a"
             " smaller task.context",
             "task.file",
         )
-    x, y = (part[: count * context].view(count, context) for part in (codes, codes[1:]))
+    x, y = (part[: count * context].view(count, context) for part in (tokens, tokens[1:]))
     return Task(
         model=build_model(model, (context,), vocabulary, seed, table=MODELS),
         loss=next_character_loss,
@@ -81,14 +81,14 @@ def next_character_loss(scores: Tensor, target: Tensor) -> Tensor:
     return functional.cross_entropy(scores.flatten(0, -2), target.flatten().long())
 
 
-def _coded(text: str) -> tuple[int, Tensor]:
+def _tokenized(text: str) -> tuple[int, Tensor]:
     """How many different characters a text has, and the number of each one, int32 [characters].
 
     They are numbered in the order of Unicode. Block by block, because a long text takes 4 bytes a
     character.
     """
     parts = range(0, len(text), BLOCK)
-    numbers, codes = np.zeros(sys.maxunicode + 1, np.int32), np.empty(len(text), np.int32)
+    numbers, tokens = np.zeros(sys.maxunicode + 1, np.int32), np.empty(len(text), np.int32)
 
     def characters(start: int) -> np.ndarray:
         return np.frombuffer(text[start : start + BLOCK].encode("utf-32-le"), "<u4")
@@ -98,8 +98,8 @@ def _coded(text: str) -> tuple[int, Tensor]:
     vocabulary = int(numbers.sum())
     numbers[numbers > 0] = range(vocabulary)
     for start in parts:
-        codes[start : start + BLOCK] = numbers[characters(start)]
-    return vocabulary, torch.from_numpy(codes)
+        tokens[start : start + BLOCK] = numbers[characters(start)]
+    return vocabulary, torch.from_numpy(tokens)
 
 
 def huggingface(

@@ -41,7 +41,7 @@ class End(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Line:
+class Interpolation:
     """Loss, and accuracy if the task has one, at (1-t) a + t b for each t in `at`, from 0 to 1.
 
     matched: whether hidden units were matched. data: test or train. distance: ||a - b||.
@@ -72,7 +72,7 @@ def connectivity(
     points: int = 11,
     match: bool = False,
     data: str | None = None,
-) -> Line:
+) -> Interpolation:
     """The line between the averaged models of two runs, or between two workers of one run.
 
     workers  two workers of one run, from its newest checkpoint; by default the first and the last
@@ -121,7 +121,7 @@ def connectivity(
     distance = torch.linalg.vector_norm(a.x.double() - b.x.double()).item()
     accuracy = [value["accuracy"] for value in found if "accuracy" in value] or None
     loss = [value["loss"] for value in found]
-    return Line((a.name, b.name), match, data, distance, at, loss, accuracy)
+    return Interpolation((a.name, b.name), match, data, distance, at, loss, accuracy)
 
 
 def _matched(model: FlatModel, a: End, b: End) -> End:
@@ -190,7 +190,7 @@ def _two_workers(
     return end(first), end(last)
 
 
-def line_table(line: Line) -> Table:
+def interpolation_table(line: Interpolation) -> Table:
     """The losses along the line, as `decentral connectivity` prints them."""
     matched = ", after matching hidden units" if line.matched else ""
     table = Table(

@@ -60,8 +60,8 @@ def methods_table(facts: dict[str, Any]) -> Table:
         table.add_column(column, justify="left" if column == "method" else "right")
     for method, cost in facts["step_cost_s"].items():
         row = [method, f"{cost:.3g}"]
-        for figures in ("transient_steps", "transient_s"):
-            stage = (facts[figures] or {}).get(method)
+        for metric in ("transient_steps", "transient_s"):
+            stage = (facts[metric] or {}).get(method)
             row += [_order(stage[data]) if stage else "-" for data in ("iid", "non_iid")]
         table.add_row(*row)
     return table

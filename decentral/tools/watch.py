@@ -10,7 +10,7 @@ from typing import Any
 from rich.console import Console
 
 from decentral.errors import UserError
-from decentral.records.progress import Bars, Line
+from decentral.records.progress import Bars, RunDisplay
 from decentral.records.run_directory import (
     MOST_METRICS,
     has_ended,
@@ -62,18 +62,18 @@ class _Run:
         for record in self._new_records():
             last = record
         step = self._step = last["step"] if last else 0
-        self._line = Line(bars, name)
-        self._line.begin(read_config(directory).steps, step)
-        self._line.advance(step, last)
+        self._display = RunDisplay(bars, name)
+        self._display.begin(read_config(directory).steps, step)
+        self._display.advance(step, last)
 
     def update(self) -> bool:
         """Show what is new. Returns whether the run has ended."""
         end = self._end()  # read it first: then all records are there
         for record in self._new_records():
             self._step = record["step"]
-            self._line.advance(self._step, record)
+            self._display.advance(self._step, record)
         if end is not None:
-            self._line.say(end)
+            self._display.say(end)
         return end is not None
 
     def _new_records(self) -> Iterator[dict[str, Any]]:

@@ -1,4 +1,4 @@
-"""All figures of a topology at once, ready for JSON: what `decentral topology` prints."""
+"""All metrics of a topology at once, ready for JSON: what `decentral topology` prints."""
 
 import logging
 import math
@@ -33,7 +33,7 @@ def describe(
     latency_ms: float = 0.1,
     bandwidth_gbps: float = 10.0,
 ) -> dict[str, Any]:
-    """The figures of a topology in plain Python types, ready for JSON (infinities are None).
+    """The metrics of a topology in plain Python types, ready for JSON (infinities are None).
 
     `graphs` is the number of graphs in a time-varying sequence (1: static), `edges` the links used
     at least once in it; `degree` counts the workers that one hears from in a step, over all workers
@@ -59,7 +59,7 @@ def describe(
     }
     doubly = topology.is_doubly_stochastic
     norm = min(beta(topology), 1.0) if doubly else beta(topology)  # round-off may lift it above 1
-    figures: dict[str, Any] = {
+    metrics: dict[str, Any] = {
         "name": topology.name,
         "n": topology.n,
         "directed": topology.is_directed,
@@ -75,7 +75,7 @@ def describe(
         "beta": norm,
     }
     if topology.period > 1:
-        figures["beta_random"] = min(beta_random(topology), 1.0) if doubly else None
+        metrics["beta_random"] = min(beta_random(topology), 1.0) if doubly else None
     warn_of_unknown_columns(topology)
     edges = [data for graph in topology.graphs for *_, data in graph.edges(data=True)]
     latency_ms = max((e.get("latency_ms", latency_ms) for e in edges), default=latency_ms)
@@ -83,18 +83,18 @@ def describe(
     bandwidth_gbps = min(rates, default=bandwidth_gbps)
     theta = SCALAR_BITS / (bandwidth_gbps * 1e9)
     cost = step_cost_s(parameters, int(degrees.max()), topology.n, theta, latency_ms * 1e-3, period)
-    figures |= {
+    metrics |= {
         "parameters": parameters,
         "latency_ms": latency_ms,
         "bandwidth_gbps": bandwidth_gbps,
     }
-    figures |= {"period": period, "step_cost_s": cost}
+    metrics |= {"period": period, "step_cost_s": cost}
     if not doubly:
         theory = "spectral_gap effective_neighbours c_beta d_beta transient_steps transient_s"
-        return figures | dict.fromkeys(theory.split())
-    rate, graphs = better_rate(topology, norm, figures.get("beta_random"))
+        return metrics | dict.fromkeys(theory.split())
+    rate, graphs = better_rate(topology, norm, metrics.get("beta_random"))
     steps = transient_steps(rate, topology.n, period, graphs)
-    return figures | {
+    return metrics | {
         "spectral_gap": 1 - norm,
         "effective_neighbours": {
             f"gamma_{gamma:g}": effective_neighbours(topology, gamma) for gamma in GAMMAS

@@ -1,4 +1,4 @@
-"""The topology of the workers that are present after some were lost or joined."""
+"""The topology of the workers that are present after some have failed or joined."""
 
 import itertools
 from collections.abc import Callable, Sequence

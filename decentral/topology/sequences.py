@@ -117,9 +117,9 @@ def _simple_base(workers: Sequence[int], k: int) -> list[Weighted]:
         others = [i for these in sets[turn + 1 :] for part in these for i in part]
         own = sum(len(part) for part in parts)
         share = own / (own + len(others)) / len(parts)
-        meeting = [(i, part[at], share) for at, i in enumerate(others) for part in parts]
+        across = [(i, part[at], share) for at, i in enumerate(others) for part in parts]
         within = _at_once(_hyper_hypercube(part, k) for part in parts)
-        later.append([[] for _ in range(turn)] + [meeting] + within)
+        later.append([[] for _ in range(turn)] + [across] + within)
     return first + _at_once(later)
 
 

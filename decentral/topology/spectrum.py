@@ -131,7 +131,7 @@ def _size(W: csr_array) -> int:
 
 
 def _start(n: int) -> np.ndarray:
-    return np.random.default_rng(0).standard_normal(n)  # fixed: the same figure at every call
+    return np.random.default_rng(0).standard_normal(n)  # fixed: the same result at every call
 
 
 def _largest(apply: Callable[[np.ndarray], np.ndarray], n: int, tolerance: float = 0) -> float:

@@ -22,8 +22,8 @@ from decentral.network.comm import all_finite
 from decentral.network.peer import PeerComm
 from decentral.records.storage import StorageError
 from decentral.sites import SITE, Bucket
-from decentral.sites.files import Change, Files
-from decentral.sites.outer import OuterModel, OwnPart, Plan
+from decentral.sites.files import Contribution, Files
+from decentral.sites.outer import OuterModel, OwnFragment, Plan
 from decentral.sites.sync_thread import Skipped, SyncThread
 from decentral.training.host_threads import host_threads, own_cores
 from decentral.training.recovery import forget_not_finite
@@ -61,7 +61,7 @@ def about(same: Mapping[str, Any], model: UserModel) -> dict[str, Any]:
 
 
 class Trained:
-    """What a site has trained of a part since it last contributed."""
+    """What a site has trained of a fragment since it last contributed."""
 
     def __init__(self) -> None:
         self.trained, self.tokens = 0, 0
@@ -106,7 +106,7 @@ class SiteOptimizer(AveragingOptimizer):
         self._leads = not replica_groups.is_idle  # whether this process exchanges for the site
         self._turns = plan.turns() if self._leads else []
         self._progress = [Trained() for _ in self._turns]
-        self._sent: list[tuple[Trained, Change] | None] = [None for _ in self._turns]
+        self._sent: list[tuple[Trained, Contribution] | None] = [None for _ in self._turns]
         self._model.gather()
         try:
             if self._leads:
@@ -125,7 +125,7 @@ class SiteOptimizer(AveragingOptimizer):
         start = _begin(files, about, x.cpu())
         plan = self._plan
         self._outer = [OuterModel(plan, place, start) for place in plan.places]
-        self._own = [OwnPart(plan, part.phi) for part in self._outer]
+        self._own = [OwnFragment(plan, fragment.phi) for fragment in self._outer]
         self._rounds = [0 for _ in self._outer]
         for number, place in enumerate(plan.places):
             newest = files.newest(number)
@@ -140,7 +140,7 @@ class SiteOptimizer(AveragingOptimizer):
         self._sync_thread.start()
 
     def _restart(self, number: int, newest: int, state: dict[str, Tensor]) -> None:
-        """Take over the outer model of a part before a round."""
+        """Take over the outer model of a fragment before a round."""
         for name, value in self._outer[number].state.items():
             value.copy_(state[name])
         self._own[number].restart()
@@ -232,7 +232,8 @@ class SiteOptimizer(AveragingOptimizer):
             )
 
     def _check_weights(self) -> None:
-        """Raise UserError if others were loaded: all sites would get the change to them."""
+        """Raise UserError if other weights were loaded: the pseudo-gradient would carry them to
+        all sites."""
         try:
             self._loaded_weights.check()
         except UserError:
@@ -268,7 +269,7 @@ class SiteOptimizer(AveragingOptimizer):
     def replace_by_mean(self) -> list[Tensor]:
         """Replace the model by the outer model, which is the same at all sites."""
         own = self.copy_model()
-        outer = [torch.cat([part.phi for part in self._outer])] if self._leads else own[:1]
+        outer = [torch.cat([fragment.phi for fragment in self._outer])] if self._leads else own[:1]
         self.set_model([*outer, *own[1:]])
         return own
 
@@ -295,7 +296,7 @@ class SiteOptimizer(AveragingOptimizer):
         return bool(self.replica_groups.sum(torch.tensor(float(value), device=device)) > 0)
 
     def _is_due(self, number: int) -> bool:
-        """Whether a part has something to contribute."""
+        """Whether a fragment has something to contribute."""
         turn, is_closing = self._turns[number], self._sync_thread.is_closing(number)
         return self._progress[number].trained > 0 and turn.is_due(self._plan.period, is_closing)
 
@@ -316,12 +317,12 @@ class SiteOptimizer(AveragingOptimizer):
         return is_sound
 
     def _contribute(self, number: int, x: Tensor) -> bool:
-        """Send what x, a part, has changed. If that is not finite, take over the outer model, and
-        return False."""
+        """Send the pseudo-gradient of x, a fragment. If that is not finite, take over the outer
+        model, and return False."""
         phi, progress, turn = self._outer[number].phi, self._progress[number], self._turns[number]
         self._progress[number], turn.steps = Trained(), 0
         key = hash64(torch.tensor(self.steps), number)
-        message = self._own[number].change(x.cpu(), phi, key)
+        message = self._own[number].encode(x.cpu(), phi, key)
         if message is None:
             if self._rounds[number] > self._warned:  # it may be so in each step
                 self._warned = self._rounds[number]
@@ -333,37 +334,41 @@ class SiteOptimizer(AveragingOptimizer):
             x.copy_(phi)
             return False
         loss = round(float(progress.loss) / progress.trained, 4)  # as the name of the file has it
-        change = Change(self.site, progress.trained, progress.tokens, loss, len(message))
-        self._sent[number], turn.is_sent = (progress, change), True
-        self._sync_thread.send(number, self._rounds[number], change, message.numpy().tobytes())
+        contribution = Contribution(
+            self.site, progress.trained, progress.tokens, loss, len(message)
+        )
+        self._sent[number], turn.is_sent = (progress, contribution), True
+        self._sync_thread.send(
+            number, self._rounds[number], contribution, message.numpy().tobytes()
+        )
         self._comm.count_sent(len(message))
         return True
 
     def _take(self, number: int, x: Tensor) -> bool:
-        """Take over the closed rounds of x, a part. Returns whether it was finite."""
-        part, own, is_sound = self._outer[number], self._own[number], True
+        """Take over the closed rounds of x, a fragment. Returns whether it was finite."""
+        fragment, own, is_sound = self._outer[number], self._own[number], True
         while (closed := self._sync_thread.take(number)) is not None:
             sent, self._sent[number] = self._sent[number], None
             self._turns[number].is_sent = False
             if isinstance(closed, Skipped):
                 self._restart(number, closed.number, closed.model)
-                x.copy_(part.phi)
+                x.copy_(fragment.phi)
                 self._progress[number] = Trained()
                 continue
             self._rounds[number] += 1
-            counts = sent is not None and any(c.name == sent[1].name for c in closed.changes)
-            old, messages = part.phi.clone(), [bytes_of(each) for each in closed.messages]
-            part.step(closed.number, closed.changes, messages)
+            counts = sent is not None and any(c.name == sent[1].name for c in closed.contributions)
+            old, messages = fragment.phi.clone(), [bytes_of(each) for each in closed.messages]
+            fragment.step(closed.number, closed.contributions, messages)
             was_finite = all_finite(x)
-            x.copy_(own.follow(x.cpu(), old, part.phi, counts))
+            x.copy_(own.follow(x.cpu(), old, fragment.phi, counts))
             if not was_finite:  # then x is the outer model now
                 is_sound, self._progress[number] = False, Trained()
             elif sent is not None and not counts:
                 self._progress[number].restore(sent[0])
-            names = [change.site for change in closed.changes]
-            log.info("Round %d of part %d: %s", closed.number + 1, number, ", ".join(names))
+            names = [each.site for each in closed.contributions]
+            log.info("Round %d of fragment %d: %s", closed.number + 1, number, ", ".join(names))
             if (closed.number + 1) % SAVE_EVERY == 0 and names[:1] == [self.site]:
-                state = {name: value.clone() for name, value in part.state.items()}
+                state = {name: value.clone() for name, value in fragment.state.items()}
                 self._sync_thread.save(number, closed.number + 1, state)
         return is_sound
 

@@ -132,7 +132,7 @@ def _slow(seen: Seen) -> Iterator[Finding]:
 
 
 def _far(seen: Seen) -> Iterator[Finding]:
-    """One finding for all nodes whose settings can be better for long lines."""
+    """One finding for all nodes whose settings can be better for long links."""
     if not seen.far:
         return
     round_trip_s = max(seen.distances[pair] for pair in seen.far)

@@ -360,6 +360,6 @@ def _inches(size: str | tuple[float, float]) -> tuple[float, float | None]:
 
 
 def _of_workers(made: Sequence[Group]) -> dict[str, Axis]:
-    """The axis of workers, and the figures that each of them has."""
+    """The axis of workers, and the metrics that each of them has."""
     names = sorted({name for group in made for run in group.runs for name in run.workers})
     return {WORKER: Axis(WORKER, WORKER, "share of the workers", "number")} | axes_of(names)

@@ -1,6 +1,6 @@
 """Estimates for hosts that train a language model through a bucket, and not through connections.
 
-Hosts do not wait for each other there, so the time of a training does not depend on their lines.
+Hosts do not wait for each other there, so the time of a training does not depend on their links.
 But if a round takes longer than the period, there are fewer rounds.
 """
 
@@ -16,8 +16,8 @@ from decentral.tools.plan.candidates import DELAYS, Candidate
 class BucketEstimate:
     """What a candidate costs through a bucket.
 
-    every: steps between two rounds of the same part of the model, as they really happen.
-    rounds: of each part, in the whole training.
+    every: steps between two rounds of the same fragment of the model, as they really happen.
+    rounds: of each fragment, in the whole training.
     gigabytes: that all hosts write and read, in the whole training.
     price: of what they read, in dollars.
     """
@@ -31,7 +31,7 @@ class BucketEstimate:
 
 
 def for_buckets(candidates: Sequence[Candidate]) -> list[Candidate]:
-    """Those that are compared: with the fewest bits, or with all. A bucket needs no delay."""
+    """The candidates that are compared: with int4, or not quantized. A bucket needs no delay."""
     return [
         each
         for each in candidates
@@ -40,7 +40,7 @@ def for_buckets(candidates: Sequence[Candidate]) -> list[Candidate]:
 
 
 def distinct(estimates: Sequence[BucketEstimate]) -> list[BucketEstimate]:
-    """Without those whose period is too short for the lines, if a longer one is as good, and
+    """Without those whose period is too short for the links, if a longer one is as good, and
     without those that end before their first round."""
     return [
         e
@@ -60,14 +60,14 @@ def estimate_for_bucket(
 ) -> BucketEstimate:
     """What a candidate costs for a number of steps.
 
-    clock: of hosts with equal speed and equal lines. size: bytes of the model as it is sent.
+    clock: of hosts with equal speed and equal links. size: bytes of the model as it is sent.
     price_per_gb: of what leaves the bucket.
     """
     n, step_s, over = len(clock.now), float(clock.usual_s[0]), Bucket("")
     assert candidate.period is not None
-    part = round(size / candidate.fragments)
-    write_s, read_s = clock.bucket_s(0, part), clock.bucket_s(0, (n - 1) * part)
-    # All parts share the line, and each must be written before it can be read.
+    fragment = round(size / candidate.fragments)
+    write_s, read_s = clock.bucket_s(0, fragment), clock.bucket_s(0, (n - 1) * fragment)
+    # All fragments share the link, and each must be written before it can be read.
     round_s = max(candidate.fragments * read_s, write_s + over.grace_s + over.look_s + read_s)
     every = max(candidate.period, round_s / step_s)
     rounds = steps / every

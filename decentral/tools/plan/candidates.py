@@ -21,7 +21,7 @@ HOST_METHODS = ("parallel_sgd", "diloco", "streaming_diloco", "local_sgd")
 HOST_PERIODS = (30, 100, 500)
 FRAGMENTS = 5  # of streaming_diloco; it must divide the period
 DELAYS = (5, 10)
-CODES = (None, "bfloat16", "int8", "int4")  # from many bits to few
+CODECS = (None, "bfloat16", "int8", "int4")  # from the finest quantization to the coarsest
 
 
 @dataclass(frozen=True)
@@ -30,9 +30,9 @@ class Candidate:
 
     topology   the name of a built-in topology or the path of a graph file; None without gossip
     period     steps between global averages; for gossip_aga, the first period
-    fragments  parts of the model that are averaged one after the other
+    fragments  how many fragments of the model are averaged one after the other
     delay      steps that the workers train on while an average is on its way
-    code       how numbers are sent; None: as they are
+    code       the codec that quantizes what is sent; None: as they are
     """
 
     method: str
@@ -132,11 +132,11 @@ def candidates_for_hosts(
             made += [Candidate(method, None, period) for period in periods or HOST_PERIODS]
         else:
             made += [
-                Candidate(method, None, period, FRAGMENTS, delay, code)
+                Candidate(method, None, period, FRAGMENTS, delay, codec)
                 for period in periods or HOST_PERIODS
                 for delay in DELAYS
                 if period % FRAGMENTS == 0 and delay < period
-                for code in CODES
+                for codec in CODECS
             ]
     if not made:
         raise UserError(

@@ -28,7 +28,8 @@ from decentral.training.asynchronous import AsynchronousRule
 
 AGA_MEAN_PERIOD = 11  # 9% of steps global: Chen et al. 2021 on ImageNet, with a first period of 4
 SETTLED = 64  # steps after which the clock has settled to its pace, or n if that is fewer
-MEETINGS, MEETINGS_STEPS = 1000, 16  # gradients, and steps at least, that random pairs average over
+# The time of random pairs is a mean over so many gradients, and at least so many steps.
+PAIR_GRADIENTS, PAIR_STEPS = 1000, 16
 OF_UNKNOWN_LENGTH = Work()
 NEARLY = 0.1  # a step that is longer by this share is as good, if it saves steps
 
@@ -158,7 +159,7 @@ def events_of(candidate: Candidate, step: int, workers: int, size: float) -> Ite
     every, delay = candidate.every, candidate.delay
 
     def ends(lag: int) -> bool:
-        """Whether an exchange ends now that belongs to a part sent `lag` steps ago."""
+        """Whether an exchange ends now that belongs to a fragment sent `lag` steps ago."""
         return every > 0 and step + 1 - lag >= every and (step + 1 - lag) % every == 0
 
     if candidate.code is not None:
@@ -224,7 +225,7 @@ def _asynchronous(experiment: Experiment, clock: Clock, size: int) -> tuple[Step
     assert topology is not None
     matchings = Matchings(topology.graphs[0], experiment.config.seed)
     matchings.partners = cache(matchings.partners)  # it repeats the same rounds
-    steps = max(MEETINGS_STEPS, math.ceil(MEETINGS / n))
+    steps = max(PAIR_STEPS, math.ceil(PAIR_GRADIENTS / n))
     compute_s_at, one_way_s = cache(lambda m: clock.compute_s_at(m).tolist()), cache(clock.link_s)
 
     @cache

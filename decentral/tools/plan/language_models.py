@@ -17,7 +17,7 @@ from decentral.algorithms import COMPRESSORS, PRESETS
 from decentral.clock.clock import Clock
 from decentral.clock.links import bytes_per_second
 from decentral.experiment import DTYPES
-from decentral.tools.plan.candidates import CODES, Candidate
+from decentral.tools.plan.candidates import CODECS, Candidate
 from decentral.tools.plan.cluster import Cluster
 from decentral.tools.plan.estimate import NEARLY, events_of, mean_step_s
 from decentral.tools.plan.options import PlanOptions
@@ -71,7 +71,7 @@ def estimate_for_hosts(
 
 
 def clock_of_hosts(cluster: Cluster, **options: Any) -> Clock:
-    """A clock for hosts with equal lines; `options`: of `Clock`."""
+    """A clock for hosts with equal links; `options`: of `Clock`."""
     return Clock(
         np.full(cluster.workers, cluster.compute_s),
         cluster.network["latency_ms"] * 1e-3,
@@ -92,7 +92,7 @@ def rank_for_hosts(estimates: Sequence[HostEstimate]) -> list[HostEstimate]:
     def key(estimate: HostEstimate) -> tuple[float, ...]:
         candidate, seconds = estimate.candidate, estimate.seconds
         is_unknown = candidate.method != "parallel_sgd" and estimate.reported is None
-        likeness = candidate.period or 1, candidate.delay, CODES.index(candidate.code)
+        likeness = candidate.period or 1, candidate.delay, CODECS.index(candidate.code)
         if seconds <= limit:
             return 0, is_unknown, *likeness, seconds
         return 1, seconds, is_unknown, *likeness
@@ -112,7 +112,7 @@ def seconds_of_step(candidate: Candidate, clock: Clock, size: float) -> float:
 
 
 def sent_as(candidate: Candidate, dtype: str) -> str:
-    """The type or code of the numbers that are sent, if the parameters have this type."""
+    """The type or codec of the numbers that are sent, if the parameters have this type."""
     if candidate.method != "parallel_sgd" and dtype == "bfloat16":
         dtype = "float32"  # decentral adds up models in float32
     return candidate.code or dtype
@@ -120,7 +120,7 @@ def sent_as(candidate: Candidate, dtype: str) -> str:
 
 @cache
 def bytes_of_number(sent: str) -> float:
-    """Bytes of a number that is sent as this type or code, with its share of the scales."""
+    """Bytes of a number that is sent as this type or codec, with its share of the scales."""
     if sent in DTYPES:
         return DTYPES[sent].itemsize
     numbers = torch.zeros(1024)  # a whole number of blocks

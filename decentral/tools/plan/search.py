@@ -74,7 +74,7 @@ class Arm(NamedTuple):
     step_s: float
 
 
-class Progress(NamedTuple):
+class ArmProgress(NamedTuple):
     """The progress of an arm.
 
     shortfall  None before the first evaluation
@@ -127,19 +127,19 @@ class Found(NamedTuple):
         return 1, -len(self.reached_s), math.inf if self.shortfall is None else self.shortfall
 
 
-Advance = Callable[[Sequence[A], float], list[Progress]]  # runs arms up to a simulated time
+Advance = Callable[[Sequence[A], float], list[ArmProgress]]  # runs arms up to a simulated time
 
 
 def race(
     arms: Sequence[A], advance: Advance[A], budget_s: float, say: Callable[[str], None] = print
-) -> dict[A, Progress]:
+) -> dict[A, ArmProgress]:
     """Successive halving on the simulated clock, until an arm reaches the target or all are over.
 
     `advance(arms, budget_s)` runs arms up to this time. The better half of them, but at least
     FEWEST, continues with twice the time. An arm that has no evaluation yet, because its steps are
     long, also continues. If none of them reaches the target, the dropped ones continue.
     """
-    latest: dict[A, Progress] = {arm: Progress() for arm in arms}
+    latest: dict[A, ArmProgress] = {arm: ArmProgress() for arm in arms}
     alive, dropped = list(arms), list[A]()
     while alive:
         latest.update(zip(alive, advance(alive, budget_s), strict=True))
@@ -205,7 +205,7 @@ class Search:
         runner = Processes(self.options.jobs, threads=1)
         with tempfile.TemporaryDirectory() as folder, closing(runner):
 
-            def advance(arms: Sequence[Arm], budget_s: float) -> list[Progress]:
+            def advance(arms: Sequence[Arm], budget_s: float) -> list[ArmProgress]:
                 jobs = []
                 for arm in arms:
                     place = places.setdefault(arm, Path(folder, str(len(places))))
@@ -229,11 +229,11 @@ class Search:
         config = config.model_copy(update={**own, "checkpoint": CheckpointConfig()})
         return Point(config, str(arm.candidate), {"lr": arm.lr}, "")
 
-    def _progress(self, directory: Path) -> Progress:
+    def _progress(self, directory: Path) -> ArmProgress:
         """The progress of the run in a directory. Raises RunError if it cannot continue."""
         summary = summary_of(directory)
         if not summary:
-            return Progress()
+            return ArmProgress()
         unsaved = summary.get("checkpoint_error", "")
         has_diverged = unsaved.endswith("not finite")
         if unsaved and not has_diverged:
@@ -241,8 +241,8 @@ class Search:
         last = summary["final"]
         short = self.target.shortfall(last)
         if short <= 0:
-            return Progress(short, last["sim_time_s"], True, last["step"])
-        return Progress(short, None, has_diverged or summary["status"] == "done", last["step"])
+            return ArmProgress(short, last["sim_time_s"], True, last["step"])
+        return ArmProgress(short, None, has_diverged or summary["status"] == "done", last["step"])
 
 
 class Failures(Observer):
@@ -283,9 +283,9 @@ def undominated(estimates: Sequence[Estimate]) -> list[Estimate]:
     return [estimate for i, estimate in enumerate(estimates) if i not in beaten]
 
 
-def results(latest: Mapping[Arm, Progress]) -> tuple[list[Found], int]:
+def results(latest: Mapping[Arm, ArmProgress]) -> tuple[list[Found], int]:
     """Each candidate at its best learning rate, the best first, and the steps of all runs."""
-    runs: dict[tuple[Candidate, float], dict[int, Progress]] = {}
+    runs: dict[tuple[Candidate, float], dict[int, ArmProgress]] = {}
     for arm, progress in latest.items():
         runs.setdefault((arm.candidate, arm.lr), {})[arm.seed] = progress
     best: dict[Candidate, Found] = {}

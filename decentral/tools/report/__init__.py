@@ -91,7 +91,7 @@ def write(
     if x not in [axis.name for axis in axes]:
         allowed = ", ".join(axis.name for axis in axes)
         raise UserError(f"must be {allowed}; got {x!r}", "--x")
-    results = tables.figures(made, against, parse_targets(targets, made), columns)
+    results = tables.final_results(made, against, parse_targets(targets, made), columns)
     for_papers = tables.for_papers(results, columns)
     visible = range(min(MOST_CURVES, len(made)))
     drawn = networks.networks(made, note, runs_code=runs_code)

@@ -21,12 +21,12 @@ from decentral.tools.report.curves import Chart
 from decentral.tools.report.groups import differing, short
 from decentral.tools.report.looks import DASHES
 from decentral.tools.report.networks import Network
-from decentral.tools.report.tables import Figures, Table, attendance, differences, finals
+from decentral.tools.report.tables import Results, Table, attendance, differences, finals
 from decentral.topology.draw import FRAME
 
 
 def html(
-    figures: Figures,
+    results: Results,
     charts: Sequence[Chart],
     axes: Sequence[Axis],
     visible: Sequence[int],
@@ -48,10 +48,10 @@ def html(
     files = resources.files("decentral.tools.report")
     script = files.joinpath("page.js").read_text(encoding="utf-8")
     digest = base64.b64encode(hashlib.sha256(script.encode()).digest()).decode()
-    groups = figures.groups
+    groups = results.groups
     runs = [run for group in groups for run in group.runs]
     keys = differing([group.config for group in groups])
-    others = [column for column in figures.columns if column is not figures.main]
+    others = [column for column in results.columns if column is not results.main]
     changed = [
         [group.label, *(short(group.config[key]) if key in group.config else "–" for key in keys)]
         for group in groups
@@ -60,15 +60,15 @@ def html(
         script=Markup(script),
         script_hash=digest,
         style=Markup(files.joinpath("page.css").read_text(encoding="utf-8")),
-        data=Markup(_data(figures, charts, axes, visible, x)),
-        figures=figures,
+        data=Markup(_data(results, charts, axes, visible, x)),
+        results=results,
         charts=charts,
         axes=axes,
         x=x,
         runs=runs,
         attendance=[attendance(run) for run in runs if run.rounds],
-        finals=finals(figures),
-        differences=[differences(figures, column) for column in (figures.main, *others)],
+        finals=finals(results),
+        differences=[differences(results, column) for column in (results.main, *others)],
         networks=networks,
         frame=FRAME,
         changed=Table("", ["", *keys], changed),
@@ -83,7 +83,7 @@ def html(
 
 
 def _data(
-    figures: Figures, charts: Sequence[Chart], axes: Sequence[Axis], visible: Sequence[int], x: str
+    results: Results, charts: Sequence[Chart], axes: Sequence[Axis], visible: Sequence[int], x: str
 ) -> str:
     """What the script draws: JSON that cannot end a script element or open a comment."""
     groups = [
@@ -93,7 +93,7 @@ def _data(
             "colour": group.look.colour,
             "dash": " ".join(map(str, DASHES[group.look.dash])),
         }
-        for place, group in enumerate(figures.groups)
+        for place, group in enumerate(results.groups)
     ]
     drawn = {"axes": [*map(asdict, axes)], "charts": [*map(asdict, charts)]}
     text = json.dumps(

@@ -40,7 +40,7 @@ class Run:
     labels   the classes [classes], and each worker's samples of them [workers, classes], if known
     code     eight letters for the user's own code, if the run has a copy of it: other code, others
     asked    columns that are shown only if somebody asks for them
-    workers  the figures of each worker at the last evaluation, by name: float64 [workers]
+    workers  the metrics of each worker at the last evaluation, by name: float64 [workers]
     url      of the bucket, if it is a run of sites
     rounds   of sites: the steps of each one that took part
     """

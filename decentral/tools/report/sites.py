@@ -10,7 +10,7 @@ from decentral.config.schema import Config, as_name
 from decentral.errors import UserError
 from decentral.records.run_directory import Record
 from decentral.records.storage import StorageError
-from decentral.sites.files import Change, Files
+from decentral.sites.files import Contribution, Files
 
 
 class Sites(NamedTuple):
@@ -30,36 +30,37 @@ def read(url: str) -> Sites:
     Raises UserError if there is no run, or no closed round.
     """
     try:
-        files, parts = Files(url, "DIR"), list[list[list[Change]]]()
+        files, fragments = Files(url, "DIR"), list[list[list[Contribution]]]()
         about = files.about()
-        while rounds := _closed_rounds(files, len(parts)):
-            parts.append(rounds)
+        while rounds := _closed_rounds(files, len(fragments)):
+            fragments.append(rounds)
     except StorageError as error:
         raise UserError(f"cannot read the run at {url}: {error}", "DIR") from None
-    if not parts:
+    if not fragments:
         raise UserError(f"no round of {url} is closed yet; try again later", "DIR")
 
     records, attendance = list[Record](), list[Counter[str]]()
     step = tokens = sent = 0
-    for number, of_parts in enumerate(zip(*parts, strict=False), 1):
-        changes = of_parts[0]  # the other parts have nearly the same, as in `decentral watch`
+    for number, of_fragments in enumerate(zip(*fragments, strict=False), 1):
+        # The other fragments have nearly the same, as in `decentral watch`.
+        contributions = of_fragments[0]
         steps = Counter[str]()
-        for change in changes:
-            steps[change.site] += change.steps
+        for contribution in contributions:
+            steps[contribution.site] += contribution.steps
         attendance.append(steps)
         if not steps:
             continue
         step += max(steps.values())
-        tokens += sum(change.tokens for change in changes)
-        sent += sum(change.size for of_part in of_parts for change in of_part)
+        tokens += sum(each.tokens for each in contributions)
+        sent += sum(each.size for of_fragment in of_fragments for each in of_fragment)
         record: Record = {"step": step, "workers": len(steps), "bytes_sent": sent}
         record["rounds_closed"] = number
         if tokens:
             record["tokens_trained"] = tokens
-        told = [change for change in changes if not math.isnan(change.loss)]
+        told = [each for each in contributions if not math.isnan(each.loss)]
         if told:
-            total = math.fsum(change.loss * change.steps for change in told)
-            record["loss"] = total / sum(change.steps for change in told)
+            total = math.fsum(each.loss * each.steps for each in told)
+            record["loss"] = total / sum(each.steps for each in told)
         records.append(record)
 
     known = {
@@ -75,7 +76,7 @@ def read(url: str) -> Sites:
     return Sites(load(known, method), records, attendance)
 
 
-def _closed_rounds(files: Files, part: int) -> list[list[Change]]:
-    """Who counts in each closed round of a part of the model."""
-    closed = takewhile(lambda number: files.look(part, number).is_closed, count())
-    return [files.closed(part, number) for number in closed]
+def _closed_rounds(files: Files, fragment: int) -> list[list[Contribution]]:
+    """Who counts in each closed round of a fragment of the model."""
+    closed = takewhile(lambda number: files.look(fragment, number).is_closed, count())
+    return [files.closed(fragment, number) for number in closed]

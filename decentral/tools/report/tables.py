@@ -71,7 +71,7 @@ class Table:
 
 
 @dataclass(frozen=True)
-class Figures:
+class Results:
     """All results: cells [column][group]. `main` is the column that ranks the groups."""
 
     groups: Sequence[Group]
@@ -94,12 +94,12 @@ def ranked(groups: Sequence[Group]) -> list[Group]:
     return sorted(groups, key=place)
 
 
-def figures(
+def final_results(
     groups: Sequence[Group],
     baseline: Group,
     targets: Mapping[str, float],
     asked: Collection[str] = (),
-) -> Figures:
+) -> Results:
     """All final results, and the steps, bytes and simulated time to each target. `asked`: see
     `measured`."""
 
@@ -114,7 +114,7 @@ def figures(
         columns += [cost(axis, *goal) for axis in names.AXES[:3]]
     main = main or columns[0]
     cells = _corrected([_compared(column, groups, baseline) for column in columns], columns, main)
-    return Figures(groups, baseline, columns, cells, main)
+    return Results(groups, baseline, columns, cells, main)
 
 
 def cost(axis: names.Axis, column: str, target: float) -> Column:
@@ -159,25 +159,25 @@ def _corrected(
     ]
 
 
-def choose_columns(figures: Figures, wanted: Sequence[str]) -> list[Column]:
+def choose_columns(results: Results, wanted: Sequence[str]) -> list[Column]:
     """The results with these names, and the costs of reaching the targets.
 
     `bytes` and `time` are names too. Without `wanted`, these are what a paper has room for: the
     main result, and what it costs. Raises UserError for an unknown name.
     """
-    known = {column.name: column for column in figures.columns if not column.is_target}
+    known = {column.name: column for column in results.columns if not column.is_target}
     short = {axis.name: known[axis.column] for axis in names.AXES if axis.column in known}
-    targets = [column for column in figures.columns if column.is_target]
+    targets = [column for column in results.columns if column.is_target]
     if not wanted:
-        return [figures.main, *(targets or short.values())]
+        return [results.main, *(targets or short.values())]
     return [*(choose(known | short, name, "--column", "result") for name in wanted), *targets]
 
 
-def finals(figures: Figures, columns: Sequence[Column] | None = None) -> Table:
+def finals(results: Results, columns: Sequence[Column] | None = None) -> Table:
     """A row for each group: mean and standard deviation over seeds of these results, or of all."""
     pairs = [
-        (column, figures.cells[figures.columns.index(column)])
-        for column in (figures.columns if columns is None else columns)
+        (column, results.cells[results.columns.index(column)])
+        for column in (results.columns if columns is None else columns)
     ]
     shown = [(column, cells) for column, cells in pairs if any(cell.values for cell in cells)]
     best = set()
@@ -191,7 +191,7 @@ def finals(figures: Figures, columns: Sequence[Column] | None = None) -> Table:
         ["", "runs", *(column.title for column, _ in shown)],
         [
             [group.label, group.status, *(_cell(column, cells[row]) for column, cells in shown)]
-            for row, group in enumerate(figures.groups)
+            for row, group in enumerate(results.groups)
         ],
         frozenset(best),
     )
@@ -210,12 +210,12 @@ def cell_of(column: Column, values: Sequence[float], typical: float = 0.0) -> st
     return written_with_spread(values, column.unit, typical) if values else "–"
 
 
-def differences(figures: Figures, column: Column) -> Table:
+def differences(results: Results, column: Column) -> Table:
     """A row for each group except the baseline: its difference, and whether it is chance."""
-    cells = figures.cells[figures.columns.index(column)]
+    cells = results.cells[results.columns.index(column)]
     rows = []
-    for group, cell in zip(figures.groups, cells, strict=True):
-        if group is figures.baseline:
+    for group, cell in zip(results.groups, cells, strict=True):
+        if group is results.baseline:
             continue
         found, row = cell.comparison, ["–"] * 6
         if found is not None and cell.holm is not None:
@@ -229,7 +229,7 @@ def differences(figures: Figures, column: Column) -> Table:
         rows.append([group.label, *row])
     title = f"{column.title[0].upper()}{column.title[1:]}"
     head = ["", "difference", "95% interval", "p", "p (Holm)", "test", "seeds needed"]
-    return Table(f"{title}: difference from {figures.baseline.label}.", head, rows)
+    return Table(f"{title}: difference from {results.baseline.label}.", head, rows)
 
 
 def attendance(run: Run) -> Table:
@@ -250,14 +250,14 @@ def _range(values: Sequence[int]) -> str:
     return f"{low:,}" if low == high else f"{low:,} to {high:,}"
 
 
-def for_papers(figures: Figures, wanted: Sequence[str]) -> list[Table]:
+def for_papers(results: Results, wanted: Sequence[str]) -> list[Table]:
     """Final results with the columns of `choose_columns`, and the differences in the main one."""
-    made = finals(figures, choose_columns(figures, wanted))
-    statuses = {group.status for group in figures.groups}
-    if len(statuses) == 1 and all(group.finished == group.runs for group in figures.groups):
+    made = finals(results, choose_columns(results, wanted))
+    statuses = {group.status for group in results.groups}
+    if len(statuses) == 1 and all(group.finished == group.runs for group in results.groups):
         caption = made.caption.replace("over seeds", f"over {statuses.pop()}")
         made = replace(_without(made, ["runs"]), caption=caption)
-    differing = _without(differences(figures, figures.main), ["p", "test", "seeds needed"])
+    differing = _without(differences(results, results.main), ["p", "test", "seeds needed"])
     return [made, differing] if differing.rows else [made]
 
 
@@ -340,11 +340,11 @@ def _latex_head(text: str) -> str:
     return r"\shortstack[r]{" + r" \\ ".join(lines) + "}" if len(lines) > 1 else _latex(text)
 
 
-def comma_separated(figures: Figures) -> str:
+def comma_separated(results: Results) -> str:
     """Everything, with all digits: a row for each group and result."""
     rows = []
-    for column, cells in zip(figures.columns, figures.cells, strict=True):
-        for group, cell in zip(figures.groups, cells, strict=True):
+    for column, cells in zip(results.columns, results.cells, strict=True):
+        for group, cell in zip(results.groups, cells, strict=True):
             values = [value for value in cell.values.values() if math.isfinite(value)]
             row = {
                 "group": group.label,
@@ -353,7 +353,7 @@ def comma_separated(figures: Figures) -> str:
                 "finite": len(values),
                 "mean": np.mean(values) if values else None,
                 "sd": np.std(values, ddof=1) if len(values) > 1 else None,
-                "baseline": figures.baseline.label,
+                "baseline": results.baseline.label,
             }
             if (found := cell.comparison) is not None:
                 row |= {name: getattr(found, name) for name in ("difference", "low", "high", "p")}

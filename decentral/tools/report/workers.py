@@ -1,4 +1,4 @@
-"""What a run says of its workers' own models: columns, and the figures of each worker."""
+"""What a run says of its workers' own models: columns, and the metrics of each worker."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -32,7 +32,7 @@ def columns(rows: Sequence[Mapping[str, Any]], steps: np.ndarray) -> dict[str, n
 
 
 def of_each(row: Mapping[str, Any]) -> dict[str, np.ndarray]:
-    """The figures of each worker at an evaluation, float64 [workers]; inf if one is not finite."""
+    """The metrics of each worker at an evaluation, float64 [workers]; inf if one is not finite."""
     return {
         name: np.array([np.inf if value is None else value for value in values], float)
         for name, values in row.items()
