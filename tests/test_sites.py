@@ -21,10 +21,11 @@ from torch.distributed.fsdp import fully_shard
 import decentral
 from decentral import Bucket, UserError
 from decentral.algorithms.compression import TopK
+from decentral.algorithms.fragments import cut_between_tensors
 from decentral.algorithms.outer import diloco
 from decentral.records.storage import Storage, StorageError
 from decentral.sites.files import Contribution, Files
-from decentral.sites.outer import OuterModel, OwnFragment, Plan, cut_between_tensors, weights_of
+from decentral.sites.outer import OuterModel, OwnFragment, Plan, weights_of
 from decentral.sites.sync_thread import Closed, Skipped, SyncThread
 from decentral.tools.watch import is_bucket
 from decentral.tools.watch_sites import watch_sites

@@ -7,8 +7,17 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.nn.functional import pad
 
+from decentral.algorithms.fragments import (
+    Encoded,
+    add_error_,
+    blend_,
+    cut_evenly,
+    outer_step,
+    outer_step_to,
+    piece_of,
+    pseudo_gradient,
+)
 from decentral.errors import UserError
 from decentral.network.comm import Pending, is_finite
 from decentral.training.host_threads import host_threads
@@ -138,9 +147,7 @@ class OuterSteps(StepRule):
         return None if rest or turn < 1 else (turn - 1) % self.fragments
 
     def _places(self, replica: Replica, fragment: int) -> tuple[Any, slice]:
-        size = replica.x.shape[-1]
-        start, stop = fragment * size // self.fragments, (fragment + 1) * size // self.fragments
-        return ..., slice(start, stop)
+        return ..., cut_evenly(replica.x.shape[-1], self.fragments)[fragment]
 
     def _outer_state(self, replica: Replica, fragment: int) -> dict[str, Tensor]:
         places, state = self._places(replica, fragment), replica.state
@@ -156,22 +163,22 @@ class OuterSteps(StepRule):
             sent = self.outer.message(own.to(replica.outer_device), outer).to(own.device, copy=True)
         else:
             common = outer["outer_model"].to(own.device)
-            sent = common - own
+            sent = pseudo_gradient(common, own)
             if replica.clip_(sent, places[1].start):
                 torch.sub(common, sent, out=own)
         if self._has_error:
-            sent.add_(state["unsent"][places], alpha=self.decay)
+            add_error_(sent, state["unsent"][places], self.decay)
             sent[~is_finite(sent)] = math.nan  # each worker that gets a piece of it must see it
-        arrives = self._start(replica, fragment, sent, replica.step)
-        if self._has_error:
-            state["unsent"][places] = sent - arrives
+        encoded = self._start(replica, fragment, sent, replica.step)
+        if encoded is not None:
+            state["unsent"][places] = encoded.error
         if self.delay:
-            state["sent"][places] = arrives
+            state["sent"][places] = sent if encoded is None else encoded.decoded
 
-    def _start(self, replica: Replica, fragment: int, sent: Tensor, step: int) -> Tensor:
+    def _start(self, replica: Replica, fragment: int, sent: Tensor, step: int) -> Encoded | None:
         """Start the average of `sent` over the workers, or over the neighbours at `step`.
 
-        Returns what the others can read from the message.
+        Returns what was sent if it is an encoded pseudo-gradient, which needs error feedback.
         """
         comm, wire = replica.comm, self.wire
         if self._neighbours:
@@ -182,16 +189,12 @@ class OuterSteps(StepRule):
                 replica.in_flight[fragment] = lambda: sent + change()
         elif wire is None:
             replica.in_flight[fragment] = comm.start_mean(sent, step)
-        elif wire.sparse:
-            message = wire.encode(sent, replica.key())
-            self._start_encoded(replica, fragment, message, comm.start_gather, step)
-            return wire.decode(message, sent)
-        else:  # worker j adds up the j-th piece
-            pieces = pad(sent, (0, -sent.shape[-1] % comm.n)).unflatten(-1, (comm.n, -1))
-            message = wire.encode(pieces, replica.key())
-            self._start_encoded(replica, fragment, message, comm.start_scatter, step)
-            return wire.decode(message, pieces).flatten(-2)[..., : sent.shape[-1]]
-        return sent
+        else:  # all gather sparse messages; of others, worker j adds up the j-th piece
+            encoded = Encoded(wire, sent, replica.key(), None if wire.sparse else comm.n)
+            start = comm.start_gather if wire.sparse else comm.start_scatter
+            self._start_encoded(replica, fragment, encoded.message, start, step)
+            return encoded
+        return None
 
     def _start_encoded(
         self, replica: Replica, fragment: int, message: Tensor, start: Start, step: int
@@ -230,19 +233,15 @@ class OuterSteps(StepRule):
             return
         if fragment not in replica.in_flight:
             self._start_again(replica, fragment, self._sums_after)
-        piece = self._piece(replica, fragment)
+        piece = piece_of(replica.x[self._places(replica, fragment)], replica.comm.n)
         mean = replica.comm.mean_of(wire.decode(replica.in_flight.pop(fragment)(), piece))
         name = self.of_place[fragment]
         if name in replica.state:
-            mean += replica.state[name]
-        message = wire.encode(mean, replica.key())
-        replica.state[name] = mean - wire.decode(message, piece)
-        self._start_encoded(replica, fragment, message, replica.comm.start_gather, replica.step)
-
-    def _piece(self, replica: Replica, fragment: int) -> Tensor:
-        """An empty tensor as large as the piece of a fragment that one worker adds up."""
-        size = replica.x[self._places(replica, fragment)].shape[-1]
-        return replica.x.new_empty(-(-size // replica.comm.n))
+            add_error_(mean, replica.state[name])
+        encoded = Encoded(wire, mean, replica.key())
+        replica.state[name] = encoded.error
+        gather = replica.comm.start_gather
+        self._start_encoded(replica, fragment, encoded.message, gather, replica.step)
 
     def _begin_outer_step(self, replica: Replica, fragment: int) -> None:
         """Let a thread of the host take the outer step, until `_merge` needs the new model."""
@@ -266,8 +265,7 @@ class OuterSteps(StepRule):
             average, outer = average.to(replica.outer_device), self._outer_state(replica, fragment)
             new = self._outer_step(replica)(average, outer)
         replica.state.pop(f"message_{fragment}", None)
-        own = replica.x[self._places(replica, fragment)]
-        own.mul_(self.keep).add_(new.to(own.device), alpha=1 - self.keep)
+        blend_(replica.x[self._places(replica, fragment)], new, self.keep)
         if fragment == self.fragments - 1:
             mixed = replica.comm.mix if self._neighbours else replica.comm.mean
             replica.average_buffers(lambda buffers: buffers.copy_(mixed(buffers, replica.step)))
@@ -281,19 +279,17 @@ class OuterSteps(StepRule):
         own = replica.x[self._places(replica, fragment)]
         if wire.sparse:
             return replica.comm.mean_of(wire.decode(mean, own))
-        pieces = wire.decode(mean, self._piece(replica, fragment))
+        pieces = wire.decode(mean, piece_of(own, replica.comm.n))
         return pieces.flatten(-2)[..., : own.shape[-1]]
 
     def _outer_step(self, replica: Replica) -> TakeStep:
         """The outer step of this step, which another thread may take."""
         lr, threads = replica.common_lr, replica.outer_threads
+        step = outer_step_to if self._neighbours else outer_step
 
         def take(average: Tensor, outer: dict[str, Tensor]) -> Tensor:
-            old = outer["outer_model"]
             with host_threads(threads):
-                new = (average if self._neighbours else old - average).to(old.dtype)
-                self.outer.step(new, outer, lr)
-            return new
+                return step(self.outer, outer, average, lr)
 
         return take
 

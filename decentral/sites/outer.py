@@ -27,6 +27,14 @@ import torch
 from torch import Tensor, nn
 
 from decentral.algorithms import Algorithm
+from decentral.algorithms.fragments import (
+    Encoded,
+    add_error_,
+    cut_between_tensors,
+    outer_step,
+    pseudo_gradient,
+    with_progress,
+)
 from decentral.algorithms.outer import diloco
 from decentral.algorithms.outer_steps import OuterSteps
 from decentral.network.comm import is_finite
@@ -115,12 +123,12 @@ class OuterModel:
             weight += each
         if not weight:
             return
-        new = self.phi - total / weight
+        mean = total.div_(weight)
         # Fragments have their first turn early, but there is no momentum yet.
         if number > 0 and max(each.steps for each in contributions) < self._plan.period:
-            self.phi.copy_(new)
+            self.phi.sub_(mean)
         else:
-            self._plan.outer.step(new, self.state, 1.0)
+            outer_step(self._plan.outer, self.state, mean, lr=1.0)
 
     def _sound(
         self, contributions: Sequence[Contribution], messages: Sequence[Tensor]
@@ -176,16 +184,16 @@ class OwnFragment:
 
         key: random bits for the codec.
         """
-        plan, gradient = self._plan, phi - theta
+        plan, gradient = self._plan, pseudo_gradient(phi, theta)
         if not is_finite(gradient):
             return None
         if plan.wire is None or self.error is None:
             self.sent = theta.clone(), None
             return gradient.view(torch.uint8)
-        gradient.add_(self.error, alpha=plan.decay)
-        message = plan.wire.encode(gradient, key)
-        self.sent = theta.clone(), gradient - plan.wire.decode(message, gradient)
-        return message
+        add_error_(gradient, self.error, plan.decay)
+        encoded = Encoded(plan.wire, gradient, key)
+        self.sent = theta.clone(), encoded.error
+        return encoded.message
 
     def follow(self, theta: Tensor, old: Tensor, new: Tensor, counts: bool) -> Tensor:
         """What becomes of theta when a round has turned the outer model `old` into `new`.
@@ -198,7 +206,7 @@ class OwnFragment:
             self.error = error if error is not None else self.error
         if not is_finite(theta):
             return new.clone()
-        return torch.lerp(new + (theta - reference), theta, self._plan.keep)
+        return with_progress(theta, new, reference, self._plan.keep)
 
     def restart(self) -> None:
         """Forget all, because the site takes over the outer model."""
@@ -212,14 +220,3 @@ def message_size(plan: Plan, phi: Tensor) -> int:
     if plan.wire is None:
         return phi.nbytes
     return plan.wire.encode(phi, torch.zeros((), dtype=torch.int64)).numel()
-
-
-def cut_between_tensors(sizes: Sequence[int], count: int) -> list[slice]:
-    """Cuts a flat model into `count` fragments of similar size, between tensors of these sizes."""
-    total, place, fragments, begin = sum(sizes), 0, [], 0
-    for size in sizes:
-        place += size
-        if place >= total * (len(fragments) + 1) / count:
-            fragments.append(slice(begin, place))
-            begin = place
-    return fragments
