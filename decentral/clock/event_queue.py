@@ -6,21 +6,17 @@ of gradients. The coordinator runs the queue before each segment. The simulator 
 events, and both engines report the queue's time as `sim_time_s`.
 """
 
-import copy
-import heapq
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Sequence
 
 import numpy as np
 
-from decentral.clock.timeline import Slice, Timeline
+from decentral.clock.event_heap import EventHeap
+from decentral.clock.timeline import Timeline
 from decentral.network.matchings import Matchings, rounds
 from decentral.training.segment import AsyncEvent
 
-STATE = ("of_each", "started", "finished", "free", "ready", "ahead", "planned")
 
-
-class EventQueue:
+class EventQueue(EventHeap):
     """The order of gradients and exchanges of asynchronous workers.
 
     compute_s(worker, m): seconds of a worker's m-th gradient. link_s(i, j): seconds of an exchange.
@@ -30,6 +26,9 @@ class EventQueue:
     while it is more than one round behind.
     """
 
+    kinds = "start", "finish", "meet", "part"
+    remembers = "free", "ready"
+
     def __init__(
         self,
         matchings: Matchings,
@@ -38,18 +37,10 @@ class EventQueue:
         link_s: Callable[[int, int], float],
         timeline: Timeline | None = None,
     ):
-        self.time_s = 0.0
-        self._n = matchings.n
-        self._matchings = matchings
-        self._exchanges = exchanges
-        self._compute_s, self._link_s = compute_s, link_s
-        self._timeline = timeline
-        self._of_each = [0] * self._n  # gradients that each worker has started
-        self._started = self._finished = 0  # gradients, of all workers together
+        super().__init__(matchings.n, compute_s, timeline)
+        self._matchings, self._exchanges, self._link_s = matchings, exchanges, link_s
         self._free = [0.0] * self._n  # when each worker's last exchange is over
         self._ready = [0.0] * self._n  # when its exchanges before the last round are over
-        self._ahead: list[list[Any]] = []  # time, order, kind, worker, other
-        self._planned = 0  # orders events at the same time
 
     def run(self, stop: int, together: bool = False) -> list[AsyncEvent]:
         """The next events in order, until n * stop gradients have finished since the start.
@@ -61,9 +52,9 @@ class EventQueue:
         async_events: list[AsyncEvent] = []
         if not self._ahead:  # at the start, and after a global average
             for worker in range(self._n):
-                self._plan(self.time_s, "start", worker)
+                self._plan(self.time_s, "start", worker, 0)
         while self._ahead and (together or self._finished < target):
-            now, _, kind, worker, other = heapq.heappop(self._ahead)
+            now, kind, worker, other = self._pop()
             if kind == "start":
                 if together and self._started == target:
                     continue
@@ -71,24 +62,21 @@ class EventQueue:
             elif kind == "finish":
                 other = self._finished
                 self._finished += 1
-                self._plan(max(now, self._ready[worker]), "start", worker)
+                self._plan(max(now, self._ready[worker]), "start", worker, 0)
             self.time_s = now
             async_events.append(AsyncEvent(kind, worker, other, self._started / self._n))
         return async_events
 
-    def _plan(self, time_s: float, kind: str, worker: int, other: int = 0) -> None:
-        heapq.heappush(self._ahead, [time_s, self._planned, kind, worker, other])
-        self._planned += 1
+    def _ranges(self, workers: range) -> Sequence[range]:
+        return [workers]  # the partner in an exchange; 0 in other events
 
     def _start(self, worker: int, now: float) -> None:
         """Plan the end of a worker's gradient, and the exchanges of rounds that start with it."""
-        n = self._n
-        end = now + self._compute_s(worker, self._of_each[worker])
-        self._plan(end, "finish", worker)
-        self._draw(worker, "compute", self._started // n, now, end, {})
-        opened = rounds(self._started, n, self._exchanges)
-        self._of_each[worker] += 1
-        self._started += 1
+        n, before = self._n, self._started
+        end = self._start_step(worker, now)
+        self._plan(end, "finish", worker, 0)
+        self._draw(worker, "compute", before // n, now, end)
+        opened = rounds(before, n, self._exchanges)
         for turn in range(opened, rounds(self._started, n, self._exchanges)):
             self._ready = list(self._free)
             partner = self._matchings.partners(turn)
@@ -101,21 +89,3 @@ class EventQueue:
                 for one, other in ((i, j), (j, i)):
                     facts = {"with worker": other}
                     self._draw(one, "exchange", self._started // n, begin_s, end_s, facts)
-
-    def _draw(
-        self, worker: int, kind: str, step: int, start: float, end: float, facts: dict[str, int]
-    ) -> None:
-        if self._timeline is not None and self._timeline.covers(step):
-            hidden = kind == "exchange"
-            self._timeline.add(Slice(worker, kind, step, start, end, facts, hidden))
-
-    def state(self) -> dict[str, Any]:
-        """The state between two runs for `restore`, as plain numbers and lists."""
-        return copy.deepcopy({name: getattr(self, f"_{name}") for name in STATE}) | {
-            "time_s": self.time_s
-        }
-
-    def restore(self, state: dict[str, Any]) -> None:
-        self.time_s = state["time_s"]
-        for name in STATE:
-            setattr(self, f"_{name}", copy.deepcopy(state[name]))

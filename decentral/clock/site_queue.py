@@ -6,37 +6,20 @@ before each segment, and the simulator carries out the events.
 """
 
 import copy
-import heapq
+import sys
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from decentral.clock.timeline import Slice, Timeline
+from decentral.clock.event_heap import EventHeap
+from decentral.clock.timeline import Timeline
 from decentral.sites import Bucket
 from decentral.sites.outer import Turn
 from decentral.training.segment import AsyncEvent
 
-STATE = (
-    "of_each",
-    "finished",
-    "started",
-    "ahead",
-    "planned",
-    "rounds",
-    "blocked",
-    "blocked_s",
-    "open",
-    "coming",
-    "there",
-    "ready_s",
-    "closed_s",
-    "sends_until_s",
-    "reads_until_s",
-    "counted",
-)
 NO_FRAGMENT, NEVER = -1, -1.0
 
 
-class SiteQueue:
+class SiteQueue(EventHeap):
     """The order of steps and rounds.
 
     turns: of each fragment of the model, at the start. period: steps between two contributions.
@@ -44,6 +27,21 @@ class SiteQueue:
         take between a worker and the bucket. Each worker has a link of its own.
     sizes: bytes of a message with each fragment.
     """
+
+    kinds = "start", "finish", "go on", "arrive", "look"
+    remembers = (
+        "rounds",
+        "blocked",
+        "blocked_s",
+        "open",
+        "coming",
+        "there",
+        "ready_s",
+        "closed_s",
+        "sends_until_s",
+        "reads_until_s",
+        "counted",
+    )
 
     def __init__(
         self,
@@ -56,14 +54,11 @@ class SiteQueue:
         sizes: Sequence[int],
         timeline: Timeline | None = None,
     ):
-        self.time_s = 0.0
-        self._n, self._period, self._over, self._timeline = n, period, over, timeline
-        self._compute_s, self._link_s, self._sizes = compute_s, link_s, sizes
+        super().__init__(n, compute_s, timeline)
+        self._period, self._over, self._link_s, self._sizes = period, over, link_s, sizes
         # A sync thread looks now and then, so it sees a file half an interval late, on average.
         self._late_s = over.look_s / 2
         fragments = range(len(turns))
-        self._of_each = [0] * n  # steps that each worker has started
-        self._finished = self._started = 0  # steps, of all workers together
         self._turns = [copy.deepcopy([*turns]) for _ in range(n)]
         self._rounds = [[0 for _ in fragments] for _ in range(n)]  # that each worker is in
         self._blocked = [NO_FRAGMENT] * n  # the fragment that each worker waits for
@@ -76,8 +71,6 @@ class SiteQueue:
         self._closed_s: list[list[list[float]]] = [[[] for _ in fragments] for _ in range(n)]
         self._sends_until_s, self._reads_until_s = [0.0] * n, [0.0] * n
         self._counted = 0  # contributions, in all closed rounds
-        self._ahead: list[list[Any]] = []  # time, order, kind, worker, fragment, round
-        self._planned = 0  # orders events at the same time
 
     @property
     def rounds(self) -> int:
@@ -99,13 +92,13 @@ class SiteQueue:
         target, async_events = self._n * stop, list[AsyncEvent]()
         if not self._ahead and not self._started:
             for worker in range(self._n):
-                self._plan(0.0, "start", worker)
+                self._plan(0.0, "start", worker, 0, 0)
         while self._ahead:
             if self._finished == target and (
                 self._ahead[0][2] == "finish" or self._blocked.count(NO_FRAGMENT) == self._n
             ):
                 break
-            now, _, kind, worker, fragment, number = heapq.heappop(self._ahead)
+            now, kind, worker, fragment, number = self._pop()
             self.time_s = now
             if kind == "start":
                 async_events.append(AsyncEvent("start", worker, 0, self._started / self._n))
@@ -119,7 +112,7 @@ class SiteQueue:
                     turn.steps += 1
                 self._exchange(worker, now, 0, async_events)
             elif kind == "go on":
-                self._draw(worker, "wait", self._blocked_s[worker], now)
+                self._draw(worker, "wait", self._of_each[worker], self._blocked_s[worker], now)
                 self._blocked[worker] = NO_FRAGMENT
                 self._take(worker, fragment, now, async_events)
                 self._exchange(worker, now, fragment + 1, async_events)
@@ -129,18 +122,14 @@ class SiteQueue:
                 self._close(fragment, now, async_events)
         return async_events
 
-    def _plan(
-        self, time_s: float, kind: str, worker: int = 0, fragment: int = 0, number: int = 0
-    ) -> None:
-        heapq.heappush(self._ahead, [time_s, self._planned, kind, worker, fragment, number])
-        self._planned += 1
+    def _ranges(self, workers: range) -> Sequence[range]:
+        return range(len(self._open)), range(sys.maxsize)  # a fragment and its round, or 0
 
     def _start(self, worker: int, now: float) -> None:
-        end = now + self._compute_s(worker, self._of_each[worker])
-        self._draw(worker, "compute", now, end)
-        self._of_each[worker] += 1
-        self._started += 1
-        self._plan(end, "finish", worker)
+        step = self._of_each[worker]
+        end = self._start_step(worker, now)
+        self._draw(worker, "compute", step, now, end)
+        self._plan(end, "finish", worker, 0, 0)
 
     def _exchange(
         self, worker: int, now: float, first: int, async_events: list[AsyncEvent]
@@ -157,9 +146,9 @@ class SiteQueue:
             if turn.must_wait(self._over.delay):
                 self._blocked[worker], self._blocked_s[worker] = fragment, now
                 if closed_s := self._closed_s[worker][fragment]:
-                    self._plan(closed_s[0], "go on", worker, fragment)
+                    self._plan(closed_s[0], "go on", worker, fragment, 0)
                 return
-        self._plan(now, "start", worker)
+        self._plan(now, "start", worker, 0, 0)
 
     def _send(self, worker: int, fragment: int, now: float, async_events: list[AsyncEvent]) -> None:
         turn, number = self._turns[worker][fragment], self._rounds[worker][fragment]
@@ -170,7 +159,7 @@ class SiteQueue:
         if number == self._open[fragment]:
             self._coming[fragment] += 1
         self._plan(there, "arrive", worker, fragment, number)
-        self._draw(worker, "exchange", began, there, hidden=True)
+        self._draw(worker, "exchange", self._of_each[worker], began, there)
 
     def _arrive(self, worker: int, fragment: int, now: float) -> None:
         there = self._there[fragment]
@@ -202,7 +191,7 @@ class SiteQueue:
             self._reads_until_s[worker] = end
             self._closed_s[worker][fragment].append(end)
             if self._blocked[worker] == fragment and len(self._closed_s[worker][fragment]) == 1:
-                self._plan(end, "go on", worker, fragment)
+                self._plan(end, "go on", worker, fragment, 0)
         self._open[fragment] += 1
         self._coming[fragment], self._there[fragment], self._ready_s[fragment] = 0, [], NEVER
 
@@ -218,19 +207,10 @@ class SiteQueue:
             self._rounds[worker][fragment] += 1
             self._turns[worker][fragment].is_sent = False
 
-    def _draw(self, worker: int, kind: str, start: float, end: float, hidden: bool = False) -> None:
-        step = self._of_each[worker]
-        if self._timeline is not None and self._timeline.covers(step):
-            self._timeline.add(Slice(worker, kind, step, start, end, {}, hidden))
-
     def state(self) -> dict[str, Any]:
-        """The state between two runs for `restore`, as plain numbers and lists."""
-        state = copy.deepcopy({name: getattr(self, f"_{name}") for name in STATE})
-        state["turns"] = [[[t.steps, t.is_sent] for t in turns] for turns in self._turns]
-        return state | {"time_s": self.time_s}
+        turns = [[[t.steps, t.is_sent] for t in turns] for turns in self._turns]
+        return super().state() | {"turns": turns}
 
     def restore(self, state: dict[str, Any]) -> None:
-        self.time_s = state["time_s"]
-        for name in STATE:
-            setattr(self, f"_{name}", copy.deepcopy(state[name]))
+        super().restore(state)
         self._turns = [[Turn(*each) for each in turns] for turns in state["turns"]]

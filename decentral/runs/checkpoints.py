@@ -15,8 +15,7 @@ never loaded. Workers continue as soon as their state is copied, while the files
 import importlib.metadata
 import json
 import re
-import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass
@@ -168,7 +167,7 @@ class Checkpoints:
         """
 
         def load(found: Checkpoint) -> None:
-            if not _fits(found.state, coordinator.state()) or found.state["step"] != found.step:
+            if not _fits(found.state, coordinator) or found.state["step"] != found.step:
                 raise StorageError(NO_STATE)
             coordinator.restore(
                 found.state, lambda: engine.load(self.storage, found.folder, found.files)
@@ -301,8 +300,9 @@ def _parse(checksums: bytes) -> dict[str, Written]:
     return files
 
 
-def _fits(state: dict[str, Any], other: dict[str, Any]) -> bool:
-    """Whether a state can be of the same run as `other`. The number of workers may differ."""
+def _fits(state: dict[str, Any], coordinator: Coordinator) -> bool:
+    """Whether a state can be of the coordinator's run. The number of workers may differ."""
+    other, queue = coordinator.state(), coordinator.queue
     if not _alike(state, other | {"members": [], "away": [], "clock": []}):
         return False
     workers, members = range(len(state["clock"])), state["members"]
@@ -311,26 +311,7 @@ def _fits(state: dict[str, Any], other: dict[str, Any]) -> bool:
         and all(type(i) is int and i in workers for i in (*members, *state["away"]))
         and len(members) > 0
         and members == sorted(set(members))
-        and (state["queue"] is None or _has_events(state["queue"], workers))
-    )
-
-
-def _has_events(queue: dict[str, Any], workers: range) -> bool:
-    """Whether what an EventQueue or a SiteQueue has ahead are events of these workers."""
-    kinds, numbers = ("start", "finish", "meet", "part"), [workers, workers]
-    if "open" in queue:  # a worker, a fragment of the model, and its round
-        kinds = "start", "finish", "go on", "arrive", "look"
-        numbers = [workers, range(len(queue["open"])), range(sys.maxsize)]
-    return all(_is_event(event, kinds, numbers) for event in queue["ahead"])
-
-
-def _is_event(event: Any, kinds: Sequence[str], numbers: Sequence[range]) -> bool:
-    """numbers: what may follow the time, the order and the kind."""
-    return (
-        isinstance(event, list)
-        and _alike(event, [0.0, 0, "", *(0 for _ in numbers)])
-        and event[2] in kinds
-        and all(number in allowed for number, allowed in zip(event[3:], numbers, strict=True))
+        and (queue is None or queue.knows_events(state["queue"], workers))
     )
 
 

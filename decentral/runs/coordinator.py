@@ -207,6 +207,11 @@ class Coordinator:
         self.evaluation_s += seconds
         self._started += seconds
 
+    @property
+    def queue(self) -> EventQueue | SiteQueue | None:
+        """What orders the events of workers that have no common steps."""
+        return self._queue
+
     def pause_at_records(self) -> None:
         """From now on, all workers are at the step of a record when `run` yields it."""
         self._planner.pause_at_records()
