@@ -180,14 +180,14 @@ class Experiment:
         self,
         workers: list[int],
         members: Sequence[int] | None = None,
-        part: tuple[int, int] = (0, 1),
+        local_rank: tuple[int, int] = (0, 1),
     ) -> Sampler:
         """Draws the batches of `workers`, while only `members` are present. The members also train
-        on the data of absent workers, which is dealt out among them, except for streams. `part`:
-        see `Sampler`."""
+        on the data of absent workers, which is dealt out among them, except for streams.
+        `local_rank`: see `Sampler`."""
         task = self.config.task
         if isinstance(self.task.train, Stream):
-            return StreamSampler(task.batch_size, self.config.seed, workers, part)
+            return StreamSampler(task.batch_size, self.config.seed, workers, local_rank)
         shards: Sequence[Tensor] | dict[int, Tensor] = self.shards
         if members is not None and len(members) < len(shards):
             own = {worker: [self.shards[worker]] for worker in members}
@@ -201,7 +201,7 @@ class Experiment:
             batch_size=task.batch_size,
             seed=self.config.seed,
             sampling=task.sampling,
-            local_rank=part,
+            local_rank=local_rank,
         )
 
 

@@ -41,12 +41,19 @@ class OneProcess:
         return joined(reports)
 
     def evaluate(self):
-        return {}, {}
+        answers = [None] * WORKERS
+        dist.all_gather_object(answers, self._member.evaluate())
+        own = [metrics for _, metrics in answers]
+        return answers[0][0], {name: [each[name][0] for each in own] for name in own[0]}
+
+
+def arrays_of(state):
+    return {name: tensor.numpy() for name, tensor in (state or {}).items()}
 
 
 @mock.patch("decentral.algorithms.selection.check_topology")  # slow, and the simulator does it too
 def run_all(rank, configs, ports, _):
-    """The records of each run, and this worker's model at its end."""
+    """The records of each run, this worker's model at its end, and the averaged model."""
     ends = []
     for config, port in zip(configs, ports, strict=True):
         experiment = build(load(config))
@@ -54,17 +61,17 @@ def run_all(rank, configs, ports, _):
         member.rendezvous()
         engine: Any = OneProcess(member)
         records = list(Coordinator(experiment, engine).run())
-        ends.append((records, member._trained.x.numpy()))
+        ends.append((records, member._trained.x.numpy(), arrays_of(member.average_model())))
     return ends
 
 
 @pytest.fixture(scope="module")
 def processes():
-    """By case: the records, and the workers' models, [n, D]."""
+    """By case: the records, the workers' models, [n, D], and the averaged model."""
     with hosting(WORKERS, len(CASES)) as ports:
         ends = run_on_ranks(WORKERS, run_all, list(CASES.values()), ports)
     return {
-        name: (ends[0][number][0], np.stack([end[number][1] for end in ends]))
+        name: (ends[0][number][0], np.stack([end[number][1] for end in ends]), ends[0][number][2])
         for number, name in enumerate(CASES)
     }
 
@@ -77,7 +84,7 @@ def test_all_methods_are_compared():
 def test_processes_give_the_simulated_run(processes, name):
     simulator = Simulator(experiment := build(load(CASES[name])))
     simulated = list(Coordinator(experiment, simulator).run())
-    records, x = processes[name]
+    records, x, model = processes[name]
     np.testing.assert_allclose(x, simulator.replica.x, rtol=1e-9, atol=1e-11)
     ours, theirs = (
         pandas.DataFrame([record for record in each if record is not None])
@@ -86,5 +93,10 @@ def test_processes_give_the_simulated_run(processes, name):
     for column in ("step", "period", "lr", "bytes_sent", "sim_time_s"):
         assert list(ours[column]) == list(theirs[column]), column
     assert ours.consensus_distance.max() > 1e-6 or name in ("parallel_sgd", "zo_sgd")
-    for column in ("loss", "consensus_distance"):
-        np.testing.assert_allclose(ours[column], theirs[column], rtol=1e-9, atol=1e-11)
+    assert [*ours] == [*theirs]
+    for column in ["loss", "consensus_distance", *ours.filter(regex="^(eval|own)_")]:
+        np.testing.assert_allclose(ours[column], theirs[column], 1e-9, 1e-11, err_msg=column)
+    expected = arrays_of(simulator.average_model())
+    assert [*model] == [*expected]
+    for key, value in model.items():
+        np.testing.assert_allclose(value, expected[key], 1e-9, 1e-11, err_msg=key)

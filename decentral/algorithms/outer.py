@@ -166,8 +166,8 @@ class GASLoC(Outer):
     def __init__(self, lr: Positive = 1.0, momentum: Fraction = 0.3):
         self.lr, self.momentum = lr, momentum
 
-    def start(self, x: Tensor, parts: int = 1) -> dict[str, Tensor]:
-        return super().start(x, parts) | {"outer_sent": x.clone()}
+    def start(self, x: Tensor, fragments: int = 1) -> dict[str, Tensor]:
+        return super().start(x, fragments) | {"outer_sent": x.clone()}
 
     def message(self, x: Tensor, state: dict[str, Tensor]) -> Tensor:
         moved = torch.lerp(state["outer_model"], x, self.lr)

@@ -389,8 +389,8 @@ def join(process: Process, parts: Parts, number: int, is_late: bool) -> None:
     """Build a worker. If it `is_late`, others wait for it later, and it loads its code now."""
     _, rendezvous = process.connect()
     process.number, place = number, process.place
-    experiment, part = build(*parts, check=False), (place.process, place.processes)
-    process.state = ClusterWorker(experiment, number, rendezvous, process.device, part)
+    experiment, local_rank = build(*parts, check=False), (place.process, place.processes)
+    process.state = ClusterWorker(experiment, number, rendezvous, process.device, local_rank)
     if is_late:
         process.state.rehearse()
 

@@ -49,8 +49,8 @@ class ClusterWorker:
     Methods in which workers exchange something return None if the connections fail when others have
     finished the call already. Then call `rendezvous` again.
 
-    part: the number of this process among those of the worker, and how many these are. They share
-        the model, and are torch's default process group.
+    local_rank: the number of this process among those of the worker, and how many these are. They
+        share the model, and are torch's default process group.
     """
 
     def __init__(
@@ -59,18 +59,18 @@ class ClusterWorker:
         number: int,
         rendezvous: RendezvousClient,
         device: str = "cpu",
-        part: tuple[int, int] = (0, 1),
+        local_rank: tuple[int, int] = (0, 1),
     ):
         config = experiment.config.ray
         self._experiment, self._number, self._rendezvous = experiment, number, rendezvous
-        self._local_rank, self._processes = part
+        self._local_rank, self._processes = local_rank
         kind = FlatModel
         if self._processes > 1:
             from decentral.cluster.sharded_model import ShardedModel  # takes seconds
 
             kind = ShardedModel
         self._model = kind(experiment.task.model, experiment.dtype, device)
-        self._parts = WorkerParts(experiment, number, self._model, part)
+        self._parts = WorkerParts(experiment, number, self._model, local_rank)
         # A worker that a script lets join again has its old process, and must not remember that.
         averaged = ModulePass(self._model, experiment.task).tensors
         self._as_new = Snapshot(averaged, model=self._model.module, loss=experiment.task.loss)

@@ -24,16 +24,16 @@ from decentral.training.snapshot import restoring
 class WorkerParts:
     """What the parts of worker `number` are made from.
 
-    part: the number of this process among those of the worker, and how many these are.
+    local_rank: the number of this process among those of the worker, and how many these are.
     """
 
     experiment: Experiment
     number: int
     model: FlatModel
-    part: tuple[int, int] = (0, 1)
+    local_rank: tuple[int, int] = (0, 1)
 
     def sampler(self, members: Sequence[int] | None = None) -> Sampler:
-        return self.experiment.sampler([self.number], members, self.part)
+        return self.experiment.sampler([self.number], members, self.local_rank)
 
     def gradient(self, sampler: Sampler, readers: int | None = None) -> ModuleGradient:
         """readers: processes that read batches in advance; by default as the config says."""

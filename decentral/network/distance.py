@@ -16,7 +16,7 @@ USUAL_BUFFER = 4 * 2**20  # bytes, on most Linux systems
 DATA = 0.6  # of a buffer, measured; the rest is the system's own
 # Bytes a second that workers open enough connections for, 1 Gbit/s. To measure what a link can do
 # would take seconds at each rendezvous, and each connection of a long link takes most of a second.
-LINE = 1.25e8
+LINK_RATE = 1.25e8
 MOST_CONNECTIONS = 8
 IDLE_S = 0.2  # after this and a round trip, Linux halves the window of an idle connection
 FIRST_WINDOW = 10 * 1448  # bytes: the least window, 10 packets
@@ -43,7 +43,7 @@ def carried(round_trip_s: float, buffer: int = USUAL_BUFFER) -> float:
 
 def connections_for(round_trip_s: float, buffer: int = USUAL_BUFFER) -> int:
     """How many connections two workers have. One, unless they are far from each other."""
-    needed = math.ceil(LINE / carried(round_trip_s, buffer))
+    needed = math.ceil(LINK_RATE / carried(round_trip_s, buffer))
     return max(1, min(needed, MOST_CONNECTIONS))
 
 

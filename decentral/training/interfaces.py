@@ -58,11 +58,11 @@ class Outer:
         """The optimizer for the flat parameters of `model`."""
         return self
 
-    def start(self, x: Tensor, parts: int = 1) -> dict[str, Tensor]:
-        """The first state, where x is the initial model. So many `parts` of x, its fragments, take
+    def start(self, x: Tensor, fragments: int = 1) -> dict[str, Tensor]:
+        """The first state, where x is the initial model. So many `fragments` of x take
         their steps in turn."""
         zeros = {name: torch.zeros_like(x) for name in self.remembers}
-        counts = x.new_zeros((*x.shape[:-1], parts), dtype=torch.float32)
+        counts = x.new_zeros((*x.shape[:-1], fragments), dtype=torch.float32)
         return zeros | {"outer_model": x.clone()} | {name: counts.clone() for name in self.counts}
 
     def message(self, x: Tensor, state: dict[str, Tensor]) -> Tensor:

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from ipaddress import ip_address
 
-from decentral.network.distance import DATA, LINE
+from decentral.network.distance import DATA, LINK_RATE
 from decentral.network.sockets import GIVE_ADDRESS, is_loopback, unreachable
 from decentral.tools.doctor.probes import PACKAGES, Seen, ip_of
 
@@ -136,7 +136,7 @@ def _far(seen: Seen) -> Iterator[Finding]:
     if not seen.far:
         return
     round_trip_s = max(seen.distances[pair] for pair in seen.far)
-    buffer = LINE * round_trip_s / DATA
+    buffer = LINK_RATE * round_trip_s / DATA
     larger = math.ceil(ROOM * buffer / 2**20) * 2**20
     nodes = {address: seen.nodes[address] for pair in seen.far for address in pair}
     where = [a for a, node in nodes.items() if node.buffer < buffer or node.slows_when_idle]
@@ -153,7 +153,7 @@ def _far(seen: Seen) -> Iterator[Finding]:
     if any(nodes[address].slows_when_idle for address in where):
         what += ", and starts slowly after a pause"
     remedy = (
-        f'for {gbps(LINE)} Gbit/s, run `sysctl -w net.ipv4.tcp_wmem="4096 16384 {send}"'
+        f'for {gbps(LINK_RATE)} Gbit/s, run `sysctl -w net.ipv4.tcp_wmem="4096 16384 {send}"'
         f' net.ipv4.tcp_rmem="4096 131072 {receive}" net.ipv4.tcp_slow_start_after_idle=0` on each'
         " of them; to keep that after a restart, write the three settings into"
         " /etc/sysctl.d/90-distance.conf, each on its own line and without quotes"
