@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 import torch
+import yaml
 from sharing import SharedCluster
 
 import decentral
@@ -54,7 +55,8 @@ def pytest_collection_modifyitems(items):
     groups = {}
     for item in items:
         needs = item.fixturenames
-        if item.get_closest_marker("system") or "shared_cluster" in needs:
+        is_long = item.get_closest_marker("system") or item.get_closest_marker("nightly")
+        if is_long or "shared_cluster" in needs:
             item.add_marker(pytest.mark.slow)
         shares = "shared_cluster" in needs and "alone" not in needs
         if own := item.get_closest_marker("xdist_group"):
@@ -75,7 +77,8 @@ def pytest_collection_modifyitems(items):
 
 def pytest_ignore_collect(collection_path, config):
     """Do not import a module whose tests are all left out. Imports take seconds."""
-    left_out = {"not slow": "slow|system", "not system": "system"}.get(config.option.markexpr)
+    marks = {"not slow": "slow|system|nightly", "not system and not nightly": "system|nightly"}
+    left_out = marks.get(config.option.markexpr)
     if left_out is None or collection_path.suffix != ".py":
         return None
     marked = rf"^pytestmark = \[?\s*pytest\.mark\.({left_out})\b"
@@ -168,3 +171,13 @@ def crashed_run(tmp_path_factory):
 def crashed(crashed_run, tmp_path):
     """A copy of this run, which a test may change."""
     return shutil.copytree(crashed_run, tmp_path / "crashed")
+
+
+@pytest.fixture
+def place(tmp_path, monkeypatch, quick):
+    """A working directory with a config, good.yaml."""
+    (tmp_path / "good.yaml").write_text(yaml.safe_dump(quick))
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    monkeypatch.setenv("COLUMNS", "100")
+    return tmp_path

@@ -1,4 +1,4 @@
-"""Meetings of workers that are plain processes, without Ray."""
+"""The rendezvous of workers that are plain processes, without Ray."""
 
 import threading
 import time
@@ -23,18 +23,18 @@ def hosting(workers, runs=1, address=LOCAL):
     """Ports of so many drivers, at each of which workers meet: so many, or those with these
     numbers."""
     numbers = range(workers) if isinstance(workers, int) else workers
-    stores, organizers, has_ended = [], [], threading.Event()
+    stores, servers, has_ended = [], [], threading.Event()
     for _ in range(runs):
         stores.append(open_store(address, timedelta(seconds=60)))
         server = RendezvousServer(stores[-1][0], len(numbers), lambda result: None)
         server.participants = {
             number: Participant(number, f"worker-{number}") for number in numbers
         }
-        organizers.append(server)
+        servers.append(server)
 
     def serve():
         while not has_ended.is_set():
-            for server in organizers:
+            for server in servers:
                 list(server.read())
                 server.complete_rendezvous()
             time.sleep(0.002)

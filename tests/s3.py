@@ -1,6 +1,7 @@
 """An S3 server on this machine: SeaweedFS, as conda-forge builds it.
 
-`.ci/run` installs it. By hand: micromamba create -y -p build/programs -c conda-forge seaweedfs
+`.ci/s3_server` installs it. By hand: micromamba create -y -p build/programs -c conda-forge
+seaweedfs
 """
 
 import contextlib

@@ -16,7 +16,7 @@ from pretrained import write_model, write_text
 from runs import python
 from typer.testing import CliRunner
 
-pytestmark = pytest.mark.system
+pytestmark = pytest.mark.nightly
 
 BENCHMARKS = Path(__file__).parents[1] / "benchmarks"
 SMALL = {

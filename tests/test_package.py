@@ -88,3 +88,9 @@ def test_a_message_installs_the_packages_of_an_extra_into_this_python():
     words = [sys.executable, "-m", "pip", "install"]
     assert shlex.split(install_command("datasets")) == [*words, "datasets>=4.0", "pillow>=10.0"]
     assert shlex.split(install_command("ray")) == [*words, "ray[default]>=2.52"]
+
+
+def test_no_test_imports_from_the_file_of_another():
+    for path in (ROOT / "tests").rglob("*.py"):
+        imported = re.findall(r"^(?:from|import) (test_\w+)", path.read_text(), re.MULTILINE)
+        assert {*imported} <= {path.stem}, path  # a script of a test may import that test

@@ -8,8 +8,8 @@ import subprocess
 import sys
 
 import pytest
+from command_line import call
 from pages import README, ROOT, one_block
-from test_cli import call
 
 
 def test_ci_runs_the_test_command_as_it_stands_here():

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 import torch
+from command_line import call
 from processes import run_on_ranks
 from released.make import OPTIONS, SAVED, STEPS, WRAPPED, train, wrapped
-from test_cli import call
 
 import decentral
 from decentral.released.data import dirichlet

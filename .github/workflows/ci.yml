@@ -2,6 +2,7 @@ name: ci
 on:
   push: {branches: [main]}
   pull_request:
+  schedule: [{cron: "17 2 * * *"}]
 jobs:
   test:
     runs-on: ubuntu-latest
@@ -18,3 +19,6 @@ jobs:
       - uses: actions/setup-python@v5
         with: {python-version: "${{ matrix.python }}"}
       - run: bash .ci/run
+        if: github.event_name != 'schedule'
+      - run: bash .ci/nightly
+        if: github.event_name == 'schedule'

@@ -1,0 +1,508 @@
+"""Workers of a run on Ray die, hang and join: the others go on, or the run explains why not."""
+
+import functools
+import json
+import os
+import re
+import signal
+import time
+
+import numpy as np
+import pandas
+import psutil
+import pytest
+import torch
+import yaml
+from command_line import call
+from running import running
+
+import decentral
+from decentral import PeerError
+from decentral.cluster import engine as engines
+from decentral.cluster.engine import RayEngine
+from decentral.elastic import rendezvous_server
+from decentral.errors import WorkerError
+from decentral.network.timeout import AdaptiveTimeout
+from decentral.records.storage import Storage
+from decentral.runs.checkpoints import Checkpoints
+
+pytestmark = pytest.mark.slow
+
+
+def before(engine, method, act, monkeypatch):
+    """Call `act` once, before the next call of a method of the engine."""
+    whole, acts = getattr(engine, method), [act]
+
+    def hooked(*arguments, **options):
+        while acts:
+            acts.pop()()
+        return whole(*arguments, **options)
+
+    monkeypatch.setattr(engine, method, hooked)
+
+
+def test_shrink_continues_without_a_killed_worker(cluster, quick):
+    with running(quick, workers=3, on_worker_failure="shrink") as run:
+        run.until(6)
+        pid = run.pid(1)
+        run.kill(1)
+        run.end()
+    assert [record["workers"] for record in run.records] == [3, 3, *[2] * 6]
+    (failure,) = run.coordinator.failures
+    assert failure["lost"] == [1]
+    assert failure["left"] == 2
+    assert failure["what"].startswith(f"worker 1 (process {pid} on node ")
+    assert 6 <= failure["step"] <= 9
+    assert failure["recovery_s"] < 10
+
+
+@pytest.mark.system
+def test_replace_restores_the_number_of_workers(cluster, quick):
+    """The others continue while the process of the new worker starts."""
+    long = {"steps": 100_000, "record": {"every": 50}}
+    with running(quick, workers=3, **long) as run:
+        run.until(50)
+        before_it = run.pid(1)
+        run.kill(1)
+        run.until(100)
+        assert run.records[-1]["workers"] == 2
+        end = time.monotonic() + 60
+        while len(run.engine.members) < 3 and time.monotonic() < end:
+            run.until(run.coordinator.step + 1)
+        came = run.coordinator.step
+        run.until(came + 50)
+        assert run.records[-1]["workers"] == 3
+        assert run.pid(1) != before_it
+        assert any(line.startswith("worker 1 joined at step") for line in run.lines)
+        assert run.records[-1]["loss"] < run.records[0]["loss"]
+        steps = [record["step"] for record in run.records]
+        assert steps == list(range(50, steps[-1] + 1, 50))
+
+
+def test_a_worker_killed_before_an_evaluation_is_noticed_at_once(cluster, quick, monkeypatch):
+    """Workers that do not exchange with it learn of it from the others.
+
+    The second one that is killed evaluates for all.
+    """
+    with running(quick, on_worker_failure="shrink") as run:
+        for worker, step in ((2, 12), (0, 24)):
+            run.until(step - 9)
+            before(run.engine, "evaluate", functools.partial(run.kill, worker), monkeypatch)
+            began = time.monotonic()
+            run.until(step)
+            assert time.monotonic() - began < AdaptiveTimeout.FLOOR_S / 2
+        run.end()
+    assert [failure["lost"] for failure in run.coordinator.failures] == [[2], [0]]
+    assert "eval_accuracy" in run.records[3]
+    assert "eval_accuracy" in run.records[7]
+    assert [record["workers"] for record in run.records] == [*[4] * 4, *[3] * 4]
+
+
+def test_a_worker_killed_at_a_checkpoint_does_not_affect_later_ones(
+    cluster, quick, monkeypatch, tmp_path
+):
+    with running(quick, workers=3, on_worker_failure="shrink") as run:
+        checkpoints = Checkpoints(Storage(tmp_path), keep=3)
+        run.until(6)
+        before(run.engine, "save", lambda: run.kill(1), monkeypatch)
+        checkpoints.begin(run.coordinator, run.engine)
+        checkpoints.finish(run.engine)
+        assert checkpoints.failure is None
+        assert checkpoints.newest().step == 6
+        run.until(12)
+        checkpoints.begin(run.coordinator, run.engine)
+        checkpoints.finish(run.engine)
+        assert checkpoints.newest().step == 12
+        run.end()
+    assert run.records[-1]["workers"] == 2
+
+
+@pytest.mark.system
+def test_workers_may_be_killed_while_the_others_meet(cluster, quick):
+    """One is killed before the others connect, and one while they do so."""
+    with running(quick, workers=5, on_worker_failure="shrink") as run:
+        run.until(6)
+        run.on(3, die_as_groups_open)
+        run.kill(2)
+        run.end()
+    assert {w for failure in run.coordinator.failures for w in failure["lost"]} == {2, 3}
+    assert sum(failure["recovery_s"] for failure in run.coordinator.failures) < 6
+    assert run.records[-1]["workers"] == 3
+
+
+def die_as_groups_open(member):
+    member._rendezvous.connect = lambda *_: die()
+
+
+AHEAD = {"ahead_s": 1000}  # all that is left is one call, once the first segment is over
+
+
+def at_step(member, step, act):
+    """Call `act` on a worker when it computes the gradient of `step`."""
+    gradient = member._gradient._gradient
+
+    def hooked(at):
+        if at == step:
+            act()
+        return gradient(at)
+
+    member._gradient._gradient = hooked
+
+
+def die():
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+def fail():
+    raise ValueError("a bad batch")
+
+
+@pytest.mark.system
+@pytest.mark.parametrize(
+    ("method", "step", "noticed"),
+    [
+        ("gossip_pga", 10, 10),  # by the neighbours
+        ("local_sgd", 10, 11),  # where the others wait for it
+    ],
+)
+def test_a_worker_is_missed_at_its_step(cluster, quick, method, step, noticed):
+    """Earlier segments are recorded for all. The later ones are as without running ahead."""
+    config = {"workers": 4, "on_worker_failure": "shrink", "record": {"every": 3}} | {
+        "algorithm": {"name": method, "period": 3}
+    }
+    seen = {}
+    for name, ray_options in {"each": {"ahead_s": 0}, "ahead": AHEAD}.items():
+        with running(quick, ray=ray_options, **config) as run:
+            run.on(1, at_step, step, die)
+            run.end()
+        (failure,) = run.coordinator.failures
+        assert failure["lost"] == [1]
+        assert f"died at step {noticed}" in failure["what"]
+        seen[name] = (run.records, failure["step"])
+    each, ahead = seen["each"][0], seen["ahead"][0]
+    assert seen["each"][1] == seen["ahead"][1]
+    for one, other in zip(each, ahead, strict=True):
+        if one["step"] > step + 3:
+            for key in {"loss", "consensus_distance", "eval_loss"} & one.keys():
+                assert other[key] == pytest.approx(one[key], rel=1e-9)
+
+
+def test_a_worker_that_missed_an_average_rejoins_the_others(cluster, quick):
+    """By then, the others are ahead by a whole period."""
+    config = {"workers": 4, "on_worker_failure": "shrink", "record": {"every": 3}} | {
+        "algorithm": {"name": "local_sgd", "period": 3}
+    }
+    with running(quick, ray=AHEAD, **config) as run:
+        run.on(1, miss_average, 8)
+        run.until(24)
+        first, *others = (run.on(worker, own_model) for worker in range(4))
+    (failure,) = run.coordinator.failures
+    assert failure["lost"] == []
+    assert "lost the connection to the others at step 8" in failure["what"]
+    assert failure["step"] == 12
+    assert {record["workers"] for record in run.records} == {4}
+    for model in others:  # all have taken all steps, of which the last averages
+        torch.testing.assert_close(model, first)
+
+
+def own_model(member):
+    return member._trained.x
+
+
+def miss_average(member, step):
+    """Let the average of `step` fail on this worker, while the others get it."""
+    comm = member._joined
+    start = comm.start_mean
+
+    def hooked(x, at, *arguments, **options):
+        averaged = start(x, at, *arguments, **options)
+
+        def finish(into=None):
+            own = x.clone()
+            mean = averaged(into)
+            if at != step:
+                return mean
+            remaining_s = comm.transport.timeout.remaining_s
+            comm.failure = PeerError(comm.rank, at, None, "cut off", remaining_s)
+            return own if into is None else into.copy_(own)
+
+        return finish
+
+    comm.start_mean = hooked
+
+
+def test_an_error_ahead_of_the_reports_keeps_earlier_records(cluster, quick):
+    with running(quick, workers=3, ray=AHEAD, record={"every": 3}) as run:
+        run.on(1, at_step, 13, fail)
+        with pytest.raises(WorkerError, match="worker 1 failed at step 13: ValueError: a bad") as e:
+            run.end()
+    assert re.search(
+        rf'\n  File "{__file__}", line \d+, in fail\n    raise ValueError', str(e.value)
+    )
+    assert [record["step"] for record in run.records] == [3, 6, 9, 12]
+
+
+def test_an_error_in_an_evaluation_is_reported_with_its_line(cluster, quick):
+    with running(quick, workers=2) as run:
+        run.on(1, fail_to_evaluate)
+        with pytest.raises(WorkerError, match=r"^worker 1 failed: ValueError: a bad") as e:
+            run.end()
+    assert re.search(
+        rf'\n  File "{__file__}", line \d+, in fail\n    raise ValueError', str(e.value)
+    )
+
+
+def fail_to_evaluate(member):
+    """Fail once, after the exchange for which the others wait."""
+
+    def hooked():
+        del member._mean
+        member._mean()
+        fail()
+
+    member._mean = hooked
+
+
+def test_running_ahead_does_not_change_the_records(cluster, quick):
+    config = {"workers": 3, "record": {"every": 3, "evaluate_every": 12}}
+    records = []
+    for ray_options in ({"ahead_s": 0}, AHEAD):
+        with running(quick, ray=ray_options, **config) as run:
+            run.end()
+        records.append(pandas.DataFrame(run.records))
+    each, ahead = records
+    assert ahead.drop(columns="time_s").equals(each.drop(columns="time_s"))
+    for frame in records:
+        assert frame.time_s.is_monotonic_increasing
+        assert frame.time_s.is_unique  # each when it was over, not when it was heard of
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("since", ["the start", "a recovery"])
+def test_a_hanging_worker_is_lost_after_a_timeout(cluster, quick, monkeypatch, since):
+    """The others wait for their timeout, and the driver as long again."""
+    monkeypatch.setattr(rendezvous_server, "OVERDUE_S", 2.0)
+    with running(quick, on_worker_failure="shrink", ray={"timeout_s": 4.0}) as run:
+        run.until(6)
+        if since == "a recovery":
+            run.kill(0)
+            while not run.coordinator.failures:
+                run.until(run.coordinator.step + 1)
+        for worker in run.engine.members:
+            run.on(worker, set_patience, 2.0)
+        pid = run.pid(1)
+        os.kill(pid, signal.SIGSTOP)
+        began = time.monotonic()
+        run.end()
+        assert 2.0 < time.monotonic() - began < 15
+    failure = run.coordinator.failures[-1]
+    assert failure["lost"] == [1]
+    assert f"(process {pid} on node" in failure["what"]
+    assert "has not answered for" in failure["what"]
+    _, alive = psutil.wait_procs([psutil.Process(pid)] if psutil.pid_exists(pid) else [], 20)
+    assert not alive  # Ray ends it, once it has not heeded the order to go
+
+
+def set_patience(member, floor_s):
+    member._joined.transport.timeout.FLOOR_S = floor_s
+
+
+def test_a_long_evaluation_does_not_time_out(cluster, quick, monkeypatch):
+    """The first worker evaluates the averaged model after the others have answered."""
+    monkeypatch.setattr(engines, "OVERDUE_S", 0.5)
+    with running(quick, workers=2) as run:
+        run.until(6)
+        run.on(0, evaluate_slowly)
+        run.end()
+    assert not run.coordinator.failures
+
+
+def evaluate_slowly(member):
+    """Evaluate slowly once, after the exchange for which the others wait."""
+
+    def hooked():
+        del member._mean
+        mean = member._mean()
+        time.sleep(2.0)
+        return mean
+
+    member._mean = hooked
+
+
+def test_a_run_whose_workers_all_hang_ends(cluster, quick, monkeypatch):
+    monkeypatch.setattr(engines, "OVERDUE_S", 2.0)
+    with running(quick, workers=2) as run:
+        run.until(6)
+        for worker in run.engine.members:
+            os.kill(run.pid(worker), signal.SIGSTOP)
+        began = time.monotonic()
+        with pytest.raises(WorkerError, match=r"worker . .* has not answered .*nobody is left"):
+            run.end()
+        assert time.monotonic() - began < 20
+
+
+def test_workers_reconnect_after_a_timeout(cluster, quick):
+    with running(quick, workers=3, on_worker_failure="shrink") as run:
+        run.until(6)
+        run.on(1, lose_patience)
+        run.end()
+    assert [failure["lost"] for failure in run.coordinator.failures] == [[]]
+    assert any("lost the connection to" in line and "reconnected" in line for line in run.lines)
+    assert run.records[-1]["workers"] == 3
+
+
+def lose_patience(member):
+    """Let the next exchange fail."""
+    comm = member._joined
+    comm.failure = PeerError(comm.rank, member.steps, 0, "cut off")
+
+
+DEADLY = """
+import os
+from pathlib import Path
+
+import torch
+
+import decentral
+
+POISON = Path(__file__).with_name("poison")
+
+
+class Samples(torch.utils.data.Dataset):
+    def __len__(self):
+        return 60
+
+    def __getitem__(self, index):
+        if POISON.exists() and index == int(POISON.read_text()):
+            os.kill(os.getpid(), 9)
+        return torch.ones(2), torch.ones(1)
+
+
+def task(workers, seed):
+    return decentral.Task(torch.nn.Linear(2, 1), torch.nn.functional.mse_loss, Samples())
+"""
+
+
+@pytest.mark.slow
+def test_a_sample_that_kills_its_process_is_named(cluster, quick, tmp_path, monkeypatch):
+    """It is named after the second death, so the other workers survive."""
+    (tmp_path / "deadly.py").write_text(DEADLY)
+    monkeypatch.syspath_prepend(tmp_path)
+    config = {"algorithm": {"name": "gossip_sgd"}, "task": {"name": "deadly:task", "batch_size": 3}}
+    with running(quick, steps=500, record={"every": 10}, **config) as run:
+        # Not the first sample, by which a task is checked.
+        poison = int(run.experiment.sampler([1]).indices(6).max())
+        (tmp_path / "poison").write_text(str(poison))
+        with pytest.raises(WorkerError, match="another process that repeated this step died") as e:
+            run.end()
+        assert run.coordinator.failures[0]["lost"] == [1]
+        assert len(run.engine.members) >= 2
+    named = re.search(r"training samples: ([\d, ]+)\.", str(e.value))
+    assert named is not None
+    assert poison in map(int, named[1].split(", "))
+
+
+@pytest.mark.slow
+def test_a_run_stops_below_the_minimum_of_workers(cluster, quick, monkeypatch, tmp_path, capsys):
+    """The last worker is killed after each evaluation, too soon for another one to come."""
+    evaluate = RayEngine.evaluate
+
+    def killing(engine):
+        values = evaluate(engine)
+        os.kill(engine._worker_group.workers[engine.members[-1]].pid, signal.SIGKILL)
+        return values
+
+    monkeypatch.setattr(RayEngine, "evaluate", killing)
+    quick |= {"workers": {"min": 2, "max": 3}, "engine": "ray", "steps": 12}
+    quick |= {"record": {"every": 1, "evaluate_every": 4}, "checkpoint": {"every": 4}}
+    (tmp_path / "config.yaml").write_text(yaml.safe_dump(quick))
+    out = tmp_path / "run"
+    told = call(capsys, "run", str(tmp_path / "config.yaml"), "--out", str(out), code=1)
+    assert "1 workers are left, and it needs 2" in " ".join(told.split())
+    assert Checkpoints(Storage(out / "checkpoints"), keep=1).newest().step == 4
+    summary = json.loads((out / "summary.json").read_text())
+    assert summary["status"] == "failed"
+    assert "stopped after 8 steps" in summary["error"]
+    (failure,) = summary["failures"]
+    assert list(failure) == ["step", "lost", "what", "left", "recovery_s"]
+    assert (failure["step"], failure["lost"], failure["left"]) == (4, [2], 2)
+    assert re.match(r"worker 2 \(process \d+ on node \S+\) died", failure["what"])
+
+
+# Both engines, by one script.
+
+
+BY_SCRIPT = {  # test_agreement.py has lost messages, on plain processes
+    "shrink": (
+        {"name": "gossip_pga", "period": 4},
+        {"name": "ring"},
+        [{"kind": "kill", "worker": 2, "step": 7}, {"kind": "join", "worker": 2, "step": 14}],
+    ),
+    "replace": (
+        {"name": "gradient_tracking"},
+        {"name": "ring"},
+        [{"kind": "kill", "worker": 0, "step": 7}],
+    ),
+    "with a message in flight": (
+        {
+            "name": "streaming_diloco",
+            "period": 6,
+            "fragments": 2,
+            "delay": 2,
+            "wire": {"name": "int8"},
+        },
+        None,
+        [{"kind": "kill", "worker": 2, "step": 7}, {"kind": "join", "worker": 2, "step": 14}],
+    ),
+    "cut and slow": (
+        {"name": "gossip_pga", "period": 5},
+        {"name": "ring"},
+        [
+            {"kind": "cut", "link": [0, 1], "start": 3, "stop": 15},
+            {"kind": "slow", "worker": 2, "factor": 3.0, "start": 4},
+        ],
+    ),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "case",  # the quick ones have a loss on a ring, and a worker that joins again
+    [pytest.param(c, marks=pytest.mark.system if c == "shrink" else ()) for c in BY_SCRIPT],
+)
+def test_engines_agree_under_faults(cluster, quick, case):
+    algorithm, topology, script = BY_SCRIPT[case]
+    quick |= {"algorithm": algorithm, "topology": topology, "faults": script}
+    quick["workers"] = 4 if case in ("shrink", "replace") else 3
+    if case == "shrink":
+        quick["on_worker_failure"] = "shrink"
+    if case == "replace":
+        quick["optimizer"] = {"name": "adam", "lr": 0.01}
+    sim, launched = (decentral.run(quick, engine=engine).metrics for engine in ("sim", "ray"))
+    assert list(sim.bytes_sent) == list(launched.bytes_sent)
+    assert list(sim.workers) == list(launched.workers)
+    np.testing.assert_allclose(sim.sim_time_s, launched.sim_time_s, rtol=1e-12)
+    for column in ("loss", "consensus_distance", "eval_loss"):
+        a, b = sim[column].dropna(), launched[column].dropna()
+        np.testing.assert_allclose(a, b, rtol=1e-9, atol=1e-13, err_msg=column)
+    without = decentral.run(quick, faults=[]).metrics
+    assert not np.allclose(without.loss.iloc[-1], sim.loss.iloc[-1], rtol=1e-6)
+    if case == "cut and slow":
+        assert without.sim_time_s.iloc[-1] != sim.sim_time_s.iloc[-1]
+        assert without.bytes_sent.iloc[-1] > sim.bytes_sent.iloc[-1]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("workers", [2, 4])
+def test_a_run_on_ray_resumes_with_another_number_of_workers(cluster, quick, tmp_path, workers):
+    """It gives the simulator's run, which test_membership.py compares with a hand-written loop."""
+    results = {}
+    for engine in ("sim", "ray"):
+        config = quick | {"engine": engine, "workers": 3, "checkpoint": {"every": 12}, "steps": 12}
+        decentral.run(config, out=tmp_path / engine)
+        results[engine] = decentral.resume(tmp_path / engine, workers=workers, steps=24).metrics
+        state = tmp_path / engine / "checkpoints/step-00000024/coordinator.json"
+        assert json.loads(state.read_text())["members"] == [*range(workers)]
+    for column in ("loss", "consensus_distance", "workers", "bytes_sent"):
+        a, b = results["sim"][column], results["ray"][column]
+        np.testing.assert_allclose(a, b, rtol=1e-9, err_msg=column)

@@ -1,0 +1,58 @@
+"""A run on Ray that goes on in a thread, while a test lets its workers fail."""
+
+import os
+import signal
+from contextlib import contextmanager
+
+from decentral.cluster.engine import RayEngine, on_worker
+from decentral.config.reading import load
+from decentral.experiment import build
+from decentral.runs.coordinator import Coordinator
+
+
+class Running:
+    """A run on Ray, and its messages."""
+
+    def __init__(self, config):
+        self.lines = []
+        self.experiment = build(load(config))
+        self.engine = RayEngine(self.experiment, self.lines.append)
+        self.coordinator = Coordinator(self.experiment, self.engine, self.lines.append)
+        self._segments = self.coordinator.run()
+        self.records = []
+
+    def until(self, step):
+        """Run to the end of the segment that contains `step`."""
+        while self.coordinator.step < step:
+            record = next(self._segments)
+            if record is not None:
+                self.records.append(record)
+
+    def end(self):
+        self.until(self.experiment.config.steps)
+        assert next(self._segments, "over") == "over"
+        every = self.experiment.config.record.every
+        assert [r["step"] for r in self.records] == list(
+            range(every, self.experiment.config.steps + 1, every)
+        )
+
+    def on(self, worker, function, *arguments):
+        """Call a function in the worker's process, with its Member."""
+        return self.engine._ask([worker], on_worker, function, *arguments)[worker][0]
+
+    def pid(self, worker):
+        return self.engine._worker_group.workers[worker].pid
+
+    def kill(self, worker):
+        os.kill(self.pid(worker), signal.SIGKILL)
+
+
+@contextmanager
+def running(config, **changes):
+    # Segment by segment, so that the workers hear of what a test does between two before the next.
+    options = {"ahead_s": 0} | changes.pop("ray", {})
+    run = Running(config | {"engine": "ray", "ray": options} | changes)
+    try:
+        yield run
+    finally:
+        run.engine.close()
