@@ -111,7 +111,10 @@ def _compare(
         return failed(error)
     if different is None:
         return None
-    if trial.first_difference(trial.plain()[0], expected, tolerance) is not None:
+    again, obstacle = trial.plain()
+    if obstacle is not None:  # one that does not show in every pass
+        return obstacle
+    if trial.first_difference(again, expected, tolerance) is not None:
         return Obstacle(
             "the same pass gives two results. It seems to use a global variable or generator, which"
             " all simulated workers share; move that into the model"
