@@ -33,6 +33,8 @@ from decentral.diagnostics.connectivity import connectivity
 from decentral.progress import Watcher
 from decentral.replica import Replica
 from decentral.report import write
+from decentral.training.lr_schedules import LR_SCHEDULES
+from decentral.training.optimizers import OPTIMIZERS
 import decentral.api, decentral.replica, decentral.sweep.driver
 assert decentral.api.run is decentral.run and decentral.sweep.driver.compare is decentral.compare
 assert decentral.replica.Replica is Replica

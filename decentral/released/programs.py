@@ -24,6 +24,8 @@ MOVED = {
     "decentral.replica.Replica": "decentral.training.replica",
     "decentral.report.write": "decentral.tools.report",
     "decentral.sweep.driver.compare": "decentral.tools.compare.driver",
+    "decentral.training.lr_schedules.LR_SCHEDULES": "decentral.optim.lr_schedules",
+    "decentral.training.optimizers.OPTIMIZERS": "decentral.optim.optimizers",
 }
 GONE = (
     "decentral.api",
@@ -34,6 +36,8 @@ GONE = (
     "decentral.report",
     "decentral.sweep",
     "decentral.sweep.driver",
+    "decentral.training.lr_schedules",
+    "decentral.training.optimizers",
 )
 
 
@@ -44,7 +48,7 @@ def add_old_modules() -> None:
         vars(module)["__getattr__"] = moved_names(name)
         sys.modules[name] = module
         parent, _, own = name.rpartition(".")
-        setattr(sys.modules[parent], own, module)
+        setattr(import_module(parent), own, module)
 
 
 def moved_names(module: str) -> Callable[[str], Any]:
