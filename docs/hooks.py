@@ -37,7 +37,7 @@ from pydantic.fields import FieldInfo
 
 from decentral import topology as topologies
 from decentral.algorithms import OUTER, SCHEDULES
-from decentral.algorithms.compression import WIRE
+from decentral.algorithms.compression import COMPRESSORS, WIRE
 from decentral.clock.jitter import JITTERS
 from decentral.config.faults import Fault
 from decentral.config.keys import section_of
@@ -77,6 +77,7 @@ CHOICES: dict[str, tuple[str, Mapping[str, Callable[..., Any]], Collection[str]]
     "Schedules of global averages": ("algorithm.schedule.name", SCHEDULES, ()),
     "Outer optimizers": ("algorithm.outer.name", OUTER, ()),
     "Codecs": ("algorithm.wire.name", WIRE, ()),
+    "Codecs of CHOCO-SGD and of pseudo-gradients": ("algorithm.compression.name", COMPRESSORS, ()),
     "Variation of compute times": ("network.jitter.kind", JITTERS, ()),
 }
 # Drawn the same at every build, on no ground, so that both colour schemes can have them.

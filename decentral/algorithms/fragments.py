@@ -1,6 +1,7 @@
 """The outer step of one fragment of the model, with or without a bucket.
 
-theta is the fragment of the model that trains, phi that of the outer model, and Q a codec:
+theta is the fragment of the model that trains, phi that of the outer model, and Q a codec, which
+quantizes or sparsifies the pseudo-gradient (compression.py):
 
     d     <- phi - theta                                  pseudo_gradient
     d     <- d + decay e                                  add_error_

@@ -116,7 +116,7 @@ class WorkerGroup:
 
     begin: asks a new worker for its first call.
     expected: how many there are at the start.
-    ending: what an error says beside the failure that ends the run.
+    ending: returns advice for the end of the error, if a worker failure ends the run.
     stays: whether this process stays in the cluster after the run.
     """
 
@@ -214,7 +214,7 @@ class WorkerGroup:
             workers[old].worker = new
 
     def turn(self) -> Iterator[tuple[WorkerHandle, dict[str, Any]]]:
-        """Wait a moment, and look after the workers. Returns their messages."""
+        """Poll the workers once: handle failures, advance the rendezvous, and yield messages."""
         self._watch_processes()
         for handle, message in self.server.read():
             if message["kind"] != "here":

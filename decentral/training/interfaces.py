@@ -78,7 +78,8 @@ class Compressor:
     """A codec for messages: see algorithms/compression.py."""
 
     sparse = False
-    """Whether only a few numbers are sent."""
+    """Whether only a few numbers are sent. Workers then gather whole messages, and do not each add
+    up one piece."""
 
     def encode(self, x: Tensor, key: Tensor) -> Tensor:
         """[..., D] to bytes, uint8 [..., M]; `key` [...] holds random bits."""
