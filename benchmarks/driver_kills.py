@@ -80,9 +80,9 @@ def main(
 class Killer:
     """Runs one config over and over in `folder`, and kills it."""
 
-    def __init__(self, engine: str, steps: int, folder: Path, async_events: random.Random):
+    def __init__(self, engine: str, steps: int, folder: Path, rng: random.Random):
         folder.mkdir()
-        self._engine, self._folder, self._moments = engine, folder, async_events
+        self._engine, self._folder, self._rng = engine, folder, rng
         schedule = CONFIG["lr_schedule"] | {"T_max": steps}
         config = CONFIG | {"engine": engine, "steps": steps, "lr_schedule": schedule}
         (folder / "config.yaml").write_text(yaml.safe_dump(config))
@@ -107,10 +107,10 @@ class Killer:
                 resumed += has_checkpoint(out)
                 if not budget:
                     over = self._go(out, None)
-                elif self._moments.random() < ANY_MOMENT:
-                    over = self._go(out, self._moments.uniform(0, life_s))
+                elif self._rng.random() < ANY_MOMENT:
+                    over = self._go(out, self._rng.uniform(0, life_s))
                 else:
-                    over = self._go(out, self._moments.uniform(0, training_s), training=True)
+                    over = self._go(out, self._rng.uniform(0, training_s), training=True)
                 if not over:
                     done, budget = done + 1, budget - 1
             worst = max(worst, difference(whole, out))

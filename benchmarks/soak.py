@@ -88,11 +88,11 @@ def main(
     if "loss" in shares and (os.geteuid() != 0 or shutil.which("nft") is None):
         console.print("no packets are lost: that needs root and nftables")
         del shares["loss"]
-    async_events = random.Random(seed)
+    rng = random.Random(seed)
     runs: list[Run] = []
     while (done := sum(len(run.faults) for run in runs)) < faults:
         runs.append(Run.numbered(len(runs), steps))
-        runs[-1].go(min(FAULTS_A_RUN, faults - done), shares, async_events, console)
+        runs[-1].go(min(FAULTS_A_RUN, faults - done), shares, rng, console)
         if not runs[-1].faults:
             raise typer.BadParameter(
                 f"a run of {steps} was over before a fault; take more", param_hint="--steps"
@@ -154,7 +154,7 @@ class Run:
         )
 
     def go(
-        self, faults: int, shares: dict[str, float], async_events: random.Random, console: Console
+        self, faults: int, shares: dict[str, float], rng: random.Random, console: Console
     ) -> None:
         name = f"{self.method}, {self.policy}, {self.workers} workers"
 
@@ -166,7 +166,7 @@ class Run:
         self.undisturbed = undisturbed.summary["final"]["eval_accuracy"]
         with tempfile.TemporaryDirectory() as folder:
             out = Path(folder) / "run"
-            saboteur = Saboteur(self, faults, shares, async_events, say)
+            saboteur = Saboteur(self, faults, shares, rng, say)
             try:
                 decentral.run(config, out=out, watcher=saboteur, checkpoint=CONFIG["checkpoint"])
             except decentral.WorkerError as error:
@@ -236,10 +236,10 @@ class Saboteur(Watcher):
     """Looks on while a run goes, and has its workers fail, from a thread of its own."""
 
     def __init__(
-        self, run: Run, faults: int, shares: dict[str, float], async_events: random.Random, say: Any
+        self, run: Run, faults: int, shares: dict[str, float], rng: random.Random, say: Any
     ):
         self._run, self._faults, self._shares = run, faults, shares
-        self._moments, self._print = async_events, say
+        self._rng, self._print = rng, say
         self._workers, self._recorded = run.workers, 0.0  # by the last record, and its moment
         self._over = threading.Event()
         self._thread = threading.Thread(target=self._go)
@@ -267,12 +267,12 @@ class Saboteur(Watcher):
     def _go(self) -> None:
         ways, shares = list(WAYS), list(WAYS.values())
         while len(self._run.faults) < self._faults:
-            if self._over.wait(self._moments.uniform(*PAUSE_S)):
+            if self._over.wait(self._rng.uniform(*PAUSE_S)):
                 return
-            (way,) = self._moments.choices(ways, shares)
+            (way,) = self._rng.choices(ways, shares)
             self._strike()
             if way != "alone" and len(self._run.faults) < self._faults:
-                pause_s = self._moments.uniform(0, AFTER_S) if way == "one after another" else 0.0
+                pause_s = self._rng.uniform(0, AFTER_S) if way == "one after another" else 0.0
                 if self._over.wait(pause_s):
                     return
                 self._strike()
@@ -283,11 +283,11 @@ class Saboteur(Watcher):
         unseen = [fault for fault in self._run.faults if fault.moment > self._recorded - SEEN_S]
         if self._workers - len(unseen) <= STAY:
             return
-        (kind,) = self._moments.choices(list(self._shares), list(self._shares.values()))
-        pid = self._moments.choice(actors())
+        (kind,) = self._rng.choices(list(self._shares), list(self._shares.values()))
+        pid = self._rng.choice(actors())
         pids: tuple[int, ...] = (pid,)
         if kind == "loss":
-            peer = lose_packets(pid, self._moments)
+            peer = lose_packets(pid, self._rng)
             if peer is None:  # it has no connections at this moment
                 return
             pids = pid, peer
@@ -301,7 +301,7 @@ class Saboteur(Watcher):
 TABLE = "decentral_soak"  # of nftables
 
 
-def lose_packets(pid: int, async_events: random.Random) -> int | None:
+def lose_packets(pid: int, rng: random.Random) -> int | None:
     """Drop all that a worker's process sends to one of the others from now on; the other."""
     ends = {}
     for other in actors():
@@ -320,7 +320,7 @@ def lose_packets(pid: int, async_events: random.Random) -> int | None:
     )
     if not peers:
         return None
-    peer = async_events.choice(peers)
+    peer = rng.choice(peers)
     rules = [f"add table ip {TABLE}"]
     rules.append(f"add chain ip {TABLE} out {{ type filter hook output priority 0; }}")
     for (here, there), of in ends.items():

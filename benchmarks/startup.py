@@ -112,9 +112,9 @@ def measure(workers: int, segments: int, lengths: list[int], steps: int) -> dict
         from decentral.runs.coordinator import Coordinator
         from decentral.training.segment import Averaging, Segment
 
-    async_events = [psutil.Process().create_time(), time.time()]
+    times = [psutil.Process().create_time(), time.time()]
     experiment = build(load(CONFIG | {"workers": workers, "steps": steps}))
-    async_events.append(time.time())
+    times.append(time.time())
 
     class Told(RayEngine):
         """Notes when its workers are built, and how often they are called."""
@@ -126,17 +126,17 @@ def measure(workers: int, segments: int, lengths: list[int], steps: int) -> dict
             return super().run(segment, ahead)
 
         def _meet(self, members: Any) -> None:
-            async_events.append(time.time())
+            times.append(time.time())
             super()._meet(members)
 
     # The engine finds the cluster there, and leaves it to us.
     with connect(experiment.config.ray, workers):
-        async_events.append(time.time())
+        times.append(time.time())
         engine = Told(experiment)
-        async_events.append(time.time())
+        times.append(time.time())
         try:
             engine.run(Segment(0, 1, Averaging.NEIGHBOURS, False, False))
-            async_events.append(time.time())
+            times.append(time.time())
             processor = processor_s()
             rows = steer(engine, Coordinator(experiment, engine), segments, lengths)
             engine.ask(wait_in_each_step)
@@ -146,10 +146,10 @@ def measure(workers: int, segments: int, lengths: list[int], steps: int) -> dict
             }
         finally:
             engine.close()
-    seconds = {part: b - a for part, (a, b) in zip(PARTS, pairwise(async_events), strict=True)}
+    seconds = {part: b - a for part, (a, b) in zip(PARTS, pairwise(times), strict=True)}
     return {
         "start": {
-            "seconds": async_events[-1] - async_events[0],
+            "seconds": times[-1] - times[0],
             "parts_s": seconds,
             "processor_s": processor,
         },

@@ -117,7 +117,7 @@ class Hosts:
         _do("ip", "-n", self.names[a], "neighbour", "replace", *where)
         _do("ip", "-n", self.names[a], "route", "replace", self.addresses[b], "dev", "eth0")
 
-    def masked_average(self, a: int, b: int) -> None:
+    def reconnect(self, a: int, b: int) -> None:
         """Undo `part`."""
         _do("ip", "-n", self.names[a], "route", "delete", self.addresses[b], "dev", "eth0")
         _do("ip", "-n", self.names[a], "neighbour", "delete", self.addresses[b], "dev", "eth0")

@@ -287,7 +287,7 @@ def test_a_killed_worker_is_named_at_once(cluster):
                 pass
         assert time.monotonic() - killed < 15
     finally:
-        pids = [replica_group.pid for replica_group in engine._worker_group.workers.values()]
+        pids = [handle.pid for handle in engine._worker_group.workers.values()]
         engine.close()
     assert_gone(pids)
 

@@ -232,7 +232,7 @@ def test_the_doctor_names_two_hosts_whose_packets_are_dropped(by_hand):
     try:
         told = diagnosis(by_hand)
     finally:
-        by_hand.hosts.masked_average(1, 2)
+        by_hand.hosts.reconnect(1, 2)
     assert [finding["where"] for finding in told["wrong"]] == [f"{a} and {b}"]
     (finding,) = told["wrong"]
     assert finding["what"] == "cannot connect to each other: timed out"
@@ -279,7 +279,7 @@ def test_a_run_continues_without_a_link_that_fails_in_one_direction(
             until(1, 2)
         finally:
             seconds = time.monotonic() - began
-            made.hosts.masked_average(1, 2)
+            made.hosts.reconnect(1, 2)
             over.touch()
         printed = " ".join(running.result().split())
     a, b = made.hosts.addresses[1:3]

@@ -189,8 +189,8 @@ def scattered(cluster, monkeypatch):
 
     def wait_for(engine, workers):
         whole(engine, workers)
-        for replica_group in engine._worker_group.workers.values():
-            replica_group.node = f"node {int(replica_group.incarnation.split('-')[1]) % 3}"
+        for handle in engine._worker_group.workers.values():
+            handle.node = f"node {int(handle.incarnation.split('-')[1]) % 3}"
 
     monkeypatch.setattr(RayEngine, "_wait_for", wait_for)
     monkeypatch.setattr(ray, "nodes", lambda: 3 * [{"Alive": True}])

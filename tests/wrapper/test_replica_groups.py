@@ -352,10 +352,10 @@ def grow(rank, how, folder):
     """What each of three workers has of a checkpoint of two."""
     loop = Loop(rank, how, "gossip_pga", {"period": 3}, torch.optim.AdamW)
     decentral.load(f"{folder}/gossip_pga", loop.model, loop.optimizer)
-    async_events = [full(s["exp_avg"]).tolist() for s in loop.optimizer.state.values()]
+    moments = [full(s["exp_avg"]).tolist() for s in loop.optimizer.state.values()]
     weights = loop.weights()
     loop.train(4, 5)
-    return weights, async_events
+    return weights, moments
 
 
 @pytest.mark.parametrize(("how", "processes"), [("alone", 3), ("unequal", 4)])

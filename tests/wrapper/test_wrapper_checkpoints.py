@@ -164,14 +164,14 @@ def test_empty_tensors_are_saved(group_of_one, tmp_path, saved, present):
 
 def test_a_kill_at_any_moment_leaves_a_complete_checkpoint(group_of_one, tmp_path, monkeypatch):
     """The folder is copied whenever `save` is about to rename or remove something."""
-    model, async_events = nn.Linear(2, 1), []
+    model, copies = nn.Linear(2, 1), []
     optimizer = wrapped(model)
     for module, name in ((os, "replace"), (shutil, "rmtree")):
         operation = getattr(module, name)
 
         def after_a_copy(*arguments, operation=operation, **options):
-            async_events.append(tmp_path / str(len(async_events)))
-            shutil.copytree(tmp_path / "last", async_events[-1])
+            copies.append(tmp_path / str(len(copies)))
+            shutil.copytree(tmp_path / "last", copies[-1])
             operation(*arguments, **options)
 
         monkeypatch.setattr(module, name, after_a_copy)
@@ -180,9 +180,9 @@ def test_a_kill_at_any_moment_leaves_a_complete_checkpoint(group_of_one, tmp_pat
         decentral.save(tmp_path / "last", model, optimizer).result()
     monkeypatch.undo()
     found = []
-    for moment in async_events:
+    for folder in copies:
         with suppress(decentral.UserError):  # there is none yet
-            decentral.load(moment, model, optimizer)
+            decentral.load(folder, model, optimizer)
             found.append(model.bias.item())
     assert found == sorted(found), "the older one until the new one is there"
     assert {*found} == {1, 2}
