@@ -147,3 +147,22 @@ CASES = {
     name: CONFIG | changes | {"algorithm": {"name": name, **options}}
     for name, (options, changes) in METHODS.items()
 } | {name: CONFIG | changes for name, changes in (FAULTS | OPTIMIZERS | OWN_MODELS).items()}
+
+# No size divides another: workers, steps, periods, layers, and the workers' numbers of samples.
+IRREGULAR_SHAPES = {
+    "workers": 5,
+    "steps": 17,
+    "task": {
+        "name": "digits",
+        "model": {"name": "mlp", "hidden": [7, 3]},
+        "batch_size": 3,
+        "partition": {"kind": "dirichlet", "alpha": 0.3},
+    },
+    "record": {"every": 3, "evaluate_every": 6},
+}
+SPLIT_THE_MODEL = ("streaming_diloco", "sparseloco", "isoloco", "gasloc", "choco_sgd", "gossip_sgd")
+SPLIT_THE_WORKERS = ("hierarchical_sgd", "gossip_pga", "sgp", "relay_sgd", "noloco")
+IRREGULAR = {
+    f"{name}, irregular": CASES[name] | IRREGULAR_SHAPES
+    for name in (*SPLIT_THE_MODEL, *SPLIT_THE_WORKERS)
+}

@@ -4,6 +4,7 @@ This is the one comparison of all methods. test_engines.py repeats it for some o
 test_wrapper.py through `decentral.wrap`.
 """
 
+import functools
 from typing import Any
 from unittest import mock
 
@@ -11,7 +12,7 @@ import numpy as np
 import pandas
 import pytest
 import torch.distributed as dist
-from method_cases import ASYNCHRONOUS, CASES, METHODS, WORKERS
+from method_cases import ASYNCHRONOUS, CASES, IRREGULAR, METHODS
 from processes import run_on_ranks
 from rendezvous import hosting, rendezvous
 
@@ -25,23 +26,24 @@ from decentral.training.segment import joined
 
 pytestmark = pytest.mark.slow
 
+ALL_CASES = CASES | IRREGULAR
+
 
 class OneProcess:
     """The engine of a process that is one worker. Each process runs its own coordinator."""
 
     ahead_s, absent = 0.0, {}
-    members = tuple(range(WORKERS))
 
-    def __init__(self, member):
-        self._member = member
+    def __init__(self, member, workers):
+        self._member, self.members = member, tuple(range(workers))
 
     def run(self, segment, ahead=()):
-        reports = [None] * WORKERS
+        reports = [None] * len(self.members)
         dist.all_gather_object(reports, self._member.run([segment])[0][0])
         return joined(reports)
 
     def evaluate(self):
-        answers = [None] * WORKERS
+        answers = [None] * len(self.members)
         dist.all_gather_object(answers, self._member.evaluate())
         own = [metrics for _, metrics in answers]
         return answers[0][0], {name: [each[name][0] for each in own] for name in own[0]}
@@ -59,20 +61,21 @@ def run_all(rank, configs, ports, _):
         experiment = build(load(config))
         member = ClusterWorker(experiment, rank, rendezvous(port, rank))
         member.rendezvous()
-        engine: Any = OneProcess(member)
+        engine: Any = OneProcess(member, config["workers"])
         records = list(Coordinator(experiment, engine).run())
         ends.append((records, member._trained.x.numpy(), arrays_of(member.average_model())))
     return ends
 
 
-@pytest.fixture(scope="module")
-def processes():
-    """By case: the records, the workers' models, [n, D], and the averaged model."""
-    with hosting(WORKERS, len(CASES)) as ports:
-        ends = run_on_ranks(WORKERS, run_all, list(CASES.values()), ports)
+@functools.cache
+def on_processes(workers):
+    """For each case with so many workers: the records, their models [n, D], and the average."""
+    cases = {name: case for name, case in ALL_CASES.items() if case["workers"] == workers}
+    with hosting(workers, len(cases)) as ports:
+        ends = run_on_ranks(workers, run_all, list(cases.values()), ports)
     return {
         name: (ends[0][number][0], np.stack([end[number][1] for end in ends]), ends[0][number][2])
-        for number, name in enumerate(CASES)
+        for number, name in enumerate(cases)
     }
 
 
@@ -80,11 +83,11 @@ def test_all_methods_are_compared():
     assert [*METHODS, *ASYNCHRONOUS] == list(PRESETS)
 
 
-@pytest.mark.parametrize("name", CASES)
-def test_processes_give_the_simulated_run(processes, name):
-    simulator = Simulator(experiment := build(load(CASES[name])))
+@pytest.mark.parametrize("name", ALL_CASES)
+def test_processes_give_the_simulated_run(name):
+    simulator = Simulator(experiment := build(load(ALL_CASES[name])))
     simulated = list(Coordinator(experiment, simulator).run())
-    records, x, model = processes[name]
+    records, x, model = on_processes(ALL_CASES[name]["workers"])[name]
     np.testing.assert_allclose(x, simulator.replica.x, rtol=1e-9, atol=1e-11)
     ours, theirs = (
         pandas.DataFrame([record for record in each if record is not None])
