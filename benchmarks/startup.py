@@ -125,9 +125,9 @@ def measure(workers: int, segments: int, lengths: list[int], steps: int) -> dict
             self.calls += not self._reports
             return super().run(segment, ahead)
 
-        def _meet(self, members: Any) -> None:
+        def _rendezvous(self, members: Any) -> None:
             times.append(time.time())
-            super()._meet(members)
+            super()._rendezvous(members)
 
     # The engine finds the cluster there, and leaves it to us.
     with connect(experiment.config.ray, workers):
