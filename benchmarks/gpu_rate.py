@@ -298,7 +298,7 @@ def single_model(experiment: Experiment) -> Callable[[], None]:
 def parts(experiment: Experiment, replica: Replica) -> dict[str, float]:
     """Milliseconds of each part of a simulated step, timed alone: the best of three."""
     sampler = experiment.sampler(list(range(experiment.config.workers)))
-    gradient = replica._gradient
+    gradient = replica.passes.gradient
 
     def best_ms(part: Callable[[], object]) -> float:
         part()
@@ -322,7 +322,7 @@ def ways(experiment: Experiment, seconds: float) -> list[dict[str, Any]]:
     """Milliseconds of forward and backward pass of all workers on one batch, in several ways."""
     replica = Simulator(experiment).replica
     assert isinstance(replica, Replica), "the methods measured here have steps"
-    gradient = replica._gradient
+    gradient = replica.passes.gradient
     assert isinstance(gradient, StackedGradient)
     n = experiment.config.workers
     batch = gradient._batch(0)

@@ -158,7 +158,7 @@ def warmed_up(simulator: Simulator, experiment: Experiment, steps: int) -> Calla
 
 def gradient_of(simulator: Simulator) -> StackedGradient:
     assert isinstance(simulator.replica, Replica), "the methods measured here have steps"
-    gradient = simulator.replica._gradient
+    gradient = simulator.replica.passes.gradient
     assert isinstance(gradient, StackedGradient)
     return gradient
 

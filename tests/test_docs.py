@@ -104,7 +104,7 @@ def test_the_first_pages_count_methods_and_topologies():
     home = (DOCS / "index.md").read_text()
     assert f"[{len(PRESETS)} such methods]" in home
     assert f"[{len(GENERATORS)} topologies]" in home
-    assert f"{len(PRESETS)} such methods" in README.read_text()
+    assert f"{len(PRESETS)} methods" in README.read_text()
 
 
 @pytest.mark.slow

@@ -219,7 +219,7 @@ def restless(workers, seed, *, how):
 
 
 def gradient_of(replica) -> StackedGradient:
-    return replica._gradient
+    return replica.passes.gradient
 
 
 BY_GRAPH = {

@@ -86,17 +86,7 @@ def outer_step(outer: Outer, state: dict[str, Tensor], mean: Tensor, lr: float) 
 
     state: the outer optimizer's, of this fragment. lr: the local learning rate.
     """
-    return outer_step_to(outer, state, state["outer_model"] - mean, lr)
-
-
-def outer_step_to(outer: Outer, state: dict[str, Tensor], average: Tensor, lr: float) -> Tensor:
-    """Take `outer_step` for workers that have averaged their models, not their pseudo-gradients.
-
-    If `average` has the device and dtype of phi, it becomes the new phi, and no copy is made.
-    """
-    new = average.to(state["outer_model"])
-    outer.step(new, state, lr)
-    return new
+    return outer.apply(state["outer_model"] - mean, state, lr)
 
 
 def blend_(theta: Tensor, phi: Tensor, keep: float) -> None:

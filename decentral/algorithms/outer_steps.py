@@ -14,7 +14,6 @@ from decentral.algorithms.fragments import (
     blend_,
     cut_evenly,
     outer_step,
-    outer_step_to,
     piece_of,
     pseudo_gradient,
 )
@@ -285,11 +284,12 @@ class OuterSteps(StepRule):
     def _outer_step(self, replica: Replica) -> TakeStep:
         """The outer step of this step, which another thread may take."""
         lr, threads = replica.common_lr, replica.outer_threads
-        step = outer_step_to if self._neighbours else outer_step
 
         def take(average: Tensor, outer: dict[str, Tensor]) -> Tensor:
             with host_threads(threads):
-                return step(self.outer, outer, average, lr)
+                if self._neighbours:  # they have averaged models, not pseudo-gradients
+                    return self.outer.apply(average, outer, lr)
+                return outer_step(self.outer, outer, average, lr)
 
         return take
 

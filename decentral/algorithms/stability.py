@@ -16,6 +16,7 @@ from decentral.topology import Topology
 from decentral.training.replica import Replica
 from decentral.training.rule import StepRule
 from decentral.training.segment import Averaging, Batches, Segment
+from decentral.training.steps import run_step
 
 STEPS = 200  # at least, that growth is averaged over
 BLOCK = 10  # steps between two looks at the size
@@ -44,7 +45,7 @@ def growth_without_gradients(rule: StepRule, topology: Topology) -> float:
     blocks = math.ceil(STEPS / whole) * whole // BLOCK
     for block in range(2 * blocks):
         for step in range(block * BLOCK, (block + 1) * BLOCK):
-            replica.run_step(Segment(step, step + 1, Averaging.NEIGHBOURS, False, False), step)
+            run_step(replica, Segment(step, step + 1, Averaging.NEIGHBOURS, False, False), step)
         tensors = [replica.x, *replica.state.values()]
         for tensor in tensors:
             tensor -= tensor.mean(dim=0)

@@ -8,7 +8,7 @@ asynchronous_peer.py, on a worker of a cluster.
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -18,13 +18,10 @@ from decentral.network.matchings import Matchings
 from decentral.network.stacked import StackedComm
 from decentral.released import data
 from decentral.training.buffer_averages import BufferAverages, with_change
-from decentral.training.interfaces import Gradient
+from decentral.training.interfaces import Gradient, GradientOfSome
 from decentral.training.measurements import Measurements
 from decentral.training.rule import Rule
 from decentral.training.segment import AsyncEvent, Report, Segment
-
-if TYPE_CHECKING:
-    from decentral.simulator.stacked_gradient import StackedGradient
 
 
 class AsynchronousRule(Rule):
@@ -251,7 +248,7 @@ class StackedReplicas(AsynchronousReplica):
     """
 
     comm: StackedComm
-    _gradient: "StackedGradient"
+    _gradient: GradientOfSome
 
     def __init__(self, *args: Any, **options: Any):
         super().__init__(*args, **options)

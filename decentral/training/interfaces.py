@@ -1,10 +1,12 @@
 """What a replica is built from: a gradient, an outer optimizer, and a codec for messages."""
 
+from collections.abc import Sequence
 from typing import Protocol
 
 import torch
 from torch import Tensor, nn
 
+from decentral.training.host_threads import host_threads
 from decentral.training.segment import Batches
 
 
@@ -35,6 +37,14 @@ class Gradient(Protocol):
 
     def losses(self, step: int) -> Tensor:
         """The losses of the same batch, [...], without a gradient."""
+        ...
+
+
+class GradientOfSome(Gradient, Protocol):
+    """The gradient of stacked workers that are at different steps."""
+
+    def for_workers(self, rows: Sequence[int], steps: Sequence[int]) -> Tensor:
+        """Compute only these rows of `value`, each at its own step. Returns their losses."""
         ...
 
 
@@ -72,6 +82,18 @@ class Outer:
     def step(self, x: Tensor, state: dict[str, Tensor], lr: float) -> None:
         """Replace the global average in x by the next model; `lr` is the local learning rate."""
         raise NotImplementedError
+
+    def apply(
+        self, average: Tensor, state: dict[str, Tensor], lr: float, threads: int | None = None
+    ) -> Tensor:
+        """Take `step` where the state is, with so many threads, and return the next model.
+
+        If `average` has the device and dtype of the outer model, no copy is made: it is the result.
+        """
+        new = average.to(state["outer_model"])
+        with host_threads(threads):
+            self.step(new, state, lr)
+        return new
 
 
 class Compressor:

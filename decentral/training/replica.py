@@ -8,7 +8,6 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor
 
@@ -18,30 +17,21 @@ from decentral.network.comm import Comm, Finish, Pending
 from decentral.released import data
 from decentral.training.buffer_averages import BufferAverages, with_change
 from decentral.training.clipping import Clipping
-from decentral.training.host_threads import host_threads
 from decentral.training.interfaces import Compressor, Gradient, Outer
-from decentral.training.measurements import (
-    CHECK_EVERY,
-    Measurements,
-    per_worker,
-    squared_distance,
-    squared_norm,
-)
-from decentral.training.pace import LEAST_PACE, count_step, trains, undoing
+from decentral.training.measurements import squared_distance
+from decentral.training.pace import count_step, undoing
+from decentral.training.passes import Passes
 from decentral.training.recovery import Repair
 from decentral.training.rule import StepRule
 from decentral.training.segment import Averaging, Report, Segment
-
-REBOUND = (
-    "a step rule must change replica.x in place, and this one gives it another tensor; write"
-    " replica.x.copy_(new), and clone what you need of the old value before"
-)
+from decentral.training.steps import REBOUND, Periods, run_segment
 
 
 class Replica:
     """The parameters x, with the local optimizer, the step rule, and a `Comm` to other workers.
 
-    The first half is for step rules (docs/own_method.md), the second half for engines.
+    The first half is for step rules (docs/own_method.md), the second half for the loop over steps
+    (steps.py) and for engines.
 
     Args:
         key: random bits of each worker, int64 [...].
@@ -50,11 +40,9 @@ class Replica:
         outer_device: where the outer optimizer keeps its state; None: where x is.
         outer_threads: how many threads it uses there; None: as many as all else.
         wire: a codec for the models that neighbours send each other.
-        gossip_period: neighbours average in every so many steps.
-        group_period: groups average in every so many steps; None if there are no groups.
+        gossip_period, group_period: see `Periods`.
         average_buffers: whether float buffers are averaged like the parameters.
-        counted: the part of x that norms are taken of. If several processes share a worker's
-            model, each number of it is counted by one of them.
+        counted: see `Passes`.
         watches_drift: whether to keep `anchor`, the model from which drift is measured: the one
             after the last global average, or the initial one.
         clips: for `clip_`. It needs `anchor` too.
@@ -98,20 +86,15 @@ class Replica:
         self.has_mean_gradient = False  # whether the user's loop has averaged the gradient already
         self.optimizer = make_optimizer([self.x])
         self.scheduler = make_scheduler(self.optimizer) if make_scheduler else None
-        self._gradient = gradient
+        self.passes = Passes(gradient, counted)
+        self.periods = Periods(gossip_period, group_period)
+        self.repair = repair or Repair()
         self._key, self._shared_key = key, shared_key
         self._outer, self._wire = outer, wire
         self.outer_device = outer_device or self.x.device
         self.outer_threads = outer_threads
         self.remember_start()
-        self._gossip_period, self._group_period = gossip_period, group_period
-        self._average_buffers, self._counted = average_buffers, counted
-        self._clips = clips
-        self._repair = repair or Repair()
-        self._measured = Measurements(self.x)
-        self._load = 1.0
-        self._has_loss = False  # whether the present step has one
-        self._weights: Tensor | None = None  # of the losses, where workers skip steps; 0 for those
+        self._average_buffers, self._clips = average_buffers, clips
         self._pending_average: Callable[[], None] | None = None
         self._sent: Tensor | None = None  # memory for the models of a pending average
 
@@ -129,8 +112,8 @@ class Replica:
 
     def gradient(self) -> Tensor:
         """The gradient at x on this step's batch, [..., D]. The next call overwrites it."""
-        self._compute_gradient()
-        return self._gradient.value
+        self.passes.compute_gradient(self.step, self.comm)
+        return self.passes.gradient.value
 
     def mean_gradient(self) -> Tensor:
         """(1/n) sum_j g_j(x_j), [..., D]. The next call overwrites it."""
@@ -152,9 +135,10 @@ class Replica:
 
     def start_local_step(self) -> Callable[[], None]:
         """Compute the gradient at x now, and return a function that takes the step later."""
-        if self._weights is not None and not self._weights.all():
-            return self._start_step_of_some(self._weights == 0)
-        self._compute_gradient()
+        weights = self.passes.weights
+        if weights is not None and not weights.all():
+            return self._start_step_of_some(weights == 0)
+        self.passes.compute_gradient(self.step, self.comm)
         return self.optimizer.step
 
     def average(self) -> None:
@@ -226,14 +210,11 @@ class Replica:
 
         Such a rule calls `count` once in each step.
         """
-        return self._gradient.losses(self.step)
+        return self.passes.gradient.losses(self.step)
 
     def count(self, losses: Tensor) -> None:
         """Count a pass, whose `losses`, [...], are the training loss if it is the step's first."""
-        if not self._has_loss:
-            self._measured.add_losses(self.step, losses)
-            self._has_loss = True
-        self.comm.count_compute(self.step, self._load)
+        self.passes.count(losses, self.step, self.comm)
 
     def record(self, x: Tensor, mean: Tensor | None = None) -> None:
         """Record the consensus distance and the drift of x, if this step is recorded.
@@ -241,10 +222,10 @@ class Replica:
         A rule that does not call `average` calls this after its local step, before it averages.
         `mean`: the mean over all workers, if it is known already.
         """
-        if self._measured.wants_distances:
+        if self.passes.measured.wants_distances:
             if mean is None:
                 mean = self.comm.mean(x, self.step, counted=False)
-            self._measured.add_distances(x, mean, self.anchor)
+            self.passes.measured.add_distances(x, mean, self.anchor)
 
     @property
     def shared_buffers(self) -> Tensor:
@@ -269,85 +250,33 @@ class Replica:
         """64 random bits for this step, the same on all workers, int64."""
         return hash64(self._shared_key, self.step)
 
-    # For engines.
+    # For the loop over steps, and for engines.
 
     def run(self, segment: Segment) -> Report:
-        """Run the steps of `segment`. Stops after a step in which an exchange failed."""
-        self._measured.reset()
-        self._load = segment.load
-        if segment.batches is not None:
-            self._gradient.batches = segment.batches
-        lr, stop = self.lr, segment.start
-        failed_before = self.comm.failure is not None
-        with torch.no_grad():
-            for step in range(segment.start, segment.stop):
-                lr, stop = self.lr, step + 1
-                self.run_step(segment, step)
-                if (stop - segment.start) % CHECK_EVERY == 0:
-                    self._measured.check_losses()
-                if not failed_before and self.comm.has_failed(step):
-                    break
-            if segment.start == segment.stop:
-                self._complete_step(segment)
-        return self._measured.report(
-            stop=stop,
-            variance=per_worker(self._gradient.variance if segment.measure else None),
-            bytes_sent=self.comm.bytes_sent,
-            events=self.comm.take_events(),
-            lr=lr,
-            next_lr=self.lr,
-        )
+        """Run the steps of `segment`, as an asynchronous replica does."""
+        return run_segment(self, segment)
 
     def remember_start(self) -> None:
         """Take the present x as the model that all workers start from."""
         self.state.clear()
         self.in_flight.clear()
-        self._set_anchor()
+        self.set_anchor()
         self.rule.start(self)
         if self._outer is not None:
             self.state |= self._outer.start(self.x.to(self.outer_device))
 
-    def run_step(self, segment: Segment, step: int) -> None:
-        """Run one step of `segment`. For those who have their own training loop."""
-        self._prepare_step(segment, step)
-        last = step == segment.stop - 1
-        if segment.measure:
-            self._gradient.measures = last
-        self._has_loss, memory = False, self._x.data_ptr()
-        self.rule.step(self)
-        if self._x.data_ptr() != memory:
-            raise UserError(REBOUND, "algorithm")
-        if not self._has_loss:
-            self._measured.repeat_losses()
-        if self._measured.deviation is None:  # the rule has not averaged in this step
-            self.record(self._x)
-        self._repair(self)
-        if last and segment.global_average:
-            self._set_anchor()
-        if self.scheduler is not None:
-            self.scheduler.step()
+    def set_anchor(self) -> None:
+        """Measure drift and clip changes from the present x on."""
+        if self.anchor is not None:
+            self.anchor.copy_(self.x)
 
-    def averaging_at(self, step: int, segment: Segment) -> Averaging:
-        """With whom to average at a step of `segment`."""
-        if step == segment.stop - 1 and segment.global_average:
-            return Averaging.EVERYONE
-        if self._group_period is not None and (step + 1) % self._group_period == 0:
-            return Averaging.GROUP
-        if segment.between is Averaging.NEIGHBOURS and (step + 1) % self._gossip_period:
-            return Averaging.NOBODY
-        return segment.between
-
-    def start_average_early(self, segment: Segment) -> None:
-        """Start the average of the next step, the only one of `segment`, before its gradient.
-
-        The rule gets this average from `start_average`. x may change in between.
-        """
-        self._prepare_step(segment, segment.start)
+    def send_copy(self) -> None:
+        """Start to average a copy of x. The rule gets this average from `start_average`."""
         self._sent = self.x.clone() if self._sent is None else self._sent.copy_(self.x)
         self._pending_average = self._start_average(self._sent)
 
     def discard_pending_average(self) -> None:
-        """Finish what `start_average_early` started, and keep the model as it was."""
+        """Finish what `send_copy` started, and keep the model as it was."""
         if self._pending_average is not None:
             x, buffers = self.x.clone(), self.buffers.clone()
             self._pending_average()
@@ -398,29 +327,13 @@ class Replica:
             self.count(torch.zeros_like(skips, dtype=self.x.dtype))
             return lambda: count_step(self.optimizer.state)
         undo = undoing(skips, [self.x, self.buffers, *self.counters.values()], self.optimizer.state)
-        self._compute_gradient()
+        self.passes.compute_gradient(self.step, self.comm)
 
         def finish() -> None:
             self.optimizer.step()
             undo()
 
         return finish
-
-    def _compute_gradient(self) -> None:
-        losses = self._gradient(self.step)
-        self.count(losses if self._weights is None else losses * self._weights)
-        if self._measured.wants_gradient_norm:
-            self._measured.gradient_square = squared_norm(self._gradient.value[..., self._counted])
-
-    def _prepare_step(self, segment: Segment, step: int) -> None:
-        self.step, last = step, step == segment.stop - 1
-        self.averaging = self.averaging_at(step, segment)
-        self._measured.choose(segment, last)
-        self._weights = None
-        if segment.pace is not None:
-            pace = np.maximum(segment.pace, LEAST_PACE)
-            weights = torch.from_numpy(trains(segment.pace, step) / pace)
-            self._weights = weights.to(self.x).reshape(self.x.shape[:-1])
 
     def _start_average(self, x: Tensor) -> Callable[[], None]:
         """Start to average the buffers and `x`, which is the replica's own or a copy of it."""
@@ -434,18 +347,17 @@ class Replica:
         finish_x, finish_buffers = self._start_mix(x), self._start_buffers()
 
         def finish() -> None:
-            before = self.x.clone() if self._measured.wants_movement else None
+            measured = self.passes.measured
+            before = self.x.clone() if measured.wants_movement else None
             finish_x(self.x)
             finish_buffers()
             if before is not None:
-                counted = ..., self._counted
-                self._measured.moved = squared_distance(self.x[counted], before[counted])
+                counted = ..., self.passes.counted
+                measured.moved = squared_distance(self.x[counted], before[counted])
             if everyone and self._outer is not None:
-                average = self.x.to(self.outer_device)
-                with host_threads(self.outer_threads):
-                    self._outer.step(average, self.state, self.common_lr)
-                if average is not self.x:
-                    self.x.copy_(average)
+                new = self._outer.apply(self.x, self.state, self.common_lr, self.outer_threads)
+                if new is not self.x:
+                    self.x.copy_(new)
 
         return finish
 
@@ -477,7 +389,7 @@ class Replica:
         averaged = self.comm.start_mean(v, self.step, of_group=not everyone)
 
         def finish(own: Tensor) -> None:
-            records = everyone and own is self.x and self._measured.wants_distances
+            records = everyone and own is self.x and self.passes.measured.wants_distances
             if own is v and not records:
                 averaged(own)
                 return
@@ -498,22 +410,3 @@ class Replica:
             own += change()
 
         return finish
-
-    def _complete_step(self, segment: Segment) -> None:
-        """Take the records and the global average of a step that was cut short.
-
-        Some workers may have finished this average, so the state of the rule is averaged too.
-        """
-        self.step = segment.stop - 1  # workers may have been cut short at different steps
-        self._measured.choose(segment, last=True)
-        self.record(self.x)
-        if segment.global_average:
-            self.mean_(self.x)
-            self.average_buffers(self.mean_)
-            for tensor in self.state.values():
-                self.mean_(tensor)
-            self._set_anchor()
-
-    def _set_anchor(self) -> None:
-        if self.anchor is not None:
-            self.anchor.copy_(self.x)

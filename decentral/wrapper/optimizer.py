@@ -19,6 +19,7 @@ from decentral.network.peer import PeerComm
 from decentral.topology import Topology
 from decentral.training.pace import count_step, trains
 from decentral.training.segment import Averaging, Segment
+from decentral.training.steps import run_step, start_average_early
 from decentral.wrapper.changes import carry_over, make_equal, parts_by_parameter
 from decentral.wrapper.checks import (
     check_arguments,
@@ -148,7 +149,7 @@ class AveragingOptimizer(WorkerState):
         overlaps = self._algorithm.rule.overlaps and not self._is_joined
         if overlaps and not self._position.has_news:
             self._begun = self._next_segment()
-            self._replica.start_average_early(self._begun)
+            start_average_early(self._replica, self._begun)
 
     @torch.no_grad()
     def average_gradients(self) -> None:
@@ -370,7 +371,7 @@ class AveragingOptimizer(WorkerState):
                 if report.moved is not None:
                     self._show_distance(step, report.moved, report.gradient_square)
             else:
-                replica.run_step(segment, step)
+                run_step(replica, segment, step)
             self._model.scatter()
             self._user_optimizers.average_remembered(replica.mix_)
         self._comm.take_events()  # only the simulated clock reads them
@@ -386,7 +387,7 @@ class AveragingOptimizer(WorkerState):
     def _exchanges(self, segment: Segment) -> bool:
         """Whether workers send each other something in the one step of `segment`."""
         step, rule = segment.start, self._algorithm.rule
-        alone = self._replica.averaging_at(step, segment) is Averaging.NOBODY
+        alone = self._replica.periods.averaging_at(step, segment) is Averaging.NOBODY
         return not (alone and (rule.plain_average or rule.is_local(step)))
 
     def _show_distance(self, step: int, moved: np.ndarray, square: np.ndarray | None) -> None:

@@ -97,7 +97,7 @@ def test_the_memory_of_the_old_group_is_freed_at_once(points, optimizer):
         replica = simulator.replica
         assert isinstance(replica, Replica)
         state = [t for held in replica.optimizer.state.values() for t in held.values()]
-        buffers = [replica.x, replica._gradient.value, *(t for t in state if t.dim() == 2)]
+        buffers = [replica.x, replica.passes.gradient.value, *(t for t in state if t.dim() == 2)]
         assert len(buffers) >= 3
         before = [weakref.ref(buffer) for buffer in buffers]
         del replica, state, buffers
