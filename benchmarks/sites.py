@@ -39,7 +39,7 @@ from torch import Tensor, nn
 import decentral
 from decentral.sites.files import Contribution, Files
 from decentral.tasks.text import GPT, next_character_loss
-from decentral.wrapper.site import SiteOptimizer
+from decentral.wrapper import AveragingOptimizer
 
 URL, SERVER = "s3://sites/run", "10.77.0.1"
 WORKERS = 4  # at a time
@@ -276,7 +276,9 @@ def new_model(settings: Settings) -> tuple[GPT, torch.optim.Optimizer]:
     return model, torch.optim.AdamW(model.parameters(), lr=2e-3)
 
 
-def joined(settings: Settings, model: GPT, bare: torch.optim.Optimizer, name: str) -> SiteOptimizer:
+def joined(
+    settings: Settings, model: GPT, bare: torch.optim.Optimizer, name: str
+) -> AveragingOptimizer:
     over = decentral.Bucket(URL, grace_s=settings.grace_s, site=name)
     return decentral.wrap(model, bare, "diloco", period=settings.period, over=over)
 

@@ -21,7 +21,6 @@ from decentral.errors import UserError
 from decentral.wrapper import AveragingOptimizer, wrap
 from decentral.wrapper.checkpoint import load, save
 from decentral.wrapper.checkpoint_folder import find
-from decentral.wrapper.site import SiteOptimizer
 from decentral.wrapper.state import forget_method
 
 log = logging.getLogger(__name__)
@@ -53,6 +52,7 @@ class Average(TrainerCallback):
         if options.get("pace", "equal") != "equal":
             raise UserError("the trainer's loop cannot skip steps; remove it", "pace")
         self._method, self._options = (algorithm, topology), options
+        self._is_site = options.get("over") is not None
         self._own: list[Tensor] | None = None  # this worker's, while the trainer has the mean
         self._last = _AfterOthers(self)
 
@@ -88,9 +88,9 @@ class Average(TrainerCallback):
             self._optimizer = wrap(model, inner, *self._method, **self._options)
             # It has taken note of the step function of its optimizer, so it must be made again.
             optimizer.__init__(self._optimizer, device_placement=False, scaler=optimizer.scaler)
-        if len(self._optimizer.replica_groups.workers) > 1:
+        if len(self._optimizer.strategy.replica_groups.workers) > 1:
             args.average_tokens_across_devices = False  # which needs a message in every step
-        if folder is None or isinstance(self._optimizer, SiteOptimizer):
+        if folder is None or self._is_site:
             return
         if has_workers:
             self._load_workers(folder, model)
@@ -104,12 +104,12 @@ class Average(TrainerCallback):
     def _load_workers(self, folder: Path, model: nn.Module) -> None:
         """Load the workers in `folder`. Warn if their mean is not what the trainer has loaded."""
         optimizer, found = self._optimizer, find(folder)
-        loaded, *_ = optimizer.copy_model()
+        loaded, *_ = optimizer.strategy.copy_model()
         load(folder, model, optimizer)
-        if found is None or found[1]["workers"] != len(optimizer.replica_groups.workers):
+        if found is None or found[1]["workers"] != len(optimizer.strategy.replica_groups.workers):
             return
         with optimizer.averaged():
-            mean, *_ = optimizer.copy_model()
+            mean, *_ = optimizer.strategy.copy_model()
         if mean.shape != loaded.shape:  # other layers trained then
             return
         rounding = 8 * max(torch.finfo(p.dtype).eps for p in model.parameters() if p.requires_grad)
@@ -126,18 +126,18 @@ class Average(TrainerCallback):
         may_end: whether the training may end now. The trainer would then load its best model, so a
             site puts its own aside, whose last steps it still has to contribute.
         """
-        keeps_own = may_end and isinstance(self._optimizer, SiteOptimizer)
+        keeps_own = may_end and self._is_site
         if self._own is None and (control.should_save or control.should_evaluate or keeps_own):
             self._optimizer.eval()  # the trainer calls `train` before each step
-            if control.should_training_stop and isinstance(self._optimizer, SiteOptimizer):
+            if control.should_training_stop and self._is_site:
                 self._optimizer.close()  # so that the model of all sites has the last steps
-            self._own = self._optimizer.replace_by_mean()
+            self._own = self._optimizer.strategy.replace_by_mean()
 
     def on_step_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **others: Any
     ) -> None:
         if self._own is not None:
-            self._optimizer.set_model(self._own)
+            self._optimizer.strategy.set_model(self._own)
             self._own = None
 
     def on_save(
@@ -150,14 +150,14 @@ class Average(TrainerCallback):
         **others: Any,
     ) -> None:
         assert self._own is not None, "the trainer has saved the mean"
-        if isinstance(self._optimizer, SiteOptimizer):
+        if self._is_site:
             return
-        mean = self._optimizer.copy_model()
-        self._optimizer.set_model(self._own)
+        mean = self._optimizer.strategy.copy_model()
+        self._optimizer.strategy.set_model(self._own)
         run = self._trainer._get_output_dir(self._trainer._trial)  # each trial of a search has one
         folder = Path(run, f"checkpoint-{state.global_step}", FOLDER)
         save(folder, model, self._optimizer, frozen=False).result()  # the trainer has the frozen
-        self._optimizer.set_model(mean)  # other callbacks may save it too
+        self._optimizer.strategy.set_model(mean)  # other callbacks may save it too
 
     def on_train_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **others: Any
@@ -165,12 +165,12 @@ class Average(TrainerCallback):
         own, self._own = self._own, None
         if own is None:
             self._optimizer.average()
-        elif isinstance(self._optimizer, SiteOptimizer):  # it may have stopped early
-            present = self._optimizer.copy_model()
-            self._optimizer.set_model(own)
+        elif self._is_site:  # it may have stopped early
+            present = self._optimizer.strategy.copy_model()
+            self._optimizer.strategy.set_model(own)
             self._optimizer.average()  # which contributes the last steps
             if args.load_best_model_at_end and state.best_model_checkpoint is not None:
-                self._optimizer.set_model(present)
+                self._optimizer.strategy.set_model(present)
         # Otherwise the model stays the mean, or the best one, which the trainer has loaded.
 
 

@@ -17,6 +17,7 @@ from torch.nn.modules.batchnorm import _NormBase
 
 from decentral.algorithms import Algorithm, Averaging
 from decentral.algorithms.schedules import Every
+from decentral.config.choices import Choices
 from decentral.config.faults import (
     ChurnFault,
     CutFault,
@@ -51,7 +52,9 @@ def engine_errors(config: Config) -> Iterator[str]:
         )
 
 
-def method_errors(config: Config, algorithm: Algorithm, in_wrap: bool = False) -> Iterator[str]:
+def method_errors(
+    config: Config | Choices, algorithm: Algorithm, in_wrap: bool = False
+) -> Iterator[str]:
     """Errors in the parts of the method, and in what it needs.
 
     in_wrap: whether the user has called `decentral.wrap`, and so has no config to change.
@@ -342,7 +345,7 @@ def task_errors(config: Config, task: Task) -> Iterator[str]:
 
 
 def wrap_errors(
-    config: Config,
+    config: Choices,
     algorithm: Algorithm,
     processes: int,
     outer_device: object,
@@ -389,7 +392,9 @@ def wrap_errors(
         )
 
 
-def site_errors(config: Config, algorithm: Algorithm, given: Mapping[str, object]) -> Iterator[str]:
+def site_errors(
+    config: Config | Choices, algorithm: Algorithm, given: Mapping[str, object]
+) -> Iterator[str]:
     """Errors where sites exchange through a bucket. `given`: arguments of `wrap` that are for
     workers with connections."""
     name, rule, schedule = algorithm.name, algorithm.rule, algorithm.schedule

@@ -13,6 +13,7 @@ from decentral.algorithms.compression import COMPRESSORS, WIRE
 from decentral.algorithms.outer import OUTER, choose_outer
 from decentral.algorithms.schedules import Never
 from decentral.algorithms.stability import require_stable
+from decentral.config.choices import Choices
 from decentral.config.objects import ObjectName
 from decentral.config.options import UnknownOption, bind, call_chosen
 from decentral.config.schema import Config, TopologyConfig
@@ -33,7 +34,7 @@ PARTS: dict[str, Callable[[Any, str], Any]] = {
 of the same names, and make these parts themselves."""
 
 
-def choose_algorithm(config: Config) -> Algorithm:
+def choose_algorithm(config: Config | Choices) -> Algorithm:
     """The method that a config names. Its options may replace some of its PARTS. Whether these fit
     each other is for `method_errors` in validation.py."""
     chosen = config.algorithm
@@ -46,7 +47,7 @@ def choose_algorithm(config: Config) -> Algorithm:
     return replace(algorithm, name=chosen.name, **made, **bind(_shared, shared, "algorithm"))
 
 
-def choose_topology(config: Config, algorithm: Algorithm) -> Topology | None:
+def choose_topology(config: Config | Choices, algorithm: Algorithm) -> Topology | None:
     """The topology that a config names, if any. Raises UserError if there is no such topology, or
     the method cannot use it."""
     chosen = config.topology
@@ -60,7 +61,7 @@ def choose_topology(config: Config, algorithm: Algorithm) -> Topology | None:
 
 
 def topology_of_members(
-    config: Config, topology: Topology | None, algorithm: Algorithm
+    config: Config | Choices, topology: Topology | None, algorithm: Algorithm
 ) -> Callable[[Sequence[int]], Topology | None]:
     """A function from the workers that are present, sorted, to their topology; row r is the r-th of
     them. `topology` is that of all workers."""
@@ -96,7 +97,7 @@ def check_topology(topology: Topology, algorithm: Algorithm) -> None:
             require_stable(rule, topology, algorithm.name)
 
 
-def check_unset(config: Config, algorithm: Mapping[str, Any], topology: Any) -> None:
+def check_unset(config: Config | Choices, algorithm: Mapping[str, Any], topology: Any) -> None:
     """Raise UnknownOption for a misspelt option whose value is None, which a config drops.
 
     algorithm, topology: as they were given. None leaves an option out, also one of another method

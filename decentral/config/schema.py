@@ -39,6 +39,7 @@ if TYPE_CHECKING:
 MOST_WORKERS = 100_000
 MOST_BATCHES = 1_000_000  # a step
 MOST_READERS = 256  # of a worker
+Seed = Annotated[int, Field(ge=0, lt=2**63)]
 
 
 class OptimizerConfig(Choice):
@@ -349,7 +350,7 @@ class Config(Keys):
 
     name: Annotated[str, Field(pattern=r"^[A-Za-z0-9._-]+$")] = "run"
     """The run's name, which begins the name of its directory."""
-    seed: Annotated[int, Field(ge=0, lt=2**63)] = 0
+    seed: Seed = 0
     """The seed of all random numbers."""
     workers: Section[Annotated[int, Field(gt=0, le=MOST_WORKERS)], None]
     """How many workers train; `{min: 4, max: 16}` takes as many as the cluster has room for."""

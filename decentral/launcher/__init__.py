@@ -7,7 +7,7 @@
     batches.py  which batches a process trains on
     records.py  the run directory, with what workers log
 
-How workers go on after a failure is in wrapper/launched.py and elastic/.
+How workers go on after a failure is in wrapper/elastic.py and elastic/.
 """
 
 import inspect

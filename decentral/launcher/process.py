@@ -9,7 +9,7 @@ from decentral.cluster.actor import Process
 from decentral.counter_random import hash64
 from decentral.launcher.request import Request
 from decentral.launcher.worker import Worker
-from decentral.wrapper.launched import Launched
+from decentral.wrapper.elastic import Launched
 
 
 def train(process: Process, function: Callable[[Worker], Any], request: Request) -> Any:

@@ -10,8 +10,8 @@ from torch import Tensor
 from decentral.errors import UserError
 from decentral.launcher.batches import Data, Source
 from decentral.launcher.request import Request, written_out
-from decentral.wrapper.checkpoint import Stateful, load, save
-from decentral.wrapper.launched import Launched, LaunchedOptimizer
+from decentral.wrapper.checkpoint import Stateful, load_peers, save_peers
+from decentral.wrapper.elastic import ElasticPeers, Launched
 
 IDLE = 10_000  # batches without a step, after which nobody seems to call optimizer.step()
 
@@ -56,8 +56,8 @@ class Worker:
         others: objects with `state_dict` and `load_state_dict`, such as a learning rate scheduler,
             whose state is saved, and which new workers take over.
         """
-        optimizer = self._launched.optimizer
-        if optimizer is None:
+        peers = self._launched.peers
+        if peers is None:
             raise UserError("call decentral.wrap before the loop over worker.steps")
         source, self._is_over = Data.of(data), False
         each, part = self._launched.processes, self.process
@@ -68,11 +68,11 @@ class Worker:
             if source.in_pass is None:
                 raise UserError("a function has no last batch; say how many steps to take", "steps")
             steps = source.in_pass // stride
-        return self._steps(optimizer, source, steps, stride, own, frozen, others)
+        return self._steps(peers, source, steps, stride, own, frozen, others)
 
     def _steps(
         self,
-        optimizer: LaunchedOptimizer,
+        peers: ElasticPeers,
         source: Data,
         steps: int,
         stride: int,
@@ -85,42 +85,38 @@ class Worker:
         saving: tuple[int, Future[None]] | None = None  # the last checkpoint, and its step
 
         def begin_saving() -> tuple[int, Future[None]]:
-            return optimizer.steps, save(
-                request.checkpoint, optimizer.module, optimizer, frozen=frozen, **others
-            )
+            return peers.steps, save_peers(request.checkpoint, peers.module, peers, frozen, others)
 
         def saves_now() -> bool:
-            return save_every is not None and optimizer.steps % save_every == 0
+            return save_every is not None and peers.steps % save_every == 0
 
-        optimizer.start(others)
-        if not optimizer.is_new:  # it has joined others between two steps
+        peers.start(others)
+        if not peers.is_new:  # it has joined others between two steps
             saving = begin_saving() if saves_now() else None
         elif request.resumes:
-            load(request.checkpoint, optimizer.module, optimizer, **others)
-        self._count_bytes(optimizer)
+            load_peers(request.checkpoint, peers.module, peers, others)
+        self._count_bytes(peers)
         if self.process == 0:
-            about = describe(optimizer) | {"sent": self._sent}
-            self._launched.channel.send(kind="begin", step=optimizer.steps, steps=steps, **about)
+            about = describe(peers) | {"sent": self._sent}
+            self._launched.channel.send(kind="begin", step=peers.steps, steps=steps, **about)
         batches, idle = source.batches(self._drawn + own, stride, config.seed), 0
-        while optimizer.steps < steps and not optimizer.stops:
-            step = optimizer.steps
+        while peers.steps < steps and not peers.stops:
+            step = peers.steps
             self._drawn += stride
             yield step, next(batches)
-            optimizer.end_step()
-            idle = 0 if optimizer.steps > step else idle + 1
-            if not idle and (
-                optimizer.steps % config.record.every == 0 or optimizer.steps == steps
-            ):
-                self._record(optimizer)
+            peers.end_step()
+            idle = 0 if peers.steps > step else idle + 1
+            if not idle and (peers.steps % config.record.every == 0 or peers.steps == steps):
+                self._record(peers)
             if idle > IDLE:
                 raise UserError(f"no step in {IDLE} batches; call optimizer.step() in the loop")
             if not idle and saves_now():
                 saving = begin_saving()
         self._is_over = True
         while request.out is not None:
-            if saving is None or saving[0] < optimizer.steps:
+            if saving is None or saving[0] < peers.steps:
                 saving = begin_saving()
-            if optimizer.has_saved(saving[1]):
+            if peers.has_saved(saving[1]):
                 return
             saving = None
 
@@ -134,24 +130,24 @@ class Worker:
             name: value.detach().clone() if isinstance(value, Tensor) else value
             for name, value in values.items()
         }
-        optimizer = self._launched.optimizer
-        if self._is_over and optimizer is not None:
-            self._record(optimizer)
+        peers = self._launched.peers
+        if self._is_over and peers is not None:
+            self._record(peers)
 
-    def _record(self, optimizer: LaunchedOptimizer) -> None:
+    def _record(self, peers: ElasticPeers) -> None:
         """Tell the driver what was logged in this step, with what the run itself records."""
         if not self._is_over:  # later, not all processes need to come here
-            self._count_bytes(optimizer)
+            self._count_bytes(peers)
         if self.process:
             return
-        period, lr = optimizer.period, optimizer.param_groups[0]["lr"]
+        period, lr = peers.period, peers.optimizers.param_groups[0]["lr"]
         values = {"lr": lr} | ({} if period is None else {"period": period}) | self._logged
-        self._logged, step = {}, optimizer.steps
+        self._logged, step = {}, peers.steps
         numbers = {name: float(value) for name, value in values.items()}
         self._launched.channel.send(kind="log", step=step, sent=self._sent, values=numbers)
 
-    def _count_bytes(self, optimizer: LaunchedOptimizer) -> None:
-        self._sent = int(optimizer.replica_groups.sum(torch.tensor(optimizer.bytes_sent)))
+    def _count_bytes(self, peers: ElasticPeers) -> None:
+        self._sent = int(peers.replica_groups.sum(torch.tensor(peers.bytes_sent)))
 
     def state_dict(self) -> dict[str, Any]:
         """Where the worker is in the data."""
@@ -164,17 +160,17 @@ class Worker:
         return f"worker {self.number} of {self.workers}, process {self.process}"
 
 
-def describe(optimizer: LaunchedOptimizer) -> dict[str, Any]:
+def describe(peers: ElasticPeers) -> dict[str, Any]:
     """What the loop has chosen, by the key of a config, and how many numbers the model learns."""
-    sections = optimizer.config.known()
-    given = optimizer.defaults.items()
+    sections = peers.choices.model_dump(exclude_none=True)
+    given = peers.optimizers.defaults.items()
     options = {name: value for name, value in given if value is not None and value is not False}
     chosen = {
-        "optimizer": {"name": optimizer.config.optimizer.name, **options},
+        "optimizer": {"name": peers.choices.optimizer.name, **options},
         "algorithm": sections["algorithm"],
         "topology": sections.get("topology"),
     }
-    trained = (p.numel() for p in optimizer.module.parameters() if p.requires_grad)
+    trained = (p.numel() for p in peers.module.parameters() if p.requires_grad)
     return {
         "chosen": {name: written_out(section) for name, section in chosen.items()},
         "parameters": sum(trained),

@@ -10,8 +10,8 @@ zero_grad, backward, step. Each step is a step of a `Replica`, as in `decentral 
 `arguments.py` checks what `wrap` gets, `replica_groups.py` finds the processes of each worker, and
 `model.py` copies the model to and from flat tensors. `resharding.py` is for workers with different
 numbers of processes. `ddp.py` and `collectives.py` keep DDP and the user's optimizer from mixing
-workers. Of the optimizer that `wrap` returns, `optimizer.py` has the steps, and `worker_state.py`
-all else. `checkpoint.py` saves and loads all workers.
+workers. `optimizer.py` is the optimizer that `wrap` returns. It is given a strategy
+(`strategy.py`): `peers.py`, `elastic.py` or `site.py`. `checkpoint.py` saves and loads all workers.
 """
 
 from collections.abc import Mapping, Sequence
@@ -27,23 +27,26 @@ from torch.distributed.device_mesh import DeviceMesh
 
 from decentral.network import transport as transports
 from decentral.network.comm import consecutive_groups
+from decentral.network.peer import PeerComm
 from decentral.network.timeout import FixedTimeout
 from decentral.network.transport import Transport
 from decentral.sites import Bucket
 from decentral.sites.outer import plan_of
-from decentral.wrapper.arguments import check
+from decentral.wrapper.arguments import Checked, check
 from decentral.wrapper.checks import replace_different
 from decentral.wrapper.ddp import turn_off
-from decentral.wrapper.launched import Launched, LaunchedOptimizer
+from decentral.wrapper.elastic import ElasticPeers, Launched
 from decentral.wrapper.model import UserModel
 from decentral.wrapper.optimizer import AveragingOptimizer
+from decentral.wrapper.peers import Peers
 from decentral.wrapper.replica_groups import (
     comm_of,
     open_exchange_group,
     open_group,
     open_header_group,
 )
-from decentral.wrapper.site import SiteOptimizer, about, be_alone
+from decentral.wrapper.site import Site, about, be_alone
+from decentral.wrapper.user_optimizers import UserOptimizers
 
 __all__ = ["AveragingOptimizer", "turn_off", "wrap"]
 
@@ -107,49 +110,44 @@ def wrap(
         pace,
         over is not None,
     )
-    chosen, graph, replica_groups = checked.algorithm, checked.topology, checked.replica_groups
     checked.ddp.confine()
-    trained = UserModel(model, checked.parameters, replica_groups.own, replica_groups.leaders)
+    trained = UserModel(model, checked.parameters, checked.replica_groups)
+    chosen = checked.algorithm
+    moves_x_first = not chosen.rule.plain_average
+    own = UserOptimizers(optimizers, trained, checked.collectives, moves_x_first)
     common: dict[str, Any] = {
         "seed": seed,
         "average_buffers": buffers == "average",
         "outer_device": outer_device,
         "by_speed": pace == "by_speed",
-        "ddp": checked.ddp,
-        "collectives": checked.collectives,
     }
-    if Launched.current is not None:
-        return LaunchedOptimizer(
-            optimizers,
+    if over is not None:
+        plan = plan_of(chosen, trained.layout, trained.module)
+        bucket = over if isinstance(over, Bucket) else Bucket(str(over))
+        strategy = Site(trained, own, plan, bucket, about(checked.same, trained))
+    elif Launched.current is not None:
+        strategy = ElasticPeers(
             trained,
+            own,
             chosen,
-            graph,
-            replica_groups,
+            checked.topology,
             launched=Launched.current,
             same=checked.same,
-            config=checked.config,
+            choices=checked.choices,
             topology_of=checked.topology_of,
             timeout_s=timeout_s,
             **common,
         )
-    device = trained.parameters.device
-    if over is not None:
-        group = transports.open_group(dist.HashStore(), 0, 1, timedelta(seconds=timeout_s))
-        alone = Transport(group, str(device), FixedTimeout(timeout_s), "gloo")
-        return SiteOptimizer(
-            optimizers,
-            trained,
-            comm_of(replica_groups, None, alone),
-            replica_groups,
-            plan=plan_of(chosen, trained.layout, trained.module),
-            over=over if isinstance(over, Bucket) else Bucket(str(over)),
-            about=about(checked.same, trained),
-            seed=seed,
-            average_buffers=False,
-            outer_device=None,
-            ddp=checked.ddp,
-            collectives=checked.collectives,
-        )
+    else:
+        comm = _connect(trained, checked, timeout_s)
+        strategy = Peers(trained, own, chosen, comm, checked.topology, **common)
+    return AveragingOptimizer(strategy, checked.ddp)
+
+
+def _connect(trained: UserModel, checked: Checked, timeout_s: float) -> PeerComm:
+    """Connect this process to the other workers, and give all the weights of the first."""
+    chosen, graph, replica_groups = checked.algorithm, checked.topology, checked.replica_groups
+    model, device = trained.module, trained.parameters.device
     transport = Transport(
         open_exchange_group(replica_groups, device, timeout_s),
         str(device),
@@ -175,11 +173,5 @@ def wrap(
         tensors = [parameter for parameter in model.parameters() if not parameter.requires_grad]
     with comm.doing("wrap"):
         # Often they do not differ, because all have loaded the same weights.
-        replace_different(
-            tensors, partial(comm.copy_of, root=0, step=0), comm, replica_groups.leaders
-        )
-    averaging = AveragingOptimizer(
-        optimizers, trained, chosen, comm, graph, replica_groups, **common
-    )
-    averaging.take_loaded_state()
-    return averaging
+        replace_different(tensors, partial(comm.copy_of, root=0, step=0), comm, trained)
+    return comm

@@ -20,9 +20,8 @@ from decentral.algorithms.selection import (
     choose_topology,
     topology_of_members,
 )
+from decentral.config.choices import Choices, choices_of
 from decentral.config.options import UnknownOption, allowed
-from decentral.config.reading import load
-from decentral.config.schema import Config
 from decentral.errors import UserError
 from decentral.network.agreement import find_disagreement, gather
 from decentral.topology import Topology
@@ -30,7 +29,7 @@ from decentral.training.flat_model import local
 from decentral.validation import method_errors, refuse, site_errors, wrap_errors
 from decentral.wrapper.collectives import Collectives
 from decentral.wrapper.ddp import DataParallel
-from decentral.wrapper.launched import Launched
+from decentral.wrapper.elastic import Launched
 from decentral.wrapper.model import averaged_buffers, plain_name, trained_parameters
 from decentral.wrapper.optimizer import AveragingOptimizer
 from decentral.wrapper.position import steps_of
@@ -53,7 +52,6 @@ POSITIONAL = {"model", "optimizers", "algorithm", "options"}  # what `wrap` take
 class Checked(NamedTuple):
     """What the arguments of `wrap` stand for.
 
-    config: the arguments as the config of a run, as far as one has them.
     topology_of: see `topology_of_members`.
     parameters: that train, by name.
     same: what must be the same on all workers, by its name in an error.
@@ -62,7 +60,7 @@ class Checked(NamedTuple):
 
     algorithm: Algorithm
     topology: Topology | None
-    config: Config
+    choices: Choices
     topology_of: Callable[[Sequence[int]], Topology | None]
     parameters: dict[str, nn.Parameter]
     replica_groups: ReplicaGroups
@@ -130,24 +128,20 @@ def check(
         kind = type((others or bare)[0]).__name__.lower()
         momentum = max((group.get("momentum", 0) for group in groups), default=0)
         named = algorithm if isinstance(algorithm, Mapping) else {"name": algorithm}
-        config = load(  # so that the arguments are checked like a config
-            {
-                "workers": len(replica_groups.workers),
-                "steps": 1,  # the user's loop decides how many, and on which data
-                "seed": seed,
-                "pace": pace,
-                "task": {"name": "none"},
-                "optimizer": {"name": kind, "momentum": momentum},
-                "algorithm": {**named, **options},
-                "topology": topology,
-            }
+        choices = choices_of(
+            workers=len(replica_groups.workers),
+            seed=seed,
+            pace=pace,
+            optimizer={"name": kind, "momentum": momentum},
+            algorithm={**named, **options},
+            topology=topology,
         )
         try:
-            check_unset(config, {**named, **options}, topology)
-            chosen = choose_algorithm(config)
-            refuse(method_errors(config, chosen, in_wrap=True))
+            check_unset(choices, {**named, **options}, topology)
+            chosen = choose_algorithm(choices)
+            refuse(method_errors(choices, chosen, in_wrap=True))
             is_free = any(map(is_schedule_free, bare))
-            refuse(wrap_errors(config, chosen, len(replica_groups.own), outer_device, is_free))
+            refuse(wrap_errors(choices, chosen, len(replica_groups.own), outer_device, is_free))
             if is_site and is_free:
                 raise UserError(
                     "a schedule-free optimizer has a second model, which sites do not exchange; use"
@@ -156,8 +150,8 @@ def check(
                 )
             if is_site:
                 given = {"topology": topology, "mesh": mesh, "outer_device": outer_device}
-                refuse(site_errors(config, chosen, given))
-            graph = choose_topology(config, chosen)
+                refuse(site_errors(choices, chosen, given))
+            graph = choose_topology(choices, chosen)
         except UnknownOption as error:
             raise _unknown_argument(error, options) from None
         one_model = (
@@ -168,7 +162,7 @@ def check(
             collectives.check(optimizer)
         common = (
             {"buffers": buffers, "pace": pace}
-            | _choices(config, graph)
+            | _by_name(choices, graph)
             | _shapes(model, parameters, replica_groups)
         )
         loaded = None if is_site else loaded_progress(bare)
@@ -194,11 +188,11 @@ def check(
     tensors = {name: shape for name, shape in common.items() if name.startswith("tensor ")}
     same = {name: value for name, value in common.items() if name not in tensors}
     same["the model"] = hashlib.sha256(repr(tensors).encode()).hexdigest()[:8]
-    topology_of, resumes = topology_of_members(config, graph, chosen), loaded is not None
+    topology_of, resumes = topology_of_members(choices, graph, chosen), loaded is not None
     return Checked(
         chosen,
         graph,
-        config,
+        choices,
         topology_of,
         parameters,
         replica_groups,
@@ -221,18 +215,18 @@ def _unknown_argument(error: UnknownOption, options: Mapping[str, Any]) -> UserE
     )
 
 
-def _choices(config: Config, topology: Topology | None) -> dict[str, Any]:
+def _by_name(choices: Choices, topology: Topology | None) -> dict[str, Any]:
     """What the user chose, which must be the same on all processes, by its name in an error."""
-    choices: dict[str, Any] = {
+    found: dict[str, Any] = {
         "decentral's version": importlib.metadata.version("decentral"),
-        "seed": config.seed,
+        "seed": choices.seed,
     }
     for section in ("algorithm", "topology"):
-        options = config.model_dump(include={section})[section] or {}
-        choices |= {f"{section}.{key}": value for key, value in options.items() if key != "file"}
+        options = choices.model_dump(include={section})[section] or {}
+        found |= {f"{section}.{key}": value for key, value in options.items() if key != "file"}
     if topology is not None:  # compare the graphs, not the names of their files
-        choices["the graph"] = _fingerprint(topology)
-    return choices
+        found["the graph"] = _fingerprint(topology)
+    return found
 
 
 def _shapes(

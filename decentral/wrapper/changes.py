@@ -1,6 +1,6 @@
 """What happens when a training loop freezes, unfreezes or adds parameters.
 
-`AveragingOptimizer` calls this at the next step, on all workers at once.
+`Peers` calls this at the next step, on all workers at once.
 """
 
 from collections.abc import Mapping, Sequence
@@ -13,14 +13,13 @@ from decentral.network.peer import PeerComm
 from decentral.training.replica import Replica
 from decentral.wrapper.checks import replace_different
 from decentral.wrapper.model import UserModel
-from decentral.wrapper.resharding import LeaderRanks
 
 
 def make_equal(
     trained: Sequence[Tensor],
     new: Sequence[Tensor],
     comm: PeerComm,
-    leaders: LeaderRanks | None,
+    model: UserModel,
     step: int,
 ) -> None:
     """Give all workers the same parameters, where these differ. All workers must call it.
@@ -28,8 +27,8 @@ def make_equal(
     trained: until now. All workers take their mean.
     new: not trained until now. All workers take those of the first, as in `wrap`.
     """
-    replace_different(trained, partial(comm.mean, step=step, counted=False), comm, leaders, step)
-    replace_different(new, partial(comm.copy_of, root=0, step=step), comm, leaders, step)
+    replace_different(trained, partial(comm.mean, step=step, counted=False), comm, model, step)
+    replace_different(new, partial(comm.copy_of, root=0, step=step), comm, model, step)
 
 
 def parts_by_parameter(replica: Replica, model: UserModel) -> dict[str, dict[Tensor, Tensor]]:

@@ -37,18 +37,20 @@ from torch.utils._pytree import tree_map_only
 
 from decentral.errors import UserError
 from decentral.network.agreement import find_disagreement, gather
+from decentral.network.comm import all_finite
 from decentral.records.run_directory import atomic
 from decentral.states import copy_to_host, load_safely, save_state
 from decentral.training.flat_model import local
 from decentral.wrapper.checkpoint_folder import FORMAT, Unfinished, find
+from decentral.wrapper.checks import same_on_all
 from decentral.wrapper.model import (
-    fingerprints,
     is_counted_here,
     offset_of,
     plain_name,
     shaped_like,
 )
 from decentral.wrapper.optimizer import AveragingOptimizer
+from decentral.wrapper.peers import Peers
 from decentral.wrapper.state import PREFIX
 from decentral.wrapper.user_optimizers import innermost
 
@@ -90,13 +92,23 @@ def save(
     Raises UserError, before it writes, if workers are at different steps, or if `load` could not
     open one of these states without running code.
     """
+    return save_peers(path, model, _peers_of(optimizer, "save"), frozen, others)
+
+
+def save_peers(
+    path: str | os.PathLike[str],
+    model: nn.Module,
+    peers: Peers,
+    frozen: bool,
+    others: Mapping[str, Stateful],
+) -> Future[None]:
+    """`save`, for the strategy of an optimizer."""
     global _last
-    averaging = _returned_by_wrap(optimizer)
     last, _last = _last, None
     if last is not None:  # one copy at a time; and if it failed, say so here, once
-        averaging.wait_for(last)
-    timeout_s, mark = averaging.timeout_s, averaging.shared(secrets.token_hex(4))
-    call = {"the number of steps": averaging.steps, "the path": str(path)}
+        peers.wait_for(last)
+    timeout_s, mark = peers.timeout_s, peers.shared(secrets.token_hex(4))
+    call = {"the number of steps": peers.steps, "the path": str(path)}
     if (difference := find_disagreement(call, timeout_s)) is not None:
         raise UserError(
             f"all workers must call save after the same step and with the same path, but"
@@ -104,20 +116,22 @@ def save(
             " batches into `with optimizer.join():`, and call save after it"
         )
     [mark], *_ = gather([mark], timeout_s)
-    averaging.repair()
+    _repair(peers)
     module = unwrapped(model)
     named = module.named_parameters(remove_duplicate=False)  # tied ones have several names
     parameters = {f"model/{plain_name(name)}": parameter for name, parameter in named}
     trained = {name for name, parameter in parameters.items() if parameter.requires_grad}
     fixed = {name: t for name, t in _split_state(module)[0].items() if name not in trained}
-    common = averaging.equal_on_all(fixed)
+    common = _equal_on_all(peers, fixed)
     # What the optimizer has may have trained before it was frozen.
-    known = {id(parameter) for group in averaging.param_groups for parameter in group["params"]}
+    known = {
+        id(parameter) for group in peers.optimizers.param_groups for parameter in group["params"]
+    }
     never = {name for name, parameter in parameters.items() if id(parameter) not in known}
     left_out = {name: mark for name, mark in common.items() if name in never and not frozen}
-    replica_groups = averaging.replica_groups  # now, because exchanges may change them
+    replica_groups = peers.replica_groups  # now, because exchanges may change them
     process = replica_groups.own.index(dist.get_rank())
-    tensors, rest = state_of(module, averaging)
+    tensors, rest = state_of(module, peers)
     elsewhere = {*common} if replica_groups.number else {*left_out}
     parts = {
         name: tensor
@@ -129,7 +143,7 @@ def save(
     offsets = {name: {"saved_offsets": offset_of(tensor)} for name, tensor in parts.items()}
     copies = {name: local(t).to("cpu", copy=True).contiguous() for name, t in parts.items()}
     rest["others"] = {name: other.state_dict() for name, other in others.items()}
-    rest["nested"] = averaging.nested_state()
+    rest["nested"] = peers.optimizers.nested_state()
     of_optimizer = rest["state"], rest["param_groups"], rest["nested"]
     own = {"model": rest["model"], "optimizer": of_optimizer}
     check_states(rest["others"] | own)
@@ -150,7 +164,7 @@ def save(
         len(replica_groups.workers),
         replica_groups.processes,
         timeout_s,
-        has_changed=lambda: averaging.replica_groups is not replica_groups,
+        has_changed=lambda: peers.replica_groups is not replica_groups,
     )
     _last = _writer.submit(unfinished.write, replica_groups.number, process, write_part)
     _last.add_done_callback(_tell_failure)
@@ -168,8 +182,14 @@ def load(
     Call it on every process, after `wrap`. There may be other numbers of workers, and of processes
     for each. New workers start from the mean of the others.
     """
-    averaging = _returned_by_wrap(optimizer)
-    found, replica_groups = find(Path(path)), averaging.replica_groups
+    load_peers(path, model, _peers_of(optimizer, "load"), others)
+
+
+def load_peers(
+    path: str | os.PathLike[str], model: nn.Module, peers: Peers, others: Mapping[str, Stateful]
+) -> None:
+    """`load`, for the strategy of an optimizer."""
+    found, replica_groups = find(Path(path)), peers.replica_groups
     if found is None:
         raise UserError(f"there is no checkpoint at {path}; give a folder that save has written")
     folder, about = found
@@ -205,8 +225,7 @@ def load(
     for name, mark in rest.get("left_out", {}).items():
         frozen = common.pop(name, None)
         if frozen is None or (
-            is_sharded_alike
-            and int(fingerprints([frozen], frozen.device, replica_groups.leaders)) != mark
+            is_sharded_alike and int(peers.model.whole_fingerprints([frozen])) != mark
         ):
             raise UserError(
                 f"{path} has no frozen layers, and {name[6:]} is not as it was when it was saved;"
@@ -221,11 +240,11 @@ def load(
         dict(zip(module.state_dict(), (weights | rest["model"]).values(), strict=True))
     )
     of_optimizer = {"state": rest["state"], "param_groups": rest["param_groups"]}
-    averaging.load_state_dict(of_optimizer | rest.get("nested", {}))
+    peers.load_state_dict(of_optimizer | rest.get("nested", {}))
     if len(replica_groups.workers) > about["workers"]:
-        averaging.take_mean_of_others(is_new)
+        peers.take_mean_of_others(is_new)
     if is_new:
-        averaging.forget_bytes_sent()  # those of the worker whose state it has loaded
+        peers.comm.continue_from(0)  # it had the bytes of the worker whose state it has loaded
     for name, other in others.items():
         if name not in rest["others"]:
             raise UserError(f"{path} has no state of {name}; save it too", name)
@@ -234,11 +253,48 @@ def load(
         _set_random_state(rest["random"])
 
 
-def _returned_by_wrap(optimizer: torch.optim.Optimizer) -> AveragingOptimizer:
+def _peers_of(optimizer: torch.optim.Optimizer, call: str) -> Peers:
     found = innermost(optimizer)
     if not isinstance(found, AveragingOptimizer):
         raise UserError(f"must be what wrap has returned; got {type(found).__name__}", "optimizer")
-    return found
+    return found.peers(call)
+
+
+@torch.no_grad()
+def _repair(peers: Peers) -> None:
+    """Let workers whose model is not finite go on from the mean of the others.
+
+    All workers must call this. Raises UserError if there are no others.
+    """
+    peers.model.gather()
+    device = peers.replica.x.device
+    broken = torch.tensor(float(not all_finite(peers.replica.x)), device=device)
+    is_broken = bool(peers.replica_groups.sum(broken) > 0)
+    broken = torch.tensor(float(is_broken), device=device)
+    mean = peers.together("save", lambda: peers.comm.mean(broken, peers.steps, False))
+    share = float(peers.replica_groups.share(mean))
+    if share == 1:
+        raise UserError(
+            f"the model is not finite after {peers.steps} steps, so it is not saved; continue"
+            " from the last checkpoint, with a smaller learning rate or without the wrong data"
+        )
+    if share:
+        peers.take_mean_of_others(is_broken)
+
+
+@torch.no_grad()
+def _equal_on_all(peers: Peers, tensors: Mapping[str, Tensor]) -> dict[str, int]:
+    """The tensors that all workers have, bit for bit: the fingerprint of each by its name. All
+    must call this."""
+    if not tensors:
+        return {}
+    marks = peers.model.whole_fingerprints([*tensors.values()])
+    same = peers.together("saving", lambda: same_on_all(marks, peers.comm, peers.steps))
+    if peers.comm.failure is not None:  # it has compared nothing
+        same = torch.zeros_like(same)
+    differ = peers.replica_groups.sum((~same).double()).tolist()  # on any process of this worker
+    marked = zip(tensors, marks.tolist(), differ, strict=True)
+    return {name: mark for name, mark, differs in marked if not differs}
 
 
 class _Tensors:
@@ -301,15 +357,13 @@ def _tell_failure(saving: Future[None]) -> None:
         log.error("A checkpoint was not written: %s", error)
 
 
-def state_of(
-    module: nn.Module, optimizer: AveragingOptimizer
-) -> tuple[dict[str, Tensor], dict[str, Any]]:
+def state_of(module: nn.Module, peers: Peers) -> tuple[dict[str, Tensor], dict[str, Any]]:
     """The tensors that are sharded like the model, by name, and everything else."""
     tensors, of_model = _split_state(module)
     names = {parameter: plain_name(name) for name, parameter in module.named_parameters()}
-    state = optimizer.state
+    state, own_groups = peers.state(), peers.optimizers.param_groups
     others: dict[str, dict[str, Any]] = {}
-    for parameter in (p for group in optimizer.param_groups for p in group["params"]):
+    for parameter in (p for group in own_groups for p in group["params"]):
         name = names[parameter]
         others[name] = {}
         for key, value in state.get(parameter, {}).items():
@@ -321,7 +375,7 @@ def state_of(
                 others[name][key] = value
     groups = [
         group | {"params": [names[parameter] for parameter in group["params"]]}
-        for group in optimizer.param_groups
+        for group in own_groups
     ]
     return tensors, {"model": of_model, "state": others, "param_groups": groups}
 

@@ -14,15 +14,11 @@ from decentral.network.peer import PeerComm
 from decentral.training.flat_model import local
 from decentral.wrapper.model import UserModel, fingerprints
 from decentral.wrapper.replica_groups import ReplicaGroups
-from decentral.wrapper.resharding import LeaderRanks, Shards
 from decentral.wrapper.user_optimizers import scaler_of
 
 
-def check_first_step(model: UserModel, comm: PeerComm) -> None:
-    """Check that each worker trains its own model, on its own data, from the same weights.
-
-    All workers must call it, with the gradients of their first step.
-    """
+def check_not_replaced(model: UserModel) -> None:
+    """Check, after the first `backward`, that the model still has the optimizer's parameters."""
     for name, parameter in model.named.items():
         if parameter.grad is None and model.module.get_parameter(name) is not parameter:
             raise UserError(
@@ -30,9 +26,17 @@ def check_first_step(model: UserModel, comm: PeerComm) -> None:
                 " nothing; call fully_shard and the like first, then create the optimizer, then"
                 " call wrap"
             )
-    parameters, where = [*model.named.values()], (comm.transport.device, model.leaders)
-    of_gradients = fingerprints([parameter.grad for parameter in parameters], *where)
-    both = torch.stack([of_gradients, fingerprints(parameters, *where)])
+
+
+def check_first_step(model: UserModel, comm: PeerComm) -> None:
+    """Check that each worker trains its own model, on its own data, from the same weights.
+
+    All workers must call it, with the gradients of their first step.
+    """
+    check_not_replaced(model)
+    parameters = [*model.named.values()]
+    of_gradients = model.whole_fingerprints([parameter.grad for parameter in parameters])
+    both = torch.stack([of_gradients, model.whole_fingerprints(parameters)])
     same_gradients, same_weights = same_on_all(both, comm).all(dim=1).tolist()
     if comm.failure is not None:  # it has compared nothing
         return
@@ -134,7 +138,7 @@ def replace_different(
     tensors: Sequence[Tensor],
     exchange: Callable[[Tensor], Tensor],
     comm: PeerComm,
-    leaders: LeaderRanks | None,
+    model: UserModel,
     step: int = 0,
 ) -> None:
     """Replace the tensors that are not the same on all workers. All must call this.
@@ -143,10 +147,10 @@ def replace_different(
     """
     if not tensors:
         return
-    marks = fingerprints(tensors, comm.transport.device, leaders)
+    marks = model.whole_fingerprints(tensors)
     same = same_on_all(marks, comm, step).tolist()
     for tensor in [tensor for tensor, is_same in zip(tensors, same, strict=True) if not is_same]:
-        shards = Shards([tensor], leaders)
+        shards = model.replica_groups.shards([tensor])
         shards.distribute(exchange(shards.collect([tensor], shards.empty())), [tensor])
 
 

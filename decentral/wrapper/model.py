@@ -22,7 +22,7 @@ from decentral.errors import UserError
 from decentral.network.comm import BLOCK_BYTES
 from decentral.training.flat_model import Layout, local
 from decentral.training.segment import Batches
-from decentral.wrapper.resharding import LeaderRanks, Shards
+from decentral.wrapper.replica_groups import ReplicaGroups
 
 PLACE = 0x2545F4914F6CDD1D  # odd and large, so that equal numbers differ at different places
 
@@ -37,20 +37,21 @@ class UserModel:
     resharding.py.
 
     parameters: by name.
-    replica_group: the ranks of the processes that train one model together.
-    leaders: if other replica groups have another number of them.
+    replica_groups: the place of this process among the workers.
+
+    `reshards` says whether its processes move shards between them for each exchange. Then all of
+    them must call the methods together.
     """
 
     def __init__(
         self,
         module: nn.Module,
         parameters: Mapping[str, nn.Parameter],
-        replica_group: Sequence[int],
-        leaders: LeaderRanks | None = None,
+        replica_groups: ReplicaGroups,
     ):
-        self.module, self._replica_group, self.leaders = module, replica_group, leaders
+        self.module, self.replica_groups = module, replica_groups
         self._sharded = [part for part in module.modules() if isinstance(part, FSDPModule)]
-        self.has_idle = leaders is not None and leaders.has_idle
+        self.reshards = replica_groups.reshards
         # For Replica.
         self.counters: dict[str, Tensor] = {}
         self.batches, self.measures = Batches(1), False
@@ -68,20 +69,26 @@ class UserModel:
         inside = {name: p for name, p in self.module.named_parameters() if name in parameters}
         # Each number of the whole model is counted by one process of the replica group. What this
         # process counts comes first, so that a norm of the whole model is a sum over slices.
-        counted = {name: p for name, p in inside.items() if is_counted_here(p, self._replica_group)}
+        own = self.replica_groups.own
+        counted = {name: p for name, p in inside.items() if is_counted_here(p, own)}
         self.named = counted | inside
         self._parameters = [*self.named.values()]
-        self._shards = Shards(self._parameters, self.leaders)
+        self._shards = self.replica_groups.shards(self._parameters)
         self.parameters = self._shards.empty()
         places = self._shards.views(self.parameters)
         self.layout = Layout(dict(zip(self.named, places, strict=True)))
         self.counted = slice(sum(place.numel() for place in places[: len(counted)]))
         self._buffers = [*averaged_buffers(self.module)]
-        self._buffer_shards = Shards(self._buffer_tensors(), self.leaders)
+        self._buffer_shards = self.replica_groups.shards(self._buffer_tensors())
         self.buffers = self._buffer_shards.empty(self.parameters)
         self._loss = torch.zeros((), dtype=torch.float64, device=self.parameters.device)
         self._gradient: Tensor | None = None  # the flat copy, made when a rule first reads it
         self._has_gradient = False  # whether that copy is of this step
+
+    @property
+    def flat(self) -> list[Tensor]:
+        """The flat copies of the parameters and the float buffers, if there are any."""
+        return [flat for flat in (self.parameters, self.buffers) if flat.numel()]
 
     def has_changed(self, groups: Sequence[Mapping[str, Any]]) -> bool:
         """Whether other parameters train now than those that are averaged."""
@@ -127,6 +134,18 @@ class UserModel:
         """The `fingerprint` of what this process has of each parameter, [P]."""
         return fingerprints(self._parameters, self.parameters.device)
 
+    def whole_fingerprints(self, tensors: Sequence[Tensor | None]) -> Tensor:
+        """The `fingerprint` of each tensor, as other workers can compare it, [T]; 0 for None.
+
+        That is of the whole tensor if they may have other shards. All processes of the worker must
+        call this.
+        """
+        groups, device = self.replica_groups, self.parameters.device
+        if groups.have_same_shards:
+            return fingerprints(tensors, device)
+        counted = [t if t is not None and is_counted_here(t, groups.own) else None for t in tensors]
+        return groups.sum(fingerprints(counted, device))
+
     def set_gradient(self, gradient: Tensor) -> None:
         """Let `gradient` [D] be that of the parameters, which then share its memory."""
         for parameter, shard in zip(self._parameters, self.shards(gradient), strict=True):
@@ -155,7 +174,7 @@ class UserModel:
         """A flat tensor like `parameters` on `device`, with the values of tensors like those of the
         model."""
         dtype = reduce(torch.promote_types, {tensor.dtype for tensor in tensors})
-        place = None if self.has_idle else device  # processes exchange it where the model is
+        place = None if self.reshards else device  # processes exchange it where the model is
         flat = torch.empty_like(self.parameters, dtype=dtype, device=place)
         return self._shards.collect(tensors, flat).to(device)
 
@@ -229,19 +248,13 @@ def averaged_buffers(module: nn.Module) -> Iterator[tuple[nn.Module, str]]:
                 yield part, name
 
 
-def fingerprints(
-    tensors: Sequence[Tensor | None], device: torch.device, leaders: LeaderRanks | None = None
-) -> Tensor:
-    """The `fingerprint` of what this process has of each tensor, [T]; 0 for None.
-
-    With `leaders`, it is that of the whole tensor, which workers with other numbers of processes
-    can compare. All processes of the worker must call that.
-    """
+def fingerprints(tensors: Sequence[Tensor | None], device: torch.device) -> Tensor:
+    """The `fingerprint` of what this process has of each tensor, [T]; 0 for None."""
     marks = torch.zeros(len(tensors), dtype=torch.int64, device=device)
     for mark, tensor in zip(marks, tensors, strict=True):
-        if tensor is not None and (leaders is None or is_counted_here(tensor, leaders.ranks)):
+        if tensor is not None:
             mark.copy_(fingerprint(tensor), non_blocking=True)
-    return marks if leaders is None else leaders.sum(marks)
+    return marks
 
 
 def fingerprint(tensor: Tensor) -> Tensor:

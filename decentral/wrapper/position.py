@@ -8,7 +8,6 @@ from torch import Tensor
 
 from decentral.algorithms.schedules import Schedule
 from decentral.errors import UserError
-from decentral.network.peer import PeerComm
 
 BEFORE_SCHEDULE = 8  # numbers in a `Position.tensor`
 
@@ -61,28 +60,27 @@ class Position:
             self._loss.zero_()
             self._since = 0
 
-    def tensor(self, comm: PeerComm) -> Tensor:
+    def tensor(self, workers: int, number: int, bytes_sent: int) -> Tensor:
         """All in one tensor, as torch.distributed.checkpoint needs it."""
         step, loss = self._averaged or (-2, math.nan)
-        numbers = [comm.n, comm.rank, self.steps, self._since, comm.bytes_sent]
+        numbers = [workers, number, self.steps, self._since, bytes_sent]
         state = self._schedule.state
         return torch.tensor(
             [*numbers, step, loss, float(self._loss), *(state[key] for key in sorted(state))],
             dtype=torch.float64,
         )
 
-    def load(self, saved: Tensor, comm: PeerComm) -> bool:
-        """Go on from a `tensor`. Returns whether it is that of another worker."""
+    def load(self, saved: Tensor) -> tuple[int, int, int]:
+        """Go on from a `tensor`. Returns the arguments that it was made with."""
         if len(saved) != BEFORE_SCHEDULE + len(self._schedule.state):
             raise UserError(
                 "the optimizer's state is that of another averaging schedule; call wrap as in the"
                 " run that saved it, or load only the model"
             )
         workers, number, self.steps, self._since, sent = map(int, saved[:5].tolist())
-        comm.continue_from(sent)
         self._loss.fill_(float(saved[7]))
         self.load_schedule(saved)
-        return (workers, number) != (comm.n, comm.rank)
+        return workers, number, sent
 
     def load_schedule(self, saved: Tensor, with_average: bool = True) -> None:
         """Take over the schedule from a `tensor`, and what it is still to be told."""

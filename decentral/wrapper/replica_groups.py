@@ -10,7 +10,7 @@ import itertools
 import logging
 import math
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from datetime import timedelta
 from functools import partial
 from typing import NamedTuple
@@ -24,12 +24,13 @@ from torch.distributed.tensor import DTensor
 from decentral.errors import UserError
 from decentral.network.agreement import default_store, gather
 from decentral.network.distance import connections_for
+from decentral.network.leader_ranks import LeaderRanks, ReshardingComm
 from decentral.network.mixing import Mixing
 from decentral.network.own_sockets import OwnSockets
 from decentral.network.peer import PeerComm
 from decentral.network.transport import Transport, for_distance, sends_from_host
 from decentral.network.transport import open_group as open_apart
-from decentral.wrapper.resharding import LeaderRanks, ReshardingComm
+from decentral.wrapper.resharding import Shards
 
 log = logging.getLogger(__name__)
 CONNECT_S = 30.0  # how long the workers may need to connect a group of their own
@@ -69,15 +70,35 @@ class ReplicaGroups(NamedTuple):
         the others have got, in place."""
         return values if self.leaders is None else self.leaders.share(values)
 
+    def mean_of_all(self, value: Tensor, of_workers: Callable[[Tensor], Tensor]) -> Tensor:
+        """The mean over all processes, the same on each. of_workers: takes that over workers."""
+        if self.leaders is None:
+            return self.mean(of_workers(value))
+        return self.share(of_workers(self.mean(value)))  # in this order all get the same bits
+
     @property
     def processes(self) -> int | list[int]:
         """Of each replica group; a number for each if they differ."""
         return [*self.sizes] or len(self.own)
 
     @property
-    def is_idle(self) -> bool:
-        """Whether this process exchanges nothing with other replica groups."""
-        return self.leaders is not None and self.leaders.is_idle
+    def exchanges(self) -> bool:
+        """Whether this process exchanges with other replica groups."""
+        return self.leaders is None or not self.leaders.is_idle
+
+    @property
+    def have_same_shards(self) -> bool:
+        """Whether all replica groups are known to cut the model in the same way."""
+        return self.leaders is None
+
+    @property
+    def reshards(self) -> bool:
+        """Whether the processes of this replica group move shards between them to exchange."""
+        return self.leaders is not None and self.leaders.has_idle
+
+    def shards(self, tensors: Sequence[Tensor]) -> Shards:
+        """What this process exchanges of the tensors."""
+        return Shards(tensors, self.leaders)
 
 
 def find_replica_groups(
@@ -220,7 +241,7 @@ def open_exchange_group(
         began = time.perf_counter()
         dist.all_reduce(torch.zeros(1), group=group)
         taken_s = min(taken_s, time.perf_counter() - began)
-    if connections_for(max(gather(taken_s, timeout_s))) == 1 or replica_groups.is_idle:
+    if connections_for(max(gather(taken_s, timeout_s))) == 1 or not replica_groups.exchanges:
         return replica_groups.group
     name = f"decentral/exchanges/{next(_numbers)}/{replica_groups.workers[0]}"
     place, timeout = dist.PrefixStore(name, default_store()), timedelta(seconds=timeout_s)
@@ -244,7 +265,7 @@ def open_header_group(replica_groups: ReplicaGroups, timeout_s: float) -> dist.P
     opened = None
     try:
         limit = timedelta(seconds=min(timeout_s, CONNECT_S))
-        ranks = [dist.get_rank()] if replica_groups.is_idle else replica_groups.workers
+        ranks = replica_groups.workers if replica_groups.exchanges else [dist.get_rank()]
         opened = dist.new_group(ranks, limit, "gloo", use_local_synchronization=True)
     except RuntimeError as error:
         log.warning("gloo cannot connect the workers: %s", error)

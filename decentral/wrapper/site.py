@@ -1,4 +1,4 @@
-"""The optimizer that `wrap(..., over=URL)` returns: it takes outer steps with other sites."""
+"""The strategy of `wrap(..., over=URL)`: it takes outer steps with other sites."""
 
 import json
 import logging
@@ -6,30 +6,30 @@ import math
 import secrets
 import socket
 import time
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from collections.abc import Mapping, Sequence
+from typing import Any, ClassVar
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from decentral.algorithms import algorithm as algorithms
 from decentral.algorithms.schedules import Never
 from decentral.counter_random import hash64
 from decentral.errors import UserError
 from decentral.network.agreement import differing
 from decentral.network.comm import all_finite
-from decentral.network.peer import PeerComm
 from decentral.records.storage import StorageError
 from decentral.sites import SITE, Bucket
 from decentral.sites.files import Contribution, Files
 from decentral.sites.outer import OuterModel, OwnFragment, Plan
 from decentral.sites.sync_thread import Skipped, SyncThread
 from decentral.training.host_threads import host_threads, own_cores
-from decentral.training.recovery import forget_not_finite
-from decentral.wrapper.model import UserModel, fingerprints, plain_name
-from decentral.wrapper.optimizer import AveragingOptimizer
-from decentral.wrapper.replica_groups import ReplicaGroups
+from decentral.wrapper.checks import check_not_replaced
+from decentral.wrapper.model import UserModel, plain_name
+from decentral.wrapper.position import Position, has_begun
+from decentral.wrapper.state import State, by_parameter, exact_numbers, restored, split
+from decentral.wrapper.strategy import Strategy
+from decentral.wrapper.user_optimizers import UserOptimizers
 
 log = logging.getLogger(__name__)
 
@@ -55,7 +55,7 @@ def about(same: Mapping[str, Any], model: UserModel) -> dict[str, Any]:
     for number, (name, p) in enumerate(model.named.items()):
         found[f"parameter {number}"] = f"{plain_name(name)} {p.dtype} {[*p.shape]}"
     frozen = [p for p in model.module.parameters() if not p.requires_grad]
-    marks = fingerprints(frozen, model.parameters.device, model.leaders)
+    marks = model.whole_fingerprints(frozen)
     found["the checksum of the frozen weights"] = int(marks.sum())
     return json.loads(json.dumps(found, default=str))
 
@@ -77,50 +77,49 @@ class Trained:
         self.loss += other.loss
 
 
-class SiteOptimizer(AveragingOptimizer):
+class Site(Strategy):
     """Trains at this site alone, and takes outer steps with the others through a bucket.
 
     plan: the method. about: what must be the same at all sites.
     """
 
+    refuses: ClassVar[Mapping[str, str]] = {
+        "save": IN_BUCKET,
+        "load": IN_BUCKET,
+        "consensus_distance": "sites do not know each other's models; remove it",
+    }
+
     def __init__(
         self,
-        optimizers: Sequence[torch.optim.Optimizer],
         model: UserModel,
-        comm: PeerComm,
-        replica_groups: ReplicaGroups,
-        *,
+        optimizers: UserOptimizers,
         plan: Plan,
         over: Bucket,
         about: Mapping[str, Any],
-        **options: Any,
     ):
-        self._is_closed = False
-        alone = algorithms.local(Never(), "")
-        super().__init__(
-            optimizers, model, alone, comm, None, replica_groups, by_speed=False, **options
-        )
-        self.take_loaded_state()
+        super().__init__(model, optimizers)
+        self._is_closed, self._bytes_sent = False, 0
+        self._position = Position(Never(), model.parameters.device)
         self._plan, self._over = plan, over
         self._warned = -1  # in this round, that the model is not finite
-        self._leads = not replica_groups.is_idle  # whether this process exchanges for the site
+        self._leads = self.replica_groups.exchanges  # whether this process exchanges for the site
         self._turns = plan.turns() if self._leads else []
         self._progress = [Trained() for _ in self._turns]
         self._sent: list[tuple[Trained, Contribution] | None] = [None for _ in self._turns]
-        self._model.gather()
+        self.model.gather()
         try:
             if self._leads:
                 self._join(over, about)
         except StorageError as error:
             raise UserError(f"cannot join the run at {over.url}: {error}", "over") from None
-        self._model.scatter()
+        self.model.scatter()
 
     def _join(self, over: Bucket, about: Mapping[str, Any]) -> None:
         """Begin the run, or take over the newest outer model, and the rounds since then."""
         host = socket.gethostname().lower().partition(".")[0][:40]
         host = host if SITE.fullmatch(host) else "site"
         self.site = over.site or f"{host}-{secrets.token_hex(3)}"
-        files, x = Files(over.url), self._model.parameters
+        files, x = Files(over.url), self.model.parameters
         files.check()
         start = _begin(files, about, x.cpu())
         plan = self._plan
@@ -146,31 +145,42 @@ class SiteOptimizer(AveragingOptimizer):
         self._own[number].restart()
         self._rounds[number] = newest
 
-    def step(  # type: ignore[override]
-        self,
-        closure: Callable[[], float | Tensor] | None = None,
-        *,
-        loss: float | Tensor | None = None,
-        tokens: int = 0,
-    ) -> float | Tensor | None:
-        """Take a step with the gradient that `backward` has left.
+    @property
+    def steps(self) -> int:
+        return self._position.steps
 
-        loss, tokens: of this step's batch. They are shown with each round, and sites with more
-        tokens count for more. If a site does not tell its tokens, all count by their steps.
-        """
+    @property
+    def period(self) -> int | None:
+        return None
+
+    @property
+    def bytes_sent(self) -> int:
+        return self._bytes_sent
+
+    def check_ready(self) -> None:
         if self._is_closed:
             raise UserError(
                 "this site has left the run by close() or average(); call them after the last step,"
                 " and evaluate earlier inside `with optimizer.averaged():`"
             )
         self._check_weights()
-        before = self.steps
-        result = super().step(closure, loss=loss)
-        known = result if loss is None else loss
-        if self.steps > before:
-            known = known.detach() if isinstance(known, Tensor) else known
-            self._meet(tokens, math.nan if known is None else known)
-        return result
+
+    def begin_step(self, loss: float | Tensor | None) -> None:
+        if self.model.has_changed(self.optimizers.param_groups):
+            raise UserError(
+                "all sites must train the same parameters from the first step to the last, but"
+                " some were frozen, unfrozen or added; start a new run for them, at another place",
+                "over",
+            )
+
+    def begin_run(self) -> None:
+        check_not_replaced(self.model)
+
+    def step(self, loss: float | Tensor | None, tokens: int) -> None:
+        self.optimizers.run()
+        self._position.end_step(True, False, self.mean_of_all)
+        loss = loss.detach() if isinstance(loss, Tensor) else loss
+        self._take_turns(tokens, math.nan if loss is None else loss)
 
     @torch.no_grad()
     def close(self) -> None:
@@ -179,20 +189,15 @@ class SiteOptimizer(AveragingOptimizer):
         if self._is_closed:
             return
         self._is_closed = True
-        self._model.gather()
+        self.model.gather()
         if self._leads:
-            if not self._finish(self._model.parameters):
+            if not self._finish(self.model.parameters):
                 log.warning(
                     "The last steps of this site are not in the model of all sites, because too few"
                     " others have contributed to the last round"
                 )
             self._sync_thread.finish()
-        self._model.scatter()
-
-    def average(self) -> None:
-        """`close`, and replace the model by that of all sites."""
-        self.close()
-        super().average()
+        self.model.scatter()
 
     def _finish(self, x: Tensor) -> bool:
         """Contribute what is left of x, and take its rounds. Returns whether all were closed."""
@@ -216,83 +221,70 @@ class SiteOptimizer(AveragingOptimizer):
                 return False
             time.sleep(0.02)
 
-    def shared(self, text: str) -> str:
-        raise UserError(IN_BUCKET)
-
     def restart(self) -> None:
         self._check_weights()
-        super().restart()
-
-    def _follow_changes(self) -> None:
-        if self._model.has_changed(self.param_groups):
-            raise UserError(
-                "all sites must train the same parameters from the first step to the last, but"
-                " some were frozen, unfrozen or added; start a new run for them, at another place",
-                "over",
-            )
 
     def _check_weights(self) -> None:
         """Raise UserError if other weights were loaded: the pseudo-gradient would carry them to
         all sites."""
         try:
-            self._loaded_weights.check()
+            self.loaded_weights.check()
         except UserError:
             raise UserError(f"other weights were loaded into the model, but {IN_BUCKET}") from None
 
-    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Refused, for the same reason. A state that was loaded before `wrap` is kept."""
-        raise UserError(IN_BUCKET)
+    def state_of_method(self) -> dict[Tensor, State]:
+        progress = self._position.tensor(1, 0, self._bytes_sent)
+        states = by_parameter({}, progress, self.model)
+        if not self.is_new:
+            next(iter(states.values())).update(exact_numbers({}, progress, {}))
+        return states
 
-    def take_loaded_state(self) -> None:
+    def take_loaded_state(self, state_dict: dict[str, Any]) -> None:
         """Keep what the user's optimizers have loaded before `wrap`, and count their steps on.
 
         A site cannot load a state later, so here it warns where a worker refuses.
         """
-        if not self._has_loaded_state():
-            return
+        of_optimizers, of_method = split(state_dict, self.optimizers.param_groups)
+        self.optimizers.load_state_dict(of_optimizers)
         try:
-            super().load_state_dict(torch.optim.Optimizer.state_dict(self))
-            has_more = bool(self._replica.state)
+            progress, _, states = restored([*of_method.values()])
+            if progress is None or not has_begun(progress):
+                return
+            *_, self._bytes_sent = self._position.load(progress)
+            self.is_new, self.has_state, has_more = False, True, any(states)
         except UserError:  # of another schedule, or rounded by torch
-            self._is_new = has_more = True
+            has_more = True
         if has_more:
-            self._replica.state.clear()
             log.warning(
                 "This site keeps the state of your optimizer, but not what a method has stored in"
                 " it: the bucket has the outer model and its momentum"
             )
 
-    def consensus_distance(self) -> float:
-        raise UserError("sites do not know each other's models; remove it")
-
-    @torch.no_grad()
-    def replace_by_mean(self) -> list[Tensor]:
-        """Replace the model by the outer model, which is the same at all sites."""
-        own = self.copy_model()
+    def means_of(self, own: Sequence[Tensor]) -> list[Tensor]:
+        """The outer model, which is the same at all sites."""
         outer = [torch.cat([fragment.phi for fragment in self._outer])] if self._leads else own[:1]
-        self.set_model([*outer, *own[1:]])
-        return own
+        return [*outer, *own[1:]]
 
     @torch.no_grad()
-    def _meet(self, tokens: int, loss: float | Tensor) -> None:
+    def _take_turns(self, tokens: int, loss: float | Tensor) -> None:
         """Contribute to the rounds that are due, and take over those that are closed."""
         for turn, progress in zip(self._turns, self._progress, strict=True):
             turn.steps += 1
             progress.add(tokens, loss)
         if not self._any(self._leads and any(map(self._has_news, range(len(self._turns))))):
             return
-        self._model.gather()
+        self.model.gather()
         with host_threads(own_cores()):  # the outer step is taken in host memory
-            is_sound = not self._leads or self._exchange(self._model.parameters)
-        self._model.scatter()
+            is_sound = not self._leads or self._exchange(self.model.parameters)
+        self.model.scatter()
         if self._any(not is_sound):
-            forget_not_finite(self._replica)
+            self.optimizers.forget_not_finite()
 
     def _any(self, value: bool) -> bool:
         """Whether it is true on any process of this site."""
         if self.replica_groups.own_group is None:
             return value
-        device = self._replica.x.device
+        device = self.model.parameters.device
         return bool(self.replica_groups.sum(torch.tensor(float(value), device=device)) > 0)
 
     def _is_due(self, number: int) -> bool:
@@ -341,7 +333,7 @@ class SiteOptimizer(AveragingOptimizer):
         self._sync_thread.send(
             number, self._rounds[number], contribution, message.numpy().tobytes()
         )
-        self._comm.count_sent(len(message))
+        self._bytes_sent += len(message)
         return True
 
     def _take(self, number: int, x: Tensor) -> bool:

@@ -4,13 +4,18 @@ Before each step with an exchange, all workers tell each other whether they stil
 worker without one then takes part in the exchange. Once nobody has one, the loop is over for all.
 """
 
-from typing import NamedTuple
+from itertools import count
+from typing import TYPE_CHECKING, NamedTuple
 
 import torch
 
 from decentral.algorithms import Algorithm
+from decentral.algorithms.segments import next_segment
 from decentral.errors import UserError
 from decentral.network.peer import PeerComm
+
+if TYPE_CHECKING:
+    from decentral.wrapper.peers import Peers
 
 
 class JoinStatus(NamedTuple):
@@ -47,3 +52,44 @@ def check_join(algorithm: Algorithm) -> None:
             " same number of batches, for example with a DistributedSampler, or use gossip_pga,"
             " local_sgd or diloco"
         )
+
+
+def announce_batch(peers: "Peers") -> None:
+    """Tell the others that this worker has a batch, if they exchange in this step."""
+    if _gathers_status_at(peers, peers.steps):
+        status = gather_join_status(peers.comm, peers.steps, True, peers.steps, peers.replica.lr)
+        _check_first_batch(peers, status)
+        peers.replica.lr_of_all = status.lr
+
+
+@torch.no_grad()
+def take_part(peers: "Peers") -> None:
+    """Skip steps, without a batch, until no worker has one."""
+    finished = peers.steps
+    while True:
+        step = next(step for step in count(peers.steps) if _gathers_status_at(peers, step))
+        status = gather_join_status(peers.comm, step, False, finished, peers.replica.lr)
+        _check_first_batch(peers, status)
+        while peers.steps < (step if status.anyone else status.steps):
+            peers.run_step(peers.next_segment(), skips=True)
+        if not status.anyone:
+            return
+        peers.replica.lr_of_all = status.lr
+        if not (peers.has_scaler and peers.any_overflows(False)):
+            peers.run_step(peers.next_segment(), skips=True)
+
+
+def _gathers_status_at(peers: "Peers", step: int) -> bool:
+    """Whether workers in `join` tell each other before `step` whether they have a batch.
+
+    They do so before an exchange. After a global average they do so because the schedule may
+    need the learning rate of all; with a GradScaler, because they agree on each step.
+    """
+    if peers.has_scaler or peers.position.has_news:
+        return True
+    return peers.exchanges(next_segment(peers.algorithm, step, stops=[step + 1]))
+
+
+def _check_first_batch(peers: "Peers", status: JoinStatus) -> None:
+    if peers.is_new and status.anyone and not status.everyone:
+        raise UserError("each worker needs at least one batch before the first step")

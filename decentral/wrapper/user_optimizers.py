@@ -8,10 +8,10 @@ import torch
 from torch import Tensor
 
 from decentral.errors import UserError
+from decentral.training.flat_model import local
 from decentral.wrapper.collectives import Collectives
 from decentral.wrapper.model import UserModel
 from decentral.wrapper.nested import load_nested, state_of_nested
-from decentral.wrapper.resharding import Shards
 
 
 def innermost(optimizer: Any) -> Any:
@@ -49,6 +49,7 @@ class UserOptimizers:
         moves_x_first: bool,
     ):
         self.collectives = collectives
+        self.defaults = getattr(optimizers[0], "defaults", {})  # not all call torch's __init__
         self._given, self._optimizers = optimizers, [innermost(each) for each in optimizers]
         self._model, self._moves_x_first = model, moves_x_first
         # Gets `state` once, right after the next step and so before any average.
@@ -78,10 +79,10 @@ class UserOptimizers:
     def exchanging(self) -> Iterator[None]:
         """Inside, `state` has what this process exchanges with other workers, to be changed."""
         state, moved = self.state, []
-        for of_parameter in state.values() if self._model.has_idle else ():
+        for of_parameter in state.values() if self._model.reshards else ():
             for name, tensor in sorted(of_parameter.items()):
                 if isinstance(tensor, Tensor) and tensor.dim():
-                    shards = Shards([tensor], self._model.leaders)
+                    shards = self._model.replica_groups.shards([tensor])
                     of_parameter[name] = flat = shards.collect([tensor], shards.empty())
                     moved.append((shards, flat, tensor))
         self._exchanged = state
@@ -151,10 +152,16 @@ class UserOptimizers:
         """Let `average` change z in place, as the parameters have been averaged."""
         models = self.remembered_models(self._model.named.values())
         if models:
-            shards = Shards(models, self._model.leaders)
+            shards = self._model.replica_groups.shards(models)
             z = shards.collect(models, shards.empty())
             average(z)
             shards.distribute(z, models)
+
+    def forget_not_finite(self) -> None:
+        """Let what is not finite in their state start from 0."""
+        for value in (value for state in self.state.values() for value in state.values()):
+            if isinstance(value, Tensor) and value.dim() and value.is_floating_point():
+                local(value).nan_to_num_(0.0, 0.0, 0.0)
 
     def add_param_group(self, group: dict[str, Any]) -> None:
         if len(self._optimizers) > 1:

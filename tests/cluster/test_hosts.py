@@ -130,7 +130,7 @@ for step in range(5):
     model.weight.grad = torch.full_like(model.weight, rank)
     optimizer.step()
 with optimizer.averaged():
-    print(connections_of(optimizer._comm.transport.group), model.weight.unique().tolist())
+    print(connections_of(optimizer.strategy.comm.transport.group), model.weight.unique().tolist())
 """
 
 

@@ -1,6 +1,7 @@
 """Workers of several processes train like workers of one process, and go on from a checkpoint."""
 
 import math
+import sys
 from typing import Any
 
 import pytest
@@ -393,3 +394,27 @@ def with_torch(rank, folder):
 def test_torchs_own_checkpoints_work(tmp_path):
     for rank, (end, resumed) in enumerate(run_on_ranks(4, with_torch, str(tmp_path))):
         torch.testing.assert_close(resumed, end, rtol=1e-9, atol=1e-11, msg=str(rank))
+
+
+def calls_upwards(rank, how):
+    """The functions of the wrapper that `network/` calls in the steps of a loop."""
+    found = set()
+
+    def trace(frame, event, _):
+        caller = frame.f_back.f_globals.get("__name__", "") if frame.f_back else ""
+        called = frame.f_globals.get("__name__", "")
+        if event == "call" and caller.startswith("decentral.network"):
+            found.add(called)
+
+    sys.setprofile(trace)
+    try:
+        train(rank, how, METHODS)
+    finally:
+        sys.setprofile(None)
+    assert "decentral.network.transport" in found
+    return {name for name in found if name.startswith("decentral.wrapper")}
+
+
+@pytest.mark.parametrize(("how", "processes"), [("alone", 2), ("unequal", 3)])
+def test_the_network_never_calls_the_wrapper(how, processes):
+    assert run_on_ranks(processes, calls_upwards, how) == [set()] * processes

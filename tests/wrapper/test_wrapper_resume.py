@@ -22,7 +22,7 @@ from torch.distributed.device_mesh import init_device_mesh
 import decentral
 from decentral.algorithms import COMPRESSORS, OUTER, PRESETS, SCHEDULES, typical
 from decentral.algorithms.selection import PARTS, SHARED
-from decentral.wrapper.launched import Launched
+from decentral.wrapper.elastic import Launched
 from decentral.wrapper.pace import StepTimer
 
 pytestmark = pytest.mark.slow

@@ -12,14 +12,14 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from datetime import timedelta
-from typing import Any, ClassVar, NoReturn, TypeVar
+from typing import Any, ClassVar, TypeVar
 
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
 from decentral.algorithms import Algorithm
-from decentral.config.schema import Config
+from decentral.config.choices import Choices
 from decentral.elastic.control_channel import ControlChannel
 from decentral.elastic.group import ElasticGroup
 from decentral.elastic.rendezvous import Assignment, RendezvousClient
@@ -42,9 +42,10 @@ from decentral.wrapper.checkpoint import (
 from decentral.wrapper.checkpoint_folder import NotWrittenError, WorkersChanged
 from decentral.wrapper.checks import replace_different
 from decentral.wrapper.model import UserModel, averaged_buffers
-from decentral.wrapper.optimizer import AveragingOptimizer
 from decentral.wrapper.pace import MeasuredPace
+from decentral.wrapper.peers import Peers
 from decentral.wrapper.replica_groups import ReplicaGroups, comm_of
+from decentral.wrapper.user_optimizers import UserOptimizers
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -70,45 +71,49 @@ class Launched:
     ):
         self.worker, self.processes = worker, processes
         self.channel, self.rendezvous = channel, rendezvous
-        self.optimizer: LaunchedOptimizer | None = None  # that `wrap` has made
+        self.peers: ElasticPeers | None = None  # that `wrap` has made
 
 
-class LaunchedOptimizer(AveragingOptimizer):
-    """An AveragingOptimizer whose workers may change. It is alone until `start`.
+class ElasticPeers(Peers):
+    """The strategy of workers that may fail or join. It is alone until `start`.
 
     same: arguments of `wrap` that must be the same on all workers.
-    config: the arguments as the config of a run.
+    choices: what the loop has chosen.
     topology_of: the topology while only some of the workers are present.
     """
 
+    refuses: ClassVar[Mapping[str, str]] = {
+        **Peers.refuses,
+        "join": "under decentral.launch, join() does not work; loop over worker.steps(loader,"
+        " steps), which gives all workers the same number of batches",
+    }
+
     def __init__(
         self,
-        optimizers: Sequence[torch.optim.Optimizer],
         model: UserModel,
+        optimizers: UserOptimizers,
         algorithm: Algorithm,
         topology: Topology | None,
-        replica_groups: ReplicaGroups,
         *,
         launched: Launched,
         same: Mapping[str, Any],
-        config: Config,
+        choices: Choices,
         topology_of: Callable[[tuple[int, ...]], Topology | None],
         timeout_s: float,
         **options: Any,
     ):
         device, self._timeout = str(model.parameters.device), FixedTimeout(timeout_s)
         comm = PeerComm(None, Transport(_alone(), device, self._timeout, "gloo"))
-        super().__init__(optimizers, model, algorithm, comm, topology, replica_groups, **options)
-        self.take_loaded_state()
-        self.config = config
+        super().__init__(model, optimizers, algorithm, comm, topology, **options)
+        self.choices = choices
         self._launched, self._topology_of = launched, topology_of
         self._rendezvous = launched.rendezvous
         self._elastic = ElasticGroup(launched.rendezvous, self, same)
         self._is_due = False  # whether a rendezvous comes before the next step
         self._others: Mapping[str, Stateful] = {}
         self.stops = False  # whether the user stops the run after the present step
-        self._groups = len(self.param_groups)
-        launched.optimizer = self
+        self._groups = len(self.optimizers.param_groups)
+        launched.peers = self
 
     def start(self, others: Mapping[str, Stateful]) -> None:
         """Hold the first rendezvous. New workers take the state of `others` from an old one."""
@@ -116,36 +121,30 @@ class LaunchedOptimizer(AveragingOptimizer):
         self._elastic.rendezvous(may_join=True)
 
     @property
-    def is_new(self) -> bool:
-        """Whether nobody has taken a step."""
-        return self._is_new
-
-    @property
     def module(self) -> nn.Module:
-        return self._model.module
+        return self.model.module
 
-    def _run_step(self, segment: Segment, skips: bool = False) -> None:
+    def run_step(self, segment: Segment, skips: bool = False) -> None:
         if not self._rendezvous.number:
             raise UserError(
                 "the worker has not joined the others; loop over worker.steps(...), which waits for"
                 " them"
             )
-        exchanges = self._exchanges(segment)
+        exchanges = self.exchanges(segment)
         if segment.global_average and self._rendezvous.has_ended:
-            self._comm.leave(segment.start)  # it would fail
-        super()._run_step(segment, skips)
+            self.comm.leave(segment.start)  # it would fail
+        super().run_step(segment, skips)
         if self._elastic.alone_until is not None:
             self._elastic.owes_average |= segment.global_average
         elif exchanges and self._needs_rendezvous(segment.global_average):
             self._elastic.owes_average, self._is_due = segment.global_average, True
 
     def _follow_changes(self) -> None:
-        if len(self.param_groups) != self._groups:
+        if added := len(self.optimizers.param_groups) - self._groups:
             raise UserError(
                 "with decentral.launch, all parameter groups must be there before wrap, or new"
-                f" workers would lack them; {len(self.param_groups) - self._groups} came later. Add"
-                " them before wrap, frozen by requires_grad_(False), and unfreeze them when they"
-                " are to train"
+                f" workers would lack them; {added} came later. Add them before wrap, frozen by"
+                " requires_grad_(False), and unfreeze them when they are to train"
             )
         super()._follow_changes()
 
@@ -158,20 +157,14 @@ class LaunchedOptimizer(AveragingOptimizer):
         if self._is_due if until is None else until == self.steps:
             self._elastic.rendezvous(may_join=True)
 
-    def join(self) -> NoReturn:
-        raise UserError(
-            "under decentral.launch, join() does not work; loop over worker.steps(loader, steps),"
-            " which gives all workers the same number of batches"
-        )
-
-    def _together(self, purpose: str, exchange: Callable[[], T]) -> T:
+    def together(self, purpose: str, exchange: Callable[[], T]) -> T:
         result, is_of_all = self._elastic.together(purpose, exchange)
         if not is_of_all:
             log.warning("Without the others at step %d, the mean is this model alone.", self.steps)
         return result
 
     def shared(self, text: str) -> str:
-        return self._together("saving", lambda: self._comm.share(text, 0, self.steps))
+        return self.together("saving", lambda: self.comm.share(text, 0, self.steps))
 
     def wait_for(self, saving: Future[None]) -> None:
         """Wait for a checkpoint. If a worker fails meanwhile, the others give it up."""
@@ -189,12 +182,12 @@ class LaunchedOptimizer(AveragingOptimizer):
         self.wait_for(saving)
         error = saving.exception()
         lacks = self._number(self.on_any_process(error is not None))
-        lacks = self._together("saving", lambda: self._comm.mean(lacks, self.steps, counted=False))
+        lacks = self.together("saving", lambda: self.comm.mean(lacks, self.steps, counted=False))
         if isinstance(error, NotWrittenError):
             raise error
         return not self.on_any_process(bool(lacks > 0))
 
-    def _check_connections(self) -> None:
+    def check_ready(self) -> None:
         """An exchange that has failed leads to a rendezvous, not to an error."""
 
     def _needs_rendezvous(self, averages: bool) -> bool:
@@ -205,18 +198,18 @@ class LaunchedOptimizer(AveragingOptimizer):
         has_ended = self._number(self._rendezvous.has_ended)
         if averages:
             has_ended = self.replica_groups.share(
-                self._comm.mean(has_ended, self.steps, counted=False)
+                self.comm.mean(has_ended, self.steps, counted=False)
             )
-        return self.on_any_process(self._comm.failure is not None or bool(has_ended > 0))
+        return self.on_any_process(self.comm.failure is not None or bool(has_ended > 0))
 
     def has_failed(self) -> bool:
         """Whether an exchange of all workers has failed for one of them."""
-        self._comm.mean(self._number(0), self.steps, counted=False)
-        return self.on_any_process(self._comm.failure is not None)
+        self.comm.mean(self._number(0), self.steps, counted=False)
+        return self.on_any_process(self.comm.failure is not None)
 
     def _number(self, value: float) -> Tensor:
         """A number to exchange with the other workers."""
-        return torch.tensor([value], dtype=torch.float64, device=self._replica.x.device)
+        return torch.tensor([value], dtype=torch.float64, device=self.replica.x.device)
 
     def on_any_process(self, value: bool) -> bool:
         """Whether it is true on any process of this worker."""
@@ -225,19 +218,19 @@ class LaunchedOptimizer(AveragingOptimizer):
     def connect(self, assignment: Assignment) -> PeerComm | None:
         """Connect to the same shard of the model on the other workers; None if that fails."""
         members, replica_groups = assignment.members, self._replica_groups_of(assignment)
-        groups = consecutive_groups(len(members), self._algorithm.schedule.groups)
+        groups = consecutive_groups(len(members), self.algorithm.schedule.groups)
         connected = _alone(), None
-        if not replica_groups.is_idle:
+        if replica_groups.exchanges:
             connected = self._rendezvous.connect(assignment, self._launched.worker, groups)
         if connected is None:
             return None
         group, own = connected
         self._topology = self._topology_of(members)
-        device = str(self._replica.x.device)
+        device = str(self.replica.x.device)
         transport = Transport(group, device, self._timeout, "gloo", owns_group=True)
-        mixing = self._algorithm.mixing(self._topology)
+        mixing = self.algorithm.mixing(self._topology)
         comm = comm_of(replica_groups, mixing, transport, own, carries_on=True)
-        comm.continue_from(self._comm.bytes_sent)
+        comm.continue_from(self.comm.bytes_sent)
         return comm
 
     def _replica_groups_of(self, assignment: Assignment) -> ReplicaGroups:
@@ -249,66 +242,70 @@ class LaunchedOptimizer(AveragingOptimizer):
     @torch.no_grad()
     def transfer_state(self, assignment: Assignment, comm: PeerComm) -> None:
         """Give new workers the mean of the others, and take a global average that is due."""
-        self._comm, self.replica_groups = comm, self._replica_groups_of(assignment)
+        self.comm, self.model.replica_groups = comm, self._replica_groups_of(assignment)
         self.stops, self._is_due = assignment.stops, False
-        if self._pace is not None:
-            self._pace = MeasuredPace(comm, self.replica_groups, self._replica.x.device)
+        if self.method.pace is not None:
+            self.method.pace = MeasuredPace(comm, self.replica_groups, self.replica.x.device)
         is_new = self._launched.worker in assignment.new
         members, module = assignment.members, unwrapped(self.module)
         root = next(i for i, worker in enumerate(members) if worker not in assignment.new)
         new = None
-        begins, progress = self._comm.share(
-            (self._is_new, self._position.tensor(self._comm)), root, self.steps
+        begins, progress = self.comm.share(
+            (self.is_new, self.position.tensor(comm.n, comm.rank, comm.bytes_sent)),
+            root,
+            self.steps,
         )
         if begins:  # all start from the weights of the first
             self._take_tensors([*module.parameters(), *module.buffers()], root, is_new)
         elif assignment.new:
             self._take_blank_state(module, root, is_new)
             self._take_tensors(self._never_averaged(module), root, is_new)
-            new = torch.tensor(is_new, device=self._replica.x.device)
+            new = torch.tensor(is_new, device=self.replica.x.device)
         # A failure may have changed this worker's schedule.
-        self._position.load_schedule(progress, with_average=not self._is_new)
-        self._model.gather()
-        with self._user_optimizers.exchanging():
-            change_workers(self._replica, self._comm, new)
+        self.position.load_schedule(progress, with_average=not self.is_new)
+        self.model.gather()
+        with self.optimizers.exchanging():
+            change_workers(self.replica, self.comm, new)
         if assignment.averages:
-            between = self._algorithm.between
-            self._replica.run(
+            between = self.algorithm.between
+            self.replica.run(
                 Segment(self.steps, self.steps, between, global_average=True, record=False)
             )
-            self._user_optimizers.average_remembered(self._replica.mean_)
-        self._model.scatter()
-        self._loaded_weights.forget()
+            self.optimizers.average_remembered(self.replica.mean_)
+        self.model.scatter()
+        self.loaded_weights.forget()
 
     def _take_blank_state(self, module: nn.Module, root: int, is_new: bool) -> None:
         """Let a new worker remember as many numbers as an old one, all 0, and the same steps."""
         blank = None
-        if self._comm.rank == root:
+        if self.comm.rank == root:
             tensors, rest = state_of(module, self)
             rest["others"] = {name: other.state_dict() for name, other in self._others.items()}
             check_states(rest["others"] | {"model": rest["model"]})
             dtypes = {key: t.dtype for key, t in tensors.items() if key.startswith("optimizer/")}
             blank = dtypes, rest
-        blank = self._comm.share(blank, root, self.steps)
+        blank = self.comm.share(blank, root, self.steps)
         if not is_new or blank is None:
             return
         dtypes, rest = blank
         add_tensors(rest["state"], dtypes, module)
         self.load_state_dict({"state": rest["state"], "param_groups": rest["param_groups"]})
-        self._has_moved = None  # the others have loaded nothing; all forget their places anyway
+        self.method.has_moved = (
+            None  # the others have loaded nothing; all forget their places anyway
+        )
         # The others may have frozen and unfrozen parameters at steps that this worker never sees.
-        trained = {*self._model.named.values()}
-        for parameter in (p for group in self.param_groups for p in group["params"]):
+        trained = {*self.model.named.values()}
+        for parameter in (p for group in self.optimizers.param_groups for p in group["params"]):
             parameter.requires_grad_(parameter in trained)
-        self.forget_bytes_sent()
+        self.comm.continue_from(0)
         load_extra_state(module, rest["model"])
         for name, other in self._others.items():
             other.load_state_dict(rest["others"][name])
 
     def _never_averaged(self, module: nn.Module) -> list[Tensor]:
         """Frozen parameters, and buffers such as those of integers."""
-        averaged = {id(parameter) for parameter in self._model.named.values()}
-        if self._replica.shared_buffers.numel():
+        averaged = {id(parameter) for parameter in self.model.named.values()}
+        if self.replica.shared_buffers.numel():
             averaged |= {id(part.get_buffer(name)) for part, name in averaged_buffers(module)}
         tensors = (*module.parameters(), *module.buffers())
         return [tensor for tensor in tensors if id(tensor) not in averaged]
@@ -317,10 +314,10 @@ class LaunchedOptimizer(AveragingOptimizer):
         """Give new workers the tensors of an old one, where they differ."""
 
         def exchange(own: Tensor) -> Tensor:
-            copy = self._comm.copy_of(own, root, self.steps)
+            copy = self.comm.copy_of(own, root, self.steps)
             return copy if is_new else own
 
-        replace_different(tensors, exchange, self._comm, self.replica_groups.leaders)
+        replace_different(tensors, exchange, self.comm, self.model)
 
 
 def _alone() -> dist.ProcessGroup:

@@ -1,0 +1,35 @@
+"""The arguments of `decentral.wrap` that a config has too. They are checked in the same way."""
+
+from pathlib import Path
+from typing import Annotated, Any, Literal
+
+from pydantic import Field, ValidationError
+
+from decentral.config.keys import check_keys, written_out
+from decentral.config.options import validation_error
+from decentral.config.reading import find_files, override
+from decentral.config.schema import MethodConfig, OptimizerConfig, Seed, TopologyConfig
+from decentral.config.types import Keys
+
+
+class Choices(Keys):
+    """How the workers of a user's loop exchange. The keys mean what they do in a `Config`."""
+
+    workers: Annotated[int, Field(gt=0)]
+    seed: Seed = 0
+    pace: Literal["equal", "by_speed"] = "equal"
+    optimizer: OptimizerConfig
+    algorithm: MethodConfig
+    topology: TopologyConfig | None = None
+
+
+def choices_of(**arguments: Any) -> Choices:
+    """Raises UserError, which names each wrong argument, its value, and what is allowed."""
+    raw = override(arguments, {})
+    find_files(raw, Path())
+    keys = written_out(raw, Choices)
+    check_keys(keys, Choices)
+    try:
+        return Choices(**keys)
+    except ValidationError as error:
+        raise validation_error(error) from None
