@@ -37,7 +37,8 @@ from rich.table import Table
 from torch import Tensor, nn
 
 import decentral
-from decentral.sites.files import Contribution, Files
+from decentral.sites.manifests import Contribution
+from decentral.sites.overview import Overview
 from decentral.tasks.text import GPT, next_character_loss
 from decentral.wrapper import AveragingOptimizer
 
@@ -71,7 +72,7 @@ def main(
     seconds: Annotated[float, typer.Option(min=1, help="That the sites train.")] = 600,
     step_ms: Annotated[float, typer.Option(min=0, help="Of a site that is not slow.")] = 250,
     period: Annotated[int, typer.Option(min=1, help="Steps in a round.")] = 50,
-    grace: Annotated[float, typer.Option(min=0, help="Seconds, as in `Bucket`.")] = 2,
+    grace: Annotated[float | None, typer.Option(min=0, help="Seconds, as in `Bucket`.")] = None,
     width: Annotated[int, typer.Option(min=4, help="Of the model.")] = 128,
     rate: Annotated[float, typer.Option(min=1, help="Mbit/s of the far sites.")] = 50,
     round_trip: Annotated[float, typer.Option(min=0, help="ms to the far sites.")] = 100,
@@ -115,7 +116,7 @@ class Settings(NamedTuple):
     seconds: float
     step_s: float
     period: int
-    grace_s: float
+    grace_s: float | None
     width: int
 
 
@@ -200,16 +201,15 @@ def serve(pipe: Connection) -> None:
 
 def read(pipe: Connection, settings: Settings) -> None:
     """Tell the closed rounds, and the loss of the model that the sites have in common."""
-    rounds, (model, bare) = list(closed_rounds(Files(URL))), new_model(settings)
+    rounds, (model, bare) = closed_rounds(), new_model(settings)
     with joined(settings, model, bare, "reader").averaged():
         pipe.send((rounds, held_out_loss(model)))
 
 
-def closed_rounds(files: Files) -> Iterator[list[Contribution]]:
-    for number in itertools.count():
-        if not files.look(0, number).is_closed:
-            return
-        yield files.closed(0, number)
+def closed_rounds() -> list[list[Contribution]]:
+    overview = Overview(URL)
+    overview.update()
+    return [closed.counted for closed in overview.rounds[0] if closed]
 
 
 def rounds_of(name: str, rounds: list[list[Contribution]]) -> dict[str, int]:

@@ -25,8 +25,9 @@ from decentral.network.matchings import Matchings
 from decentral.network.mixing import Mixing
 from decentral.optim.lr_schedules import MakeScheduler, lr_schedule
 from decentral.optim.optimizers import MakeOptimizer, optimizer
-from decentral.optim.parameter_groups import for_model
-from decentral.sites.outer import Plan, plan_of
+from decentral.optim.parameter_groups import for_model, places_of_matrices
+from decentral.sites import Bucket
+from decentral.sites.plan import Plan, plan_of
 from decentral.sites.stacked import Alone, through_bucket
 from decentral.tasks import (
     Sampler,
@@ -99,7 +100,14 @@ class Experiment:
         """The method of workers that exchange through a bucket."""
         assert isinstance(self.algorithm.rule, Alone)
         model = self.task.model
-        return plan_of(self.algorithm.rule.method, Layout(trained_parts(model)), model)
+        layout, matrices = Layout(trained_parts(model)), places_of_matrices(model)
+        return plan_of(self.algorithm.rule.method, layout, matrices)
+
+    @property
+    def bucket(self) -> Bucket:
+        """Their options."""
+        assert self.config.over is not None
+        return Bucket("", **self.config.over.model_dump(exclude={"format"}))
 
     @property
     def message_size(self) -> int:

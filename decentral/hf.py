@@ -21,6 +21,8 @@ from decentral.errors import UserError
 from decentral.wrapper import AveragingOptimizer, wrap
 from decentral.wrapper.checkpoint import load, save
 from decentral.wrapper.checkpoint_folder import find
+from decentral.wrapper.site import SiteStrategy
+from decentral.wrapper.site_trainer import TrainerAtSite
 from decentral.wrapper.state import forget_method
 
 log = logging.getLogger(__name__)
@@ -37,7 +39,8 @@ class Average(TrainerCallback):
     `trainer.train(resume_from_checkpoint=...)` goes on.
 
     With `over`, the model of all sites stands for the mean, and a resumed trainer takes the newest
-    one from the bucket.
+    one from the bucket. If the run has `total_steps` or `total_tokens`, it also deals out the
+    batches, sets the learning rate and ends the training, as `optimizer.batches` does.
     """
 
     _optimizer: AveragingOptimizer  # set when training begins
@@ -55,6 +58,7 @@ class Average(TrainerCallback):
         self._is_site = options.get("over") is not None
         self._own: list[Tensor] | None = None  # this worker's, while the trainer has the mean
         self._last = _AfterOthers(self)
+        self._job: TrainerAtSite | None = None
 
     def on_train_begin(
         self,
@@ -88,6 +92,8 @@ class Average(TrainerCallback):
             self._optimizer = wrap(model, inner, *self._method, **self._options)
             # It has taken note of the step function of its optimizer, so it must be made again.
             optimizer.__init__(self._optimizer, device_placement=False, scaler=optimizer.scaler)
+        if isinstance(site := self._optimizer.strategy, SiteStrategy):
+            self._job = TrainerAtSite(trainer, site, others["train_dataloader"], control)
         if len(self._optimizer.strategy.replica_groups.workers) > 1:
             args.average_tokens_across_devices = False  # which needs a message in every step
         if folder is None or self._is_site:
@@ -119,6 +125,11 @@ class Average(TrainerCallback):
                 " them. If they are left from another run, remove that folder and resume again",
                 folder,
             )
+
+    def after_step(self, control: TrainerControl) -> None:
+        if self._job is not None:
+            self._job.follow_run(control)
+        self.before_use(control)
 
     def before_use(self, control: TrainerControl, may_end: bool = False) -> None:
         """If an evaluation or a checkpoint comes next, replace the model by the mean.
@@ -163,6 +174,8 @@ class Average(TrainerCallback):
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **others: Any
     ) -> None:
         own, self._own = self._own, None
+        if self._job is not None:
+            self._job.release()
         if own is None:
             self._optimizer.average()
         elif self._is_site:  # it may have stopped early
@@ -183,9 +196,12 @@ class _AfterOthers(TrainerCallback):
     def on_step_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **others: Any
     ) -> None:
-        self._average.before_use(control)
+        self._average.after_step(control)
 
-    on_log = on_step_end
+    def on_log(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **others: Any
+    ) -> None:
+        self._average.before_use(control)
 
     def on_epoch_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **others: Any

@@ -124,10 +124,11 @@ def resume(
             check_cluster(config.ray.address, overrides)
         newest = Checkpoints.of(config.checkpoint, directory).newest()
         before = newest.config
-        _check_unchanged(load(before or directory / "config.yaml"), config)
-        data_files.check_unchanged(files, config)
-        if not before and (changes := data.kept_split(config.task.partition)):
+        changes = data.kept_rounds(before) if before else data.kept_split(config.task.partition)
+        if changes:
             config = load(config, changes)
+        _check_unchanged(load(before or directory / "config.yaml", changes), config)
+        data_files.check_unchanged(files, config)
         if config.steps < newest.step:
             told = f"a resumed run needs at least the {newest.step} steps that it has taken"
             raise UserError(f"{told}; got {config.steps}", "steps")

@@ -42,8 +42,11 @@ def train(
         (loss * math.nan if step in broken else loss).backward()
         optimizer.step(loss=loss)
         time.sleep(pause_s)
-        if tell is not None and optimizer.strategy._rounds[0] > told:
-            told = optimizer.strategy._rounds[0]
+        if (
+            tell is not None
+            and (head := optimizer.strategy.machine.rounds[0].now.head).number > told
+        ):
+            told = head.number
             with optimizer.averaged():
                 tell(told, model.weight.flatten().tolist())
     if over is not None:

@@ -14,7 +14,7 @@ from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 
 from decentral import Bucket
-from decentral.sites.files import Files
+from decentral.sites.overview import Overview
 
 pytestmark = [
     pytest.mark.slow,
@@ -184,7 +184,8 @@ def stopping_early(rank, folder, after, keeps_best):
 @pytest.mark.parametrize("after", ["evaluation", "step"])
 def test_a_site_that_stops_early_contributes_its_last_steps(tmp_path, after, keeps_best):
     [(end, best, of_all, plain)] = on_ranks(1, stopping_early, tmp_path, after, keeps_best)
-    files = Files(str(tmp_path / "bucket"))
-    assert [files.closed(0, number)[0].steps for number in range(2)] == [4, 2]
+    overview = Overview(str(tmp_path / "bucket"))
+    overview.update()
+    assert [closed.counted[0].steps for closed in overview.rounds[0][:2]] == [4, 2]
     assert of_all == pytest.approx(plain, abs=1e-6)
     assert end == pytest.approx(best if keeps_best else plain, abs=1e-6)

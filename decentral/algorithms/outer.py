@@ -13,7 +13,7 @@ All workers have the same xbar and x_old, so nothing more is sent. GASLoC is for
 neighbours, where each worker has an outer model of its own.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from copy import copy
 from typing import Any
 
@@ -124,8 +124,11 @@ class IsoLoCo(Outer):
         self._places: list[tuple[slice, torch.Size]] = []
 
     def for_model(self, model: nn.Module) -> "IsoLoCo":
+        return self.for_matrices(places_of_matrices(model))
+
+    def for_matrices(self, places: Sequence[tuple[slice, torch.Size]]) -> "IsoLoCo":
         own = copy(self)
-        own._places = places_of_matrices(model)
+        own._places = [*places]
         return own
 
     def step(self, x: Tensor, state: dict[str, Tensor], lr: float) -> None:

@@ -7,7 +7,7 @@ methods, and `SiteQueue` for workers that exchange through a bucket.
 import copy
 import heapq
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from decentral.clock.timeline import Slice, Timeline
@@ -36,7 +36,7 @@ class EventHeap(ABC):
         self._planned = 0  # orders events at the same time
 
     @abstractmethod
-    def run(self, stop: int, together: bool = False) -> list[AsyncEvent]:
+    def run(self, stop: int, together: bool = False) -> Iterable[AsyncEvent]:
         """The next events in order, until n * stop steps have finished since the start."""
 
     @abstractmethod

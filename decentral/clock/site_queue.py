@@ -1,216 +1,135 @@
 """The simulated time of workers that exchange through a bucket, as a queue of events.
 
-It is what event_queue.py is for asynchronous methods. Who contributes to a round, and when it is
-closed, depends on time alone, and not on what the models learn. So the coordinator runs the queue
-before each segment, and the simulator carries out the events.
+It does for simulated sites what threads do for real ones: it calls their state machines. What these
+do depends on what the models learn. So the simulator takes the events one by one, and carries each
+out before the next is made.
 """
 
-import copy
+import math
 import sys
-from collections.abc import Callable, Sequence
-from typing import Any
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 
 from decentral.clock.event_heap import EventHeap
 from decentral.clock.timeline import Timeline
-from decentral.sites import Bucket
-from decentral.sites.outer import Turn
+from decentral.sites.simulated_store import SimulatedStore
+from decentral.sites.site import Site
 from decentral.training.segment import AsyncEvent
 
-NO_FRAGMENT, NEVER = -1, -1.0
+NEVER = -1.0
 
 
 class SiteQueue(EventHeap):
-    """The order of steps and rounds.
+    """The order of steps, requests and heartbeats.
 
-    turns: of each fragment of the model, at the start. period: steps between two contributions.
-    compute_s(worker, m): seconds of a worker's m-th step. link_s(worker, bytes): seconds that these
-        take between a worker and the bucket. Each worker has a link of its own.
-    sizes: bytes of a message with each fragment.
+    stores: of the sites. steps: of the run, for each worker.
+    compute_s(worker, m): seconds of a worker's m-th step. lr(step): the learning rate of the run.
+    link_s(worker, bytes): seconds of a request to the bucket. Each worker has a link of its own.
     """
 
-    kinds = "start", "finish", "go on", "arrive", "look"
-    remembers = (
-        "rounds",
-        "blocked",
-        "blocked_s",
-        "open",
-        "coming",
-        "there",
-        "ready_s",
-        "closed_s",
-        "sends_until_s",
-        "reads_until_s",
-        "counted",
-    )
+    kinds = "start", "finish", "advance", "beat"
+    remembers = "blocked_s", "busy_s", "calls", "rounds", "counted"
 
     def __init__(
         self,
-        n: int,
-        turns: Sequence[Turn],
-        period: int,
-        over: Bucket,
+        sites: Sequence[Site],
+        stores: Sequence[SimulatedStore],
+        steps: int,
         compute_s: Callable[[int, int], float],
         link_s: Callable[[int, int], float],
-        sizes: Sequence[int],
+        lr: Callable[[int], float],
         timeline: Timeline | None = None,
     ):
+        n = len(sites)
         super().__init__(n, compute_s, timeline)
-        self._period, self._over, self._link_s, self._sizes = period, over, link_s, sizes
-        # A sync thread looks now and then, so it sees a file half an interval late, on average.
-        self._late_s = over.look_s / 2
-        fragments = range(len(turns))
-        self._turns = [copy.deepcopy([*turns]) for _ in range(n)]
-        self._rounds = [[0 for _ in fragments] for _ in range(n)]  # that each worker is in
-        self._blocked = [NO_FRAGMENT] * n  # the fragment that each worker waits for
-        self._blocked_s = [0.0] * n  # and since when
-        self._open = [0 for _ in fragments]  # the round that is not closed yet
-        self._coming = [0 for _ in fragments]  # contributions to it that are on their way
-        self._there: list[list[int]] = [[] for _ in fragments]  # who has uploaded to it
-        self._ready_s = [NEVER for _ in fragments]  # when sync threads saw its quorum
-        # When each worker has read the closed rounds that it has not taken yet.
-        self._closed_s: list[list[list[float]]] = [[[] for _ in fragments] for _ in range(n)]
-        self._sends_until_s, self._reads_until_s = [0.0] * n, [0.0] * n
-        self._counted = 0  # contributions, in all closed rounds
+        self._sites, self._stores, self._steps, self._lr = sites, stores, steps, lr
+        for worker, store in enumerate(stores):
+            store.link_s = partial(link_s, worker)
+        self._blocked_s = [NEVER] * n  # since when each worker waits for a round
+        self._busy_s = [0.0] * n  # until when its requests take
+        self._calls = [0] * n  # of `advance` that were planned; only the last one counts
+        self._rounds = [0 for _ in sites[0].rounds]  # closed ones, of each fragment
+        self._counted = 0  # contributions, in all of them
 
     @property
     def rounds(self) -> int:
         """Closed rounds of the first fragment."""
-        return self._open[0]
+        return self._rounds[0]
 
     @property
     def workers_per_round(self) -> float:
         """Mean number of workers whose contribution has counted."""
-        return self._counted / max(1, sum(self._open))
+        return self._counted / max(1, sum(self._rounds))
 
-    def run(self, stop: int, together: bool = False) -> list[AsyncEvent]:
+    def run(self, stop: int, together: bool = False) -> Iterator[AsyncEvent]:
         """The next events in order, until n * stop steps have finished since the start.
 
         A step includes the wait for a round, unless other workers must train on before it closes.
         together: as in EventQueue, but these workers never average at a common step.
         """
         assert not together
-        target, async_events = self._n * stop, list[AsyncEvent]()
-        if not self._ahead and not self._started:
+        if not self._planned:
             for worker in range(self._n):
-                self._plan(0.0, "start", worker, 0, 0)
-        while self._ahead:
-            if self._finished == target and (
-                self._ahead[0][2] == "finish" or self._blocked.count(NO_FRAGMENT) == self._n
-            ):
-                break
-            now, kind, worker, fragment, number = self._pop()
-            self.time_s = now
+                for kind in ("start", "advance", "beat"):
+                    self._plan(0.0, kind, worker, 0)
+        while self._finished < self._n * stop or (
+            self._ahead[0][2] != "finish" and self._blocked_s.count(NEVER) < self._n
+        ):
+            now, kind, worker, call = self._pop()
+            site, store = self._sites[worker], self._stores[worker]
+            self.time_s = store.now = now
             if kind == "start":
-                async_events.append(AsyncEvent("start", worker, 0, self._started / self._n))
-                self._start(worker, now)
+                yield AsyncEvent("start", worker, 0, self._started / self._n)
+                step, end = self._of_each[worker], self._start_step(worker, now)
+                self._draw(worker, "compute", step, now, end)
+                self._plan(end, "finish", worker, 0)
             elif kind == "finish":
-                async_events.append(
-                    AsyncEvent("finish", worker, self._finished, self._started / self._n)
-                )
+                # The learning rate follows the progress of the run, as far as this site knows it.
+                number = min(round(site.trained()[0]), self._n * self._steps - 1)
+                yield AsyncEvent("finish", worker, number, self._started / self._n)
                 self._finished += 1
-                for turn in self._turns[worker]:
-                    turn.steps += 1
-                self._exchange(worker, now, 0, async_events)
-            elif kind == "go on":
-                self._draw(worker, "wait", self._of_each[worker], self._blocked_s[worker], now)
-                self._blocked[worker] = NO_FRAGMENT
-                self._take(worker, fragment, now, async_events)
-                self._exchange(worker, now, fragment + 1, async_events)
-            elif number == self._open[fragment]:  # not for a round that is over
-                if kind == "arrive":
-                    self._arrive(worker, fragment, now)
-                self._close(fragment, now, async_events)
-        return async_events
+                site.count_step(0, math.nan, self._lr(number // self._n))
+                yield from self._exchange(worker, now)
+            elif kind == "beat":
+                self._plan(now + site.beat(), "beat", worker, 0)
+            elif call == self._calls[worker]:
+                self._advance(worker, now)
+                if self._blocked_s[worker] != NEVER and site.has_news:
+                    store.now = now
+                    yield from self._exchange(worker, now)
 
     def _ranges(self, workers: range) -> Sequence[range]:
-        return range(len(self._open)), range(sys.maxsize)  # a fragment and its round, or 0
+        return (range(sys.maxsize),)  # the number of a call
 
-    def _start(self, worker: int, now: float) -> None:
-        step = self._of_each[worker]
-        end = self._start_step(worker, now)
-        self._draw(worker, "compute", step, now, end)
-        self._plan(end, "finish", worker, 0, 0)
-
-    def _exchange(
-        self, worker: int, now: float, first: int, async_events: list[AsyncEvent]
-    ) -> None:
-        """Take closed rounds and contribute to the next ones, from fragment `first` on. Then train
-        on, unless the worker must wait."""
-        for fragment in range(first, len(self._open)):
-            self._take(worker, fragment, now, async_events)
-            turn, ready_s = self._turns[worker][fragment], self._ready_s[fragment]
-            is_open = self._rounds[worker][fragment] == self._open[fragment]
-            others_are_ready = is_open and ready_s != NEVER and ready_s <= now
-            if turn.is_due(self._period, others_are_ready):
-                self._send(worker, fragment, now, async_events)
-            if turn.must_wait(self._over.delay):
-                self._blocked[worker], self._blocked_s[worker] = fragment, now
-                if closed_s := self._closed_s[worker][fragment]:
-                    self._plan(closed_s[0], "go on", worker, fragment, 0)
-                return
-        self._plan(now, "start", worker, 0, 0)
-
-    def _send(self, worker: int, fragment: int, now: float, async_events: list[AsyncEvent]) -> None:
-        turn, number = self._turns[worker][fragment], self._rounds[worker][fragment]
-        turn.steps, turn.is_sent = 0, True
-        async_events.append(AsyncEvent("send", worker, fragment, self._started / self._n, number))
-        began = max(now, self._sends_until_s[worker])
-        there = self._sends_until_s[worker] = began + self._link_s(worker, self._sizes[fragment])
-        if number == self._open[fragment]:
-            self._coming[fragment] += 1
-        self._plan(there, "arrive", worker, fragment, number)
-        self._draw(worker, "exchange", self._of_each[worker], began, there)
-
-    def _arrive(self, worker: int, fragment: int, now: float) -> None:
-        there = self._there[fragment]
-        there.append(worker)
-        self._coming[fragment] -= 1
-        if len(there) == self._over.quorum:
-            since = self._ready_s[fragment] = now + self._late_s
-            for wait_s in (self._over.wait_s(0), self._over.wait_s(1)):
-                self._plan(since + wait_s, "look", 0, fragment, self._open[fragment])
-
-    def _close(self, fragment: int, now: float, async_events: list[AsyncEvent]) -> None:
-        """Close the open round of a fragment, if it is complete, and let all workers read it."""
-        ready_s, there, number = (
-            self._ready_s[fragment],
-            {*self._there[fragment]},
-            self._open[fragment],
-        )
-        if ready_s == NEVER or now < ready_s + self._over.wait_s(self._coming[fragment]):
+    def _exchange(self, worker: int, now: float) -> Iterator[AsyncEvent]:
+        """Let a worker take and send what is due. Then it trains on, unless it must wait."""
+        site, since = self._sites[worker], self._blocked_s[worker]
+        if site.has_news:
+            yield AsyncEvent("exchange", worker, 0, self._started / self._n)
+            self._call(worker, max(now, self._busy_s[worker]))
+        if site.must_wait:
+            self._blocked_s[worker] = now if since == NEVER else since
             return
-        for worker in sorted(there):
-            async_events.append(
-                AsyncEvent("count", worker, fragment, self._started / self._n, number)
-            )
-        self._counted += len(there)
-        for worker in range(self._n):
-            others = len(there) - (worker in there)
-            began = max(now + self._late_s, self._reads_until_s[worker])
-            end = began + self._link_s(worker, others * self._sizes[fragment])
-            self._reads_until_s[worker] = end
-            self._closed_s[worker][fragment].append(end)
-            if self._blocked[worker] == fragment and len(self._closed_s[worker][fragment]) == 1:
-                self._plan(end, "go on", worker, fragment, 0)
-        self._open[fragment] += 1
-        self._coming[fragment], self._there[fragment], self._ready_s[fragment] = 0, [], NEVER
+        if since != NEVER:
+            self._draw(worker, "wait", self._of_each[worker], since, now)
+        self._blocked_s[worker] = NEVER
+        self._plan(now, "start", worker, 0)
 
-    def _take(self, worker: int, fragment: int, now: float, async_events: list[AsyncEvent]) -> None:
-        """Take the rounds that a worker has read."""
-        closed_s = self._closed_s[worker][fragment]
-        while closed_s and closed_s[0] <= now:
-            closed_s.pop(0)
-            number = self._rounds[worker][fragment]
-            async_events.append(
-                AsyncEvent("take", worker, fragment, self._started / self._n, number)
-            )
-            self._rounds[worker][fragment] += 1
-            self._turns[worker][fragment].is_sent = False
+    def _advance(self, worker: int, now: float) -> None:
+        site, store = self._sites[worker], self._stores[worker]
+        transfers = any(each.due_s() == -math.inf for each in site.rounds)
+        pause_s = site.advance()
+        self._busy_s[worker] = store.now
+        if transfers and store.now > now:
+            self._draw(worker, "exchange", self._of_each[worker], now, store.now)
+        if math.isfinite(pause_s):
+            self._call(worker, store.now + pause_s)
+        for fragment, rounds in enumerate(site.rounds):
+            closed = rounds.now.closed
+            if closed is not None and closed.head.number > self._rounds[fragment]:
+                self._rounds[fragment] = closed.head.number
+                self._counted += len(closed.counted)
 
-    def state(self) -> dict[str, Any]:
-        turns = [[[t.steps, t.is_sent] for t in turns] for turns in self._turns]
-        return super().state() | {"turns": turns}
-
-    def restore(self, state: dict[str, Any]) -> None:
-        super().restore(state)
-        self._turns = [[Turn(*each) for each in turns] for turns in state["turns"]]
+    def _call(self, worker: int, time_s: float) -> None:
+        self._calls[worker] += 1
+        self._plan(time_s, "advance", worker, self._calls[worker])

@@ -147,8 +147,12 @@ def figure(
         ),
     ] = "step",
     y: Annotated[
-        str, Option(help="Vertical axis: any column of the records, or bytes, time, wall.")
-    ] = "eval_accuracy",
+        str | None,
+        Option(
+            help="Vertical axis: any column of the records, or bytes, time, wall; by default"
+            " eval_accuracy, and loss for the buckets of sites."
+        ),
+    ] = None,
     group: Annotated[
         list[str],
         Option(

@@ -204,12 +204,16 @@ class OverConfig(Keys):
 
     quorum: PositiveInt = 1
     """A round can close when so many workers have contributed."""
-    grace_s: NonNegative = 10.0
-    """How long the others then have to join in."""
+    grace_s: NonNegative | None = None
+    """How long a round then waits for the others; by default as long as their transfers need."""
     patience_s: NonNegative = 600.0
     """How long a round waits for a worker that has begun to send."""
     delay: Annotated[int, Field(ge=0)] | None = None
     """For how many steps a worker may train on until the round is closed; by default no limit."""
+    outlier_factor: Annotated[float, Field(ge=1)] = 10.0
+    """A pseudo-gradient is left out if its norm is so many times that of recent rounds."""
+    format: Literal[1, 2] = 2
+    """The rules of the rounds; 1 stands in a resumed run that release 0.2 has begun."""
 
 
 class RecordConfig(Keys):

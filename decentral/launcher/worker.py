@@ -8,12 +8,11 @@ import torch
 from torch import Tensor
 
 from decentral.errors import UserError
-from decentral.launcher.batches import Data, Source
+from decentral.launcher.batches import samples_of_batches
 from decentral.launcher.request import Request, written_out
 from decentral.wrapper.checkpoint import Stateful, load_peers, save_peers
 from decentral.wrapper.elastic import ElasticPeers, Launched
-
-IDLE = 10_000  # batches without a step, after which nobody seems to call optimizer.step()
+from decentral.wrapper.loaders import IDLE, Data, Source
 
 
 class Worker:
@@ -59,15 +58,15 @@ class Worker:
         peers = self._launched.peers
         if peers is None:
             raise UserError("call decentral.wrap before the loop over worker.steps")
-        source, self._is_over = Data.of(data), False
+        source, self._is_over = Data.of(data, "worker.steps"), False
         each, part = self._launched.processes, self.process
         if same_batch:
             each, part = [1] * self.workers, 0
         stride, own = sum(each), sum(each[: self.number]) + part
         if steps is None:
-            if source.in_pass is None:
+            if source.samples is None:
                 raise UserError("a function has no last batch; say how many steps to take", "steps")
-            steps = source.in_pass // stride
+            steps = source.samples // source.batch_size // stride
         return self._steps(peers, source, steps, stride, own, frozen, others)
 
     def _steps(
@@ -99,7 +98,8 @@ class Worker:
         if self.process == 0:
             about = describe(peers) | {"sent": self._sent}
             self._launched.channel.send(kind="begin", step=peers.steps, steps=steps, **about)
-        batches, idle = source.batches(self._drawn + own, stride, config.seed), 0
+        samples = samples_of_batches(source, self._drawn + own, stride, config.seed)
+        batches, idle = source.batches(samples), 0
         while peers.steps < steps and not peers.stops:
             step = peers.steps
             self._drawn += stride

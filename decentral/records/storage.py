@@ -7,10 +7,9 @@ never renamed, since object stores cannot do that.
 import hashlib
 import os
 import sys
-import tempfile
 import threading
 import uuid
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -45,15 +44,15 @@ class Storage:
 
     `url` is what the user wrote, `address` also works from another working directory. Raises
     UserError if fsspec does not know the protocol, or if the package for it is missing. `key` names
-    the option that has the URL, for such errors.
+    the option that has the URL, for such errors. `options` are those of the file system.
     """
 
-    def __init__(self, url: str | Path, key: str = KEY):
+    def __init__(self, url: str | Path, key: str = KEY, **options: Any):
         self.url, self._key = str(url), key
         if "::" in self.url:  # chained file systems may run code from a file
             raise UserError(f"must be one URL, without ::; got {self.url!r}", key)
         try:
-            self._fs, root = fsspec.core.url_to_fs(self.url)
+            self._fs, root = fsspec.core.url_to_fs(self.url, **options)
         except ImportError as error:
             raise UserError(f"{self.url} needs a package that is not here: {error}", key) from None
         except Exception as error:  # each file system has exceptions of its own
@@ -90,35 +89,8 @@ class Storage:
         except Exception as error:  # each file system has exceptions of its own
             with suppress(StorageError):
                 self.remove(name)
-            raise StorageError(f"cannot write {self.at(name)}: {_reason(error)}") from error
+            raise StorageError(f"cannot write {self.at(name)}: {reason_of(error)}") from error
         return Written(name.rpartition("/")[2], sink.size, sink.digest.hexdigest())
-
-    def create(self, name: str, content: bytes) -> bool:
-        """Write a whole file, unless there is one already. Returns whether there was none.
-
-        If several try at the same time, one of them succeeds. Raises StorageError if that fails.
-        """
-        path = f"{self._root}/{name}"
-        try:
-            if not self._is_local:
-                self._fs.pipe_file(path, content, mode="create")
-                return True
-            if self._is_linked(name):
-                raise StorageError("it is a link, or in a folder that is one; remove the link")
-            Path(path).parent.mkdir(parents=True, exist_ok=True)
-            with tempfile.NamedTemporaryFile(dir=self._root, prefix=".new-") as file:
-                file.write(content)
-                file.flush()
-                os.fsync(file.fileno())
-                os.link(file.name, path)  # the file appears whole, or not at all
-            return True
-        except FileExistsError:
-            return False
-        except Exception as error:  # each file system has exceptions of its own
-            with suppress(StorageError):
-                if name.rpartition("/")[2] in self.files(name.rpartition("/")[0]):
-                    return False
-            raise StorageError(f"cannot write {self.at(name)}: {_reason(error)}") from error
 
     def read(self, name: str, written: Written | None = None, most: int | None = None) -> bytes:
         """The content of a file. Raises StorageError if it is unreadable, not as `written`, or
@@ -168,7 +140,7 @@ class Storage:
         except FileNotFoundError:
             return {}
         except Exception as error:  # as in write
-            raise StorageError(f"cannot read {self.at(folder)}: {_reason(error)}") from error
+            raise StorageError(f"cannot read {self.at(folder)}: {reason_of(error)}") from error
         return {entry["name"].rstrip("/").rpartition("/")[2]: entry["size"] for entry in there}
 
     def remove(self, name: str) -> None:
@@ -185,22 +157,7 @@ class Storage:
         except FileNotFoundError:
             pass
         except Exception as error:  # as in write
-            raise StorageError(f"cannot remove {self.at(name)}: {_reason(error)}") from error
-
-    def remove_files(self, names: Sequence[str]) -> None:
-        """Remove files, with one request if the storage can. Raises StorageError if that fails."""
-        if self._is_local:
-            for name in names:
-                self.remove(name)
-        elif names:
-            try:
-                self._fs.rm([f"{self._root}/{name}" for name in names])
-            except FileNotFoundError:  # another process removes them too
-                pass
-            except Exception as error:  # as in write
-                raise StorageError(
-                    f"cannot remove {self.at(names[0])}: {_reason(error)}"
-                ) from error
+            raise StorageError(f"cannot remove {self.at(name)}: {reason_of(error)}") from error
 
     @contextmanager
     def probe(self) -> Iterator[str]:
@@ -284,10 +241,12 @@ def _reading(name: str, read: Callable[[], T]) -> T:
     try:
         return read()
     except Exception as error:  # each store has exceptions of its own
-        raise StorageError(f"{name.rpartition('/')[2]} cannot be read: {_reason(error)}") from error
+        raise StorageError(
+            f"{name.rpartition('/')[2]} cannot be read: {reason_of(error)}"
+        ) from error
 
 
-def _reason(error: Exception) -> str:
+def reason_of(error: Exception) -> str:
     """What went wrong, in one line."""
     reason = error.strerror if isinstance(error, OSError) else None
     return reason or " ".join(str(error).split()) or type(error).__name__

@@ -41,6 +41,15 @@ def kept_split(partition: Any) -> dict[str, str]:
     return {} if same else {"task.partition.kind": "dirichlet_5bfc166"}
 
 
+def kept_rounds(stored: Mapping[str, Any]) -> dict[str, int]:
+    """Changes of a config, so that a run through a bucket of a098c8f keeps the rules of its rounds.
+
+    stored: the config in its checkpoint.
+    """
+    over = stored.get("over")
+    return {"over.format": 1} if isinstance(over, Mapping) and "format" not in over else {}
+
+
 def dirichlet(labels: Tensor, workers: int, seed: int, *, alpha: float) -> list[Tensor]:
     """The split of 5bfc166. The workers that drew last had to take what the others left."""
     rng, count = np.random.default_rng(seed), len(labels)

@@ -18,8 +18,10 @@ import torch
 from torch import nn
 
 from decentral.clock.clock import Clock
+from decentral.clock.event_heap import EventHeap
 from decentral.clock.event_queue import EventQueue
 from decentral.clock.site_queue import SiteQueue
+from decentral.clock.site_queue_1 import SiteQueue1
 from decentral.clock.timeline import Timeline
 from decentral.config.schema import Config, DiagnosticsConfig
 from decentral.evaluation import own_models
@@ -29,8 +31,6 @@ from decentral.records.writer import bytes_of_absent
 from decentral.runs.engine import Engine
 from decentral.runs.membership import Membership
 from decentral.runs.planner import MeanLoss, Planner
-from decentral.sites import Bucket
-from decentral.sites.outer import message_size
 from decentral.training.asynchronous import AsynchronousRule
 from decentral.training.measurements import consensus_distance, mean_of_finite
 from decentral.training.module_copies import cast_module, copy_module
@@ -65,7 +65,7 @@ class Coordinator:
         self.not_finite: str | None = None
         self._experiment, self._engine, self._say = experiment, engine, say
         self._clock = clock_of(experiment, _compute_s(experiment, engine))
-        self._queue = _queue(experiment, self._clock)
+        self._queue = _queue(experiment, self._clock, engine)
         self._planner = Planner(
             experiment.config, experiment.algorithm, experiment.faults, experiment.initial_lr
         )
@@ -175,7 +175,7 @@ class Coordinator:
             "workers": min(len(self._engine.members), len(report.deviation)),
             **self._engine.absent,
         }
-        if isinstance(self._queue, SiteQueue):
+        if isinstance(self._queue, SiteQueue | SiteQueue1):
             record |= {
                 "rounds_closed": self._queue.rounds,
                 "workers_per_round": self._queue.workers_per_round,
@@ -208,7 +208,7 @@ class Coordinator:
         self._started += seconds
 
     @property
-    def queue(self) -> EventQueue | SiteQueue | None:
+    def queue(self) -> EventHeap | None:
         """What orders the events of workers that have no common steps."""
         return self._queue
 
@@ -270,14 +270,17 @@ def clock_of(experiment: Experiment, compute_s: np.ndarray) -> Clock:
     return Clock(compute_s, topology=experiment.topology, timeline=timeline, **experiment.clock)
 
 
-def _queue(experiment: Experiment, clock: Clock) -> EventQueue | SiteQueue | None:
-    rule, over = experiment.algorithm.rule, experiment.config.over
-    if over is not None:
-        plan, n = experiment.plan, experiment.config.workers
-        x = torch.zeros(plan.places[-1].stop, dtype=experiment.dtype)
-        sizes = [message_size(plan, x[place]) for place in plan.places]
-        bucket, seconds = Bucket("", **over.model_dump()), (clock.compute_s_of, clock.bucket_s)
-        return SiteQueue(n, plan.turns(), plan.period, bucket, *seconds, sizes, clock.timeline)
+def _queue(experiment: Experiment, clock: Clock, engine: Engine) -> EventHeap | None:
+    rule, config = experiment.algorithm.rule, experiment.config
+    seconds = clock.compute_s_of, clock.bucket_s
+    if (replicas := engine.sites) is not None:
+        sites = replicas.sites, replicas.stores
+        return SiteQueue(*sites, config.steps, *seconds, replicas.lr_at, clock.timeline)
+    if config.over is not None:
+        plan, x = experiment.plan, torch.zeros(1, dtype=experiment.dtype)
+        sizes = [plan.message_size(x.repeat(place.stop - place.start)) for place in plan.places]
+        rounds = plan.turns(), plan.period, experiment.bucket
+        return SiteQueue1(config.workers, *rounds, *seconds, sizes, clock.timeline)
     if experiment.matchings is None:
         return None
     assert isinstance(rule, AsynchronousRule)

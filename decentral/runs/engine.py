@@ -7,6 +7,7 @@ import numpy as np
 from torch import Tensor
 
 from decentral.records.storage import Storage, Written
+from decentral.sites.stacked import SiteReplicas
 from decentral.training.segment import Report, Segment
 
 
@@ -28,6 +29,11 @@ class Engine(Protocol):
     def absent(self) -> dict[str, int]:
         """Columns of a record: how many workers failed so far, and how many will yet join."""
         return {}
+
+    @property
+    def sites(self) -> SiteReplicas | None:
+        """The simulated sites, if workers exchange through a bucket."""
+        return None
 
     @property
     def members(self) -> tuple[int, ...]:

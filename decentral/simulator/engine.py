@@ -23,6 +23,7 @@ from decentral.runs.timing import step_seconds
 from decentral.simulator.fast.freed_memory import keep_freed_memory
 from decentral.simulator.stacked_gradient import StackedGradient
 from decentral.simulator.worker_modules import WorkerModules
+from decentral.sites.format_1.stacked import SiteReplicas1
 from decentral.sites.stacked import SiteReplicas
 from decentral.training.asynchronous import AsynchronousRule, StackedReplicas
 from decentral.training.flat_model import FlatModel
@@ -56,6 +57,10 @@ class Simulator(Engine):
     def members(self) -> tuple[int, ...]:
         return self._members
 
+    @property
+    def sites(self) -> SiteReplicas | None:
+        return self.replica if isinstance(self.replica, SiteReplicas) else None
+
     def _replicas(self, modules: WorkerModules | None) -> Replica | StackedReplicas:
         """The members' replicas in their initial state, with the `modules` that they had."""
         experiment, config = self._experiment, self._experiment.config
@@ -85,7 +90,10 @@ class Simulator(Engine):
                 "watches_drift": experiment.watches_drift,
             }
             if config.over is not None:
-                return SiteReplicas(*parts, *makers, **options, plan=experiment.plan)
+                options["plan"] = experiment.plan
+                if config.over.format == 1:
+                    return SiteReplicas1(*parts, *makers, **options)
+                return SiteReplicas(*parts, *makers, **options, over=experiment.bucket)
             return StackedReplicas(*parts, *makers, **options)
         workers = torch.tensor(self.members, device=config.sim.device)
         return experiment.replica(gradient, comm, workers)
@@ -188,5 +196,6 @@ class Simulator(Engine):
     def _mean(self) -> tuple[Tensor, Tensor]:
         replica = self.replica
         x, buffers = mean_of_workers(replica, replica.step)
-        x, buffers = replica.common if isinstance(replica, SiteReplicas) else x[0], buffers[0]
+        has_bucket = isinstance(replica, SiteReplicas | SiteReplicas1)
+        x, buffers = replica.common if has_bucket else x[0], buffers[0]
         return x, averaged_buffers(self._gradient.model_of(0), self._experiment, x, buffers)

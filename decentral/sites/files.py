@@ -1,228 +1,204 @@
-"""The files of a run in a bucket, or in any other storage that fsspec knows:
+"""Where the files of a run are in a bucket:
 
-    run.json               the method, and the tensors of the model
-    start                  the model that all sites start from
-    part-0/models/000010   the outer model of fragment 0 before a round; only of some rounds
-    part-0/0/000012/       a round, in a folder for each hundred of them
-        site_100_0_2.3_96  a site's pseudo-gradient, named by site, steps, tokens, loss and bytes
-        site.comes         a site that is about to write that
-        closed.json        who counts
+    run.json                               `Run`; its id names the folder that has all else
+    sites/ID.json                          the `Heartbeat` of a process
+    data/                                  see claims.py
+    part-0/rounds/0/000012/ready           round 12 of fragment 0 has its quorum; a folder has 100
+    part-0/rounds/0/000012/closed.json     `Closed`: who counts
+    part-0/work/000012/sent/ID.comes       a site has begun to upload
+    part-0/work/000012/sent/ID.json        its `Contribution`
+    part-0/work/000012/ID/gradient-7       a piece of its pseudo-gradient; `mean-7`: of the mean
+    part-0/work/000012/mean.json           the mean is `Saved`
+    part-0/models/000010.json              the outer model before round 10 is `Saved`
+    part-0/states/000010-ID/outer_model-7  a piece of it
 
-Each file is created only if it is absent, and is never changed. So there is one answer to the
-question who counts, without a server and without a vote. Of old rounds only `closed.json` stays.
-Others wrote what is read here. So its size, names, dtypes and numbers are checked, and nothing is
-unpickled.
+All but heartbeats are created only if they are absent, and are never changed. So there is one
+answer to the question who counts, without a server and without a vote. A manifest is written after
+its pieces, and has their checksums. Pieces are bare numbers: nothing is unpickled.
 """
 
 import json
 import re
-from collections.abc import Mapping
-from typing import Any, NamedTuple
+import zlib
+from functools import lru_cache, partial
+from typing import Any, TypeVar
 
-from safetensors import SafetensorError
-from safetensors.torch import load as load_tensors
-from safetensors.torch import save as save_tensors
+import torch
+from pydantic import ValidationError
 from torch import Tensor
 
-from decentral.errors import UserError
-from decentral.network.comm import all_finite
-from decentral.records.storage import Storage, StorageError
-from decentral.sites import SITE
+from decentral.records.storage import StorageError
+from decentral.sites.manifests import Closed, Contribution, Heartbeat, Manifest, Saved
+from decentral.sites.store import Store
 
-FORMAT = 1
-CLOSED, START, ABOUT, COMES = "closed.json", "start", "run.json", ".comes"
-CONTRIBUTION = re.compile(
-    rf"({SITE.pattern})_(\d{{1,15}})_(\d{{1,15}})_(nan|-?\d{{1,9}}\.\d{{1,6}})_(\d{{1,15}})"
-)
-REMOVABLE = re.compile(rf"{CONTRIBUTION.pattern}|{SITE.pattern}{re.escape(COMES)}")
-HEADER = 10**6  # bytes that a file of tensors may have beside them
+M = TypeVar("M", bound=Manifest)
+RUN, UPGRADE = "run.json", "upgrade.json"  # the second has the `Run` in a bucket of format 1
 MOST_JSON = 2**24  # bytes
-KEPT = 20  # rounds before the newest saved model that a slow site may still need
-CREDENTIALS = re.compile(r"://[^/@]*:[^@]*@|://.*\?")  # a password, or a query with a signature
+OF_SITE = re.compile(r"([0-9a-f]{12})\.(json|comes)")
+NUMBERED = re.compile(r"(\d{1,15})(\.json)?")
 
 
-class Contribution(NamedTuple):
-    """Describes the pseudo-gradient that a site has sent for a round. It is the name of its file.
+class Damaged(StorageError):
+    """The storage works, but a file is missing or is not what was written."""
 
-    tokens: 0 if the loop does not tell them. loss: the mean over the steps, or NaN.
-    """
 
-    site: str
-    steps: int
-    tokens: int
-    loss: float
-    size: int
+def read(store: Store, name: str, kind: type[M]) -> M | None:
+    """The manifest in a file, or None if there is no file. Raises Damaged if it has no such one."""
+    content = store.get(name, MOST_JSON)
+    try:
+        return None if content is None else _parsed(content, kind)
+    except ValidationError:
+        raise Damaged(f"{name} is damaged") from None
 
-    @property
-    def name(self) -> str:
-        return f"{self.site}_{self.steps}_{self.tokens}_{self.loss:.4f}_{self.size}"
 
-    @classmethod
-    def named(cls, name: object) -> "Contribution | None":
-        """The contribution whose file has this name, or None if it is no such name."""
-        match = CONTRIBUTION.fullmatch(name) if isinstance(name, str) else None
-        if match is None or int(match[2]) == 0:
+@lru_cache(maxsize=16)
+def _parsed(content: bytes, kind: type[M]) -> Any:
+    return kind.model_validate_json(content)
+
+
+def create(store: Store, name: str, manifest: Manifest) -> bool:
+    """Write a manifest, unless there is one. Returns whether there was none."""
+    return store.create(name, manifest.model_dump_json().encode())
+
+
+def read_json(store: Store, name: str) -> Any:
+    """The content of a JSON file, or None if there is no file."""
+    content = store.get(name, MOST_JSON)
+    try:
+        return None if content is None else json.loads(content)
+    except (ValueError, RecursionError):
+        raise Damaged(f"{name} is no JSON") from None
+
+
+def numbers_in(store: Store, folder: str) -> list[int]:
+    """The numbers that files or folders have as names, rising."""
+    return sorted(int(found[1]) for found in map(NUMBERED.fullmatch, store.names(folder)) if found)
+
+
+def last_number(store: Store, folder: str) -> int | None:
+    """The highest number in a folder that has a folder for each hundred."""
+    for hundred in reversed(numbers_in(store, folder)):
+        if numbers := numbers_in(store, f"{folder}/{hundred}"):
+            return numbers[-1]
+    return None
+
+
+def write_piece(store: Store, name: str, piece: Tensor) -> int:
+    """Write the bytes of a tensor, and return their checksum."""
+    content = piece.view(torch.uint8).numpy().tobytes()
+    store.create(name, content)  # if it is there, an answer to this same request was lost
+    return zlib.crc32(content)
+
+
+def read_piece(store: Store, name: str, size: int, checksum: int) -> Tensor:
+    """So many bytes, uint8 [size]. Raises Damaged if they are missing or others."""
+    content = store.get(name, size)
+    if content is None:
+        raise Damaged(f"{name} is missing")
+    if len(content) != size or zlib.crc32(content) != checksum:
+        raise Damaged(f"{name} is not what was written")
+    return torch.frombuffer(bytearray(content), dtype=torch.uint8)
+
+
+class Heartbeats:
+    """The heartbeats of a run's sites."""
+
+    def __init__(self, store: Store, run: str):
+        self.store, self._folder = store, f"{run}/sites"
+
+    def ids(self) -> list[str]:
+        names = self.store.names(self._folder)
+        return [found[1] for found in map(OF_SITE.fullmatch, names) if found]
+
+    def read(self, site: str) -> Heartbeat | None:
+        try:
+            return read(self.store, f"{self._folder}/{site}.json", Heartbeat)
+        except Damaged:
             return None
-        return cls(match[1], int(match[2]), int(match[3]), float(match[4]), int(match[5]))
+
+    def write(self, site: str, heartbeat: Heartbeat) -> None:
+        self.store.put(f"{self._folder}/{site}.json", heartbeat.model_dump_json().encode())
+
+    def remove(self, site: str) -> None:
+        self.store.remove(f"{self._folder}/{site}.json")
 
 
-class Folder(NamedTuple):
-    """Lists the files of a round. coming: sites that are about to write their pseudo-gradient."""
+class FragmentFiles:
+    """The rounds and the saved models of one fragment."""
 
-    contributions: list[Contribution]
-    coming: set[str]
-    is_closed: bool
+    def __init__(self, store: Store, run: str, fragment: int):
+        self.store, self.folder = store, f"{run}/part-{fragment}"
 
+    def round(self, number: int) -> str:
+        """If this folder is empty, s3fs also lists the one above. So that must stay small."""
+        return f"{self.folder}/rounds/{number // 100}/{number:06}"
 
-class Files:
-    """Reads and writes the files of the run at a URL.
+    def work(self, number: int) -> str:
+        return f"{self.folder}/work/{number:06}"
 
-    Raises UserError if they cannot be reached; `key` names the option.
-    """
+    def state(self, name: str) -> str:
+        """The folder with the pieces of a saved model."""
+        return f"{self.folder}/states/{name}"
 
-    def __init__(self, url: str, key: str = "over"):
-        if CREDENTIALS.search(url):  # messages and reports show the URL
-            raise UserError(
-                "must be a URL without a password or a query; put credentials where the client of"
-                " the storage looks for them, such as AWS_SECRET_ACCESS_KEY",
-                key,
-            )
-        self._storage, self._key = Storage(url, key), key
+    def model_file(self, number: int) -> str:
+        return f"{self.folder}/models/{number:06}.json"
 
-    def check(self) -> None:
-        """Raise UserError if files cannot be created, or if an old one would be overwritten."""
-        with self._storage.probe() as name:
-            if self._storage.create(f"{name}-again", b"1") and self._storage.create(
-                f"{name}-again", b"2"
-            ):
-                raise UserError(
-                    f"{self._storage.url} overwrites files that exist already, so sites could not"
-                    " agree who counts; update its fsspec package, or use another storage",
-                    "over",
-                )
-            self._storage.remove(f"{name}-again")
+    def is_ready(self, number: int) -> bool:
+        return self.store.get(f"{self.round(number)}/ready", 1) is not None
 
-    def begin(self, about: Mapping[str, Any]) -> bool:
-        """Write what the run is about, unless another site has. Returns whether this one did."""
-        content = json.dumps({"format": FORMAT, **about}, indent=1)
-        return self._storage.create(ABOUT, content.encode())
+    def make_ready(self, number: int) -> None:
+        self.store.create(f"{self.round(number)}/ready", b"1")
 
-    def about(self) -> dict[str, Any]:
-        """What `begin` has written. Raises UserError if there is no run of this format."""
-        url, key = self._storage.url, self._key
-        try:
-            about = self._json(ABOUT) if ABOUT in self._storage.files() else None
-        except StorageError as error:
-            raise UserError(f"{error}; check the URL and the credentials", key) from None
-        if about is None:
-            raise UserError(f"no site has started at {url} yet; check the URL, or try later", key)
-        if not isinstance(about, dict) or not isinstance(about.get("format"), int):
-            raise UserError(f"{url} has no run of sites; use another place", key)
-        if (found := about.pop("format")) != FORMAT:
-            raise UserError(
-                f"{url} has format {found}, but this version reads {FORMAT}; use the same version"
-                " of decentral at all sites",
-                key,
-            )
-        return about
+    def closed(self, number: int) -> Closed | None:
+        name = f"{self.round(number)}/closed.json"
+        closed = read(self.store, name, Closed)
+        if closed is not None and closed.head.number != number + 1:
+            raise Damaged(f"{name} is that of another round")
+        return closed
 
-    def start(self, model: dict[str, Tensor]) -> None:
-        """Write the model that all start from, unless there is one."""
-        self._storage.create(START, save_tensors(model))
+    def close(self, number: int, closed: Closed) -> Closed | None:
+        """Close a round, unless another site has. Returns what holds."""
+        if create(self.store, f"{self.round(number)}/closed.json", closed):
+            return closed
+        return self.closed(number)
 
-    def starts(self) -> bool:
-        return START in self._storage.files()
+    def open_round(self) -> int | None:
+        """The number of the round after the last closed one; None if no round has begun."""
+        last = last_number(self.store, f"{self.folder}/rounds")
+        if last is None:
+            return None
+        return last + (self.store.get(f"{self.round(last)}/closed.json", 1) is not None)
 
-    def started(self, like: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """Read the initial model. It must have the names, shapes and dtypes of `like`."""
-        return self._tensors(START, like)
+    def announce(self, number: int, site: str) -> None:
+        self.store.create(f"{self.work(number)}/sent/{site}.comes", b"1")
 
-    def look(self, fragment: int, number: int) -> Folder:
-        """List the files of a round."""
-        files = self._storage.files(_place(fragment, number))
-        contributions = [
-            c for c in map(Contribution.named, files) if c and files.get(c.name) == c.size
-        ]
-        coming = {name.removesuffix(COMES) for name in files if name.endswith(COMES)}
-        return Folder(sorted(contributions), coming, CLOSED in files)
+    def submit(self, number: int, contribution: Contribution) -> None:
+        create(self.store, f"{self.work(number)}/sent/{contribution.id}.json", contribution)
 
-    def announce(self, fragment: int, number: int, site: str) -> None:
-        self._storage.create(f"{_place(fragment, number)}/{site}{COMES}", b"")
+    def senders(self, number: int) -> tuple[list[str], list[str]]:
+        """The sites that have contributed to a round, and those that have begun to."""
+        names = self.store.names(f"{self.work(number)}/sent")
+        found = [each for each in map(OF_SITE.fullmatch, names) if each]
+        return [f[1] for f in found if f[2] == "json"], [f[1] for f in found if f[2] == "comes"]
 
-    def write(self, fragment: int, number: int, contribution: Contribution, message: bytes) -> None:
-        self._storage.create(f"{_place(fragment, number)}/{contribution.name}", message)
+    def contributions(self, number: int, sites: list[str]) -> list[Contribution]:
+        """Those of some `senders`, without damaged ones."""
 
-    def read(self, fragment: int, number: int, contribution: Contribution) -> bytes:
-        return self._storage.read(
-            f"{_place(fragment, number)}/{contribution.name}", most=contribution.size
-        )
+        def sound(site: str) -> Contribution | None:
+            try:
+                found = read(self.store, f"{self.work(number)}/sent/{site}.json", Contribution)
+            except Damaged:
+                return None
+            return found if found is not None and found.id == site else None
 
-    def close(self, fragment: int, number: int, contributions: list[Contribution]) -> bool:
-        """Let these contributions count, unless another site has closed the round already."""
-        names = json.dumps([each.name for each in contributions], indent=1)
-        return self._storage.create(f"{_place(fragment, number)}/{CLOSED}", names.encode())
+        return [each for each in self.store.each([partial(sound, s) for s in sites]) if each]
 
-    def closed(self, fragment: int, number: int) -> list[Contribution]:
-        """Who counts in a closed round. Their pseudo-gradients may have been removed since."""
-        names = self._json(f"{_place(fragment, number)}/{CLOSED}")
-        found = map(Contribution.named, names if isinstance(names, list) else [])
-        return sorted({each.name: each for each in found if each}.values())
+    def models(self) -> list[int]:
+        """The rounds before which the outer model is saved, rising."""
+        return numbers_in(self.store, f"{self.folder}/models")
 
-    def save(self, fragment: int, number: int, state: dict[str, Tensor]) -> None:
-        """Write the outer model before a round, and remove what nobody needs now: older models, and
-        the pseudo-gradients of old rounds."""
-        self._storage.create(_model(fragment, number), save_tensors(state))
-        models = [_model(fragment, n) for n in self._models(fragment) if n < number - KEPT]
-        self._storage.remove_files(models)
-        old = []
-        for place in (_place(fragment, n) for n in range(number - KEPT - 1, -1, -1)):
-            names = [f"{place}/{n}" for n in self._storage.files(place) if REMOVABLE.fullmatch(n)]
-            if not names:  # nor are there any in earlier rounds
-                break
-            old.append(names)
-        for names in reversed(old):  # the oldest first: this may be killed in between
-            self._storage.remove_files(names)
-
-    def newest(self, fragment: int) -> int | None:
-        """The newest round with an outer model; None: only the start has one."""
-        return max(self._models(fragment), default=None)
-
-    def saved(self, fragment: int, number: int, like: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """The state that `save` has written. It must have the names, shapes and dtypes of
-        `like`."""
-        return self._tensors(_model(fragment, number), like)
-
-    def _models(self, fragment: int) -> list[int]:
-        """The rounds with an outer model."""
-        return [int(n) for n in self._storage.files(f"part-{fragment}/models") if n.isdecimal()]
-
-    def _tensors(self, name: str, like: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        size = sum(tensor.nbytes for tensor in like.values())
-        try:
-            found = load_tensors(self._storage.read(name, most=size + HEADER))
-        except SafetensorError as error:
-            raise StorageError(f"{name} holds no tensors: {error}") from error
-        if _kinds(found) != _kinds(like):
-            raise StorageError(f"{name} holds other tensors than this model has")
-        if not all(map(all_finite, found.values())):
-            raise StorageError(f"{name} has numbers that are not finite")
-        return found
-
-    def _json(self, name: str) -> Any:
-        try:
-            return json.loads(self._storage.read(name, most=MOST_JSON))
-        except (ValueError, RecursionError) as error:
-            raise StorageError(f"{name} is no JSON") from error
-
-
-def _kinds(tensors: Mapping[str, Tensor]) -> dict[str, object]:
-    return {name: (tensor.shape, tensor.dtype) for name, tensor in tensors.items()}
-
-
-def _place(fragment: int, number: int) -> str:
-    """If this folder is empty, s3fs also lists the one above. So that must stay small."""
-    return f"part-{fragment}/{number // 100}/{number:06}"
-
-
-def _model(fragment: int, number: int) -> str:
-    return f"part-{fragment}/models/{number:06}"
+    def model(self, number: int) -> Saved:
+        saved = read(self.store, self.model_file(number), Saved)
+        if saved is None or saved.head.number != number:
+            raise Damaged(f"{self.model_file(number)} is missing, or that of another round")
+        return saved

@@ -1,5 +1,8 @@
-"""Workers of the simulator that exchange through a bucket, as sites do."""
+"""Workers of the simulator that exchange through a bucket. Each is a `Site`, as real ones are."""
 
+import dataclasses
+import logging
+from collections.abc import Iterator
 from typing import Any
 
 import torch
@@ -7,11 +10,23 @@ from torch import Tensor
 
 from decentral.algorithms import Algorithm, Averaging
 from decentral.algorithms.schedules import Never
-from decentral.counter_random import hash64
-from decentral.sites.files import Contribution
-from decentral.sites.outer import OuterModel, OwnFragment, Plan
+from decentral.sites import Bucket, history, manifests
+from decentral.sites.files import RUN, FragmentFiles, create, numbers_in
+from decentral.sites.fragment import Fragment
+from decentral.sites.heartbeats import Clock
+from decentral.sites.manifests import NOBODY, Head, Run
+from decentral.sites.plan import Plan, Turn
+from decentral.sites.rounds import Arrived, Round
+from decentral.sites.simulated_store import Folders, SimulatedStore, remove
+from decentral.sites.site import COUNTING_BEATS, Site, Work
+from decentral.sites.transfers import Copying, Merging, Sending
 from decentral.training.asynchronous import AsynchronousRule, OwnModel, StackedReplicas
 from decentral.training.segment import AsyncEvent
+
+log = logging.getLogger(__name__)
+
+KINDS = {kind.__name__: kind for kind in (Turn, Work, Round, Arrived, Sending, Merging, Copying)}
+MANIFESTS = {kind.__name__: kind for kind in manifests.Manifest.__subclasses__()}
 
 
 class Alone(AsynchronousRule):
@@ -31,114 +46,131 @@ def through_bucket(method: Algorithm) -> Algorithm:
     return Algorithm(Alone(method), Averaging.NOBODY, Never(), name=method.name)
 
 
+class FlatWeights:
+    """The model of a site, which is one flat tensor."""
+
+    def __init__(self, x: Tensor):
+        self.x = x
+
+    def read(self, place: slice, into: Tensor) -> None:
+        into.copy_(self.x[place])
+
+    def write(self, place: slice, values: Tensor) -> None:
+        self.x[place] = values
+
+
 class SiteReplicas(StackedReplicas):
-    """Carries out the steps and rounds that `SiteQueue` has ordered.
+    """The sites and their bucket. `SiteQueue` in clock/ says when each does what."""
 
-    All workers have the same outer model after the same round. So it is computed once, by the first
-    worker that takes the round, and kept until the last one has taken it.
-    """
-
-    def __init__(self, *args: Any, plan: Plan, **options: Any):
+    def __init__(self, *args: Any, plan: Plan, over: Bucket, **options: Any):
         super().__init__(*args, **options)
-        self._plan = plan
-        start = self.x[0].cpu()
-        self._outer = [OuterModel(plan, place, start) for place in plan.places]
-        self._fragments = [
-            [OwnFragment(plan, fragment.phi) for fragment in self._outer] for _ in self._own
-        ]
-        # By fragment and round: the outer model before it, and what workers have sent.
-        self._models = [{0: fragment.phi.clone()} for fragment in self._outer]
-        self._sent: list[dict[int, dict[int, tuple[Contribution, Tensor]]]] = [
-            {} for _ in self._outer
-        ]
-        self._counted: list[dict[int, list[int]]] = [{} for _ in self._outer]
-        self._taken: list[dict[int, int]] = [{} for _ in self._outer]  # by how many workers
-        self._trained = torch.zeros(len(self._own), len(self._outer), dtype=torch.int64)
+        self._folders: Folders = {}
+        self._run = Run(id=NOBODY, same={}, parameters=[])
+        self._has_warned: set[int] = set()
+        self.stores = [SimulatedStore(self._folders) for _ in self._own]
+        self.sites = [self._site(worker, plan, over) for worker in range(len(self._own))]
+        first = self.sites[0]
+        create(first.store, RUN, self._run)
+        for rounds in first.rounds:
+            history.save(rounds.files, rounds.fragment, Head(), first.id)
+        for site in self.sites:  # all begin together, so they know how many they are
+            site.beats, site.sites = COUNTING_BEATS, (len(self.sites), len(self.sites))
+            site.beat()
+
+    def _site(self, worker: int, plan: Plan, over: Bucket) -> Site:
+        x, store = self._own[worker].x, self.stores[worker]
+        fragments = [Fragment(plan, place, x.dtype, self._run.piece) for place in plan.places]
+        for fragment in fragments:
+            fragment.state = plan.outer.start(x[fragment.place].cpu())
+        has_warned = self._has_warned
+
+        def warn(text: str) -> None:
+            if worker not in has_warned:
+                has_warned.add(worker)
+                log.warning("Worker %d: %s", worker, text)
+
+        parts = store, self._run, plan, over, FlatWeights(x), fragments, [Head()] * len(fragments)
+        clock = Clock(lambda: store.now, lambda: store.now)
+        return Site(*parts, id=f"{worker + 1:012x}", label=f"{worker:06}", clock=clock, warn=warn)
 
     @property
     def common(self) -> Tensor:
-        """The newest outer model, [D]."""
-        return torch.cat([fragment.phi for fragment in self._outer]).to(self.x.device)
+        """The newest outer model that a site has, [D]."""
+        newest = [
+            max(of_all, key=lambda rounds: rounds.now.head.number).fragment.phi
+            for of_all in zip(*(site.rounds for site in self.sites), strict=True)
+        ]
+        return torch.cat(newest).to(self.x.device)
+
+    def lr_at(self, step: int) -> float:
+        return self._settings.lr(step)
 
     def exchange(self, event: AsyncEvent) -> None:
-        kind, worker, fragment, _, number = event
-        if kind == "send":
-            self._send(worker, fragment, number)
-        elif kind == "count":
-            self._counted[fragment].setdefault(number, []).append(worker)
-        else:
-            self._take(worker, fragment, number)
+        """Let a site take its rounds, and contribute to the next ones."""
+        site = self.sites[event.worker]
+        before = site.bytes_sent
+        if not site.exchange():
+            for state in self._own[event.worker].optimizer.state.values():
+                for value in filter(torch.is_tensor, state.values()):
+                    value.nan_to_num_(0.0, 0.0, 0.0)
+        self.comm.count_sent(site.bytes_sent - before)
+        if event.worker == 0:
+            self._remove_taken()
 
-    def _send(self, worker: int, fragment: int, number: int) -> None:
-        x, own = self._own[worker].x[self._plan.places[fragment]], self._fragments[worker][fragment]
-        steps = int(self._finished[worker]) - int(self._trained[worker, fragment])
-        self._trained[worker, fragment] += steps
-        phi = self._models[fragment][number]
-        key = hash64(torch.tensor(int(self._finished[worker])), fragment, worker)
-        message = own.encode(x.cpu(), phi, key)
-        if message is None:
-            x.copy_(phi)
-            return
-        contribution = Contribution(str(worker), steps, 0, 0.0, len(message))
-        self._sent[fragment].setdefault(number, {})[worker] = contribution, message
-        self.comm.count_sent(len(message))
+    def _remove_taken(self) -> None:
+        """Free the memory of rounds that all sites have taken."""
+        store = SimulatedStore(self._folders)
+        for fragment in range(len(self.sites[0].rounds)):
+            files = FragmentFiles(store, self._run.id, fragment)
+            oldest = min(site.rounds[fragment].now.head.number for site in self.sites)
+            for number in numbers_in(store, f"{files.folder}/work"):
+                if number < oldest:
+                    remove(self._folders, files.work(number))
 
-    def _take(self, worker: int, fragment: int, number: int) -> None:
-        outer, models, sent = self._outer[fragment], self._models[fragment], self._sent[fragment]
-        of_round = sent.get(number, {})
-        counted = [i for i in self._counted[fragment][number] if i in of_round]
-        if number + 1 not in models:
-            contributions = [of_round[i][0] for i in counted]
-            outer.step(number, contributions, [of_round[i][1] for i in counted])
-            models[number + 1] = outer.phi.clone()
-        x, own = self._own[worker].x[self._plan.places[fragment]], self._fragments[worker][fragment]
-        counts = worker in counted
-        x.copy_(own.follow(x.cpu(), models[number], models[number + 1], counts))
-        if worker in of_round and not counts:  # it comes too late, so its steps count again
-            self._trained[worker, fragment] -= of_round[worker][0].steps
-        taken = self._taken[fragment]
-        taken[number] = taken.get(number, 0) + 1
-        if taken[number] == len(self._own):
-            for by_round in (taken, models, sent, self._counted[fragment]):
-                by_round.pop(number, None)
+    def _parts(self) -> Iterator[Any]:
+        for site in self.sites:
+            yield from (site, site.roster, site.standing, *site.rounds)
+            yield from (rounds.fragment for rounds in site.rounds)
 
     def state_dict(self) -> dict[str, Any]:
-        own = [
-            [(fragment.sent, fragment.error) for fragment in fragments]
-            for fragments in self._fragments
-        ]
-        sent = [
-            {
-                number: {i: (tuple(c), m) for i, (c, m) in of.items()}
-                for number, of in fragment.items()
-            }
-            for fragment in self._sent
-        ]
-        bucket = {
-            "outer": [fragment.state for fragment in self._outer],
-            "own": own,
-            "models": self._models,
-            "sent": sent,
-            "counted": self._counted,
-            "taken": self._taken,
-            "trained": self._trained,
-        }
-        return super().state_dict() | {"bucket": bucket}
+        parts = [[getattr(part, name) for name in part.remembers] for part in self._parts()]
+        return super().state_dict() | {"sites": _plain([parts, self._folders])}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         super().load_state_dict(state)
-        bucket = state["bucket"]
-        for fragment, saved in zip(self._outer, bucket["outer"], strict=True):
-            fragment.state.update(saved)
-        for fragments, saved in zip(self._fragments, bucket["own"], strict=True):
-            for fragment, (sent, error) in zip(fragments, saved, strict=True):
-                fragment.sent, fragment.error = sent, error
-        self._models, self._counted = bucket["models"], bucket["counted"]
-        self._taken, self._trained = bucket["taken"], bucket["trained"]
-        self._sent = [
-            {
-                number: {i: (Contribution(*c), m) for i, (c, m) in of.items()}
-                for number, of in fragment.items()
-            }
-            for fragment in bucket["sent"]
-        ]
+        parts, folders = _revived(state["sites"])
+        self._folders.clear()
+        self._folders.update(folders)
+        for part, values in zip(self._parts(), parts, strict=True):
+            for name, value in zip(part.remembers, values, strict=True):
+                setattr(part, name, value)
+
+
+def _plain(value: Any) -> Any:
+    """As a checkpoint can hold it: all but numbers, texts and tensors is a pair with its kind."""
+    if isinstance(value, manifests.Manifest):
+        return type(value).__name__, value.model_dump_json()
+    if dataclasses.is_dataclass(value):
+        return type(value).__name__, _plain(vars(value))
+    if isinstance(value, dict):
+        return "dict", {key: _plain(item) for key, item in value.items()}
+    if isinstance(value, list | tuple | set):
+        return type(value).__name__, [_plain(item) for item in value]
+    if isinstance(value, bytes):
+        return "bytes", torch.frombuffer(bytearray(value), dtype=torch.uint8)
+    return value
+
+
+def _revived(value: Any) -> Any:
+    if not isinstance(value, tuple | list):
+        return value.clone() if isinstance(value, Tensor) else value
+    kind, content = value
+    if kind in MANIFESTS:
+        return MANIFESTS[kind].model_validate_json(content)
+    if kind in KINDS:
+        return KINDS[kind](**_revived(content))
+    if kind == "dict":
+        return {key: _revived(item) for key, item in content.items()}
+    if kind == "bytes":
+        return content.numpy().tobytes()
+    return {"list": list, "tuple": tuple, "set": set}[kind](map(_revived, content))

@@ -1,42 +1,73 @@
-"""`decentral watch URL`: the rounds of sites that exchange through a bucket."""
+"""`decentral watch URL`: the rounds of sites that exchange through a bucket, and how each does."""
 
 import time
 from collections.abc import Callable, Iterator
 
-from decentral.sites.files import Contribution, Files
+from decentral.errors import UserError
+from decentral.records.storage import StorageError
+from decentral.sites.manifests import Closed
+from decentral.sites.overview import Overview, mean_loss
+from decentral.tools.site_table import HEAD, rows_of, troubles_of
 
 POLL_S = 2.0
+SITES_EVERY = 15  # looks for a round, between two for the heartbeats
+TABLE_EVERY = 10  # rounds between two tables, unless the state of a site changes
 
 
 def watch_sites(
     url: str, say: Callable[[str], None], wait: Callable[[], None] = lambda: time.sleep(POLL_S)
 ) -> None:
-    """Show the rounds of the first fragment of the model, until the user stops. Calls `wait` before
-    it looks again. Raises UserError if there is no run."""
-    files, before = Files(url, "DIR"), set[str]()
-    files.about()
-    for number, contributions in _rounds(files, wait):
-        sites = {each.site for each in contributions}
-        say(line(number + 1, contributions, sorted(before - sites)))
-        before = sites
+    """Show the rounds of the first fragment of the model, and the sites, until the user stops.
 
-
-def line(number: int, contributions: list[Contribution], missing: list[str]) -> str:
-    """A round in words; `missing`: sites that took part in the round before."""
-    steps = sum(each.steps for each in contributions)
-    tokens = sum(each.tokens for each in contributions)
-    loss = sum(each.loss * each.steps for each in contributions) / max(1, steps)
-    count = "1 site" if len(contributions) == 1 else f"{len(contributions)} sites"
-    told = f", {tokens:,} tokens" if tokens else ""
-    text = f"round {number}: {count}, {steps:,} steps{told}, loss {loss:.4g}"
-    return f"{text}; without {', '.join(missing)}" if missing else text
-
-
-def _rounds(files: Files, wait: Callable[[], None]) -> Iterator[tuple[int, list[Contribution]]]:
-    number = 0
+    Calls `wait` before it looks again. Raises UserError if there is no run.
+    """
+    overview, before = Overview(url), set[str]()
+    shown = looks = tabled = 0
+    states = None
     while True:
-        if files.look(0, number).is_closed:
-            yield number, files.closed(0, number)
-            number += 1
-        else:
-            wait()
+        try:
+            overview.update(None if looks % SITES_EVERY == 0 else 1)
+            rounds = overview.rounds[0] if overview.rounds else []
+            for number, closed in enumerate(rounds[shown:], shown + 1):
+                say(line(number, closed, before))
+                before = {each.site for each in closed.counted} if closed else before
+            shown = len(rounds)
+            if looks % SITES_EVERY == 0:
+                sites = overview.sites()
+                rows, old = rows_of(sites), states
+                states = [(row[0], row[-1]) for row in rows]
+                if rows and (states != old or shown >= tabled + TABLE_EVERY):
+                    tabled, progress = shown, overview.progress()
+                    for text in (*_table(rows), *troubles_of(sites)):
+                        say(text)
+                    if progress is not None:
+                        say(f"the run has {progress}")
+        except StorageError as error:
+            if not looks:
+                raise UserError(f"{error}; check the URL and the keys", "DIR") from None
+            say(f"warning: {error}")
+        looks += 1
+        wait()
+
+
+def line(number: int, closed: Closed | None, before: set[str]) -> str:
+    """A round in words. before: the sites of the round before."""
+    if closed is None:
+        return f"round {number}: its file is missing or damaged"
+    if closed.back_to is not None:
+        return f"round {number}: back to the model of round {closed.back_to}"
+    counted, left_out = closed.counted, {each.site for each in closed.left_out}
+    steps, tokens = sum(each.steps for each in counted), sum(each.tokens for each in counted)
+    text = f"round {number}: {'1 site' if len(counted) == 1 else f'{len(counted)} sites'}"
+    text += f", {steps:,} steps" + (f", {tokens:,} tokens" if tokens else "")
+    text += f", loss {mean_loss(counted):.4g}"
+    if missing := before - {each.site for each in counted} - left_out:
+        text += f"; without {', '.join(sorted(missing))}"
+    return f"{text}; left out as too large: {', '.join(sorted(left_out))}" if left_out else text
+
+
+def _table(rows: list[list[str]]) -> Iterator[str]:
+    widths = [max(map(len, column)) for column in zip(HEAD, *rows, strict=True)]
+    for row in (HEAD, *rows):
+        cells = [cell.ljust(width) for cell, width in zip(row, widths, strict=True)]
+        yield f"  {'  '.join(cells)}".rstrip()

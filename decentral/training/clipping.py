@@ -44,9 +44,36 @@ class Clipping:
         return torch.stack([torch.linalg.vector_norm(part, dim=-1) for part in parts], dim=-1)
 
     def _scale(self, change: Tensor, start: int, norms: Tensor, of_all: Tensor) -> None:
-        """of_all: the norms of all workers, [..., n, T]."""
+        factors = self.factors(norms, of_all)
+        for part, factor in zip(self._parts(change, start), factors.unbind(-1), strict=True):
+            part.mul_(factor.unsqueeze(-1))
+
+    def factors(self, norms: Tensor, of_all: Tensor) -> Tensor:
+        """By what to scale tensors with these norms, [..., T]; NaN for one that is broken.
+
+        of_all: the norms of all workers, [..., n, T].
+        """
         median = of_all.nanmedian(dim=-2).values
         factors = torch.where((norms > self._limit * median) & (median > 0), median / norms, 1)
         factors[factors < 1 / BROKEN] = math.nan
-        for part, factor in zip(self._parts(change, start), factors.unbind(-1), strict=True):
-            part.mul_(factor.unsqueeze(-1))
+        return factors
+
+    # For a change that comes in pieces, each [M] from place `start` on.
+
+    @property
+    def tensors(self) -> int:
+        """How many tensors of the model have numbers."""
+        return len(self._layout.sizes(0, self._layout.size))
+
+    def squares(self, piece: Tensor, start: int) -> Tensor:
+        """The squared norm of what a piece has of each tensor, float64 [tensors]."""
+        own, first = self._norms(piece.double(), start).square(), self._tensor_at(start)
+        return torch.nn.functional.pad(own, (first, self.tensors - first - len(own)))
+
+    def scaled(self, piece: Tensor, start: int, factors: Sequence[float]) -> Tensor:
+        """A copy of a piece, in which each tensor of the model is scaled by its factor."""
+        pairs = zip(self._parts(piece, start), factors[self._tensor_at(start) :], strict=False)
+        return torch.cat([part * factor for part, factor in pairs])
+
+    def _tensor_at(self, place: int) -> int:
+        return len(self._layout.sizes(0, place + 1)) - 1

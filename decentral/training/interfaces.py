@@ -68,6 +68,10 @@ class Outer:
         """The optimizer for the flat parameters of `model`."""
         return self
 
+    def for_matrices(self, places: Sequence[tuple[slice, torch.Size]]) -> "Outer":
+        """The same, where only the places and shapes of the hidden matrices are known."""
+        return self
+
     def start(self, x: Tensor, fragments: int = 1) -> dict[str, Tensor]:
         """The first state, where x is the initial model. So many `fragments` of x take
         their steps in turn."""

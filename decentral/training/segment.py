@@ -1,6 +1,6 @@
 """A `Segment` is what workers are asked to do, and a `Report` is what they measured."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum
 from functools import reduce
@@ -37,9 +37,8 @@ class AsyncEvent(NamedTuple):
     the gradient: gradients of all workers are numbered from 0 in the order in which they finish.
     `time` is the number of gradients started so far, per worker.
 
-    With a bucket, a worker can also "send" a pseudo-gradient, "count" in a round when that is
-    closed, and
-    "take" the outer step of a round. Then `other` is the fragment, and `round` its round.
+    With a bucket, a worker can also "exchange". In runs of format 1 it can "send", "count" and
+    "take" instead; then `other` is the fragment, and `round` its round.
     """
 
     kind: str
@@ -85,7 +84,7 @@ class Segment:
     batches: Batches | None = None  # set where the number of batches per step changes
     load: float = 1.0  # batches per step, relative to the number in the config
     pace: tuple[float, ...] | None = None  # of each worker: see pace.py
-    async_events: Sequence[AsyncEvent] = ()  # only for an asynchronous method in the simulator
+    async_events: Iterable[AsyncEvent] = ()  # only for an asynchronous method in the simulator
 
     def of_workers(self, workers: Sequence[int]) -> "Segment":
         """The segment for a replica of these workers, with their pace only."""

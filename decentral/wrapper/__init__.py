@@ -31,7 +31,6 @@ from decentral.network.peer import PeerComm
 from decentral.network.timeout import FixedTimeout
 from decentral.network.transport import Transport
 from decentral.sites import Bucket
-from decentral.sites.outer import plan_of
 from decentral.wrapper.arguments import Checked, check
 from decentral.wrapper.checks import replace_different
 from decentral.wrapper.ddp import turn_off
@@ -45,7 +44,8 @@ from decentral.wrapper.replica_groups import (
     open_group,
     open_header_group,
 )
-from decentral.wrapper.site import Site, about, be_alone
+from decentral.wrapper.site import SiteStrategy
+from decentral.wrapper.site_start import be_alone
 from decentral.wrapper.user_optimizers import UserOptimizers
 
 __all__ = ["AveragingOptimizer", "turn_off", "wrap"]
@@ -122,9 +122,8 @@ def wrap(
         "by_speed": pace == "by_speed",
     }
     if over is not None:
-        plan = plan_of(chosen, trained.layout, trained.module)
         bucket = over if isinstance(over, Bucket) else Bucket(str(over))
-        strategy = Site(trained, own, plan, bucket, about(checked.same, trained))
+        strategy = SiteStrategy(trained, own, chosen, bucket, checked.same, seed)
     elif Launched.current is not None:
         strategy = ElasticPeers(
             trained,

@@ -32,7 +32,6 @@ from safetensors.torch import save_file
 from torch import Tensor, nn
 from torch.distributed.checkpoint.metadata import TensorStorageMetadata
 from torch.distributed.tensor import DTensor
-from torch.nn.parallel import DistributedDataParallel
 from torch.utils._pytree import tree_map_only
 
 from decentral.errors import UserError
@@ -48,6 +47,7 @@ from decentral.wrapper.model import (
     offset_of,
     plain_name,
     shaped_like,
+    unwrapped,
 )
 from decentral.wrapper.optimizer import AveragingOptimizer
 from decentral.wrapper.peers import Peers
@@ -408,10 +408,6 @@ def load_extra_state(module: nn.Module, of_model: Mapping[str, Any]) -> None:
         key = f"{plain_name(name)}._extra_state".lstrip(".")
         if key in of_model:
             part.set_extra_state(of_model[key])
-
-
-def unwrapped(model: nn.Module) -> nn.Module:
-    return model.module if isinstance(model, DistributedDataParallel) else model
 
 
 def _random_state() -> dict[str, Any]:

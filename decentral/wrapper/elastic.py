@@ -37,11 +37,10 @@ from decentral.wrapper.checkpoint import (
     check_states,
     load_extra_state,
     state_of,
-    unwrapped,
 )
 from decentral.wrapper.checkpoint_folder import NotWrittenError, WorkersChanged
 from decentral.wrapper.checks import replace_different
-from decentral.wrapper.model import UserModel, averaged_buffers
+from decentral.wrapper.model import UserModel, averaged_buffers, unwrapped
 from decentral.wrapper.pace import MeasuredPace
 from decentral.wrapper.peers import Peers
 from decentral.wrapper.replica_groups import ReplicaGroups, comm_of

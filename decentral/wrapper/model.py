@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
 from torch.distributed.tensor._utils import compute_local_shape_and_global_offset
+from torch.nn.parallel import DistributedDataParallel
 
 from decentral.counter_random import hash64
 from decentral.errors import UserError
@@ -74,7 +75,7 @@ class UserModel:
         self.named = counted | inside
         self._parameters = [*self.named.values()]
         self._shards = self.replica_groups.shards(self._parameters)
-        self.parameters = self._shards.empty()
+        self.parameters = self._shards.empty()  # it takes no memory of the host until it is filled
         places = self._shards.views(self.parameters)
         self.layout = Layout(dict(zip(self.named, places, strict=True)))
         self.counted = slice(sum(place.numel() for place in places[: len(counted)]))
@@ -230,6 +231,10 @@ def number_of(parameters: Mapping[str, nn.Parameter]) -> int:
     """A number that follows from the names and shapes of parameters, whatever their order."""
     shapes = sorted(f"{plain_name(name)} {[*p.shape]}" for name, p in parameters.items())
     return int.from_bytes(hashlib.sha256("\n".join(shapes).encode()).digest()[:7], "big")
+
+
+def unwrapped(model: nn.Module) -> nn.Module:
+    return model.module if isinstance(model, DistributedDataParallel) else model
 
 
 def plain_name(name: str) -> str:

@@ -16,7 +16,10 @@ from decentral.wrapper.checks import (
     trains_apart,
 )
 from decentral.wrapper.ddp import DataParallel
+from decentral.wrapper.loaders import Source
 from decentral.wrapper.peers import Peers
+from decentral.wrapper.site import SiteStrategy
+from decentral.wrapper.site_job import Scheduler
 from decentral.wrapper.state import add_step_zero
 from decentral.wrapper.strategy import Strategy
 
@@ -81,7 +84,7 @@ class AveragingOptimizer(torch.optim.Optimizer):
         closure: Callable[[], float | Tensor] | None = None,
         *,
         loss: float | Tensor | None = None,
-        tokens: int = 0,
+        tokens: float | Tensor = 0,
     ) -> float | Tensor | None:
         """Take a step with the gradient that `backward` has left. All workers must call this.
 
@@ -90,13 +93,13 @@ class AveragingOptimizer(torch.optim.Optimizer):
         by `load_state_dict`, the change counts as this worker's own part of it.
 
         loss: of this step's batch; gossip_aga needs it. `closure` computes and returns it.
-        tokens: of this step's batch, with `over`. Sites with more tokens count for more. If a site
-            does not tell its tokens, all count by their steps.
+        tokens: that this site has trained on in this step, with `over`. Sites with more count for
+            more. If a site does not tell them, all count by their steps.
 
         Raises PeerError, with the step and the worker that failed, if an exchange fails.
         """
         strategy = self.strategy
-        if tokens:
+        if isinstance(tokens, Tensor) or tokens:
             strategy.require("tokens")
         if self._optimizers.accumulates:
             return None
@@ -122,12 +125,12 @@ class AveragingOptimizer(torch.optim.Optimizer):
             self._first_step(loss, tokens)
         return loss
 
-    def _first_step(self, loss: float | Tensor | None, tokens: int) -> None:
+    def _first_step(self, loss: float | Tensor | None, tokens: float | Tensor) -> None:
         """Take the first step of this process, which shows what the user's optimizers do."""
         strategy = self.strategy
         if not strategy.keeps_one_model:
             self._optimizers.after_first_step = check_no_master_weights
-        is_apart = trains_apart(self._model, strategy.replica_groups)
+        is_apart = trains_apart(self._model, strategy.replica_groups) and not strategy.unite()
         strategy.step(loss, tokens)
         if is_apart and not self._optimizers.collectives.has_seen:
             raise UserError(
@@ -216,10 +219,34 @@ class AveragingOptimizer(torch.optim.Optimizer):
         """
         self._optimizers.set_mode(False)
 
+    def batches(
+        self, data: Source, *, scheduler: Scheduler | None = None, same_batch: bool = False
+    ) -> Iterator[Any]:
+        """With `over`: this site's batches, until all sites together have reached the run's end.
+
+        Sites get different samples, none twice in an epoch. After the loop, the site has left the
+        run, and the model is that of all sites.
+
+        data: a DataLoader over all samples, or a function that makes the batch of a number.
+        scheduler: one of torch that is made for the steps of all sites together, or a function from
+            the share of the run that is done, 0 to 1, to a factor of the learning rate. It follows
+            the run, so do not call its `step`.
+        same_batch: whether all processes of the site get the same batch, for tensor parallelism.
+        """
+        self.strategy.require("batches")
+        assert isinstance(self.strategy, SiteStrategy), "others refuse the call"
+        return self.strategy.batches(data, scheduler, same_batch)
+
+    @property
+    def is_finished(self) -> bool:
+        """With `over`: whether the run has reached its `total_steps` or `total_tokens`."""
+        return self.strategy.is_finished
+
     def close(self) -> None:
         """With `over`: contribute what is left, and wait until the model of all sites has it.
 
-        Call it at the end of the loop, on each process of the site.
+        Call it at the end of the loop, on each process of the site. If the site's work cannot get
+        in, it keeps its own model, writes that into the working directory, and raises RunError.
         """
         self.strategy.require("close")
         self.strategy.close()

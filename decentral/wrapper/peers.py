@@ -46,6 +46,8 @@ class Peers(Strategy):
     refuses: ClassVar[Mapping[str, str]] = {
         "tokens": "only sites with a bucket count by their tokens; remove tokens= from step",
         "close": "only sites with a bucket need close(); end the training with average()",
+        "batches": "only sites with a bucket share a job; loop over a DataLoader with a"
+        " DistributedSampler",
     }
 
     def __init__(
@@ -124,7 +126,7 @@ class Peers(Strategy):
             check_first_step(self.model, self.comm)
         self.restart()
 
-    def step(self, loss: float | Tensor | None, tokens: int) -> None:
+    def step(self, loss: float | Tensor | None, tokens: float | Tensor) -> None:
         if loss is not None:
             self.position.add_loss(loss)
         if self._has_lost_average:  # it has the buffers from before this step's forward pass

@@ -42,12 +42,12 @@ class Shards:
             self._device = own[0].device
 
     def empty(self, like: Tensor | None = None) -> Tensor:
-        """A flat tensor of zeros that can hold the shards without loss. `like`: if there are none,
+        """A flat tensor that can hold the shards without loss. `like`: if there are none,
         it has the dtype and device of this one."""
         if not self._sizes:
             assert like is not None, "a model has parameters"
             return like.new_empty(0)
-        return torch.zeros(sum(self._sizes), dtype=self._dtype, device=self._device)
+        return torch.empty(sum(self._sizes), dtype=self._dtype, device=self._device)
 
     def views(self, flat: Tensor) -> list[Tensor]:
         """The shard of each tensor."""

@@ -1,86 +1,73 @@
-"""The strategy of `wrap(..., over=URL)`: it takes outer steps with other sites."""
+"""The strategy of `wrap(..., over=URL)`: connects a training loop to the state machine of a site.
 
-import json
+The first process of the site has the machine. The others learn from it what to do, in short
+collectives. So none of them waits long in one, whatever the bucket does.
+"""
+
 import logging
 import math
-import secrets
-import socket
+import os
 import time
-from collections.abc import Mapping, Sequence
-from typing import Any, ClassVar
+import weakref
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, ClassVar, NamedTuple, NoReturn
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from decentral.algorithms import Algorithm
 from decentral.algorithms.schedules import Never
-from decentral.counter_random import hash64
-from decentral.errors import UserError
-from decentral.network.agreement import differing
-from decentral.network.comm import all_finite
-from decentral.records.storage import StorageError
-from decentral.sites import SITE, Bucket
-from decentral.sites.files import Contribution, Files
-from decentral.sites.outer import OuterModel, OwnFragment, Plan
-from decentral.sites.sync_thread import Skipped, SyncThread
+from decentral.errors import RunError, UserError
+from decentral.records.storage import background
+from decentral.sites import Bucket
+from decentral.sites.claims import Claims, block_size
+from decentral.sites.manifests import Order
+from decentral.sites.model_file import write_model
+from decentral.sites.site import Site
+from decentral.sites.threads import Threads
 from decentral.training.host_threads import host_threads, own_cores
+from decentral.wrapper import site_job
 from decentral.wrapper.checks import check_not_replaced
-from decentral.wrapper.model import UserModel, plain_name
+from decentral.wrapper.loaders import Data, Source
+from decentral.wrapper.model import UserModel
 from decentral.wrapper.position import Position, has_begun
+from decentral.wrapper.site_start import describe, join
+from decentral.wrapper.site_weights import FirstBatch, SiteWeights
 from decentral.wrapper.state import State, by_parameter, exact_numbers, restored, split
 from decentral.wrapper.strategy import Strategy
 from decentral.wrapper.user_optimizers import UserOptimizers
 
 log = logging.getLogger(__name__)
 
-SAVE_EVERY = 10  # rounds between two copies of the outer model, from which new sites start
 IN_BUCKET = (
     "the bucket has the model, so there is nothing to save or load; call wrap again, and the site"
-    " goes on from there. `with optimizer.averaged():` has the model to keep. Load the state of"
-    " your optimizer before wrap"
+    " goes on from there. `decentral export` writes the model to keep. Load the state of your"
+    " optimizer before wrap"
 )
-START_S = 60.0  # how long others wait for the site that has begun the run to write its model
+PAUSE_S = 0.005  # between two looks at what the threads have done
 
 
-def be_alone() -> None:
-    """Open a process group of this process alone, if there is none."""
-    if not dist.is_initialized():
-        dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+class Status(NamedTuple):
+    """What the first process of a site tells the others. steps, share: of the run, estimated."""
+
+    has_failed: float = 0
+    has_news: float = 0
+    waits: float = 0
+    is_finished: float = 0
+    steps: float = 0
+    share: float = 0
+    rollbacks: float = 0
 
 
-def about(same: Mapping[str, Any], model: UserModel) -> dict[str, Any]:
-    """What must be the same at all sites: the method, the parameters in the order in which they are
-    sent, and the values of frozen ones. All processes of a site must call this."""
-    found = {key: value for key, value in same.items() if key.startswith("algorithm")}
-    for number, (name, p) in enumerate(model.named.items()):
-        found[f"parameter {number}"] = f"{plain_name(name)} {p.dtype} {[*p.shape]}"
-    frozen = [p for p in model.module.parameters() if not p.requires_grad]
-    marks = model.whole_fingerprints(frozen)
-    found["the checksum of the frozen weights"] = int(marks.sum())
-    return json.loads(json.dumps(found, default=str))
-
-
-class Trained:
-    """What a site has trained of a fragment since it last contributed."""
-
-    def __init__(self) -> None:
-        self.trained, self.tokens = 0, 0
-        self.loss: float | Tensor = 0.0  # a sum, which stays on the GPU until it is sent
-
-    def add(self, tokens: int, loss: float | Tensor) -> None:
-        self.trained += 1
-        self.tokens, self.loss = self.tokens + tokens, self.loss + loss
-
-    def restore(self, other: "Trained") -> None:
-        """Count again what came too late."""
-        self.trained, self.tokens = self.trained + other.trained, self.tokens + other.tokens
-        self.loss += other.loss
-
-
-class Site(Strategy):
+class SiteStrategy(Strategy):
     """Trains at this site alone, and takes outer steps with the others through a bucket.
 
-    plan: the method. about: what must be the same at all sites.
+    same: the arguments of `wrap` that must be the same on all workers.
+
+    `machine` is None on all processes but the first. `told` is a loss and tokens for the next step,
+    where a trainer calls that without arguments.
     """
 
     refuses: ClassVar[Mapping[str, str]] = {
@@ -93,57 +80,33 @@ class Site(Strategy):
         self,
         model: UserModel,
         optimizers: UserOptimizers,
-        plan: Plan,
+        algorithm: Algorithm,
         over: Bucket,
-        about: Mapping[str, Any],
+        same: Mapping[str, Any],
+        seed: int,
     ):
         super().__init__(model, optimizers)
-        self._is_closed, self._bytes_sent = False, 0
+        self._over, self._seed, self._weights = over, seed, SiteWeights(model)
         self._position = Position(Never(), model.parameters.device)
-        self._plan, self._over = plan, over
-        self._warned = -1  # in this round, that the model is not finite
-        self._leads = self.replica_groups.exchanges  # whether this process exchanges for the site
-        self._turns = plan.turns() if self._leads else []
-        self._progress = [Trained() for _ in self._turns]
-        self._sent: list[tuple[Trained, Contribution] | None] = [None for _ in self._turns]
-        self.model.gather()
-        try:
-            if self._leads:
-                self._join(over, about)
-        except StorageError as error:
-            raise UserError(f"cannot join the run at {over.url}: {error}", "over") from None
-        self.model.scatter()
-
-    def _join(self, over: Bucket, about: Mapping[str, Any]) -> None:
-        """Begin the run, or take over the newest outer model, and the rounds since then."""
-        host = socket.gethostname().lower().partition(".")[0][:40]
-        host = host if SITE.fullmatch(host) else "site"
-        self.site = over.site or f"{host}-{secrets.token_hex(3)}"
-        files, x = Files(over.url), self.model.parameters
-        files.check()
-        start = _begin(files, about, x.cpu())
-        plan = self._plan
-        self._outer = [OuterModel(plan, place, start) for place in plan.places]
-        self._own = [OwnFragment(plan, fragment.phi) for fragment in self._outer]
-        self._rounds = [0 for _ in self._outer]
-        for number, place in enumerate(plan.places):
-            newest = files.newest(number)
-            if newest is not None:
-                state = files.saved(number, newest, self._outer[number].state)
-                self._restart(number, newest, state)
-            x[place] = self._outer[number].phi.to(x)
-        self._sync_thread = SyncThread(files, self.site, [*self._rounds], over, self._outer)
-        self._sync_thread.look(time.monotonic())
-        for number, place in enumerate(plan.places):
-            self._take(number, x[place])
-        self._sync_thread.start()
-
-    def _restart(self, number: int, newest: int, state: dict[str, Tensor]) -> None:
-        """Take over the outer model of a fragment before a round."""
-        for name, value in self._outer[number].state.items():
-            value.copy_(state[name])
-        self._own[number].restart()
-        self._rounds[number] = newest
+        self._period = algorithm.rule.period or algorithm.schedule.period
+        self._is_closed = self._is_leaving = self._keeps_own = self._averages_gradients = False
+        self._bytes_before, self._claimed_for = 0, None
+        self.told: tuple[float | Tensor, int] | None = None
+        self.machine: Site | None = None
+        self._threads: Threads | None = None
+        own = describe(model, same, over)
+        with self._weights.opened():
+            self.machine = self._on_first(lambda: join(own, algorithm, over, self._weights))
+        if self.machine is not None:
+            self._threads = Threads(self.machine)
+            weakref.finalize(self, _let_go, self.machine, self._threads, os.getpid())
+            self._threads.start()
+        run = self.machine and self.machine.run
+        self.total_steps, self.total_tokens = self._from_first(
+            run and (run.total_steps, run.total_tokens)
+        )
+        self._first_batch = FirstBatch(model.module)
+        self._status = self._share_status()
 
     @property
     def steps(self) -> int:
@@ -151,19 +114,35 @@ class Site(Strategy):
 
     @property
     def period(self) -> int | None:
-        return None
+        return self._period
 
     @property
     def bytes_sent(self) -> int:
-        return self._bytes_sent
+        return self._bytes_before + (0 if self.machine is None else self.machine.bytes_sent)
+
+    @property
+    def is_finished(self) -> bool:
+        return bool(self._status.is_finished)
+
+    @property
+    def has_end(self) -> bool:
+        """Whether the run has `total_steps` or `total_tokens`."""
+        return (self.total_steps, self.total_tokens) != (None, None)
+
+    # A step.
 
     def check_ready(self) -> None:
+        if self.is_finished:
+            raise UserError(
+                "the run has reached its end, so no more steps count; loop over"
+                " optimizer.batches(loader), or end your loop when optimizer.is_finished"
+            )
         if self._is_closed:
             raise UserError(
                 "this site has left the run by close() or average(); call them after the last step,"
                 " and evaluate earlier inside `with optimizer.averaged():`"
             )
-        self._check_weights()
+        self.restart()
 
     def begin_step(self, loss: float | Tensor | None) -> None:
         if self.model.has_changed(self.optimizers.param_groups):
@@ -176,64 +155,233 @@ class Site(Strategy):
     def begin_run(self) -> None:
         check_not_replaced(self.model)
 
-    def step(self, loss: float | Tensor | None, tokens: int) -> None:
+    def unite(self) -> bool:
+        self._averages_gradients = True
+        if self.machine is not None:
+            log.warning(
+                "The processes of this site have different gradients, so each step averages them."
+                " Share the model by DistributedDataParallel or fully_shard before wrap: that is"
+                " faster, and lets the loop clip the mean."
+            )
+        return True
+
+    def step(self, loss: float | Tensor | None, tokens: float | Tensor) -> None:
+        if self.told is not None:
+            (loss, tokens), self.told = self.told, None
+        count = self._counted(tokens)
+        for parameter in self.model.named.values() if self._averages_gradients else ():
+            own = torch.zeros_like(parameter) if parameter.grad is None else parameter.grad
+            parameter.grad = self.replica_groups.mean(own.to_dense().contiguous())
         self.optimizers.run()
         self._position.end_step(True, False, self.mean_of_all)
-        loss = loss.detach() if isinstance(loss, Tensor) else loss
-        self._take_turns(tokens, math.nan if loss is None else loss)
+        first_batch = self._first_batch.take()
+        if self.machine is not None:
+            self.machine.first_batch = self.machine.first_batch or first_batch
+            loss = loss.detach().double().mean() if isinstance(loss, Tensor) else loss
+            lr = float(self.optimizers.param_groups[0].get("lr", 1))
+            self.machine.count_step(count, math.nan if loss is None else loss, lr)
+        self._synchronise()
+
+    def _counted(self, tokens: float | Tensor) -> int:
+        try:
+            count = float(tokens)
+        except (TypeError, ValueError, RuntimeError):
+            count = math.nan
+        if not 0 <= count < 1e15:
+            raise UserError(f"must be one number, at least 0; got {tokens!r:.80}", "tokens")
+        if self.total_tokens is not None and not count and self.machine and not self.machine.steps:
+            raise UserError(
+                "the run ends after total_tokens, so each step must tell its tokens; call"
+                " optimizer.step(tokens=...)"
+            )
+        return round(count)
 
     @torch.no_grad()
+    def _synchronise(self) -> None:
+        """Take and send what is due, and wait while the site may not train on."""
+        while (status := self._share_status()).has_news or status.waits:
+            if not status.has_news:
+                time.sleep(PAUSE_S)
+                continue
+            with self._weights.opened(), host_threads(own_cores()):
+                is_finite = self.machine is None or self.machine.exchange()
+            if self._threads is not None:
+                self._threads.wake()
+            if self._sum([not is_finite])[0]:
+                self.optimizers.forget_not_finite()
+
+    def _share_status(self) -> Status:
+        """Raises RunError on all processes if the site cannot go on."""
+        machine, own, failure = self.machine, Status(), None
+        if machine is not None:
+            failure = self._failure(machine)
+            waits = machine.open_steps > 0 if self._is_leaving else machine.must_wait
+            steps, tokens = machine.trained()
+            progress = steps, machine.run.share(steps, tokens), machine.rollbacks
+            own = Status(
+                failure is not None, machine.has_news, waits, machine.is_finished, *progress
+            )
+        self._status = Status(*self._sum(own))
+        if self._status.has_failed:
+            self._fail(self._from_first(failure))
+        return self._status
+
+    def _failure(self, machine: Site) -> str | None:
+        assert self._threads is not None, "the machine has them"
+        if (error := self._threads.error) is not None:
+            if not isinstance(error, RunError):
+                log.error("A thread of this site has failed", exc_info=error)
+            return str(error) or repr(error)
+        return machine.hopeless() if self._is_leaving else None
+
+    def _fail(self, why: str) -> NoReturn:
+        """Leave the run, keep this site's own model, and raise RunError."""
+        self._is_closed = self._keeps_own = True
+        own, kept = self.copy_model()[0], ""
+        if self.machine is not None and self._threads is not None:
+            self._threads.stop()
+            path = Path(f"{self.machine.label}-{self.machine.id}.safetensors").absolute()
+            try:
+                write_model(path, self.machine.run, own)
+                kept = f", which is also in {path}"
+            except OSError as error:
+                kept = f", which could not be written to {path}: {error}"
+        raise RunError(
+            f"the last work of this site is not in the common model: {why}. The site keeps its own"
+            f" model{kept}"
+        )
+
+    # The job, and its end.
+
+    def batches(
+        self, data: Source, scheduler: site_job.Scheduler | None, same_batch: bool
+    ) -> Iterator[Any]:
+        if not self.has_end:
+            raise UserError(
+                "optimizer.batches needs a run with an end; begin one with"
+                " over=decentral.Bucket(URL, total_steps=...)"
+            )
+        groups = self.optimizers.param_groups
+        follower = None if scheduler is None else site_job.Follower(scheduler, groups)
+        return site_job.batches(self, Data.of(data, "optimizer.batches"), follower, same_batch)
+
+    def next_step(self) -> Status | None:
+        """Where the run is before this site's next step; None if it has ended.
+
+        If all sites together seem to have trained enough, it waits for the round that shows it.
+        """
+        if self._status.share >= 1 and not self.is_finished:
+            self._contribute_all()
+        return None if self.is_finished else self._status
+
+    def claim(self, data: Data, in_step: int) -> tuple[range, int | None]:
+        """The next block of places in the sequence of all epochs, and the seed of their orders."""
+        machine = self.machine
+        if machine is not None and (machine.claims is None or self._claimed_for != data.samples):
+            block = block_size(data.samples, in_step, machine.plan.period)
+            order = Order(seed=self._seed if data.shuffles else None, block=block)
+            machine.claims = Claims(machine.store, machine.run.id, machine.id, data.samples, order)
+            self._claimed_for = data.samples
+        claims = machine and machine.claims
+        self._wait_until(lambda: claims is None or bool(claims.blocks), checks=True)
+        found = None
+        if claims is not None and self._threads is not None:
+            start = claims.blocks.popleft() * claims.order.block
+            found = range(start, start + claims.order.block), claims.order.seed
+            self._threads.wake()
+        return self._from_first(found)
+
+    def _contribute_all(self) -> None:
+        """Wait until the common model has all steps of this site. Raises RunError if it cannot."""
+        self._set_leaving(True)
+        self._synchronise()
+        self._set_leaving(False)
+
+    def _set_leaving(self, is_leaving: bool) -> None:
+        self._is_leaving = is_leaving
+        if self.machine is not None and self._threads is not None:
+            self.machine.set_leaving(is_leaving)
+            self._threads.wake()
+
     def close(self) -> None:
-        """Contribute what is left, and wait for its round, so that the model of all sites has it.
-        Call it at the end of the loop, on each process of the site."""
         if self._is_closed:
             return
-        self._is_closed = True
-        self.model.gather()
-        if self._leads:
-            if not self._finish(self.model.parameters):
-                log.warning(
-                    "The last steps of this site are not in the model of all sites, because too few"
-                    " others have contributed to the last round"
-                )
-            self._sync_thread.finish()
-        self.model.scatter()
-
-    def _finish(self, x: Tensor) -> bool:
-        """Contribute what is left of x, and take its rounds. Returns whether all were closed."""
-        sync_thread, over = self._sync_thread, self._over
-        heard = active = time.monotonic()  # when a round was closed, and when one made progress
-        while True:
-            looked, now = sync_thread.looked, time.monotonic()
-            for number, place in enumerate(self._plan.places):
-                if sync_thread.has_closed(number):
-                    heard = active = now
-                self._take(number, x[place])
-                if not self._turns[number].is_sent and self._progress[number].trained:
-                    self._contribute(number, x[place])
-            waiting = [number for number, turn in enumerate(self._turns) if turn.is_sent]
-            if not waiting:
-                return True
-            if sync_thread.is_sending or any(map(sync_thread.is_closing, waiting)):
-                active = now
-            lacks_quorum = looked > active + over.grace_s + over.look_s
-            if lacks_quorum or now > heard + over.patience_s + over.grace_s + over.look_s:
-                return False
-            time.sleep(0.02)
+        self._contribute_all()
+        self._is_closed, threads = True, self._threads
+        deadline = time.monotonic() + self._over.patience_s
+        if threads is not None:
+            threads.stop(saves=True)
+        self._wait_until(lambda: not threads or threads.have_ended() or time.monotonic() > deadline)
+        self._share_status()
 
     def restart(self) -> None:
-        self._check_weights()
-
-    def _check_weights(self) -> None:
-        """Raise UserError if other weights were loaded: the pseudo-gradient would carry them to
-        all sites."""
+        """Raise UserError if other weights were loaded: they would reach all sites."""
         try:
             self.loaded_weights.check()
         except UserError:
             raise UserError(f"other weights were loaded into the model, but {IN_BUCKET}") from None
 
+    # The processes of the site.
+
+    def _sum(self, values: Sequence[float]) -> list[float]:
+        """The sums over the processes of the site."""
+        if self.replica_groups.own_group is None:
+            return [float(value) for value in values]
+        own = torch.tensor(values, dtype=torch.float64, device=self.model.parameters.device)
+        return self.replica_groups.sum(own).tolist()
+
+    def _from_first(self, value: Any) -> Any:
+        values = [value]
+        if self.replica_groups.own_group is not None:
+            dist.broadcast_object_list(values, src=0, group=self.replica_groups.own_group)
+        return values[0]
+
+    def _wait_until(self, is_over: Callable[[], bool], checks: bool = False) -> None:
+        """Wait until it is true on all processes. checks: raise RunError if the site fails."""
+        while self._sum([not is_over()])[0]:
+            if checks:
+                self._share_status()
+            if self._threads is not None:
+                self._threads.wake()
+            time.sleep(PAUSE_S)
+
+    def _on_first(self, call: Callable[[], Site]) -> Site | None:
+        """What a long call returns on the first process. If it fails, it does so on all."""
+        if self.replica_groups.own_group is None:
+            return call()
+        running = background(call) if self.replica_groups.exchanges else None
+        self._wait_until(lambda: running is None or running.done())
+        error = running and running.exception()
+        if (told := self._from_first(error and str(error))) is not None:
+            raise error or UserError(told)
+        return running and running.result()
+
+    # The model and the state.
+
+    @torch.no_grad()
+    def copy_model(self) -> list[Tensor]:
+        own = torch.empty_like(self.model.parameters, device="cpu")
+        with self._weights.opened():
+            self._weights.read(slice(0, len(own)), own)
+        return [own]
+
+    @torch.no_grad()
+    def set_model(self, copies: Sequence[Tensor]) -> None:
+        """copies: of the whole model, or of each fragment."""
+        start = 0
+        with self._weights.opened():
+            for copy in copies:
+                self._weights.write(slice(start, start + len(copy)), copy)
+                start += len(copy)
+
+    def means_of(self, own: Sequence[Tensor]) -> list[Tensor]:
+        """The outer model, which is the same at all sites."""
+        if self.machine is None or self._keeps_own:
+            return [*own]
+        return [rounds.fragment.phi for rounds in self.machine.rounds]
+
     def state_of_method(self) -> dict[Tensor, State]:
-        progress = self._position.tensor(1, 0, self._bytes_sent)
+        progress = self._position.tensor(1, 0, self.bytes_sent)
         states = by_parameter({}, progress, self.model)
         if not self.is_new:
             next(iter(states.values())).update(exact_numbers({}, progress, {}))
@@ -250,7 +398,7 @@ class Site(Strategy):
             progress, _, states = restored([*of_method.values()])
             if progress is None or not has_begun(progress):
                 return
-            *_, self._bytes_sent = self._position.load(progress)
+            *_, self._bytes_before = self._position.load(progress)
             self.is_new, self.has_state, has_more = False, True, any(states)
         except UserError:  # of another schedule, or rounded by torch
             has_more = True
@@ -260,129 +408,16 @@ class Site(Strategy):
                 " it: the bucket has the outer model and its momentum"
             )
 
-    def means_of(self, own: Sequence[Tensor]) -> list[Tensor]:
-        """The outer model, which is the same at all sites."""
-        outer = [torch.cat([fragment.phi for fragment in self._outer])] if self._leads else own[:1]
-        return [*outer, *own[1:]]
 
-    @torch.no_grad()
-    def _take_turns(self, tokens: int, loss: float | Tensor) -> None:
-        """Contribute to the rounds that are due, and take over those that are closed."""
-        for turn, progress in zip(self._turns, self._progress, strict=True):
-            turn.steps += 1
-            progress.add(tokens, loss)
-        if not self._any(self._leads and any(map(self._has_news, range(len(self._turns))))):
-            return
-        self.model.gather()
-        with host_threads(own_cores()):  # the outer step is taken in host memory
-            is_sound = not self._leads or self._exchange(self.model.parameters)
-        self.model.scatter()
-        if self._any(not is_sound):
-            self.optimizers.forget_not_finite()
-
-    def _any(self, value: bool) -> bool:
-        """Whether it is true on any process of this site."""
-        if self.replica_groups.own_group is None:
-            return value
-        device = self.model.parameters.device
-        return bool(self.replica_groups.sum(torch.tensor(float(value), device=device)) > 0)
-
-    def _is_due(self, number: int) -> bool:
-        """Whether a fragment has something to contribute."""
-        turn, is_closing = self._turns[number], self._sync_thread.is_closing(number)
-        return self._progress[number].trained > 0 and turn.is_due(self._plan.period, is_closing)
-
-    def _has_news(self, number: int) -> bool:
-        must_wait = self._turns[number].must_wait(self._over.delay)
-        return self._sync_thread.has_closed(number) or self._is_due(number) or must_wait
-
-    def _exchange(self, x: Tensor) -> bool:
-        """Change the flat model as the rounds say. Returns whether it was finite."""
-        is_sound = True
-        for number, place in enumerate(self._plan.places):
-            is_sound &= self._take(number, x[place])
-            if self._is_due(number):
-                is_sound &= self._contribute(number, x[place])
-            while self._turns[number].must_wait(self._over.delay):
-                is_sound &= self._take(number, x[place])
-                time.sleep(0.005)
-        return is_sound
-
-    def _contribute(self, number: int, x: Tensor) -> bool:
-        """Send the pseudo-gradient of x, a fragment. If that is not finite, take over the outer
-        model, and return False."""
-        phi, progress, turn = self._outer[number].phi, self._progress[number], self._turns[number]
-        self._progress[number], turn.steps = Trained(), 0
-        key = hash64(torch.tensor(self.steps), number)
-        message = self._own[number].encode(x.cpu(), phi, key)
-        if message is None:
-            if self._rounds[number] > self._warned:  # it may be so in each step
-                self._warned = self._rounds[number]
-                log.warning(
-                    "The model is not finite after %d steps. It goes on from that of all sites."
-                    " Look at its data, GPU and learning rate.",
-                    self.steps,
-                )
-            x.copy_(phi)
-            return False
-        loss = round(float(progress.loss) / progress.trained, 4)  # as the name of the file has it
-        contribution = Contribution(
-            self.site, progress.trained, progress.tokens, loss, len(message)
+def _let_go(machine: Site, threads: Threads, process: int) -> None:
+    """End the threads of a site when its optimizer is gone, or its process ends."""
+    if os.getpid() != process or threads.is_stopped:
+        return
+    if steps := machine.open_steps:
+        log.warning(
+            "This site ends without optimizer.close(), so its last %d steps may not be in the"
+            " common model.",
+            steps,
         )
-        self._sent[number], turn.is_sent = (progress, contribution), True
-        self._sync_thread.send(
-            number, self._rounds[number], contribution, message.numpy().tobytes()
-        )
-        self._bytes_sent += len(message)
-        return True
-
-    def _take(self, number: int, x: Tensor) -> bool:
-        """Take over the closed rounds of x, a fragment. Returns whether it was finite."""
-        fragment, own, is_sound = self._outer[number], self._own[number], True
-        while (closed := self._sync_thread.take(number)) is not None:
-            sent, self._sent[number] = self._sent[number], None
-            self._turns[number].is_sent = False
-            if isinstance(closed, Skipped):
-                self._restart(number, closed.number, closed.model)
-                x.copy_(fragment.phi)
-                self._progress[number] = Trained()
-                continue
-            self._rounds[number] += 1
-            counts = sent is not None and any(c.name == sent[1].name for c in closed.contributions)
-            old, messages = fragment.phi.clone(), [bytes_of(each) for each in closed.messages]
-            fragment.step(closed.number, closed.contributions, messages)
-            was_finite = all_finite(x)
-            x.copy_(own.follow(x.cpu(), old, fragment.phi, counts))
-            if not was_finite:  # then x is the outer model now
-                is_sound, self._progress[number] = False, Trained()
-            elif sent is not None and not counts:
-                self._progress[number].restore(sent[0])
-            names = [each.site for each in closed.contributions]
-            log.info("Round %d of fragment %d: %s", closed.number + 1, number, ", ".join(names))
-            if (closed.number + 1) % SAVE_EVERY == 0 and names[:1] == [self.site]:
-                state = {name: value.clone() for name, value in fragment.state.items()}
-                self._sync_thread.save(number, closed.number + 1, state)
-        return is_sound
-
-
-def bytes_of(message: bytes) -> Tensor:
-    """As numbers, uint8 [B]."""
-    return torch.frombuffer(bytearray(message), dtype=torch.uint8)
-
-
-def _begin(files: Files, about: Mapping[str, Any], x: Tensor) -> Tensor:
-    """The model that all sites start from: that of the first one, whose model is x."""
-    is_first = files.begin(about)
-    found = files.about()
-    for key in differing(about, found):
-        raise UserError(
-            f"there is a run at this place already, and {key} is {found.get(key)} there but"
-            f" {about.get(key)} here; use the same arguments and model, or another place",
-            "over",
-        )
-    patience = time.monotonic() + START_S
-    while not is_first and not files.starts() and time.monotonic() < patience:
-        time.sleep(0.2)
-    if not files.starts():
-        files.start({"model": x})
-    return files.started({"model": x})["model"]
+    threads.stop()
+    threads.have_ended(2.0)

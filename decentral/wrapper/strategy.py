@@ -1,7 +1,7 @@
 """What the optimizer of `wrap` asks of the way in which workers exchange.
 
 There are three: `Peers` over a process group (peers.py), `ElasticPeers` under `decentral.launch`
-(elastic.py), and `Site` through a bucket (site.py).
+(elastic.py), and `SiteStrategy` through a bucket (site.py).
 """
 
 from collections.abc import Mapping, Sequence
@@ -60,6 +60,10 @@ class Strategy:
     def bytes_sent(self) -> int:
         raise NotImplementedError
 
+    @property
+    def is_finished(self) -> bool:
+        return False
+
     # A step, in the order of the calls.
 
     def check_ready(self) -> None:
@@ -86,7 +90,11 @@ class Strategy:
         """Check the first gradient, and take the present model as the start."""
         raise NotImplementedError
 
-    def step(self, loss: float | Tensor | None, tokens: int) -> None:
+    def unite(self) -> bool:
+        """Let the processes of a worker share their gradients, if the strategy can see to that."""
+        return False
+
+    def step(self, loss: float | Tensor | None, tokens: float | Tensor) -> None:
         """Take the local step, and exchange what is due."""
         raise NotImplementedError
 

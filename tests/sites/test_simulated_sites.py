@@ -7,9 +7,6 @@ from torch import nn
 
 import decentral
 from decentral.clock.clock import Clock
-from decentral.clock.site_queue import SiteQueue
-from decentral.sites import Bucket
-from decentral.sites.outer import Turn
 from decentral.tools.plan.buckets import distinct, estimate_for_bucket
 from decentral.tools.plan.candidates import Candidate
 
@@ -61,29 +58,10 @@ def test_if_everyone_counts_and_waits_it_is_the_method_without_a_bucket(method):
     assert bucket.metrics.workers_per_round.iloc[-1] == 4
 
 
-def events(async_events, kind):
-    return [(m.worker, m.round) for m in async_events if m.kind == kind]
-
-
-def test_rounds_by_hand():
-    """Steps take 1 and 3 s. A round takes 4 steps, and the slow worker joins in with what it has.
-
-    look_s is 1, so a file is seen after 0.5 s. An upload needs 0.25 s.
-    """
-    over = Bucket("", quorum=1, grace_s=5)
-    queue = SiteQueue(2, [Turn(0)], 4, over, lambda i, _: [1, 3][i], lambda i, size: size / 4, [1])
-    # The fast worker sends at 4. At 4.75 the slow one sees it, and sends after its second step, at
-    # 6. The round is closed at 4.75 + 5. Both have read the other's file at 9.75 + 0.5 + 0.25.
-    async_events = queue.run(6)
-    assert events(async_events, "send") == [(0, 0), (1, 0)]
-    assert queue.time_s == 9
-    assert queue.rounds == 0
-    async_events = queue.run(8)  # until 12 s
-    assert events(async_events, "count") == [(0, 0), (1, 0)]
-    assert next(m.worker for m in async_events if m.kind == "take") == 0
-    # At 11 the fast worker has 7 steps since it last sent, so it sends at once.
-    assert events(async_events, "send")[0] == (0, 1)
-    assert queue.workers_per_round == 2
+def test_with_a_schedule_and_steps_shorter_than_a_request_it_is_still_diloco():
+    keys = {"lr_schedule": "linear_to_zero", "network": {"compute_ms": 1, "latency_ms": 30}}
+    alone, bucket = (decentral.run(config(**keys, over=over)) for over in (None, TOGETHER))
+    assert weights(bucket).tolist() == pytest.approx(weights(alone).tolist(), abs=1e-9)
 
 
 def test_nobody_waits_unless_asked_to():
@@ -121,25 +99,36 @@ def test_a_resumed_run_goes_on_as_if_it_had_not_stopped(tmp_path):
     assert resumed.metrics.sim_time_s.iloc[-1] == whole.metrics.sim_time_s.iloc[-1]
 
 
-@pytest.mark.parametrize(("period", "fragments"), [(200, 1), (20, 1), (20, 4)])
-def test_a_plan_knows_how_often_rounds_really_close(period, fragments):
-    """4 hosts take steps of 1 s, and read 3 messages of 10 MB with 1 MB/s: 30 s."""
-    clock = Clock(np.full(4, 1.0), 0.05, 1e6)
-    candidate = Candidate("diloco", None, period, fragments)
-    estimate = estimate_for_bucket(candidate, clock, 1e7, 10_000, price_per_gb=0.5)
-    turns = [Turn(period - (fragment + 1) * candidate.every) for fragment in range(fragments)]
-    sizes = [round(1e7 / fragments)] * fragments
-    seconds = clock.compute_s_of, clock.bucket_s
-    queue = SiteQueue(4, turns, period, Bucket(""), *seconds, sizes)
-    queue.run(2000)
-    assert estimate.every == pytest.approx(2000 / queue.rounds, rel=0.15)
-    assert estimate.price == pytest.approx(10_000 / estimate.every * 4 * 3 * 0.01 * 0.5)
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("hosts", "period", "fragments"), [(3, 55, 1), (3, 10, 1), (5, 10, 1), (3, 10, 2)]
+)
+def test_a_plan_knows_how_often_rounds_really_close(hosts, period, fragments):
+    """Steps take 1 s, and a model of 640 kB takes 10 s to or from the bucket."""
+    layers = nn.Linear(4, 10_000, bias=False), nn.Linear(10_000, 4, bias=False)
+    task = decentral.Task(
+        nn.Sequential(*layers), lambda out, y: 0 * out.sum(), config()["task"].train
+    )
+    method = {"name": "streaming_diloco", "period": period, "fragments": fragments, "delay": 0}
+    network = {"compute_ms": 1000, "latency_ms": 25, "bandwidth_gbps": 64e3 * 8e-9}
+    keys = {"workers": hosts, "steps": 300, "task": task, "network": network, "over": {}}
+    run = decentral.run(
+        config(**keys, algorithm=method | {"wire": None}, optimizer={"name": "sgd", "lr": 0.1})
+    )
+    clock, candidate = (
+        Clock(np.full(hosts, 1.0), 0.025, 64e3),
+        Candidate("diloco", None, period, fragments),
+    )
+    estimate = estimate_for_bucket(candidate, clock, 64e4, 10_000, 0.5, 8e4, 8)
+    assert estimate.every == pytest.approx(300 / run.metrics.rounds_closed.iloc[-1], rel=0.2)
+    read = 6 if hosts == 3 else 8  # models in a round
+    assert estimate.price == pytest.approx(10_000 / estimate.every * read * 64e-5 * 0.5)
     assert estimate.seconds == 10_000
 
 
 def test_a_plan_leaves_out_periods_that_are_too_short():
     clock = Clock(np.full(4, 1.0), 0.05, 1e6)
     candidates = [Candidate("diloco", None, period) for period in (5, 20, 500)]
-    made = [estimate_for_bucket(c, clock, 1e7, 1000, 0.09) for c in candidates]
+    made = [estimate_for_bucket(c, clock, 1e7, 1000, 0.09, 2.5e6, 4) for c in candidates]
     assert [e.candidate.period for e in distinct(made)] == [20, 500]
-    assert distinct([estimate_for_bucket(candidates[0], clock, 1e7, 10, 0.09)]) == []
+    assert distinct([estimate_for_bucket(candidates[0], clock, 1e7, 10, 0.09, 2.5e6, 4)]) == []

@@ -7,6 +7,7 @@ import os
 import subprocess
 import sys
 import time
+from itertools import islice
 
 import pytest
 import s3
@@ -59,6 +60,6 @@ def watched(environment, rounds):
         command, env=os.environ | environment, stdout=subprocess.PIPE, text=True
     ) as watch:
         assert watch.stdout is not None
-        lines = [watch.stdout.readline() for _ in range(rounds)]
+        lines = [*islice((line for line in watch.stdout if line.startswith("round")), rounds)]
         watch.kill()
     return lines

@@ -1,13 +1,13 @@
 """`decentral report` and `figure` of sites that train through a bucket."""
 
-import math
-
 import pytest
 from command_line import call
 
 import decentral
 from decentral import UserError
-from decentral.sites.files import Contribution, Files
+from decentral.sites.files import RUN, FragmentFiles, create
+from decentral.sites.manifests import NOBODY, Closed, Contribution, Head, Run
+from decentral.sites.store import BucketStore
 from decentral.tools.report import runs, write
 
 METHOD = {"algorithm.name": "diloco", "algorithm.period": 10, "the model": 7}
@@ -15,17 +15,16 @@ METHOD = {"algorithm.name": "diloco", "algorithm.period": 10, "the model": 7}
 
 def write_rounds(folder, *rounds, fragment=0):
     """A bucket with these closed rounds: the contributions of each."""
-    files = Files(str(folder))
-    files.begin(METHOD)
-    for number, contributions in enumerate(rounds):
-        for contribution in contributions:
-            files.write(fragment, number, contribution, b"x" * contribution.size)
-        files.close(fragment, number, contributions)
+    store = BucketStore(str(folder))
+    create(store, RUN, Run(id=NOBODY, same=METHOD, parameters=[]))
+    for number, counted in enumerate(rounds):
+        closed = Closed(after=NOBODY, head=Head(number=number + 1), counted=counted)
+        FragmentFiles(store, NOBODY, fragment).close(number, closed)
     return str(folder)
 
 
 def contribution(site, steps, loss=1.0, tokens=0):
-    return Contribution(site, steps, tokens, loss, 8)
+    return Contribution(id=NOBODY, site=site, steps=steps, tokens=tokens, loss=loss, size=8)
 
 
 @pytest.fixture
@@ -93,7 +92,7 @@ def test_a_figure_has_rounds_and_tokens_as_axes(bucket):
 
 def test_a_loss_that_no_site_tells_is_left_out(tmp_path):
     place = write_rounds(
-        tmp_path / "run", [contribution("a", 2, math.nan)], [contribution("a", 2, math.nan)]
+        tmp_path / "run", [contribution("a", 2, None)], [contribution("a", 2, None)]
     )
     [run] = runs.read_all([place], print)
     assert "loss" not in run.columns

@@ -25,6 +25,7 @@ from decentral.tools.figure.selection import (
     Texts,
     axes_of,
     choose_runs,
+    default_y,
     known_columns,
     result_of,
 )
@@ -98,7 +99,7 @@ def figure(
     directories: str | Path | Sequence[str | Path],
     *,
     x: str = "step",
-    y: str = "eval_accuracy",
+    y: str | None = None,
     group: str | Sequence[str] = (),
     panels: str | None = None,
     only: str | Sequence[str] = (),
@@ -118,7 +119,8 @@ def figure(
     x         horizontal axis: step, bytes, time (simulated), wall, or any column of the records; or
               a key of the configs, such as `workers`: then y is the last value of each run; or
               `worker`: then y is the last value of each worker, such as eval_accuracy
-    y         vertical axis: any column of the records, or bytes, time, wall
+    y         vertical axis: any column of the records, or bytes, time, wall; by default
+              eval_accuracy, and loss for the buckets of sites
     group     `method`, or a `KEY` of the configs: runs with the same value are a curve. By default
               runs are a curve if they differ only in their seeds
     panels    a `KEY` of the configs: each value has a panel. Runs without the key are in all panels
@@ -148,6 +150,7 @@ def figure(
     by, only, where = (
         [words] if isinstance(words, str) else list(words) for words in (group, only, where)
     )
+    y = y or default_y(directories)
     if y_limits is not None and not (len(y_limits) == 2 and y_limits[0] < y_limits[1]):
         raise UserError(f"must be two numbers, the lower one first; got {y_limits}", "--y-limits")
     if spread == "workers" and not y.endswith("_workers"):

@@ -13,6 +13,7 @@ from decentral.tools.report.columns import Axis
 from decentral.tools.report.groups import Group
 from decentral.tools.report.runs import Run
 from decentral.tools.report.tables import Column
+from decentral.tools.watch import is_bucket
 
 
 class Chosen(NamedTuple):
@@ -75,6 +76,11 @@ class Texts:
                     f"must be TEXT=NEW, with a text of the figure: {texts}; got {label!r}",
                     "--label",
                 )
+
+
+def default_y(directories: Sequence[str | Path]) -> str:
+    """Sites record no evaluations."""
+    return "loss" if all(is_bucket(str(place)) for place in directories) else "eval_accuracy"
 
 
 def result_of(axis: Axis, target: str | None, made: Sequence[Group]) -> Column:

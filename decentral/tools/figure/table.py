@@ -10,6 +10,7 @@ from decentral.tools.figure import parts
 from decentral.tools.figure.selection import (
     Texts,
     choose_runs,
+    default_y,
     known_columns,
     result_of,
 )
@@ -23,7 +24,7 @@ def table(
     defaults: Mapping[str, Any],
     *,
     x: str = "topology",
-    y: str = "eval_accuracy",
+    y: str | None = None,
     group: Sequence[str] = (),
     only: Sequence[str] = (),
     where: Sequence[str] = (),
@@ -39,6 +40,7 @@ def table(
     for name, given in others.items():
         if given != defaults[name]:
             raise UserError("is for pictures; remove it", f"--{name.replace('_', '-')}")
+    y = y or default_y(directories)
     found = choose_runs(directories, only, where, {x, *group}, say)
     keys, known = parts.keys(found.groups), known_columns(found.groups)
     for key, option in (*((key, "--group") for key in group), (x, "--x")):

@@ -126,7 +126,8 @@ class HostPlan:
                 _pick(e.candidate, *candidate) | _pick(e, *names) for e in self.estimates
             ],
             "buckets": [
-                _pick(e.candidate, *candidate) | _pick(e, "every", "seconds", "gigabytes", "price")
+                _pick(e.candidate, *candidate)
+                | _pick(e, "every", "seconds", "gigabytes", "price", "requests")
                 for e in self.buckets
             ],
         }
@@ -200,6 +201,8 @@ def _plan_for_hosts(options: PlanOptions) -> HostPlan:
             parameters * bytes_of_number(sent_as(candidate, options.dtype)),
             steps,
             options.price_per_gb,
+            parameters,
+            bytes_of_number(options.dtype),
         )
         for candidate in for_buckets(these)
     ]

@@ -73,7 +73,15 @@ def _table(plan: HostPlan, rows: list[HostEstimate]) -> Table:
 
 def _buckets(plan: HostPlan) -> Table:
     """What the same training costs through a bucket."""
-    columns = "method", "average\nevery", "sent as", "total\ntime", "through\nthe bucket", "price"
+    columns = (
+        "method",
+        "average\nevery",
+        "sent as",
+        "total\ntime",
+        "through\nthe bucket",
+        "price",
+        "requests",
+    )
     title = "without connections between the hosts: through a bucket"
     table = empty_table(title, None, columns)
     for e in plan.buckets:
@@ -84,6 +92,7 @@ def _buckets(plan: HostPlan) -> Table:
             written(e.seconds, "seconds", 3),
             f"{e.gigabytes:,.0f} GB",
             f"${e.price:,.0f}",
+            f"${e.requests:,.2f}",
         )
     return table
 
@@ -95,7 +104,7 @@ def _about_buckets(plan: HostPlan) -> Iterator[str]:
     )
     yield from _wrapped(
         f"price: ${plan.options.price_per_gb:g} for each GB that leaves the bucket. If yours has"
-        " another one, add --price-per-gb."
+        " another one, add --price-per-gb. requests: what those of all hosts cost at S3's prices."
     )
 
 

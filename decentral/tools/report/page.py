@@ -66,7 +66,9 @@ def html(
         axes=axes,
         x=x,
         runs=runs,
-        attendance=[attendance(run) for run in runs if run.rounds],
+        attendance=[
+            each for run in runs if run.sites for each in (Table(*run.sites), attendance(run))
+        ],
         finals=finals(results),
         differences=[differences(results, column) for column in (results.main, *others)],
         networks=networks,

@@ -43,6 +43,7 @@ class Run:
     workers  the metrics of each worker at the last evaluation, by name: float64 [workers]
     url      of the bucket, if it is a run of sites
     rounds   of sites: the steps of each one that took part
+    sites    how each of them does: the caption, head and rows of a table
     """
 
     path: Path
@@ -55,6 +56,7 @@ class Run:
     workers: Mapping[str, np.ndarray] = field(default_factory=dict)
     url: str | None = None
     rounds: Sequence[Mapping[str, int]] = ()
+    sites: tuple[str, list[str], list[list[str]]] | None = None
 
     @property
     def finished(self) -> bool:
@@ -148,8 +150,8 @@ def read_sites(url: str) -> Run:
     """The run of sites that exchange at a URL. Raises UserError if there is none."""
     from decentral.tools.report import sites  # it imports torch
 
-    config, rows, rounds = sites.read(url)
-    return Run(Path(url), config, _columns(rows), "done", None, url=url, rounds=rounds)
+    config, rows, rounds, table = sites.read(url)
+    return Run(Path(url), config, _columns(rows), "done", None, url=url, rounds=rounds, sites=table)
 
 
 def _code(path: Path, config: Config) -> str | None:

@@ -2,7 +2,6 @@
 
 import math
 from collections import Counter
-from itertools import count, takewhile
 from typing import NamedTuple
 
 from decentral.config.reading import load
@@ -10,15 +9,20 @@ from decentral.config.schema import Config, as_name
 from decentral.errors import UserError
 from decentral.records.run_directory import Record
 from decentral.records.storage import StorageError
-from decentral.sites.files import Contribution, Files
+from decentral.sites.overview import Overview, mean_loss
+from decentral.tools import site_table
 
 
 class Sites(NamedTuple):
-    """A run of sites. rounds: the steps of each site that took part."""
+    """A run of sites. rounds: the steps of each site that took part.
+
+    table: how each site does, as a caption, a head and rows.
+    """
 
     config: Config
     records: list[Record]
     rounds: list[Counter[str]]
+    table: tuple[str, list[str], list[list[str]]]
 
 
 def read(url: str) -> Sites:
@@ -29,21 +33,20 @@ def read(url: str) -> Sites:
 
     Raises UserError if there is no run, or no closed round.
     """
+    overview = Overview(url)
     try:
-        files, fragments = Files(url, "DIR"), list[list[list[Contribution]]]()
-        about = files.about()
-        while rounds := _closed_rounds(files, len(fragments)):
-            fragments.append(rounds)
+        overview.update()
+        sites = overview.sites()
     except StorageError as error:
         raise UserError(f"cannot read the run at {url}: {error}", "DIR") from None
-    if not fragments:
+    if not overview.rounds:
         raise UserError(f"no round of {url} is closed yet; try again later", "DIR")
 
     records, attendance = list[Record](), list[Counter[str]]()
     step = tokens = sent = 0
-    for number, of_fragments in enumerate(zip(*fragments, strict=False), 1):
+    for number, of_fragments in enumerate(zip(*overview.rounds, strict=False), 1):
         # The other fragments have nearly the same, as in `decentral watch`.
-        contributions = of_fragments[0]
+        contributions = of_fragments[0].counted if of_fragments[0] else []
         steps = Counter[str]()
         for contribution in contributions:
             steps[contribution.site] += contribution.steps
@@ -52,17 +55,22 @@ def read(url: str) -> Sites:
             continue
         step += max(steps.values())
         tokens += sum(each.tokens for each in contributions)
-        sent += sum(each.size for of_fragment in of_fragments for each in of_fragment)
+        sent += sum(each.size for closed in of_fragments if closed for each in closed.counted)
         record: Record = {"step": step, "workers": len(steps), "bytes_sent": sent}
         record["rounds_closed"] = number
         if tokens:
             record["tokens_trained"] = tokens
-        told = [each for each in contributions if not math.isnan(each.loss)]
-        if told:
-            total = math.fsum(each.loss * each.steps for each in told)
-            record["loss"] = total / sum(each.steps for each in told)
+        if not math.isnan(loss := mean_loss(contributions)):
+            record["loss"] = loss
         records.append(record)
 
+    progress = overview.progress()
+    notes = [f"The run has {progress}."] if progress else []
+    notes += [
+        f"Round {closed.head.number} went back to round {closed.back_to}."
+        for closed in overview.rounds[0]
+        if closed is not None and closed.back_to is not None
+    ]
     known = {
         "engine": "launch",  # a loop of the user's own
         "name": as_name(url.rstrip("/").rpartition("/")[2]),
@@ -72,11 +80,7 @@ def read(url: str) -> Sites:
         "optimizer": "unknown",
         "algorithm": "unknown",
     }
-    method = {key: value for key, value in about.items() if key.startswith("algorithm.")}
-    return Sites(load(known, method), records, attendance)
-
-
-def _closed_rounds(files: Files, fragment: int) -> list[list[Contribution]]:
-    """Who counts in each closed round of a fragment of the model."""
-    closed = takewhile(lambda number: files.look(fragment, number).is_closed, count())
-    return [files.closed(fragment, number) for number in closed]
+    method = {key: v for key, v in overview.run.same.items() if key.startswith("algorithm.")}
+    caption = " ".join([f"The sites of {url}.", *notes, *site_table.troubles_of(sites)])
+    table = caption, [*site_table.HEAD], site_table.rows_of(sites)
+    return Sites(load(known, method), records, attendance, table)

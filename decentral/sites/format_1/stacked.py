@@ -1,0 +1,126 @@
+"""The workers of a simulated run of format 1."""
+
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from decentral.counter_random import hash64
+from decentral.sites.format_1.files import Contribution
+from decentral.sites.format_1.outer import OuterModel, OwnFragment
+from decentral.sites.plan import Plan
+from decentral.training.asynchronous import StackedReplicas
+from decentral.training.segment import AsyncEvent
+
+
+class SiteReplicas1(StackedReplicas):
+    """Carries out the steps and rounds that `SiteQueue1` has ordered.
+
+    All workers have the same outer model after the same round. So it is computed once, by the first
+    worker that takes the round, and kept until the last one has taken it.
+    """
+
+    def __init__(self, *args: Any, plan: Plan, **options: Any):
+        super().__init__(*args, **options)
+        self._plan = plan
+        start = self.x[0].cpu()
+        self._outer = [OuterModel(plan, place, start) for place in plan.places]
+        self._fragments = [
+            [OwnFragment(plan, fragment.phi) for fragment in self._outer] for _ in self._own
+        ]
+        # By fragment and round: the outer model before it, and what workers have sent.
+        self._models = [{0: fragment.phi.clone()} for fragment in self._outer]
+        self._sent: list[dict[int, dict[int, tuple[Contribution, Tensor]]]] = [
+            {} for _ in self._outer
+        ]
+        self._counted: list[dict[int, list[int]]] = [{} for _ in self._outer]
+        self._taken: list[dict[int, int]] = [{} for _ in self._outer]  # by how many workers
+        self._trained = torch.zeros(len(self._own), len(self._outer), dtype=torch.int64)
+
+    @property
+    def common(self) -> Tensor:
+        """The newest outer model, [D]."""
+        return torch.cat([fragment.phi for fragment in self._outer]).to(self.x.device)
+
+    def exchange(self, event: AsyncEvent) -> None:
+        kind, worker, fragment, _, number = event
+        if kind == "send":
+            self._send(worker, fragment, number)
+        elif kind == "count":
+            self._counted[fragment].setdefault(number, []).append(worker)
+        else:
+            self._take(worker, fragment, number)
+
+    def _send(self, worker: int, fragment: int, number: int) -> None:
+        x, own = self._own[worker].x[self._plan.places[fragment]], self._fragments[worker][fragment]
+        steps = int(self._finished[worker]) - int(self._trained[worker, fragment])
+        self._trained[worker, fragment] += steps
+        phi = self._models[fragment][number]
+        key = hash64(torch.tensor(int(self._finished[worker])), fragment, worker)
+        message = own.encode(x.cpu(), phi, key)
+        if message is None:
+            x.copy_(phi)
+            return
+        contribution = Contribution(str(worker), steps, 0, 0.0, len(message))
+        self._sent[fragment].setdefault(number, {})[worker] = contribution, message
+        self.comm.count_sent(len(message))
+
+    def _take(self, worker: int, fragment: int, number: int) -> None:
+        outer, models, sent = self._outer[fragment], self._models[fragment], self._sent[fragment]
+        of_round = sent.get(number, {})
+        counted = [i for i in self._counted[fragment][number] if i in of_round]
+        if number + 1 not in models:
+            contributions = [of_round[i][0] for i in counted]
+            outer.step(number, contributions, [of_round[i][1] for i in counted])
+            models[number + 1] = outer.phi.clone()
+        x, own = self._own[worker].x[self._plan.places[fragment]], self._fragments[worker][fragment]
+        counts = worker in counted
+        x.copy_(own.follow(x.cpu(), models[number], models[number + 1], counts))
+        if worker in of_round and not counts:  # it comes too late, so its steps count again
+            self._trained[worker, fragment] -= of_round[worker][0].steps
+        taken = self._taken[fragment]
+        taken[number] = taken.get(number, 0) + 1
+        if taken[number] == len(self._own):
+            for by_round in (taken, models, sent, self._counted[fragment]):
+                by_round.pop(number, None)
+
+    def state_dict(self) -> dict[str, Any]:
+        own = [
+            [(fragment.sent, fragment.error) for fragment in fragments]
+            for fragments in self._fragments
+        ]
+        sent = [
+            {
+                number: {i: (tuple(c), m) for i, (c, m) in of.items()}
+                for number, of in fragment.items()
+            }
+            for fragment in self._sent
+        ]
+        bucket = {
+            "outer": [fragment.state for fragment in self._outer],
+            "own": own,
+            "models": self._models,
+            "sent": sent,
+            "counted": self._counted,
+            "taken": self._taken,
+            "trained": self._trained,
+        }
+        return super().state_dict() | {"bucket": bucket}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        super().load_state_dict(state)
+        bucket = state["bucket"]
+        for fragment, saved in zip(self._outer, bucket["outer"], strict=True):
+            fragment.state.update(saved)
+        for fragments, saved in zip(self._fragments, bucket["own"], strict=True):
+            for fragment, (sent, error) in zip(fragments, saved, strict=True):
+                fragment.sent, fragment.error = sent, error
+        self._models, self._counted = bucket["models"], bucket["counted"]
+        self._taken, self._trained = bucket["taken"], bucket["trained"]
+        self._sent = [
+            {
+                number: {i: (Contribution(*c), m) for i, (c, m) in of.items()}
+                for number, of in fragment.items()
+            }
+            for fragment in bucket["sent"]
+        ]

@@ -1,0 +1,32 @@
+"""A flat model as a safetensors file, with the names of its parameters."""
+
+import os
+from collections.abc import Mapping
+from pathlib import Path
+
+from safetensors import SafetensorError
+from safetensors.torch import save_file
+from torch import Tensor
+
+from decentral.sites.joining import WRAPPERS, dtypes_of, layout_of
+from decentral.sites.manifests import Run
+
+
+def write_model(path: Path, run: Run, flat: Tensor, about: Mapping[str, str] | None = None) -> None:
+    """The file appears whole or not at all. Raises OSError if it cannot be written."""
+    dtypes, new = dtypes_of(run), path.with_name(f".{path.name}.new")
+    tensors = {
+        WRAPPERS.sub("", name) if run.format == 1 else name: view.to(dtypes[name])
+        for name, view in layout_of(run).views(flat).items()
+    }
+    try:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        new.touch()
+        mode = new.stat().st_mode  # safetensors writes files for their owner alone
+        save_file(tensors, new, {"format": "pt", **(about or {})})
+        new.chmod(mode)
+        os.replace(new, path)
+    except SafetensorError as error:
+        raise OSError(str(error)) from None
+    finally:
+        new.unlink(missing_ok=True)

@@ -1,0 +1,157 @@
+"""What a bucket says of its rounds and sites, in either format, for `watch` and `report`."""
+
+import math
+import time
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from functools import partial
+from itertools import count
+from typing import NamedTuple
+
+from decentral.sites.files import Damaged, FragmentFiles, Heartbeats
+from decentral.sites.format_1 import upgrade
+from decentral.sites.format_1.files import Files
+from decentral.sites.heartbeats import is_recent
+from decentral.sites.joining import open_run
+from decentral.sites.manifests import FORMAT, NOBODY, Closed, Contribution, Head, Heartbeat
+from decentral.sites.store import BucketStore, Patient
+
+
+class Overview:
+    """Reads the run at a URL, and never writes. Raises UserError, with `key`, if there is none.
+
+    rounds: the closed ones of each fragment, as far as `update` has read them. One whose file is
+        missing or damaged is None.
+    """
+
+    def __init__(self, url: str, key: str = "DIR"):
+        self.store, self._key = Patient(BucketStore(url, key)), key
+        self.run = open_run(self.store, key)
+        self.rounds: list[list[Closed | None]] = []
+        self._is_listed: set[int] = set()  # fragments whose rounds were listed once
+
+    def update(self, fragments: int | None = None) -> None:
+        """Read the rounds that were closed since the last call; by default of all fragments."""
+        if self.run.format != FORMAT:
+            self.run = open_run(self.store, self._key)
+        for fragment in count() if fragments is None else range(fragments):
+            rounds = self.rounds[fragment] if fragment < len(self.rounds) else []
+            if self.run.is_upgraded and fragment not in self._is_listed:
+                rounds += self._of_format_1(fragment, rounds[-1] if rounds else None)
+            if self.run.format == FORMAT:
+                self._read(fragment, rounds)
+            if not rounds:
+                return
+            self.rounds[fragment : fragment + 1] = [rounds]
+
+    def _read(self, fragment: int, rounds: list[Closed | None]) -> None:
+        files = FragmentFiles(self.store, self.run.id, fragment)
+
+        def closed(number: int) -> Closed | None:
+            try:
+                return files.closed(number)
+            except Damaged:
+                return None
+
+        if fragment not in self._is_listed:
+            numbers = range(len(rounds), files.open_round() or 0)
+            rounds += self.store.each([partial(closed, number) for number in numbers])
+            self._is_listed.add(fragment)
+        while (found := closed(len(rounds))) is not None:
+            rounds.append(found)
+
+    def _of_format_1(self, fragment: int, last: Closed | None) -> Iterator[Closed]:
+        head = Head() if last is None else last.head
+        for old in upgrade.closed_rounds(Files(self.store, fragment), head.number):
+            counted = [upgrade.as_contribution(each) for each in old]
+            steps, tokens = sum(c.steps for c in counted), sum(c.tokens for c in counted)
+            head = Head(
+                number=head.number + 1, steps=head.steps + steps, tokens=head.tokens + tokens
+            )
+            yield Closed(after=NOBODY, head=head, counted=counted)
+
+    def progress(self) -> str | None:
+        """How much of its steps or tokens the run has, if it has an end."""
+        known = [each for each in (self.rounds or [[]])[0] if each is not None]
+        head, run = known[-1].head if known else Head(), self.run
+        done, total, unit = head.steps, run.total_steps, "steps"
+        if run.total_tokens is not None:
+            done, total, unit = head.tokens, run.total_tokens, "tokens"
+        return None if total is None else f"{done:,} of {total:,} {unit} ({done / total:.0%})"
+
+    def sites(self) -> list["SiteFigures"]:
+        """Each site that has contributed, or has a heartbeat. Processes with one label are one."""
+        found: dict[str, SiteFigures] = {}
+        first = [each for each in (self.rounds or [[]])[0] if each and each.back_to is None]
+        for number, closed in enumerate(first):
+            for each in [*closed.counted, *closed.left_out]:
+                found.setdefault(each.site, SiteFigures(each.site, len(first) - number))
+            for label in {each.site for each in closed.counted}:
+                own = [each for each in closed.counted if each.site == label]
+                found[label].add(own, len(first) - 1 - number)
+        for closed in (each for rounds in self.rounds for each in rounds if each):
+            for each in closed.counted:
+                found.setdefault(each.site, SiteFigures(each.site, 0)).bytes_sent += each.size
+        for heartbeat in self._heartbeats():
+            found.setdefault(heartbeat.site, SiteFigures(heartbeat.site, 0)).heartbeat = heartbeat
+        return [found[label] for label in sorted(found)]
+
+    def _heartbeats(self) -> list[Heartbeat]:
+        """Those of living sites come last."""
+        files, date = Heartbeats(self.store, self.run.id), time.time()
+        ids = files.ids() if self.run.format == FORMAT else []
+        found = filter(None, self.store.each([partial(files.read, site) for site in ids]))
+        return sorted(found, key=lambda each: (is_recent(each, date), each.date))
+
+
+def mean_loss(contributions: Sequence[Contribution]) -> float:
+    """Over the steps of those that tell their loss; NaN if none does."""
+    told = [(each.loss, each.steps) for each in contributions if each.loss is not None]
+    total = sum(steps for _, steps in told)
+    return math.fsum(loss * (steps / total) for loss, steps in told) if told else math.nan
+
+
+@dataclass
+class SiteFigures:
+    """What is known of one site.
+
+    rounds: closed since its first contribution. counted: those of them that have it.
+    absent: closed since the last that has it. loss, steps_per_s: in that one.
+    """
+
+    label: str
+    rounds: int
+    counted: int = 0
+    absent: int | None = None
+    steps: int = 0
+    bytes_sent: int = 0
+    loss: float = math.nan
+    steps_per_s: float = math.nan
+    heartbeat: Heartbeat | None = None
+
+    def add(self, contributions: Sequence[Contribution], rounds_after: int) -> None:
+        steps, seconds = sum(c.steps for c in contributions), sum(c.seconds for c in contributions)
+        self.counted, self.absent, self.steps = self.counted + 1, rounds_after, self.steps + steps
+        self.loss = mean_loss(contributions)
+        self.steps_per_s = steps / seconds if seconds else math.nan
+
+    def state(self, date: float) -> "State":
+        heartbeat = self.heartbeat
+        if heartbeat is None:
+            return State("")
+        if heartbeat.has_ended:
+            return State("has ended", heartbeat.trouble)
+        if not is_recent(heartbeat, date):
+            return State("is gone")
+        if heartbeat.trouble is not None or (self.absent or 0) >= 3:
+            return State("is alive, but does not count", heartbeat.trouble)
+        if date - heartbeat.date > 3.5 * heartbeat.every_s:  # or its clock is behind
+            return State("is silent")
+        return State("trains" if self.counted else "has joined")
+
+
+class State(NamedTuple):
+    """What a site does, and what it says about its trouble."""
+
+    words: str
+    trouble: str | None = None

@@ -1,0 +1,80 @@
+"""The user's DataLoader with samples that decentral deals out: for `launch`, and for sites."""
+
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+from torch.utils.data import DataLoader, IterableDataset, RandomSampler, SequentialSampler
+
+from decentral.counter_random import hash64
+from decentral.errors import UserError
+
+Source = DataLoader[Any] | Callable[[int], Any]
+IDLE = 10_000  # batches without a step, after which nobody seems to call optimizer.step()
+
+
+def order_of_epoch(samples: int, seed: int | None, epoch: int) -> Tensor:
+    """The samples in the order of an epoch; without a seed they are not shuffled."""
+    if seed is None:
+        return torch.arange(samples)
+    shuffled = torch.Generator().manual_seed(int(hash64(seed, epoch)))
+    return torch.randperm(samples, generator=shuffled)
+
+
+class Data(NamedTuple):
+    """Where batches come from.
+
+    samples: None for a function, which has no end. Each of its numbers counts as a batch of 1.
+    """
+
+    source: Source
+    samples: int | None = None
+    batch_size: int = 1
+    shuffles: bool = False
+
+    @classmethod
+    def of(cls, source: Source, caller: str) -> "Data":
+        """Raises UserError, which names the `caller`, if `source` cannot be cut into parts."""
+        if not isinstance(source, DataLoader):
+            if callable(source):
+                return cls(source)
+            raise UserError(
+                f"{caller} needs a torch DataLoader, or a function that makes the batch of a"
+                f" number; got {type(source).__name__}"
+            )
+        sampler = source.sampler
+        if (
+            isinstance(source.dataset, IterableDataset)
+            or source.batch_size is None
+            or not isinstance(sampler, RandomSampler | SequentialSampler)
+        ):
+            raise UserError(
+                f"{caller} deals out the samples itself, so the DataLoader needs a dataset with"
+                " indices, a batch_size, and no sampler of its own; or give a function that makes"
+                " the batch of a number"
+            )
+        samples = len(source.dataset)  # pyright: ignore
+        if samples < source.batch_size:
+            raise UserError(f"the data has {samples} samples, less than a batch")
+        return cls(source, samples, source.batch_size, isinstance(sampler, RandomSampler))
+
+    def batches(self, samples: Iterable[list[int]]) -> Iterator[Any]:
+        """The batches that have these samples."""
+        source = self.source
+        if not isinstance(source, DataLoader):
+            return (source(number) for (number,) in samples)
+        return iter(
+            DataLoader(
+                source.dataset,
+                batch_sampler=samples,  # pyright: ignore
+                num_workers=source.num_workers,
+                collate_fn=source.collate_fn,
+                pin_memory=source.pin_memory,
+                timeout=source.timeout,
+                worker_init_fn=source.worker_init_fn,
+                multiprocessing_context=source.multiprocessing_context,
+                prefetch_factor=source.prefetch_factor,
+                persistent_workers=source.persistent_workers,
+            )
+        )

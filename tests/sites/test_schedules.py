@@ -1,0 +1,65 @@
+"""The state machine of sites, under random schedules of kills, delays and failed requests."""
+
+import random
+from collections import Counter
+
+import pytest
+from site_schedules import SIZE, World
+
+from decentral import Bucket
+
+
+def play(seed):
+    draws = random.Random(seed)
+    over = Bucket(
+        "",
+        quorum=draws.choice([1, 1, 1, 2]),
+        grace_s=draws.choice([None, None, 0, 2]),
+        patience_s=40,
+        delay=draws.choice([None, None, 0, 2]),
+    )
+    if over.quorum > 1:  # a site that must wait for one that is dead does so for ever
+        over = Bucket("", 2, over.grace_s, 40)
+    places = draws.choice([(0, SIZE), (0, SIZE), (0, 2, SIZE)])
+    is_long = seed % 25 == 0  # so that models are saved, and old files removed
+    world = World(
+        over,
+        period=draws.choice([2, 4]),
+        places=places,
+        outer=draws.choice(["plain", "diloco"]),
+        seed=seed,
+        piece=draws.choice([3, 100]),
+        spread=draws.choice([0.0, 0.5]),
+        leaves_out_outliers=False,
+    )
+    rate = draws.choice([0.0, 0.03, 0.1])
+
+    def fault(kind, name):
+        if draws.random() < rate:
+            return draws.choices(["fails", "lost", "race", "kill"], [8, 8, 16, 1])[0]
+        return None
+
+    for _ in range(draws.choice([2, 3, 3, 5])):
+        link_s, steps = draws.choice([0.2, 0.5, 1.5]), draws.randrange(1, 90 if is_long else 9)
+        start_s, step_s = draws.choice([0, 0, 9]), draws.choice([3.0, 5.0, 11.0])
+        process = world.start(steps, start_s, step_s=step_s, link_s=link_s)
+        process.store.fault = fault
+    world.go(draws.uniform(0, 40))
+    draws.choice(world.processes).asleep_until = world.now + draws.choice([0, 20, 250 * is_long])
+    world.go().check()
+    return world
+
+
+@pytest.mark.slow
+def test_all_sites_agree_and_no_work_counts_twice_or_is_lost_without_a_word():
+    seen = Counter()
+    for seed in range(1000):
+        try:
+            world = play(seed)
+        except AssertionError as error:
+            raise AssertionError(f"with the seed {seed}: {error}") from error
+        seen.update({process.status for process in world.processes})
+        seen["merged"] += any(closed.mergers for closed in world.rounds())
+        seen["jumped"] += any("given up" in text for p in world.processes for text in p.said)
+        seen["thinned"] += len(world.rounds()) > 20
+    assert all(seen[what] for what in ("ended", "killed", "failed", "merged", "jumped", "thinned"))
