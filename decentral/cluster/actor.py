@@ -1,4 +1,4 @@
-"""One process of a worker, as a Ray actor. `worker_group.py` starts it."""
+"""One process of a worker, as a Ray actor. `ray_processes.py` starts it."""
 
 import os
 import sys

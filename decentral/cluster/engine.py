@@ -4,7 +4,8 @@ The driver asks all workers for the same segments of the run. They finish them t
 of them fail meanwhile.
 
     ray_cluster.py     starts a cluster or joins one
-    worker_group.py    starts the processes of workers, and replaces those that fail
+    worker_group.py    watches the workers, and replaces those that fail
+    ray_processes.py   starts and ends their processes
     actor.py           is such a process
     worker.py          is the worker in it: it trains, and goes to a rendezvous after a failure
     poison_samples.py  finds samples that kill every process that reads them
@@ -26,11 +27,13 @@ from decentral.cluster import placement
 from decentral.cluster.actor import Process
 from decentral.cluster.poison_samples import PoisonSamples
 from decentral.cluster.ray_cluster import connect, workers_to_start
+from decentral.cluster.ray_processes import Needs
 from decentral.cluster.worker import ClusterWorker
-from decentral.cluster.worker_group import Needs, WorkerGroup, WorkerHandle, needs_of
+from decentral.cluster.worker_group import WorkerGroup, WorkerHandle, needs_of
 from decentral.config.schema import Config
-from decentral.errors import StepError, UserError, WorkerError
+from decentral.errors import UserError, WorkerError
 from decentral.experiment import Experiment, build
+from decentral.network.wall_clock import REAL_TIME, WallClock
 from decentral.records.storage import Storage, StorageError, Written
 from decentral.runs.engine import Engine
 from decentral.runs.state_files import all_written
@@ -40,18 +43,25 @@ from decentral.training.segment import Batches, Report, Segment, joined, of_work
 log = logging.getLogger(__name__)
 
 OVERDUE_S = 30.0  # that a worker has at least to answer after another one has
-CALLED_S = 10.0  # that it has, after that, to come to a rendezvous instead
 LONGEST = 12  # times ray.timeout_s, an hour by default: for an evaluation, or to load a checkpoint
 Parts = tuple[Config, Topology | None]  # what a worker is built from
 
 
 class RayEngine(Engine):
-    """`say` is told what is being started, and what happens to workers."""
+    """`say` is told what is being started, and what happens to workers.
 
-    def __init__(self, experiment: Experiment, say: Callable[[str], None] = log.info):
+    clock: by which the driver decides that a worker is overdue.
+    """
+
+    def __init__(
+        self,
+        experiment: Experiment,
+        say: Callable[[str], None] = log.info,
+        clock: WallClock = REAL_TIME,
+    ):
         config = experiment.config
         self.ahead_s = config.ray.ahead_s
-        self._experiment = experiment
+        self._experiment, self._clock = experiment, clock
         self._reports: deque[Report] = deque()  # that `run` has yet to return
         self._error: WorkerError | None = None  # that comes after these reports
         self._sent: dict[int, int] = {}  # bytes, by each worker
@@ -68,7 +78,7 @@ class RayEngine(Engine):
             workers = workers_to_start(config)
             self._parts = ray.put(_parts_of(experiment))
             self._worker_group = WorkerGroup(
-                _needs_of(experiment), workers, self._begin, say, self._stopped, stays
+                _needs_of(experiment), workers, self._begin, say, self._stopped, stays, clock
             )
             self._cluster.callback(self._worker_group.close)
             self._start(workers, say)
@@ -172,13 +182,13 @@ class RayEngine(Engine):
 
     def evaluate(self) -> tuple[dict[str, float], dict[str, list[float]]]:
         while True:
-            began = time.monotonic()
+            began = self._clock.now()
             told = self._on_all("evaluate", overdue_s=self._evaluation_s)
             answers = [of[0] for of in told.values()]
             known = [answer for answer in answers if answer is not None]
             averaged = next((of_all for of_all, _ in known if of_all is not None), None)
             if averaged is not None and len(known) == len(answers):
-                seconds = time.monotonic() - began
+                seconds = self._clock.now() - began
                 self._evaluation_s = max(OVERDUE_S, self._experiment.config.ray.patience * seconds)
                 own = [metrics for _, metrics in answers]
                 return averaged, {name: [f[name][0] for f in own] for name in own[0]}
@@ -190,7 +200,7 @@ class RayEngine(Engine):
         return self._from_first("average_model")
 
     def _from_first(self, method: str, *arguments: Any) -> Any:
-        """What a method gives on the first member. If that fails meanwhile, on the next one."""
+        """What a method gives on the first worker. If that fails meanwhile, on the next one."""
         while True:
             for answer in self._on_all(method, *arguments, overdue_s=self._evaluation_s).values():
                 if answer[0] is not None:
@@ -226,7 +236,7 @@ class RayEngine(Engine):
                     raise error
 
     def ask(self, function: Callable[..., Any], *arguments: Any) -> list[Any]:
-        """`function(member, *arguments)` on each worker, in their order, all at the same time."""
+        """`function(worker, *arguments)` on each `ClusterWorker`, in order, all at once."""
         answers = self._ask(self.members, on_worker, function, *arguments)
         return [of[0] for of in answers.values()]
 
@@ -305,31 +315,16 @@ class RayEngine(Engine):
         limit_s: float | None = None,
         overdue_s: float = OVERDUE_S,
     ) -> dict[int, list[Any]]:
-        """What a function returns on the processes of these workers.
-
-        limit_s: how long the first answer may take. `overdue_s`: how long the others may take after
-            it, at least; `ray.patience` times as long as the first, if that is more.
-        """
-        config, worker_group = self._experiment.config.ray, self._worker_group
-        asked = [worker_group.workers[worker] for worker in workers]
-        for handle in asked:
-            handle.call(function, *arguments)
-        began, answered, were_called = time.monotonic(), False, False
-        end = began + (limit_s or LONGEST * config.timeout_s)
-        while late := [
-            i for i in asked if worker_group.workers.get(i.worker) is i and not _is_over(i)
-        ]:
-            list(worker_group.turn())
-            now = time.monotonic()
-            if not answered and len(late) < len(asked):
-                end, answered = now + max(overdue_s, config.patience * (now - began)), True
-            if now > end and not were_called:
-                worker_group.server.disconnect()  # some may only wait for one that hangs
-                end, were_called = now + CALLED_S, True
-            for handle in late if now > end else ():
-                if not (handle.has_answered or handle.is_waiting):
-                    worker_group.lose(handle, f"has not answered for {now - began:.0f} s")
-        return {i.worker: [i.answers[n] for n in sorted(i.answers)] for i in asked if _is_over(i)}
+        """What a function returns on the processes of these workers: see `WorkerGroup.ask`."""
+        config = self._experiment.config.ray
+        return self._worker_group.ask(
+            workers,
+            function,
+            *arguments,
+            limit_s=limit_s or LONGEST * config.timeout_s,
+            overdue_s=overdue_s,
+            patience=config.patience,
+        )
 
     def _limit_s(self, steps: float) -> float:
         """How long the first answer may take if workers run so many steps, and may wait for each
@@ -355,13 +350,6 @@ class RayEngine(Engine):
         ended = began + (report.ended or 0.0)
         sent = self._sent_before + sum(self._sent.values())
         return replace(report, bytes_sent=sent, ended=ended)
-
-
-def _is_over(handle: WorkerHandle) -> bool:
-    """Whether a worker has answered. If one of its processes has failed, the others wait for it."""
-    answers = handle.answers.values()
-    failed = any(isinstance(a, tuple) and isinstance(a[-1], StepError) for a in answers)
-    return handle.has_answered or failed
 
 
 def _needs_of(experiment: Experiment) -> Needs:
@@ -403,7 +391,7 @@ def on_worker(process: Process, function: Callable[..., Any], *arguments: Any) -
     return function(process.state, *arguments)
 
 
-def why_unreadable(member: ClusterWorker, address: str, name: str) -> str | None:
+def why_unreadable(worker: ClusterWorker, address: str, name: str) -> str | None:
     """Why a worker cannot read a file that the driver has written, or None if it can."""
     try:
         if Storage(address).read(name) == name.encode():

@@ -11,7 +11,6 @@ import signal
 import socket
 import sys
 import tempfile
-import time
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from types import ModuleType
@@ -30,6 +29,7 @@ from decentral.cluster.fork_server import WORKER, fork_server, remove_folder, si
 from decentral.config.schema import Config, RayConfig
 from decentral.errors import UserError, WorkerError
 from decentral.network.sockets import GIVE_ADDRESS, unreachable
+from decentral.network.wall_clock import REAL_TIME, WallClock
 from decentral.records.progress import delayed_signals
 
 log = logging.getLogger(__name__)
@@ -335,22 +335,23 @@ class ClusterHead:
     nor say why.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, clock: WallClock = REAL_TIME) -> None:
+        self._clock = clock
         self._address = ray.get_runtime_context().gcs_address
         # If this process has started the cluster, the head is one of its children. If Ray did not
         # start at the first attempt, the dead head of that attempt is another.
         children = filter(_is_alive, psutil.Process().children())
         self._process = next((child for child in children if "gcs_server" in child.name()), None)
-        self._looked = time.monotonic()
+        self._looked = self._clock.now()
         self._misses: list[float] = []  # when it did not answer, since it last did
 
     def wait(self, calls: list[Any], timeout_s: float) -> tuple[list[Any], list[Any]]:
         """`ray.wait` for one of the calls. Raises WorkerError if the head is gone."""
-        end = time.monotonic() + timeout_s
+        end = self._clock.now() + timeout_s
         while True:
-            if time.monotonic() - self._looked >= CHECK_S:
+            if self._clock.now() - self._looked >= CHECK_S:
                 self.check()
-            left_s = max(0.0, end - time.monotonic())
+            left_s = max(0.0, end - self._clock.now())
             done, waiting = ray.wait(calls, timeout=min(left_s, CHECK_S))
             if done or left_s <= CHECK_S:
                 return done, waiting
@@ -358,7 +359,7 @@ class ClusterHead:
     def check(self) -> None:
         """Raise WorkerError if the head is gone: its process has ended, or, on a cluster that was
         joined, it has not answered for GONE_S. On a busy machine it may answer late."""
-        self._looked = time.monotonic()
+        self._looked = self._clock.now()
         if self._process is not None:
             if not _is_alive(self._process):
                 raise WorkerError(f"{self._name} has died{_how_it_ended(self._process)}; {REMEDY}")
@@ -368,7 +369,7 @@ class ClusterHead:
             self._misses.clear()
         except OSError as error:
             self._misses.append(self._looked)
-            gone_s = time.monotonic() - self._misses[0]
+            gone_s = self._clock.now() - self._misses[0]
             # This process may have been busy too, and have checked only now and then.
             if gone_s > GONE_S and len(self._misses) >= MISSES:
                 raise WorkerError(

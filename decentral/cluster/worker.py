@@ -157,7 +157,7 @@ class ClusterWorker:
         return reports, error
 
     def evaluate(self) -> tuple[dict[str, float] | None, dict[str, list[float]]] | None:
-        """The metrics of the averaged model, on the first member, and those of this model."""
+        """The metrics of the averaged model, on the first worker, and those of this model."""
         averaged = self._together("evaluation", self._mean)
         if averaged is None:
             return None
@@ -168,7 +168,7 @@ class ClusterWorker:
         return values, own_metrics(self._model, self._experiment, *own, [self._number])
 
     def diagnose(self, step: int) -> dict[str, float] | None:
-        """The diagnostics of the averaged model, on the first member."""
+        """The diagnostics of the averaged model, on the first worker."""
         averaged = self._together("evaluation", self._mean)
         if averaged is None or not self._is_first:
             return None
@@ -176,7 +176,7 @@ class ClusterWorker:
         return self._diagnostics.measure(step, *averaged)
 
     def average_model(self) -> dict[str, Tensor] | None:
-        """The averaged model's state_dict, on the first member."""
+        """The averaged model's state_dict, on the first worker."""
         averaged = self._together("evaluation", self._mean)
         if averaged is None or not self._is_first:
             return None

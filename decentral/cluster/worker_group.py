@@ -5,55 +5,26 @@ rendezvous server (elastic/). `decentral.launch` asks each process to run one fu
 `decentral run` asks for one segment of the run after the other.
 """
 
-import time
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
-from datetime import timedelta
 from itertools import count
 from typing import Any
 
-import ray
-from ray.exceptions import RayActorError
-from ray.util.placement_group import (
-    PlacementGroup,
-    placement_group,
-    placement_group_table,
-    remove_placement_group,
-)
-from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
-
-from decentral.cluster.actor import DriverPaths, Failure, Place, Process
-from decentral.cluster.ray_cluster import CHECK_S, ClusterHead
+from decentral.cluster.actor import Failure
+from decentral.cluster.ray_cluster import CHECK_S
+from decentral.cluster.ray_processes import Needs, ProcessDied, RayProcesses
 from decentral.config.schema import Config
 from decentral.elastic.rendezvous_server import Participant, RendezvousResult, RendezvousServer
-from decentral.errors import WorkerError
-from decentral.network.sockets import open_store
+from decentral.errors import StepError, WorkerError
+from decentral.network.wall_clock import REAL_TIME, WallClock
 
 POLL_S = 0.02  # between looks at messages
 GRACE_S = 3.0  # an error may be the first sign that another process of the worker has died
+CALLED_S = 10.0  # that a worker whose answer is overdue has to come to a rendezvous instead
 RETRIES = 10  # worker failures in a row without a step
 NOBODY = "nobody is left"
 ROOM_S = 5.0  # in which Ray finds room for a worker, if there is some
-
-
-@dataclass(frozen=True)
-class Needs:
-    """How many workers there are, and what each of them needs of the cluster.
-
-    processes: of each worker. `cpus`, `gpus`: of each process.
-    cpu_workers: so many, the last ones, have no GPU.
-    on_failure: what to do without a failed worker: "replace", "shrink" or "stop".
-    least: the run stops when fewer workers are left.
-    """
-
-    workers: int
-    processes: Sequence[int]
-    cpus: float
-    gpus: float
-    cpu_workers: int = 0
-    on_failure: str = "replace"
-    least: int = 1
 
 
 def needs_of(config: Config) -> Needs:
@@ -86,7 +57,7 @@ class WorkerHandle(Participant):
     answers: dict[int, Any] = field(default_factory=dict)
     is_last: bool = False
     failure: tuple[float, Failure] | None = None  # and when it came
-    since: float = field(default_factory=time.monotonic)
+    since: float = 0.0
 
     def call(self, function: Callable[..., Any], *arguments: Any) -> None:
         """Ask each process for `function(process, *arguments)`."""
@@ -98,14 +69,21 @@ class WorkerHandle(Participant):
     def has_answered(self) -> bool:
         return len(self.answers) == len(self.actors)
 
+    @property
+    def is_over(self) -> bool:
+        """Whether its call is over. If one of its processes has failed, the others wait for it."""
+        answers = self.answers.values()
+        failed = any(isinstance(a, tuple) and isinstance(a[-1], StepError) for a in answers)
+        return self.has_answered or failed
+
 
 @dataclass
 class FailedWorkers:
     """Workers that have failed, and when that was noticed. `what` says it for each."""
 
+    since: float
     workers: list[int] = field(default_factory=list)
     what: list[str] = field(default_factory=list)
-    since: float = field(default_factory=time.monotonic)
 
 
 class WorkerGroup:
@@ -118,6 +96,7 @@ class WorkerGroup:
     expected: how many there are at the start.
     ending: returns advice for the end of the error, if a worker failure ends the run.
     stays: whether this process stays in the cluster after the run.
+    processes: starts and ends the processes; by default on Ray.
     """
 
     def __init__(
@@ -128,28 +107,22 @@ class WorkerGroup:
         say: Callable[[str], None],
         ending: Callable[[], str] = str,
         stays: bool = False,
+        clock: WallClock = REAL_TIME,
+        processes: RayProcesses | None = None,
     ):
         self._needs, self._begin, self._say, self._ending = needs, begin, say, ending
-        self._stays = stays
-        address = ray.util.get_node_ip_address()
-        store, port = open_store(address, timedelta(seconds=300))
-        self.server, self._at = (
-            RendezvousServer[WorkerHandle](store, expected, self._tell),
-            (address, port),
-        )
+        self._clock, self._processes = clock, processes or RayProcesses(needs, stays)
+        store = self._processes.open_store()
+        self.server = RendezvousServer[WorkerHandle](store, expected, self._tell, clock)
         self.failures: list[dict[str, Any]] = []
         self.missed: list[tuple[int, int | None]] = []
         self._failed: FailedWorkers | None = None  # after which there was no rendezvous yet
-        self._head = ClusterHead()
-        self._paths = DriverPaths.of_this_process()
-        # Where Ray places each worker, and later the one that takes its place.
-        self._places: dict[int, PlacementGroup] = {}
         self._incarnations = count()
         # Since the last rendezvous at another step, and that step.
         self._failures_in_a_row, self._lost_at = 0, 0
         self._reasons: deque[str] = deque(maxlen=3)  # why workers failed
         self._without_room: set[str] = set()  # the incarnations of workers that Ray cannot place
-        self._looked = time.monotonic()  # when it last looked for them
+        self._looked = self._clock.now()  # when it last looked for them
 
     @property
     def workers(self) -> dict[int, WorkerHandle]:
@@ -164,54 +137,56 @@ class WorkerGroup:
 
     def start(self, worker: int) -> None:
         """Start the processes of a worker."""
-        processes, incarnation = (
-            self._needs.processes[worker],
-            f"worker-{worker}-{next(self._incarnations)}",
+        incarnation = f"worker-{worker}-{next(self._incarnations)}"
+        actors = self._processes.start(worker, incarnation)
+        handle = WorkerHandle(
+            worker, incarnation, len(actors), actors=actors, since=self._clock.now()
         )
-        if worker not in self._places:
-            bundle = self._each(worker) or {"CPU": 0.001}
-            self._places[worker] = placement_group([bundle] * processes, strategy="PACK")
-        place, each = self._places[worker], self._each(worker)
-        actors = [
-            self._process(
-                worker, incarnation, process, each, PlacementGroupSchedulingStrategy(place, process)
-            )
-            for process in range(processes)
-        ]
-        handle = self.workers[worker] = WorkerHandle(worker, incarnation, processes, actors=actors)
+        self.workers[worker] = handle
         self._begin(handle)
 
     def spare(self, worker: int) -> Any:
         """Another process for a worker, without a GPU. It needs no room. The caller ends it."""
-        return self._process(worker, f"spare-{next(self._incarnations)}", 0, {}, "DEFAULT")
-
-    def _each(self, worker: int) -> dict[str, float]:
-        """What each process of a worker needs."""
-        needs = self._needs
-        gpus = 0 if worker >= needs.workers - needs.cpu_workers else needs.gpus
-        each = {"CPU": needs.cpus, "GPU": gpus}
-        return {name: need for name, need in each.items() if need}
-
-    def _process(
-        self, worker: int, incarnation: str, process: int, each: dict[str, float], strategy: Any
-    ) -> Any:
-        needs, make = self._needs, ray.remote(Process)
-        threads, processes = max(1, int(needs.cpus)), needs.processes[worker]
-        return make.options(  # pyright: ignore
-            num_cpus=each.get("CPU", 0),
-            num_gpus=each.get("GPU", 0),
-            max_restarts=0,
-            scheduling_strategy=strategy,
-        ).remote(worker, Place(incarnation, process, processes, threads), self._at, self._paths)
+        return self._processes.start_spare(worker, f"spare-{next(self._incarnations)}")
 
     def rename(self, names: Mapping[int, int]) -> None:
         """Give workers other numbers, before their rendezvous."""
-        workers, places = dict(self.workers), dict(self._places)
-        for old in names:
-            del self.workers[old], self._places[old]
-        for old, new in names.items():
-            self.workers[new], self._places[new] = workers[old], places[old]
-            workers[old].worker = new
+        self._processes.rename(names)
+        renamed = {new: self.workers.pop(old) for old, new in names.items()}
+        for new, handle in renamed.items():
+            self.workers[new], handle.worker = handle, new
+
+    def ask(
+        self,
+        workers: Iterable[int],
+        function: Callable[..., Any],
+        *arguments: Any,
+        limit_s: float,
+        overdue_s: float,
+        patience: float,
+    ) -> dict[int, list[Any]]:
+        """What a function returns on the processes of these workers, unless they fail or hang.
+
+        limit_s: how long the first answer may take. `overdue_s`: how long the others may take after
+            it, at least; `patience` times as long as the first, if that is more.
+        """
+        asked = [self.workers[worker] for worker in workers]
+        for handle in asked:
+            handle.call(function, *arguments)
+        began, answered, were_called = self._clock.now(), False, False
+        end = began + limit_s
+        while late := [i for i in asked if self.workers.get(i.worker) is i and not i.is_over]:
+            list(self.turn())
+            now = self._clock.now()
+            if not answered and len(late) < len(asked):
+                end, answered = now + max(overdue_s, patience * (now - began)), True
+            if now > end and not were_called:
+                self.server.disconnect()  # some may only wait for one that hangs
+                end, were_called = now + CALLED_S, True
+            for handle in late if now > end else ():
+                if not (handle.has_answered or handle.is_waiting):
+                    self.lose(handle, f"has not answered for {now - began:.0f} s")
+        return {i.worker: [i.answers[n] for n in sorted(i.answers)] for i in asked if i.is_over}
 
     def turn(self) -> Iterator[tuple[WorkerHandle, dict[str, Any]]]:
         """Poll the workers once: handle failures, advance the rendezvous, and yield messages."""
@@ -231,18 +206,16 @@ class WorkerGroup:
         """Notice processes that have answered or ended, and wait a moment for that."""
         calls = {call: handle for handle in self.workers.values() for call in handle.calls}
         if calls:
-            done, waiting = self._head.wait(list(calls), POLL_S)
-            if done and waiting:  # all that have answered by now
-                done += ray.wait(waiting, num_returns=len(waiting), timeout=0)[0]
+            done = self._processes.wait(list(calls), POLL_S)
         else:
             done = []
-            time.sleep(POLL_S)
+            self._clock.sleep(POLL_S)
         for call in done:
             handle = calls[call]
             process = handle.calls.pop(call)
             try:
-                answer = ray.get(call)
-            except RayActorError:
+                answer = self._processes.answer(call)
+            except ProcessDied:
                 self.lose(handle, f"process {process} died" if len(handle.actors) > 1 else "died")
                 return
             if not isinstance(answer, Failure):
@@ -250,12 +223,12 @@ class WorkerGroup:
                 handle.has_finished = handle.is_last and handle.has_answered
                 handle.is_idle = handle.has_answered and not handle.is_last
             elif handle.failure is None:
-                handle.failure = time.monotonic(), answer
+                handle.failure = self._clock.now(), answer
         for handle in list(self.workers.values()):
             if handle.failure is None:
                 continue
             since, failure = handle.failure
-            if len(handle.actors) > 1 and time.monotonic() - since < GRACE_S:
+            if len(handle.actors) > 1 and self._clock.now() - since < GRACE_S:
                 continue
             if not failure.may_be_lost:
                 raise WorkerError(f"worker {handle.worker} {failure.what}")
@@ -265,12 +238,12 @@ class WorkerGroup:
         """Replace a worker that has failed, or go on without it."""
         needs, worker = self._needs, handle.worker
         self.server.lose(handle)
-        _end(handle)
+        self._processes.end(handle.actors)
         if handle.has_finished:
             return
         what = f"{handle} {what}"
         if handle.has_state:
-            self._failed = self._failed or FailedWorkers()
+            self._failed = self._failed or FailedWorkers(self._clock.now())
             self._failed.workers.append(worker)
             self._failed.what.append(what)
         if self.server.step != self._lost_at:
@@ -302,7 +275,7 @@ class WorkerGroup:
             steps = ["" if step is None else f" at step {step}" for _, step in missed]
             lost = [what + step for what, step in zip(failed.what, steps, strict=True)]
             what = "; ".join(lost) or self._what_failed(result)
-            seconds = time.monotonic() - failed.since
+            seconds = self._clock.now() - failed.since
             failure = {"step": step, "lost": sorted(failed.workers), "what": what, "left": left}
             self.failures.append(failure | {"recovery_s": seconds})
             outcome = f"{left} workers continue" if failed.workers else "reconnected"
@@ -321,7 +294,7 @@ class WorkerGroup:
 
     def _tell_who_has_no_room(self) -> None:
         """Say what the cluster lacks, if workers wait for room."""
-        now = time.monotonic()
+        now = self._clock.now()
         if now - self._looked < CHECK_S:
             return
         self._looked = now
@@ -330,13 +303,13 @@ class WorkerGroup:
             for handle in self.workers.values()
             if not (handle.has_state or handle.asks)
             and now - handle.since > ROOM_S
-            and placement_group_table(self._places[handle.worker])["state"] != "CREATED"
+            and not self._processes.has_room(handle.worker)
         ]
         if any(handle.incarnation not in self._without_room for handle in waiting):
             processes = self._needs.processes[waiting[0].worker]
             each = {"CPU": self._needs.cpus, "GPU": self._needs.gpus}
             needs = {name: need * processes for name, need in each.items()}
-            free = ray.available_resources()
+            free = self._processes.free_resources()
             needed = " and ".join(f"{need:g} {name}" for name, need in needs.items() if need)
             left = " and ".join(f"{free.get(name, 0):g}" for name, need in needs.items() if need)
             whom = _names([handle.worker for handle in waiting])
@@ -349,17 +322,9 @@ class WorkerGroup:
     def close(self) -> None:
         self.server.disconnect()
         for handle in self.workers.values():
-            _end(handle)
-        if self._stays:  # else Ray does it, once this process has left
-            for place in self._places.values():
-                remove_placement_group(place)
+            self._processes.end(handle.actors)
+        self._processes.close()
         self.server.close()
-
-
-def _end(handle: WorkerHandle) -> None:
-    """End the processes of a worker."""
-    for actor in handle.actors:
-        ray.kill(actor)
 
 
 def _missed_at(worker: int, result: RendezvousResult) -> int | None:

@@ -7,7 +7,6 @@ says who trains together from now on. Then they connect anew. rendezvous_server.
 import logging
 import socket
 import threading
-import time
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -22,6 +21,7 @@ from decentral.network.own_sockets import OwnSockets
 from decentral.network.peer import Left, PeerComm
 from decentral.network.sockets import LOCAL, listen, why_unreachable
 from decentral.network.transport import for_distance, open_groups
+from decentral.network.wall_clock import REAL_TIME, WallClock
 
 log = logging.getLogger(__name__)
 
@@ -68,14 +68,15 @@ class RendezvousClient:
         store: dist.Store,
         alerts: dist.Store,
         address: str = LOCAL,
+        clock: WallClock = REAL_TIME,
     ):
         self.number = 0
         self._local_rank = local_rank
         self._channel, self._store, self._alerts = channel, store, alerts
-        self._address = address
+        self._address, self._clock = address, clock
         self._port: socket.socket | None = None  # at which others test whether they reach this node
         self._unreachable: dict[int, str] = {}  # the workers to which this one cannot connect
-        self._tries_until = 0.0  # when others give up, if not all can connect (time.monotonic)
+        self._tries_until = 0.0  # when others give up, if not all can connect
         self._connections = OwnSockets()
         self._on_gpus: list[dist.ProcessGroup] = []
         self._members: Sequence[int] = ()  # of that rendezvous
@@ -125,7 +126,7 @@ class RendezvousClient:
         same: what must be the same on all workers.
         """
         failed, usual_s = None, 0.0
-        patience_s = max(0.0, self._tries_until - time.monotonic())
+        patience_s = max(0.0, self._tries_until - self._clock.now())
         if comm is not None:
             failure = comm.failure
             if failure is not None and not isinstance(failure, Left):
@@ -163,7 +164,7 @@ class RendezvousClient:
         """
         rank, n, self._unreachable = assignment.members.index(worker), len(assignment.members), {}
         patience = timedelta(seconds=(CONNECT_S + n / 10) * 2**assignment.attempt)
-        self._tries_until = time.monotonic() + GLOO_FACTOR * patience.total_seconds()
+        self._tries_until = self._clock.now() + GLOO_FACTOR * patience.total_seconds()
         place, self._on_gpus = self.store_of(assignment), []
         self._connections = OwnSockets()
         if self._port is None:
@@ -220,7 +221,7 @@ class RendezvousClient:
                     if self._alerts.check([failure_key(number)]):
                         self._failed = number
                         break
-                    time.sleep(0.2)
+                    self._clock.sleep(0.2)
                 connections.close()
                 while on_gpus:
                     on_gpus.pop().abort()

@@ -1,6 +1,5 @@
 """The driver's side of the rendezvous (rendezvous.py): who is here, and who trains together."""
 
-import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Generic, NamedTuple, TypeVar
@@ -11,6 +10,7 @@ from decentral.elastic.control_channel import Inbox
 from decentral.elastic.rendezvous import Assignment, ending_key, failure_key
 from decentral.errors import WorkerError
 from decentral.network.agreement import differing
+from decentral.network.wall_clock import REAL_TIME, WallClock
 
 OVERDUE_S = 10.0  # that a worker has at least to come to a rendezvous
 
@@ -60,7 +60,7 @@ class RendezvousResult(NamedTuple):
 
     new: those who have joined.
     failures: the exchanges that had failed before, with the worker that reports each.
-    since: when the first worker began to wait, by time.monotonic().
+    since: when the first worker began to wait, by the server's clock.
     """
 
     step: int
@@ -80,11 +80,17 @@ class RendezvousServer(Generic[G]):
     has_ended: whether another rendezvous is asked for.
     """
 
-    def __init__(self, store: dist.Store, expected: int, tell: Callable[[RendezvousResult], None]):
+    def __init__(
+        self,
+        store: dist.Store,
+        expected: int,
+        tell: Callable[[RendezvousResult], None],
+        clock: WallClock = REAL_TIME,
+    ):
         self.participants: dict[int, G] = {}
         self.step, self.stops, self.has_stopped = 0, False, False
         self._store, self._inbox = store, Inbox(store)
-        self._expected, self._tell = expected, tell
+        self._expected, self._tell, self._clock = expected, tell, clock
         self._result = RendezvousResult(0, 0.0, (), (), [])
         self._connecting: set[int] = set()  # its members that have not connected yet
         self._failures: list[tuple[int, dict[str, Any]]] = []  # since the last one
@@ -105,7 +111,7 @@ class RendezvousServer(Generic[G]):
         for sender, message in self._inbox.take(senders):
             participant, process = senders[sender]
             if message["kind"] == "rendezvous":
-                participant.asks[process] = message | {"since": time.monotonic()}
+                participant.asks[process] = message | {"since": self._clock.now()}
                 participant.until = None
                 if message["failure"] is not None:
                     self._failures.append((participant.worker, message["failure"]))
@@ -167,7 +173,7 @@ class RendezvousServer(Generic[G]):
             self.request_rendezvous()  # so that they are not missed in what comes next
         for participant in behind:
             self._answer(participant, Assignment(step))
-            participant.until = time.monotonic() + OVERDUE_S + usual_s
+            participant.until = self._clock.now() + OVERDUE_S + usual_s
         if behind or not here:
             return {}
         asks = [ask for participant in here for ask in participant.asks.values()]
@@ -261,7 +267,7 @@ class RendezvousServer(Generic[G]):
         asks = [ask for participant in here for ask in participant.asks.values()]
         if not asks:
             return []
-        now, since = time.monotonic(), min(ask["since"] for ask in asks)
+        now, since = self._clock.now(), min(ask["since"] for ask in asks)
         end = min(ask["since"] + OVERDUE_S + ask["patience_s"] for ask in asks)
         late = [g for g in here if not (g.is_waiting or g.has_finished or g.is_idle)]
         return [

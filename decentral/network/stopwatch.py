@@ -3,9 +3,9 @@
 The simulator has the simulated clock instead.
 """
 
-import time
-
 import torch
+
+from decentral.network.wall_clock import REAL_TIME, WallClock
 
 
 class Stopwatch:
@@ -15,7 +15,8 @@ class Stopwatch:
     does not make the host wait.
     """
 
-    def __init__(self, device: str = "cpu"):
+    def __init__(self, device: str = "cpu", clock: WallClock = REAL_TIME):
+        self._clock = clock
         self._cuda = torch.device(device).type == "cuda"
         self._seconds = self._started = 0.0
         self._marks: list[torch.cuda.Event] = []  # start, stop, start, stop, ...
@@ -24,13 +25,13 @@ class Stopwatch:
         if self._cuda:
             self._mark()
         else:
-            self._started = time.perf_counter()
+            self._started = self._clock.now()
 
     def __exit__(self, *_: object) -> None:
         if self._cuda:
             self._mark()
         else:
-            self._seconds += time.perf_counter() - self._started
+            self._seconds += self._clock.now() - self._started
 
     def take(self) -> float:
         """The seconds since the last call. It waits until a GPU has finished the measured work."""

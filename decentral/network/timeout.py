@@ -1,7 +1,8 @@
 """How long a worker waits for the others before it takes them for failed."""
 
-import time
 from datetime import timedelta
+
+from decentral.network.wall_clock import REAL_TIME, WallClock
 
 
 class AdaptiveTimeout:
@@ -15,17 +16,17 @@ class AdaptiveTimeout:
 
     FLOOR_S = 10.0
 
-    def __init__(self, factor: float, first_s: float):
-        self._factor, self._first_s = factor, first_s
+    def __init__(self, factor: float, first_s: float, clock: WallClock = REAL_TIME):
+        self._factor, self._first_s, self._clock = factor, first_s, clock
         self._longest_wait_s: float | None = None
-        self._since = time.perf_counter()  # start of the current phase: computing, or waiting
+        self._since = clock.now()  # start of the current phase: computing, or waiting
         self._computed_s = 0.0  # in earlier phases, since the last exchange started
         self._in_flight = 0  # exchanges
         self._timeout = timedelta(seconds=first_s)
 
     def start_segment(self) -> None:
         """Ignore the time before this call: the worker was not computing steps."""
-        self._since, self._computed_s = time.perf_counter(), 0.0
+        self._since, self._computed_s = self._clock.now(), 0.0
 
     def start_exchange(self) -> timedelta:
         """The timeout of an exchange that starts now. Exchanges in flight together share one."""
@@ -38,18 +39,18 @@ class AdaptiveTimeout:
 
     def next(self) -> timedelta:
         """The timeout of an exchange, if it started now."""
-        computed_s = self._computed_s + time.perf_counter() - self._since
+        computed_s = self._computed_s + self._clock.now() - self._since
         return timedelta(seconds=self._next_s(computed_s))
 
     def start_waiting(self) -> None:
         """The worker stops computing and waits for an exchange."""
-        now = time.perf_counter()
+        now = self._clock.now()
         self._computed_s += now - self._since
         self._since = now
 
     def end_exchange(self) -> None:
         """The exchange that the worker waited for has succeeded."""
-        now = time.perf_counter()
+        now = self._clock.now()
         self._longest_wait_s = max(self._longest_wait_s or 0.0, now - self._since)
         self._since = now
         self._in_flight -= 1
@@ -57,12 +58,12 @@ class AdaptiveTimeout:
     @property
     def remaining_s(self) -> float:
         """How much longer the worker would wait for the current exchange."""
-        waited_s = time.perf_counter() - self._since
+        waited_s = self._clock.now() - self._since
         return max(0.0, self._timeout.total_seconds() - waited_s)
 
     def for_new_group(self) -> "AdaptiveTimeout":
         """A timeout for the same worker in another process group."""
-        other = AdaptiveTimeout(self._factor, self._first_s)
+        other = AdaptiveTimeout(self._factor, self._first_s, self._clock)
         other._longest_wait_s = self._longest_wait_s
         return other
 
@@ -75,8 +76,8 @@ class AdaptiveTimeout:
 class FixedTimeout(AdaptiveTimeout):
     """The same timeout for each exchange: a user's loop may take any time between two steps."""
 
-    def __init__(self, seconds: float):
-        super().__init__(1.0, seconds)
+    def __init__(self, seconds: float, clock: WallClock = REAL_TIME):
+        super().__init__(1.0, seconds, clock)
         self._timeout = timedelta(seconds=seconds)
 
     def start_exchange(self) -> timedelta:

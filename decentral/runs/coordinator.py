@@ -6,7 +6,6 @@ clock and makes the record. `Membership` handles workers that fail or join.
 
 import logging
 import math
-import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -26,6 +25,7 @@ from decentral.clock.timeline import Timeline
 from decentral.config.schema import Config, DiagnosticsConfig
 from decentral.evaluation import own_models
 from decentral.experiment import Experiment
+from decentral.network.wall_clock import REAL_TIME, WallClock
 from decentral.records.run_directory import Record
 from decentral.records.writer import bytes_of_absent
 from decentral.runs.engine import Engine
@@ -56,8 +56,10 @@ class Coordinator:
         engine: Engine,
         say: Callable[[str], None] = log.info,
         on_evaluation: Callable[[], None] = lambda: None,
+        wall_clock: WallClock = REAL_TIME,
     ):
         self.config: Config = experiment.config
+        self._now = wall_clock.now
         self.step = 0
         self.evaluation_s = 0.0
         self.own: dict[str, Any] | None = None
@@ -75,7 +77,7 @@ class Coordinator:
         self._segments: deque[Segment] = deque()  # planned, and not yet reported
         self._step_s = math.inf  # seconds of a step, measured whenever a plan is finished
         self._loss = MeanLoss()  # since the last record
-        self._started = time.perf_counter()  # each evaluation moves it by its own duration
+        self._started = self._now()  # each evaluation moves it by its own duration
         self._seconds_before = 0.0  # of the run before it was resumed
         self._sent = 0  # bytes, by all workers so far
         self._sent_by_gone = 0  # of these, by workers that a resumed run does not have
@@ -89,9 +91,9 @@ class Coordinator:
             self._segments.extend(self._planner.plan(self.step, self._engine.members, ahead))
             steps, seconds = self._segments[-1].stop - self.step, 0.0
             while self._segments:
-                began = time.perf_counter()
+                began = self._now()
                 segment, report = self._run_segment(self._segments.popleft())
-                seconds += time.perf_counter() - began
+                seconds += self._now() - began
                 if not self._segments:
                     self._step_s = seconds / steps
                 record = self._record(report) if segment.record else None
@@ -169,7 +171,7 @@ class Coordinator:
             "period": self._planner.period,
             "lr": report.lr,
             "bytes_sent": self._sent,
-            "time_s": self._seconds_before + (report.ended or time.perf_counter()) - self._started,
+            "time_s": self._seconds_before + (report.ended or self._now()) - self._started,
             "sim_time_s": self._clock.time_s,
             # Without workers that died before they had reported their metrics.
             "workers": min(len(self._engine.members), len(report.deviation)),
@@ -200,10 +202,10 @@ class Coordinator:
     @contextmanager
     def evaluation(self) -> Iterator[None]:
         """The time inside counts as evaluation, not as training."""
-        began = time.perf_counter()
+        began = self._now()
         self._on_evaluation()
         yield
-        seconds = time.perf_counter() - began
+        seconds = self._now() - began
         self.evaluation_s += seconds
         self._started += seconds
 
@@ -236,7 +238,7 @@ class Coordinator:
             **self._planner.state(),
             "queue": self._queue.state() if self._queue is not None else None,
             "pace": self._planner.pace,
-            "seconds": self._seconds_before + time.perf_counter() - self._started,
+            "seconds": self._seconds_before + self._now() - self._started,
             "recorded": asdict(self._loss),
             "bytes_sent": self._sent,
         }

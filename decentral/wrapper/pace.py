@@ -2,13 +2,13 @@
 
 import logging
 import math
-import time
 from collections.abc import Mapping
 
 import torch
 
 from decentral.network.comm import PendingMean
 from decentral.network.peer import PeerComm
+from decentral.network.wall_clock import REAL_TIME, WallClock
 from decentral.training.pace import pace_of
 from decentral.wrapper.replica_groups import ReplicaGroups
 
@@ -22,13 +22,13 @@ class StepTimer:
     in flight.
     """
 
-    def __init__(self, delay: int):
+    def __init__(self, delay: int, clock: WallClock = REAL_TIME):
         self._delay, self._has_warned = delay, False
-        self._ended = time.perf_counter()
+        self._clock, self._ended = clock, clock.now()
 
     def end_step(self, waited_s: float) -> float:
         """Seconds since the step before, without those that the worker `waited_s` for others."""
-        now = time.perf_counter()
+        now = self._clock.now()
         step_s, self._ended = now - self._ended - waited_s, now
         if self._delay and not self._has_warned and waited_s > 0.25 * step_s:
             self._has_warned = True
