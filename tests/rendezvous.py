@@ -54,7 +54,7 @@ def rendezvous(port, worker, address=LOCAL):
     return RendezvousClient(0, ControlChannel(store, f"worker-{worker}/0"), store, alerts, address)
 
 
-def member(config, port, number, device="cpu", address=LOCAL):
+def joined_worker(config, port, number, device="cpu", address=LOCAL):
     """A worker that has met the others."""
     made = ClusterWorker(build(load(config)), number, rendezvous(port, number, address), device)
     made.rendezvous()
@@ -65,7 +65,7 @@ def member(config, port, number, device="cpu", address=LOCAL):
 def alone(config, number=0):
     """A worker without others."""
     with hosting([number]) as (port,):
-        made = member(config, port, number)
+        made = joined_worker(config, port, number)
         try:
             yield made
         finally:

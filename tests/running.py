@@ -7,16 +7,17 @@ from contextlib import contextmanager
 from decentral.cluster.engine import RayEngine, on_worker
 from decentral.config.reading import load
 from decentral.experiment import build
+from decentral.network.wall_clock import REAL_TIME
 from decentral.runs.coordinator import Coordinator
 
 
 class Running:
     """A run on Ray, and its messages."""
 
-    def __init__(self, config):
+    def __init__(self, config, clock):
         self.lines = []
         self.experiment = build(load(config))
-        self.engine = RayEngine(self.experiment, self.lines.append)
+        self.engine = RayEngine(self.experiment, self.lines.append, clock)
         self.coordinator = Coordinator(self.experiment, self.engine, self.lines.append)
         self._segments = self.coordinator.run()
         self.records = []
@@ -37,7 +38,7 @@ class Running:
         )
 
     def on(self, worker, function, *arguments):
-        """Call a function in the worker's process, with its Member."""
+        """Call a function in the worker's process, with its ClusterWorker."""
         return self.engine._ask([worker], on_worker, function, *arguments)[worker][0]
 
     def pid(self, worker):
@@ -46,12 +47,23 @@ class Running:
     def kill(self, worker):
         os.kill(self.pid(worker), signal.SIGKILL)
 
+    def at_each_turn(self, act):
+        """Call `act` with the present workers, by number, whenever the driver polls them."""
+        group = self.engine._worker_group
+        turn = group.turn
+
+        def hooked():
+            act(group.workers)
+            return turn()
+
+        group.turn = hooked
+
 
 @contextmanager
-def running(config, **changes):
+def running(config, clock=REAL_TIME, **changes):
     # Segment by segment, so that the workers hear of what a test does between two before the next.
     options = {"ahead_s": 0} | changes.pop("ray", {})
-    run = Running(config | {"engine": "ray", "ray": options} | changes)
+    run = Running(config | {"engine": "ray", "ray": options} | changes, clock)
     try:
         yield run
     finally:

@@ -34,17 +34,17 @@ class OneProcess:
 
     ahead_s, absent = 0.0, {}
 
-    def __init__(self, member, workers):
-        self._member, self.members = member, tuple(range(workers))
+    def __init__(self, worker, workers):
+        self._worker, self.members = worker, tuple(range(workers))
 
     def run(self, segment, ahead=()):
         reports = [None] * len(self.members)
-        dist.all_gather_object(reports, self._member.run([segment])[0][0])
+        dist.all_gather_object(reports, self._worker.run([segment])[0][0])
         return joined(reports)
 
     def evaluate(self):
         answers = [None] * len(self.members)
-        dist.all_gather_object(answers, self._member.evaluate())
+        dist.all_gather_object(answers, self._worker.evaluate())
         own = [metrics for _, metrics in answers]
         return answers[0][0], {name: [each[name][0] for each in own] for name in own[0]}
 
@@ -59,11 +59,11 @@ def run_all(rank, configs, ports, _):
     ends = []
     for config, port in zip(configs, ports, strict=True):
         experiment = build(load(config))
-        member = ClusterWorker(experiment, rank, rendezvous(port, rank))
-        member.rendezvous()
-        engine: Any = OneProcess(member, config["workers"])
+        worker = ClusterWorker(experiment, rank, rendezvous(port, rank))
+        worker.rendezvous()
+        engine: Any = OneProcess(worker, config["workers"])
         records = list(Coordinator(experiment, engine).run())
-        ends.append((records, member._trained.x.numpy(), arrays_of(member.average_model())))
+        ends.append((records, worker._trained.x.numpy(), arrays_of(worker.average_model())))
     return ends
 
 

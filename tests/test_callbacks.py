@@ -1,13 +1,16 @@
 """Callbacks add figures to records, see the averaged model, and end a run."""
 
 import json
-import time
+from functools import partial
 from typing import Any
 
 import pytest
 import torch
+from manual_clock import ManualClock
 
 import decentral
+from decentral import runner
+from decentral.runs.coordinator import Coordinator
 
 pytestmark = pytest.mark.slow
 
@@ -91,8 +94,9 @@ def test_callbacks_must_be_functions(quick):
             decentral.run(quick, callbacks=wrong)
 
 
-def test_time_in_callbacks_counts_as_evaluation_and_not_as_training(quick):
-    result = decentral.run(quick, steps=6, callbacks=[lambda progress: time.sleep(1)])
-    evaluation_s, last = result.summary["evaluation_s"], result.summary["final"]
-    assert evaluation_s > 2
-    assert last["time_s"] < result.summary["seconds"] - evaluation_s
+def test_time_in_callbacks_counts_as_evaluation_and_not_as_training(quick, monkeypatch):
+    clock = ManualClock()
+    monkeypatch.setattr(runner, "Coordinator", partial(Coordinator, wall_clock=clock))
+    result = decentral.run(quick, steps=6, callbacks=[lambda progress: clock.sleep(1)])
+    assert result.summary["evaluation_s"] == len(result.metrics) == 2
+    assert result.summary["final"]["time_s"] == 0

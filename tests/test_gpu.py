@@ -17,7 +17,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from processes import run_on_ranks
-from rendezvous import hosting, member
+from rendezvous import hosting, joined_worker
 from torch import nn
 
 import decentral
@@ -359,7 +359,7 @@ def worked(rank, ports, configs, devices):
     ends = []
     for port, config in zip(ports, configs, strict=True):
         loaded = load(config | {"engine": "ray"})
-        worker = member(loaded, port, rank, devices[rank])
+        worker = joined_worker(loaded, port, rank, devices[rank])
         worker.run([*segments(build(loaded).algorithm, STEPS)])
         replica, group = worker._trained, worker._joined.transport.group
         assert replica.x.device.type == devices[rank]
@@ -501,7 +501,7 @@ def stepped(rank, port):
     config = config_of("gossip_sgd", dtype="float32") | SHARED
     config["algorithm"] = {"name": "gossip_sgd"}
     config["task"] = {**TASKS["mlp"], "model": {"name": "mlp", "hidden": [1024, 1024]}}
-    worker = member(load(config | {"engine": "ray"}), port, rank, "cuda")
+    worker = joined_worker(load(config | {"engine": "ray"}), port, rank, "cuda")
     peaks = []
     for step, between in enumerate([Averaging.NEIGHBOURS, Averaging.NOBODY, Averaging.NEIGHBOURS]):
         torch.cuda.synchronize()

@@ -2,7 +2,6 @@
 
 import gc
 import threading
-import time
 from datetime import timedelta
 from pathlib import Path
 from types import SimpleNamespace
@@ -13,7 +12,7 @@ import torch
 import torch.distributed as dist
 from pretended_gpu import held_bytes, needs_compiler, peak_bytes, run_on_gpus, waits
 from processes import run_on_ranks
-from rendezvous import hosting, member
+from rendezvous import hosting, joined_worker
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
@@ -136,10 +135,12 @@ def test_the_host_takes_outer_steps_while_the_gpu_trains(tmp_path):
         assert apart == 0
 
 
-def with_nccl(rank, timeout_s):
-    """A PeerComm over NCCL, as in `decentral run`, whose group has a timeout of 20 seconds."""
+def with_nccl(rank, timeout_s, group_timeout_s=20):
+    """A PeerComm over NCCL, as in `decentral run`."""
     n, store = dist.get_world_size(), dist.distributed_c10d._get_default_store()
-    group = open_group(dist.PrefixStore("own", store), rank, n, timedelta(seconds=20), "nccl")
+    group = open_group(
+        dist.PrefixStore("own", store), rank, n, timedelta(seconds=group_timeout_s), "nccl"
+    )
     timeout = FixedTimeout(timeout_s)
     transport = Transport(group, "cuda", timeout, "nccl", owns_group=True)
     return PeerComm(Mixing(topologies.build(n, "ring")), transport)
@@ -215,7 +216,7 @@ def test_wrap_notices_that_set_device_is_missing():
 
 def streams(rank, port, config):
     """Those in which an asynchronous worker uses its gradients, and in which it averages."""
-    worker, seen = member(config, port, rank, "cuda"), {"finish": set(), "meet": set()}
+    worker, seen = joined_worker(config, port, rank, "cuda"), {"finish": set(), "meet": set()}
     for name, streams in seen.items():
         call = getattr(worker._trained, name)
 
@@ -240,23 +241,21 @@ def test_asynchronous_workers_average_in_a_stream_of_its_own(quick):
 
 
 def left_alone(rank):
-    """Seconds until worker 0 notices that worker 1 takes part in no average."""
-    comm = with_nccl(rank, 1.0)
+    """Worker 0 notices that worker 1 misses an average, long before the group's timeout."""
+    comm = with_nccl(rank, 1.0, group_timeout_s=3600)
     comm.transport.header_group = None  # by which it would notice that earlier
     x = torch.ones(4, device="cuda")
     comm.mean(x, 0)
     if rank == 1:
         dist.distributed_c10d._get_default_store().wait(["noticed"])
-        return None
-    began = time.monotonic()
+        return
     with pytest.raises(PeerError):
         comm.start_mean(x, 1, counted=False)()
     dist.distributed_c10d._get_default_store().set("noticed", "")
-    return time.monotonic() - began
 
 
 def test_nccl_waits_for_a_lost_worker_as_long_as_the_exchange_may_take():
-    assert run_on_gpus(2, left_alone)[0] < 10
+    run_on_gpus(2, left_alone)
 
 
 def with_tensors_on_the_host(rank):

@@ -2,13 +2,13 @@
 
 import os
 import signal
-import time
 from typing import Any
 
 import numpy as np
 import psutil
 import pytest
 import torch
+from manual_clock import ManualClock
 from runs import assert_same_records, rows_of, summary_of
 from torch import nn
 
@@ -274,18 +274,16 @@ def test_a_killed_worker_is_named_at_once(cluster):
         },
     )
     experiment = build(config)
-    engine = RayEngine(experiment)
+    engine = RayEngine(experiment, clock=ManualClock())  # so no deadline of the driver passes
     try:
         coordinator = Coordinator(experiment, engine)
         segments = coordinator.run()
         next(segments)
         pid = engine._worker_group.workers[2].pid
         os.kill(pid, signal.SIGKILL)
-        killed = time.monotonic()
         with pytest.raises(decentral.WorkerError, match=rf"worker 2 \(process {pid}.*died.*step"):
             for _ in segments:
                 pass
-        assert time.monotonic() - killed < 15
     finally:
         pids = [handle.pid for handle in engine._worker_group.workers.values()]
         engine.close()

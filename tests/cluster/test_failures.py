@@ -7,7 +7,6 @@ import shutil
 import signal
 import subprocess
 import sys
-import time
 from datetime import timedelta
 from types import SimpleNamespace
 
@@ -16,6 +15,7 @@ import psutil
 import pytest
 import ray
 import yaml
+from manual_clock import ManualClock
 
 from decentral.cluster import ray_cluster
 from decentral.config.reading import load
@@ -30,46 +30,43 @@ from decentral.training.segment import Report
 
 
 @pytest.fixture
-def clock(monkeypatch):
-    """The time that AdaptiveTimeout reads. Tests set it."""
-    now = [100.0]
-    monkeypatch.setattr("decentral.network.timeout.time.perf_counter", lambda: now[0])
-    return now
+def clock():
+    return ManualClock()
 
 
 def test_the_first_exchange_allows_time_for_loading(clock):
-    timeout = AdaptiveTimeout(factor=3.0, first_s=300.0)
-    clock[0] += 50.0
+    timeout = AdaptiveTimeout(factor=3.0, first_s=300.0, clock=clock)
+    clock.sleep(50.0)
     assert timeout.start_exchange() == timedelta(seconds=300)
 
 
 def test_the_timeout_follows_the_longest_of_work_and_exchange(clock):
-    timeout = AdaptiveTimeout(factor=3.0, first_s=300.0)
+    timeout = AdaptiveTimeout(factor=3.0, first_s=300.0, clock=clock)
     timeout.start_exchange()
-    clock[0] += 1.0  # the exchange
+    clock.sleep(1.0)  # the exchange
     timeout.end_exchange()
     assert timeout.start_exchange() == timedelta(seconds=10)  # 3 x 1 s is below the floor
-    clock[0] += 7.0
+    clock.sleep(7.0)
     timeout.end_exchange()
     assert timeout.start_exchange() == timedelta(seconds=21)  # 3 x 7 s in the exchange
     timeout.end_exchange()
-    clock[0] += 20.0  # at work
+    clock.sleep(20.0)  # at work
     assert timeout.start_exchange() == timedelta(seconds=60)
     timeout.end_exchange()
     assert timeout.start_exchange() == timedelta(seconds=21)  # a long phase of work counts once
 
 
 def test_overlapped_work_counts_for_the_next_timeout(clock):
-    timeout = AdaptiveTimeout(factor=3.0, first_s=300.0)
+    timeout = AdaptiveTimeout(factor=3.0, first_s=300.0, clock=clock)
     for _ in range(2):  # two that are under way together: the second has the first one's deadline
         assert timeout.start_exchange() == timedelta(seconds=300)
-    clock[0] += 7.0  # the gradient, behind both
+    clock.sleep(7.0)  # the gradient, behind both
     timeout.start_waiting()
-    clock[0] += 1.0
+    clock.sleep(1.0)
     timeout.end_exchange()
     timeout.start_waiting()
     timeout.end_exchange()
-    clock[0] += 0.5
+    clock.sleep(0.5)
     assert [timeout.start_exchange() for _ in range(2)] == [timedelta(seconds=3 * 7.5)] * 2
     for _ in range(2):
         timeout.start_waiting()
@@ -78,12 +75,12 @@ def test_overlapped_work_counts_for_the_next_timeout(clock):
 
 
 def test_time_before_a_segment_does_not_count_as_work(clock):
-    timeout = AdaptiveTimeout(factor=3.0, first_s=300.0)
+    timeout = AdaptiveTimeout(factor=3.0, first_s=300.0, clock=clock)
     timeout.start_exchange()
     timeout.end_exchange()
-    clock[0] += 1000.0  # an evaluation
+    clock.sleep(1000.0)  # an evaluation
     timeout.start_segment()
-    clock[0] += 5.0
+    clock.sleep(5.0)
     assert timeout.start_exchange() == timedelta(seconds=15)
 
 
@@ -264,29 +261,27 @@ def test_the_head_of_a_failed_start_is_not_taken_for_the_present_one(monkeypatch
 
 @pytest.mark.slow
 @pytest.mark.parametrize("joined", [False, True])
-def test_a_slow_answer_of_rays_head_does_not_end_a_run(cluster, monkeypatch, joined):
-    head = ray_cluster.ClusterHead()
+def test_a_slow_answer_of_rays_head_does_not_end_a_run(cluster, monkeypatch, clock, joined):
+    head = ray_cluster.ClusterHead(clock)
     assert head._process is not None, "this process has started the cluster"
     if joined:
         head._process = None
-    now = [time.monotonic()]
-    monkeypatch.setattr(ray_cluster.time, "monotonic", lambda: now[0])
 
     def no_answer(address):
-        now[0] += 10
+        clock.sleep(10)
         raise TimeoutError("timed out")
 
     with monkeypatch.context() as busy:
         busy.setattr(ray_cluster, "_check_address", no_answer)
-        now[0] += 100  # in which this process did not look
+        clock.sleep(100)  # in which this process did not look
         head.check()
-        now[0] += 100
+        clock.sleep(100)
         head.check()
     head.check()  # it answers again
     monkeypatch.setattr(ray_cluster, "_check_address", no_answer)
     for _ in range(2):
         head.check()
     if joined:
-        now[0] += 10
+        clock.sleep(10)
         with pytest.raises(WorkerError, match="has not answered for 40 s"):
             head.check()

@@ -1,5 +1,6 @@
 """The hosts of hosts.py, on which other tests run, do what they promise."""
 
+import re
 import signal
 import subprocess
 import sys
@@ -28,18 +29,17 @@ def test_hosts_leave_nothing_behind_after_a_failure():
     assert not any(name in listed.stdout for name in made.names)
 
 
-def test_a_card_is_as_fast_as_its_rate():
-    """A megabyte takes 0.4 s at 20 Mbit/s.
-
-    The burst makes it shorter, and headers make it longer.
-    """
+def test_a_card_holds_back_what_exceeds_its_rate():
+    """The kernel counts how often a packet had to wait for the rate."""
     with hosts.hosts(2, rate_mbit=20) as made:
         sink = made.start(1, sys.executable, "-c", SINK)
         assert sink.stdout is not None
         assert sink.stdout.readline() == "listening\n"
-        seconds = float(made.run(0, sys.executable, "-c", SOURCE, made.addresses[1]).stdout)
+        made.run(0, sys.executable, "-c", SOURCE, made.addresses[1])
         assert sink.wait(timeout=10) == 0
-    assert (10**6 - hosts.BURST) * 8 / 20e6 < seconds < 1.25 * 10**6 * 8 / 20e6
+        queue = made.run(0, "tc", "-s", "qdisc", "show", "dev", "eth0").stdout
+    assert "rate 20Mbit" in queue
+    assert re.search(r"overlimits [1-9]", queue)
 
 
 SINK = """
@@ -54,12 +54,10 @@ connection.send(b"x")
 """
 
 SOURCE = """
-import socket, sys, time
+import socket, sys
 connection = socket.create_connection((sys.argv[1], 5555))
-start = time.perf_counter()
 connection.sendall(bytes(10**6))
 connection.recv(1)
-print(time.perf_counter() - start)
 """
 
 

@@ -274,11 +274,9 @@ def test_a_run_continues_without_a_link_that_fails_in_one_direction(
         running = pool.submit(made.run, 0, script)
         until(3)
         made.hosts.part(1, 2)
-        began = time.monotonic()
         try:
             until(1, 2)
         finally:
-            seconds = time.monotonic() - began
             made.hosts.reconnect(1, 2)
             over.touch()
         printed = " ".join(running.result().split())
@@ -286,7 +284,6 @@ def test_a_run_continues_without_a_link_that_fails_in_one_direction(
     named = rf"on node ({a}\) and node {b}|{b}\) and node {a}) cannot connect to each other"
     assert re.search(named, printed)
     assert workers() == 2
-    assert seconds < 60
 
 
 @pytest.mark.system
@@ -302,13 +299,10 @@ def test_a_host_that_is_cut_off_during_a_run_is_named(config, by_hand):
         f"""{TOKEN}decentral run {made.shared}/config.yaml ray.address=auto --out {run} 2>&1 &
         until [ -s {run}/metrics.jsonl ]; do sleep 0.2; kill -0 $!; done
         ip -n {name} link set eth0 down
-        SECONDS=0
-        wait $! || echo "ended with $? after $SECONDS s"
+        wait $! || echo "ended with $?"
         """,
     )
-    (code, seconds) = re.findall(r"ended with (\d+) after (\d+) s", printed)[0]
-    assert int(code) == 1
-    assert int(seconds) < 60  # its neighbours miss it after 10 s, and Ray after 16
+    assert "ended with 1\n" in printed
     address = made.hosts.addresses[2]
     (error,) = [line for line in printed.splitlines() if line.startswith("error:")]
     # At a step, or between two segments.

@@ -205,7 +205,7 @@ def test_neighbours_share_nodes_and_the_records_are_the_same(quick, scattered, p
     engine = RayEngine(experiment, said.append)
     try:
         records = [record for record in Coordinator(experiment, engine).run() if record]
-        nodes, numbers = engine.addresses, engine.ask(lambda member: member._number)
+        nodes, numbers = engine.addresses, engine.ask(lambda worker: worker._number)
     finally:
         engine.close()
     assert numbers == [*range(6)]

@@ -19,7 +19,7 @@ import ray
 import ray._private.worker
 import yaml
 from processes import new_context
-from rendezvous import hosting, member
+from rendezvous import hosting, joined_worker
 
 from decentral.cluster.engine import RayEngine
 from decentral.cluster.ray_cluster import (
@@ -303,7 +303,7 @@ def own_address() -> str:
 def own_sockets(address, port, number, config):
     """Where a worker listens that has met the others."""
     os.environ["GLOO_SOCKET_IFNAME"] = interface_of(address)
-    worker = member(config, port, number, address=address)
+    worker = joined_worker(config, port, number, address=address)
     return own_addresses(worker)
 
 

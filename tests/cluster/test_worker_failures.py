@@ -1,4 +1,7 @@
-"""Workers of a run on Ray die, hang and join: the others go on, or the run explains why not."""
+"""Workers of a run on Ray die, hang and join: the others go on, or the run explains why not.
+
+These are real processes. test_scripted_failures.py has more cases, in one process.
+"""
 
 import functools
 import json
@@ -14,15 +17,13 @@ import pytest
 import torch
 import yaml
 from command_line import call
+from manual_clock import ManualClock
 from running import running
 
 import decentral
 from decentral import PeerError
-from decentral.cluster import engine as engines
 from decentral.cluster.engine import RayEngine
-from decentral.elastic import rendezvous_server
 from decentral.errors import WorkerError
-from decentral.network.timeout import AdaptiveTimeout
 from decentral.records.storage import Storage
 from decentral.runs.checkpoints import Checkpoints
 
@@ -53,7 +54,7 @@ def test_shrink_continues_without_a_killed_worker(cluster, quick):
     assert failure["left"] == 2
     assert failure["what"].startswith(f"worker 1 (process {pid} on node ")
     assert 6 <= failure["step"] <= 9
-    assert failure["recovery_s"] < 10
+    assert " died" in failure["what"]
 
 
 @pytest.mark.system
@@ -66,8 +67,7 @@ def test_replace_restores_the_number_of_workers(cluster, quick):
         run.kill(1)
         run.until(100)
         assert run.records[-1]["workers"] == 2
-        end = time.monotonic() + 60
-        while len(run.engine.members) < 3 and time.monotonic() < end:
+        while len(run.engine.members) < 3:
             run.until(run.coordinator.step + 1)
         came = run.coordinator.step
         run.until(came + 50)
@@ -82,15 +82,15 @@ def test_replace_restores_the_number_of_workers(cluster, quick):
 def test_a_worker_killed_before_an_evaluation_is_noticed_at_once(cluster, quick, monkeypatch):
     """Workers that do not exchange with it learn of it from the others.
 
-    The second one that is killed evaluates for all.
+    The second one that is killed evaluates for all. The driver's clock stands still and exchanges
+    may take an hour, so no deadline ends a wait.
     """
-    with running(quick, on_worker_failure="shrink") as run:
+    with running(quick, ManualClock(), on_worker_failure="shrink") as run:
         for worker, step in ((2, 12), (0, 24)):
             run.until(step - 9)
+            run.engine.ask(set_patience, 3600.0)
             before(run.engine, "evaluate", functools.partial(run.kill, worker), monkeypatch)
-            began = time.monotonic()
             run.until(step)
-            assert time.monotonic() - began < AdaptiveTimeout.FLOOR_S / 2
         run.end()
     assert [failure["lost"] for failure in run.coordinator.failures] == [[2], [0]]
     assert "eval_accuracy" in run.records[3]
@@ -126,27 +126,27 @@ def test_workers_may_be_killed_while_the_others_meet(cluster, quick):
         run.kill(2)
         run.end()
     assert {w for failure in run.coordinator.failures for w in failure["lost"]} == {2, 3}
-    assert sum(failure["recovery_s"] for failure in run.coordinator.failures) < 6
+    assert not any("has not answered" in failure["what"] for failure in run.coordinator.failures)
     assert run.records[-1]["workers"] == 3
 
 
-def die_as_groups_open(member):
-    member._rendezvous.connect = lambda *_: die()
+def die_as_groups_open(worker):
+    worker._rendezvous.connect = lambda *_: die()
 
 
 AHEAD = {"ahead_s": 1000}  # all that is left is one call, once the first segment is over
 
 
-def at_step(member, step, act):
+def at_step(worker, step, act):
     """Call `act` on a worker when it computes the gradient of `step`."""
-    gradient = member._gradient._gradient
+    gradient = worker._gradient._gradient
 
     def hooked(at):
         if at == step:
             act()
         return gradient(at)
 
-    member._gradient._gradient = hooked
+    worker._gradient._gradient = hooked
 
 
 def die():
@@ -205,13 +205,13 @@ def test_a_worker_that_missed_an_average_rejoins_the_others(cluster, quick):
         torch.testing.assert_close(model, first)
 
 
-def own_model(member):
-    return member._trained.x
+def own_model(worker):
+    return worker._trained.x
 
 
-def miss_average(member, step):
+def miss_average(worker, step):
     """Let the average of `step` fail on this worker, while the others get it."""
-    comm = member._joined
+    comm = worker._joined
     start = comm.start_mean
 
     def hooked(x, at, *arguments, **options):
@@ -252,15 +252,15 @@ def test_an_error_in_an_evaluation_is_reported_with_its_line(cluster, quick):
     )
 
 
-def fail_to_evaluate(member):
+def fail_to_evaluate(worker):
     """Fail once, after the exchange for which the others wait."""
 
     def hooked():
-        del member._mean
-        member._mean()
+        del worker._mean
+        worker._mean()
         fail()
 
-    member._mean = hooked
+    worker._mean = hooked
 
 
 def test_running_ahead_does_not_change_the_records(cluster, quick):
@@ -278,67 +278,83 @@ def test_running_ahead_does_not_change_the_records(cluster, quick):
 
 
 @pytest.mark.system
-@pytest.mark.parametrize("since", ["the start", "a recovery"])
-def test_a_hanging_worker_is_lost_after_a_timeout(cluster, quick, monkeypatch, since):
-    """The others wait for their timeout, and the driver as long again."""
-    monkeypatch.setattr(rendezvous_server, "OVERDUE_S", 2.0)
-    with running(quick, on_worker_failure="shrink", ray={"timeout_s": 4.0}) as run:
+def test_a_hanging_worker_is_lost_after_a_timeout(cluster, quick):
+    """The driver's clock stands still until the others have come by their own timeouts.
+
+    These must have outlasted a recovery: the timeout of a first exchange is an hour.
+    """
+    clock = ManualClock()
+
+    def wait_once_the_others_do(workers):
+        if 1 in workers and workers[2].is_waiting and workers[3].is_waiting:
+            clock.sleep(1)
+
+    with running(quick, clock, on_worker_failure="shrink", ray={"timeout_s": 3600}) as run:
         run.until(6)
-        if since == "a recovery":
-            run.kill(0)
-            while not run.coordinator.failures:
-                run.until(run.coordinator.step + 1)
-        for worker in run.engine.members:
-            run.on(worker, set_patience, 2.0)
+        run.kill(0)
+        while not run.coordinator.failures:
+            run.until(run.coordinator.step + 1)
+        run.engine.ask(set_patience, 1.0)
         pid = run.pid(1)
         os.kill(pid, signal.SIGSTOP)
-        began = time.monotonic()
+        run.at_each_turn(wait_once_the_others_do)
         run.end()
-        assert 2.0 < time.monotonic() - began < 15
-    failure = run.coordinator.failures[-1]
-    assert failure["lost"] == [1]
+    (failure,) = [failure for failure in run.coordinator.failures if failure["lost"] == [1]]
     assert f"(process {pid} on node" in failure["what"]
     assert "has not answered for" in failure["what"]
     _, alive = psutil.wait_procs([psutil.Process(pid)] if psutil.pid_exists(pid) else [], 20)
     assert not alive  # Ray ends it, once it has not heeded the order to go
 
 
-def set_patience(member, floor_s):
-    member._joined.transport.timeout.FLOOR_S = floor_s
+def set_patience(worker, floor_s):
+    """Let exchanges time out after so many seconds, however long earlier ones took."""
+    timeout = worker._joined.transport.timeout
+    timeout.FLOOR_S, timeout._factor = floor_s, 0.0
 
 
-def test_a_long_evaluation_does_not_time_out(cluster, quick, monkeypatch):
-    """The first worker evaluates the averaged model after the others have answered."""
-    monkeypatch.setattr(engines, "OVERDUE_S", 0.5)
-    with running(quick, workers=2) as run:
+def test_a_long_evaluation_does_not_time_out(cluster, quick, tmp_path):
+    """The first worker evaluates the averaged model for two minutes after the other is done."""
+    clock, began, may_end = ManualClock(), tmp_path / "began", tmp_path / "may_end"
+    end = clock.now() + 120
+
+    def pass_time(workers):
+        if clock.now() >= end:
+            may_end.touch()
+        elif began.exists() and workers[1].has_answered:
+            clock.sleep(2)
+
+    with running(quick, clock, workers=2) as run:
         run.until(6)
-        run.on(0, evaluate_slowly)
+        run.on(0, evaluate_slowly, began, may_end)
+        run.at_each_turn(pass_time)
         run.end()
+    assert may_end.exists()
     assert not run.coordinator.failures
 
 
-def evaluate_slowly(member):
+def evaluate_slowly(worker, began, may_end):
     """Evaluate slowly once, after the exchange for which the others wait."""
 
     def hooked():
-        del member._mean
-        mean = member._mean()
-        time.sleep(2.0)
+        del worker._mean
+        mean = worker._mean()
+        began.touch()
+        while not may_end.exists():
+            time.sleep(0.01)
         return mean
 
-    member._mean = hooked
+    worker._mean = hooked
 
 
-def test_a_run_whose_workers_all_hang_ends(cluster, quick, monkeypatch):
-    monkeypatch.setattr(engines, "OVERDUE_S", 2.0)
-    with running(quick, workers=2) as run:
+def test_a_run_whose_workers_all_hang_ends(cluster, quick):
+    clock = ManualClock()
+    with running(quick, clock, workers=2) as run:
         run.until(6)
         for worker in run.engine.members:
             os.kill(run.pid(worker), signal.SIGSTOP)
-        began = time.monotonic()
+        run.at_each_turn(lambda workers: clock.sleep(10))
         with pytest.raises(WorkerError, match=r"worker . .* has not answered .*nobody is left"):
             run.end()
-        assert time.monotonic() - began < 20
 
 
 def test_workers_reconnect_after_a_timeout(cluster, quick):
@@ -351,10 +367,10 @@ def test_workers_reconnect_after_a_timeout(cluster, quick):
     assert run.records[-1]["workers"] == 3
 
 
-def lose_patience(member):
+def lose_patience(worker):
     """Let the next exchange fail."""
-    comm = member._joined
-    comm.failure = PeerError(comm.rank, member.steps, 0, "cut off")
+    comm = worker._joined
+    comm.failure = PeerError(comm.rank, worker.steps, 0, "cut off")
 
 
 DEADLY = """

@@ -1,6 +1,5 @@
 """Scripted faults: their effect on W, on the clock and on the members."""
 
-import time
 from types import SimpleNamespace
 
 import harness
@@ -431,13 +430,11 @@ def test_churn_never_removes_the_last_worker():
 
 
 def test_the_search_for_the_next_change_is_bounded():
-    began = time.perf_counter()
     assert faults(churn(0.0, 0.5)).next_change(0, range(8)) is None
     assert faults(churn(0.5, 0.5, stop=10)).next_change(10, range(8)) is None
     far = faults(churn(1e-12, 0.0)).next_change(100, range(8))
     assert far is not None  # as far as it looked
-    assert far > 100_000
-    assert time.perf_counter() - began < 5
+    assert 100_000 < far < 10_000_000
 
 
 # The clock.

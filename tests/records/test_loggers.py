@@ -10,13 +10,16 @@ import sys
 import threading
 import time
 import urllib.request
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, ClassVar
+from unittest import mock
 
 import numpy as np
 import pytest
 import torch
 import yaml
+from manual_clock import ManualClock
 from processes import run_on_ranks
 from runs import Diary, crash, python, rows_of
 
@@ -24,10 +27,10 @@ import decentral
 from decentral import UserError, topology
 from decentral.config.reading import load
 from decentral.experiment import build as build_experiment
-from decentral.network import stopwatch
 from decentral.network.mixing import Mixing
 from decentral.network.peer import PeerComm
 from decentral.network.stopwatch import Stopwatch
+from decentral.network.transport import Exchange
 from decentral.records.loggers import (
     LOGGERS,
     Loggers,
@@ -388,40 +391,45 @@ def test_mlflow_of_a_resumed_run_is_the_same_run_and_says_what_changed(quick, tm
 # Where a worker's time goes.
 
 
-def test_a_stopwatch_adds_up_what_passes_inside(monkeypatch):
-    now = iter([1.0, 1.5, 10.0, 10.25, 20.0, 21.0])
-    monkeypatch.setattr(stopwatch.time, "perf_counter", lambda: next(now))
-    watch = Stopwatch()
-    for _ in range(2):
+def test_a_stopwatch_adds_up_what_passes_inside():
+    clock = ManualClock()
+    watch = Stopwatch(clock=clock)
+    for seconds in (0.5, 0.25):
         with watch:
-            pass
+            clock.sleep(seconds)
+        clock.sleep(10)
     assert watch.take() == 0.75
     assert watch.take() == 0.0
-    with pytest.raises(KeyError), watch:
+    with suppress(KeyError), watch:
+        clock.sleep(1)
         raise KeyError
     assert watch.take() == 1.0
 
 
 def _waits(rank):
-    comm = PeerComm(Mixing(topology.build(2, "complete")))
-    x = torch.ones(4)
-    comm.mean(x, 0)
-    comm.mix(x, 0)  # the first opens connections
-    comm.transport.stopwatch.take()
-    for _ in range(4):
+    """The stopwatch after each kind of exchange, if a wait for the other worker takes a second."""
+    clock, comm = ManualClock(), PeerComm(Mixing(topology.build(2, "complete")))
+    comm.transport.stopwatch = Stopwatch(clock=clock)
+    wait, waits, seen = Exchange.wait, [], []
+
+    def wait_a_second(*arguments):
+        clock.sleep(1)
+        waits.append(1)
+        return wait(*arguments)
+
+    with mock.patch.object(Exchange, "wait", wait_a_second):
         for exchange in (comm.mean, comm.mix):
-            if rank == 1:
-                time.sleep(0.05)
-            exchange(x, 0)
-    return comm.transport.stopwatch.take()
+            waits.clear()
+            clock.sleep(10)  # computing
+            exchange(torch.ones(4), 0)
+            seen.append((comm.transport.stopwatch.take(), len(waits)))
+    return seen
 
 
 @pytest.mark.slow
-def test_an_early_worker_waits_for_a_late_one():
-    """Worker 1 is 50 ms late in each of four all-reduces and four exchanges with neighbours."""
-    early, late = run_on_ranks(2, _waits)
-    assert early > 0.3  # of 0.4: either kind alone has 0.2
-    assert late < early / 2
+def test_every_wait_for_another_worker_counts_as_waiting():
+    for seen in run_on_ranks(2, _waits):
+        assert all(waited_s == waits > 0 for waited_s, waits in seen)
 
 
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="there is no CUDA device here")
@@ -430,19 +438,15 @@ def test_a_stopwatch_on_a_gpu_sees_what_is_queued_and_not_only_the_call():
     for _ in range(3):
         torch.mm(x, x)
     torch.cuda.synchronize()
-    started = time.perf_counter()
     watch = Stopwatch("cuda")
+    inside = [torch.cuda.Event(enable_timing=True) for _ in range(2)]
     with watch:
+        inside[0].record()
         for _ in range(50):
             torch.mm(x, x)
-    called_s = time.perf_counter() - started
-    torch.cuda.synchronize()
-    passed_s = time.perf_counter() - started
-    assert called_s < 0.5 * passed_s  # the calls return before the work is done
-    assert watch.take() == pytest.approx(passed_s, rel=0.2)
-    with watch:
         time.sleep(0.1)  # as an exchange through the host: the queue stands idle
-    assert watch.take() == pytest.approx(0.1, rel=0.2)
+        inside[1].record()
+    assert watch.take() >= inside[0].elapsed_time(inside[1]) * 1e-3
 
 
 # Ray's metrics.

@@ -1,12 +1,12 @@
 """Workers leave and join. The others are compared with hand-written loops."""
 
 import gc
-import time
 import weakref
 
 import numpy as np
 import pytest
 import torch
+import torch.distributed as dist
 from harness import N, Quadratic, replica_of, ring
 from processes import run_on_ranks
 from runs import Diary
@@ -20,7 +20,8 @@ from decentral.experiment import build
 from decentral.network.comm import Event
 from decentral.network.mixing import Mixing
 from decentral.network.peer import PeerComm
-from decentral.network.timeout import AdaptiveTimeout
+from decentral.network.timeout import FixedTimeout
+from decentral.network.transport import Transport
 from decentral.simulator.engine import Simulator
 from decentral.training.recovery import change_workers
 from decentral.training.replica import Replica
@@ -328,19 +329,19 @@ def test_the_clock_continues_for_the_remaining_workers():
 
 
 def _cut_off(rank):
-    """Three in a ring; 2 does not come to the second exchange."""
-    AdaptiveTimeout.FLOOR_S = 0.5
-    comm = PeerComm(Mixing(topologies.build(3, "ring")), carries_on=True)
+    """Three in a ring; 2 stays connected but misses the second exchange, so a timeout ends it."""
+    store, transport = dist.distributed_c10d._get_default_store(), Transport()
+    comm = PeerComm(Mixing(topologies.build(3, "ring")), transport, carries_on=True)
     x = torch.full((2,), float(rank), dtype=torch.float64)
     first = comm.mix(x, 0)
+    dist.barrier()
     if rank == 2:
-        time.sleep(5)
+        store.wait(["gave up 0", "gave up 1"])
         return first.tolist(), None, None, None
-    started = time.monotonic()
+    transport.timeout = FixedTimeout(0.5)
     second = comm.mix(x, 1)
-    waited_s = time.monotonic() - started
+    store.set(f"gave up {rank}", "")
     assert comm.failure is not None
-    assert 0.4 < waited_s < 4
     alone = comm.mean(x, 2), comm.mix(x, 2), comm.minimum(x, 2)
     peer = comm.failure.peer, comm.failure.step
     return first.tolist(), second.tolist(), peer, [value.tolist() for value in alone]

@@ -2,7 +2,6 @@
 
 import json
 import math
-import time
 
 import numpy as np
 import pytest
@@ -202,16 +201,22 @@ def test_the_smallest_eigenvalue_of_ten_thousand_is_the_closed_form(name, expect
     assert spectrum.smallest_eigenvalue(W) == pytest.approx(expected, abs=1e-9)
 
 
+@pytest.fixture
+def only_sparse(monkeypatch):
+    def dense(*_):
+        raise AssertionError("a dense matrix of ten thousand workers")
+
+    monkeypatch.setattr(csr_array, "toarray", dense)
+
+
 @pytest.mark.slow
-def test_a_method_may_require_eigenvalues_above_a_bound_at_ten_thousand():
+def test_a_method_may_require_eigenvalues_above_a_bound_at_ten_thousand(only_sparse):
     bound = "symmetric, eigenvalues above -1/3"
-    start = time.process_time()
     require(build(LARGE, "ring", weights="lazy"), bound, "d2")
     with pytest.raises(UserError, match=r"smallest of topology torus is -0\.6; use weights: lazy"):
         require(build(LARGE, "torus"), bound, "d2")
     with pytest.raises(UserError, match="needs a symmetric W"):
         require(build(LARGE, "exponential"), bound, "d2")
-    assert time.process_time() - start < 20
 
 
 @pytest.mark.slow
@@ -225,15 +230,9 @@ def test_a_method_may_require_eigenvalues_above_a_bound_at_ten_thousand():
         pytest.param("base", marks=pytest.mark.system),
     ],
 )
-def test_all_figures_of_ten_thousand_take_seconds(name, monkeypatch):
-    def dense(*_):
-        raise AssertionError("a dense matrix of ten thousand workers")
-
-    monkeypatch.setattr(csr_array, "toarray", dense)
+def test_all_figures_of_ten_thousand_need_no_dense_matrix(name, only_sparse):
     topology = build(LARGE, name)
-    start = time.process_time()
     figures = describe(topology, period=8)
-    assert time.process_time() - start < 30
     assert figures["beta"] < 1
     if name == "random_regular":
         # Friedman 2008: adjacency eigenvalues near 2 sqrt(d - 1) at most, d = 4

@@ -1,11 +1,10 @@
 """Slow workers take fewer steps between two exchanges."""
 
-import time
-
 import numpy as np
 import pytest
 import torch
 from harness import N, Quadratic, replica_of
+from manual_clock import ManualClock
 from processes import run_on_ranks
 
 import decentral
@@ -13,6 +12,7 @@ from decentral import PeerError, UserError
 from decentral.algorithms import PRESETS
 from decentral.training.pace import pace_of, trains
 from decentral.training.segment import Averaging, Segment
+from decentral.wrapper.pace import StepTimer
 
 PACE = 1.0, 0.5, 0.3, 1.0, 0.75
 
@@ -70,28 +70,47 @@ def test_nobody_waits_for_a_slow_worker(quick):
     assert seconds["by_speed"] == pytest.approx(24 * 2e-3, rel=0.05)
 
 
+HOUR = 3600.0
+
+
+def timed_by_hand(optimizer):
+    """The clock of the worker's steps. If they take hours by it, real waits hardly count."""
+    clock = ManualClock()
+    optimizer.strategy._timer = StepTimer(0, clock)
+    return clock
+
+
+def test_a_step_is_timed_without_its_wait_and_a_long_wait_is_reported_once(caplog):
+    clock = ManualClock()
+    timer = StepTimer(delay=1, clock=clock)
+    for waited_s, warnings in ((0.25, 0), (5.0, 1), (5.0, 1)):
+        clock.sleep(2 + waited_s)
+        assert timer.end_step(waited_s) == 2
+        assert len(caplog.messages) == warnings
+    assert "With delay=4 it would train on" in caplog.text
+
+
 def train(rank, method, options):
-    """Rank 1 needs 60 ms for a step and the others 20 ms. Returns how many steps each trained in
-    the last 60 of 120, their seconds, and the model."""
+    """Rank 1 needs four times as long for a step as the others. Returns how many steps each trained
+    in the last 60 of 120, and the model."""
     torch.manual_seed(rank)
     model = torch.nn.Linear(4, 1)
     bare = torch.optim.AdamW(model.parameters(), lr=0.01)
     optimizer = decentral.wrap(model, bare, method, pace="by_speed", **options)
-    trained, began = 0, 0.0
+    trained, clock = 0, timed_by_hand(optimizer)
     for step in range(120):
         if step == 60:
-            trained, began = 0, time.perf_counter()
+            trained = 0
         if not optimizer.rests():
-            time.sleep(0.06 if rank == 1 else 0.02)
+            clock.sleep(4 * HOUR if rank == 1 else HOUR)
             optimizer.zero_grad()
             x = torch.randn(8, 4)
             (model(x) - x.sum(1, keepdim=True)).square().mean().backward()
             optimizer.step()
             trained += 1
     assert optimizer.steps == 120
-    seconds = time.perf_counter() - began
     optimizer.average()
-    return trained, seconds, model.weight.detach()
+    return trained, model.weight.detach()
 
 
 @pytest.mark.slow
@@ -104,10 +123,8 @@ def train(rank, method, options):
 )
 def test_in_ones_own_loop_a_slow_worker_rests(method, options):
     ends = run_on_ranks(3, train, method, options)
-    trained, seconds, models = zip(*ends, strict=True)
-    assert trained[0] > 50
-    assert 15 <= trained[1] <= 45  # a third of 60, and more where the machine is busy
-    assert max(seconds) < 60 * 0.06 * 0.8  # without rests, all would need 60 ms for a step
+    trained, models = zip(*ends, strict=True)
+    assert trained == (60, 15, 60)
     assert torch.equal(models[0], models[1])
 
 
@@ -116,9 +133,10 @@ def forget_to_rest(rank):
     model = torch.nn.Linear(4, 1)
     bare = torch.optim.SGD(model.parameters(), lr=0.01)
     optimizer = decentral.wrap(model, bare, "local_sgd", period=4, pace="by_speed", timeout_s=5)
+    clock = timed_by_hand(optimizer)
     try:
         for _ in range(16):
-            time.sleep(0.03 * rank)
+            clock.sleep((3 * rank + 1) * HOUR)
             optimizer.zero_grad()
             model(torch.randn(8, 4)).square().mean().backward()
             optimizer.step()
@@ -140,6 +158,7 @@ def change_weights(rank):
     model = torch.nn.Linear(4, 1)
     bare = torch.optim.SGD(model.parameters(), lr=0.0)
     optimizer = decentral.wrap(model, bare, "local_sgd", period=4, pace="by_speed")
+    clock = timed_by_hand(optimizer)
     start, seen = model.weight.detach().clone(), []
     for step in range(48):
         averages = step % 4 == 3
@@ -147,7 +166,7 @@ def change_weights(rank):
             model.weight.data += rank
         rested = optimizer.rests()
         if not rested:
-            time.sleep(0.03 * rank + 0.01)
+            clock.sleep((3 * rank + 1) * HOUR)
             optimizer.zero_grad()
             model(torch.randn(8, 4)).square().mean().backward()
             optimizer.step()

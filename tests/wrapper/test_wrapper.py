@@ -7,7 +7,6 @@ import os
 import re
 import shutil
 import tempfile
-import time
 from pathlib import Path
 from typing import Any, cast
 
@@ -731,10 +730,8 @@ def differing(rank):
         model = nn.Linear(options.pop("inputs", 2), 1, dtype=options.pop("dtype", None))
         parameters = [*model.parameters()][:: options.pop("order", 1)]
         optimizer = torch.optim.SGD(parameters, lr=options.pop("lr", 0.1))
-        start = time.monotonic()
         with pytest.raises(decentral.UserError) as refused:
-            decentral.wrap(model, optimizer, **options)
-        assert time.monotonic() - start < 10
+            decentral.wrap(model, optimizer, timeout_s=3600, **options)  # nobody waits for it
         told[case] = str(refused.value)
     return told
 

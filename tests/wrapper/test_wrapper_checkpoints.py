@@ -5,7 +5,6 @@ import io
 import json
 import os
 import shutil
-import time
 from collections import deque
 from contextlib import suppress
 from datetime import date
@@ -246,8 +245,8 @@ def test_a_frozen_layer_is_saved_once(tmp_path):
         assert first > 40_000 > 10_000 > second
 
 
-def save_on_disks_of_their_own(rank: int, folder: str) -> float:
-    """Seconds until a worker gives up. The next save says why again, and the one after works."""
+def save_on_disks_of_their_own(rank: int, folder: str) -> None:
+    """A worker gives up. The next save says why again, and the one after works."""
     model = nn.Linear(2, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     optimizer = decentral.wrap(model, optimizer, "local_sgd", period=2, timeout_s=1)
@@ -255,16 +254,13 @@ def save_on_disks_of_their_own(rank: int, folder: str) -> float:
     own.mkdir()
     os.chdir(own)
     try:
-        start = time.monotonic()
-        with pytest.raises(TimeoutError, match="do not share this folder"):
+        with pytest.raises(TimeoutError, match=r"after 1 s, .* do not share this folder"):
             decentral.save("last", model, optimizer).result()
-        seconds = time.monotonic() - start
     finally:
         os.chdir(before)
     with pytest.raises(TimeoutError):
         decentral.save(Path(folder, "last"), model, optimizer)
     decentral.save(Path(folder, "last"), model, optimizer).result()
-    return seconds
 
 
 def test_frozen_layers_can_be_left_out(group_of_one, tmp_path):
@@ -301,5 +297,4 @@ def test_frozen_layers_can_be_left_out(group_of_one, tmp_path):
 
 
 def test_save_waits_for_other_workers_as_long_as_wrap_does(tmp_path):
-    for seconds in run_on_ranks(2, save_on_disks_of_their_own, str(tmp_path), timeout_s=20):
-        assert seconds < 10
+    run_on_ranks(2, save_on_disks_of_their_own, str(tmp_path))

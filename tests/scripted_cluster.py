@@ -1,0 +1,266 @@
+"""A worker group in one process, whose workers fail at chosen steps and whose clock is manual.
+
+The worker group, the rendezvous, the elastic group and the timeouts are the real ones. Threads
+stand for Ray's actors, a dict for the network, and one number for the model.
+"""
+
+import threading
+from bisect import insort
+from collections import defaultdict
+from concurrent.futures import Future
+from contextlib import contextmanager, nullcontext
+from itertools import count
+from types import SimpleNamespace
+
+import torch.distributed as dist
+from manual_clock import LockstepClock
+
+from decentral.cluster.ray_processes import Needs, ProcessDied
+from decentral.cluster.worker_group import WorkerGroup
+from decentral.elastic.control_channel import ControlChannel
+from decentral.elastic.group import ElasticGroup
+from decentral.elastic.rendezvous import RendezvousClient
+from decentral.errors import PeerError
+from decentral.network.peer import Left
+from decentral.network.timeout import FixedTimeout
+
+PERIOD = 4
+STEP_S = 1.0
+NEVER_S = 3600.0  # a timeout that no test reaches
+
+
+class Killed(RuntimeError):
+    """Ends the threads of a process."""
+
+
+class Cluster:
+    """Workers that run local SGD, and the threads that stand for `RayProcesses`.
+
+    faults: (action, worker, moment, step), each of which happens once. The action is "die" or
+        "hang". The moment is "start", "step", "average" (when only worker 0 has the message) or
+        "state" (its transfer after a rendezvous).
+    room: for so many workers.
+    said: what the worker group tells the user.
+    broken: the failed exchanges, sorted, as (worker, step, the event that ended the wait).
+    """
+
+    def __init__(self, workers, faults, timeout_s, room, **needs):
+        self.clock = LockstepClock(lambda thread: thread.name in ("worker", "decentral-alerts"))
+        self.store = dist.HashStore()
+        self.faults, self.timeout_s, self._room = [*faults], timeout_s, room
+        self.said, self.broken, self.mail = [], [], defaultdict(dict)
+        self._has_begun = False
+        needs = Needs(workers, [1] * workers, cpus=4, gpus=0, **needs)
+        self.group = WorkerGroup(
+            needs, room, self._begin, self.said.append, clock=self.clock, processes=self
+        )
+        for worker in range(workers):
+            self.group.start(worker)
+
+    def _begin(self, handle):
+        handle.call(Worker.join)
+
+    def train(self, steps, limit_s=NEVER_S, overdue_s=NEVER_S):
+        """Let the present workers train up to a step. Returns the model of each that is left."""
+        handles = self.group.workers.values()
+        while not self._has_begun:
+            list(self.group.turn())
+            self._has_begun = sum(h.has_state and h.is_idle for h in handles) == self._room
+        present = [handle.worker for handle in handles if handle.has_state]
+        limits = {"limit_s": limit_s, "overdue_s": overdue_s, "patience": 2}
+        answers = self.group.ask(present, Worker.train, steps, **limits)
+        return {worker: model for worker, (model,) in answers.items()}
+
+    def admit(self):
+        """Hold a rendezvous between two calls, at which new workers join."""
+        handles = self.group.workers
+        while not all(handle.is_waiting or handle.has_state for handle in handles.values()):
+            list(self.group.turn())
+        present = [worker for worker, handle in handles.items() if handle.has_state]
+        self.group.ask(present, Worker.join, limit_s=NEVER_S, overdue_s=NEVER_S, patience=2)
+
+    # What `RayProcesses` does.
+
+    def open_store(self):
+        return self.store
+
+    def start(self, worker, incarnation):
+        return [Worker(self, worker, incarnation)]
+
+    def wait(self, calls, timeout_s):
+        self.clock.sleep(timeout_s)
+        assert self.clock.now() < NEVER_S / 4, "nothing has ended a wait"
+        return [call for call in calls if call.done()]
+
+    def answer(self, call):
+        return call.result()
+
+    def has_room(self, worker):
+        return worker < self._room
+
+    def free_resources(self):
+        return {"CPU": 2}
+
+    def end(self, actors):
+        for actor in actors:
+            actor.is_alive = False
+
+    def close(self):
+        while self.clock.threads:
+            self.clock.sleep(0)
+
+
+class Worker:
+    """An actor, and the trainee of an elastic group. A step adds its number to its model."""
+
+    def __init__(self, cluster, number, incarnation):
+        self.cluster, self.number = cluster, number
+        self.is_alive, self.steps, self.x = True, 0, 0.0
+        self.call = SimpleNamespace(remote=self._call_in_thread)
+        store = Store(self)
+        channel = ControlChannel(store, f"{incarnation}/0")
+        self.client = RendezvousClient(0, channel, store, store, clock=cluster.clock)
+        self._elastic = ElasticGroup(self.client, self)
+
+    def _call_in_thread(self, function, *arguments):
+        answer = Future()
+
+        def run():
+            try:
+                self.sleep(0)
+                answer.set_result(function(self, *arguments))
+            except Killed:
+                answer.set_exception(ProcessDied())
+            except Exception as error:
+                answer.set_exception(error)
+
+        threading.Thread(target=run, name="worker", daemon=True).start()
+        self.cluster.clock.settle()
+        return answer
+
+    def sleep(self, seconds):
+        self.cluster.clock.sleep(seconds)
+        self.require_alive()
+
+    def require_alive(self):
+        if not self.is_alive:
+            raise Killed
+
+    def reach(self, moment):
+        """Die or hang, if the script says so."""
+        for action in ("die", "hang"):
+            if (fault := (action, self.number, moment, self.steps)) in self.cluster.faults:
+                self.cluster.faults.remove(fault)
+                self.is_alive = action == "hang"
+                while True:
+                    self.sleep(0)
+
+    def join(self):
+        while not self.cluster.has_room(self.number):
+            self.sleep(0)
+        self.reach("start")
+        self._elastic.rendezvous(may_join=True)
+
+    def train(self, steps):
+        elastic = self._elastic
+        while self.steps < steps:
+            self.reach("step")
+            self.sleep(STEP_S)
+            self.x += self.number
+            self.steps += 1
+            if self.steps % PERIOD == 0:
+                self._average("average")
+                if self.has_failed():
+                    elastic.owes_average = True
+                    elastic.alone_until = elastic.alone_until or self.steps
+            if elastic.alone_until == self.steps:
+                elastic.rendezvous(may_join=False)
+        return self.x
+
+    def _average(self, moment, without=()):
+        models = self._elastic.comm.gather(self.x, moment)
+        counted = [x for worker, x in models.items() if worker not in without]
+        if counted:
+            self.x = sum(counted) / len(counted)
+
+    def connect(self, assignment):
+        return Comm(self, assignment)
+
+    def transfer_state(self, assignment, comm):
+        self.steps = assignment.step
+        if assignment.averages or assignment.new:
+            self._average("state", without=assignment.new)
+
+    def has_failed(self):
+        return self._elastic.comm.failure is not None
+
+    def on_any_process(self, value):
+        return value
+
+
+class Store:
+    """A worker's connection to the store. It waits by the manual clock."""
+
+    def __init__(self, worker):
+        self._worker = worker
+
+    def __getattr__(self, name):
+        self._worker.require_alive()
+        return getattr(self._worker.cluster.store, name)
+
+    def wait(self, keys, timeout):
+        while not self.check(keys):
+            self._worker.sleep(0)
+
+
+class Comm:
+    """Stands for the `PeerComm` of one rendezvous.
+
+    A failed worker closes no connection, as if its machine had vanished. So only the driver or the
+    timeout can end a wait for it.
+    """
+
+    def __init__(self, worker, assignment):
+        self._worker, self._assignment, self._exchanges = worker, assignment, count()
+        timeout = FixedTimeout(worker.cluster.timeout_s, worker.cluster.clock)
+        self.transport, self.failure = SimpleNamespace(timeout=timeout), None
+
+    def gather(self, value, moment):
+        """The value of each member, or nothing if the exchange fails."""
+        worker, members, timeout = self._worker, self._assignment.members, self.transport.timeout
+        if self.failure is not None:
+            return {}
+        mail, exchange = worker.cluster.mail, (self._assignment.number, next(self._exchanges))
+        for member in members:
+            mail[exchange, member][worker.number] = value
+            worker.reach(moment)
+        timeout.start_waiting()
+        while len(received := mail[exchange, worker.number]) < len(members):
+            if worker.client.has_failure or not timeout.remaining_s:
+                event = "closed" if timeout.remaining_s else "timeout"
+                insort(worker.cluster.broken, (worker.number, worker.steps, event))
+                self.failure = PeerError(0, worker.steps, None, event, timeout.remaining_s)
+                return {}
+            worker.sleep(0)
+        return received
+
+    def doing(self, purpose):
+        return nullcontext()
+
+    def leave(self, step):
+        would_wait_s = self.transport.timeout.next().total_seconds()
+        self.failure = self.failure or Left(0, step, None, "left", would_wait_s)
+
+    def close(self):
+        pass
+
+
+@contextmanager
+def scripted(*faults, workers=3, timeout_s=NEVER_S, room=None, **needs):
+    """A `Cluster`. At the end, all its faults must have happened."""
+    cluster = Cluster(workers, faults, timeout_s, room or workers, **needs)
+    try:
+        yield cluster
+    finally:
+        cluster.group.close()
+    assert not cluster.faults
