@@ -77,7 +77,11 @@ def pytest_collection_modifyitems(items):
 
 def pytest_ignore_collect(collection_path, config):
     """Do not import a module whose tests are all left out. Imports take seconds."""
-    marks = {"not slow": "slow|system|nightly", "not system and not nightly": "system|nightly"}
+    marks = {
+        "not slow": "slow|system|nightly",
+        "not system and not nightly": "system|nightly",
+        "system and not nightly": "nightly",
+    }
     left_out = marks.get(config.option.markexpr)
     if left_out is None or collection_path.suffix != ".py":
         return None

@@ -6,27 +6,25 @@ forked from one that has imported it. CUDA does not survive a fork, so with CUDA
 
 import gc
 import multiprocessing
-import socket
 import sys
 import time
 import traceback
 from collections.abc import Callable
+from datetime import timedelta
 from multiprocessing.connection import Connection, wait
 from multiprocessing.context import ForkServerContext, SpawnContext
 from typing import Any
 
+import psutil
 import torch
 import torch.distributed as dist
 
+from decentral.network.sockets import LOCAL, open_store
+
 PATIENCE_S = 120.0
 CLEAN_S = 3.0  # for a process to collect the garbage of a call
+MOST_THREADS = 12  # of a process that stays: a group that is left over has three
 IMPORTED = ["pytest", "pandas", "torch._dynamo", "decentral.cluster.worker", "decentral.wrapper"]
-
-
-def free_port() -> int:
-    with socket.socket() as s:
-        s.bind(("127.0.0.1", 0))
-        return s.getsockname()[1]
 
 
 class _Process:
@@ -36,6 +34,7 @@ class _Process:
         context = new_context()
         self.connection, theirs = context.Pipe()
         self._process = context.Process(target=_serve, args=(theirs,), daemon=True)
+        self._is_forked = isinstance(context, ForkServerContext)
         self._process.start()
         theirs.close()
 
@@ -45,6 +44,10 @@ class _Process:
             return self.connection.poll(CLEAN_S) and self.connection.recv()
         except (EOFError, OSError):
             return False
+
+    def is_worn(self) -> bool:
+        """Whether a new fork costs less than the threads of the groups that torch keeps alive."""
+        return self._is_forked and psutil.Process(self._process.pid).num_threads() > MOST_THREADS
 
     def end(self) -> None:
         self._process.kill()
@@ -73,7 +76,9 @@ def run_on_ranks(
     """
     while len(_PROCESSES) < n:
         _PROCESSES.append(_Process())
-    port, deadline = free_port(), time.monotonic() + timeout_s
+    # The store listens before any rank connects. Else torch sleeps, and tries again.
+    _store, port = open_store(LOCAL, timedelta(seconds=timeout_s))
+    deadline = time.monotonic() + timeout_s
     ranks = {process.connection: rank for rank, process in enumerate(_PROCESSES[:n])}
     results: dict[int, Any] = {}
     try:
@@ -97,6 +102,10 @@ def run_on_ranks(
         raise
     if not all(process.is_clean() for process in _PROCESSES[:n]):
         _end_all()
+    for rank, process in enumerate(_PROCESSES):
+        if process.is_worn():  # the others keep their ranks, which are in the caches of DTensor
+            process.end()
+            _PROCESSES[rank] = _Process()
     return [results[rank] for rank in range(n)]
 
 
@@ -128,20 +137,16 @@ def _answer(rank, n, port, function, arguments):
     try:
         # Groups meet under a number that each process counts up by itself, in other groups too.
         dist.distributed_c10d._world.group_count = 0
-        store = dist.TCPStore("127.0.0.1", port, n, is_master=rank == 0)
+        store = dist.TCPStore(LOCAL, port, is_master=False)
         dist.init_process_group("gloo", store=store, rank=rank, world_size=n)
         result = function(rank, *arguments)
-        meet(store, rank, n)  # without the group, which the function may have broken
+        wait_for_all(store, rank, n)  # without the group, which the function may have broken
         dist.destroy_process_group()
         return result, None
     except BaseException:
         return None, traceback.format_exc()
 
 
-def meet(store, rank, n):
-    """Wait for all ranks. Rank 0 owns the store, so it returns last."""
+def wait_for_all(store, rank, n):
     store.set(f"here {rank}", "")
     store.wait([f"here {other}" for other in range(n)])
-    store.set(f"left {rank}", "")
-    if rank == 0 and n > 1:
-        store.wait([f"left {other}" for other in range(1, n)])

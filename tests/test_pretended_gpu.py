@@ -31,7 +31,7 @@ from decentral.tools.plan.candidates import Candidate
 from decentral.tools.plan.language_models import model_copies
 from decentral.training.segment import Averaging, Segment
 
-pytestmark = [pytest.mark.slow, needs_compiler]
+pytestmark = [pytest.mark.system, needs_compiler]
 
 SIZE = 2**20  # numbers
 METHODS = {

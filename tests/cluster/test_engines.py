@@ -360,7 +360,7 @@ def test_the_simulator_takes_only_threads_that_the_work_is_worth(quick, monkeypa
         ({"name": "mlp", "hidden": [256]}, 8, 130, CALLS_BEFORE),  # most passes are replayed
         # The first passes run in turn, and then side by side.
         ({"name": "cnn"}, 8, 16, 2),  # in one pass
-        pytest.param({"name": "resnet", "depth": 8}, 32, 5, 2, marks=pytest.mark.system),
+        pytest.param({"name": "resnet", "depth": 8}, 32, 5, 2, marks=pytest.mark.nightly),
     ],
 )
 def test_the_simulator_computes_the_same_with_any_number_of_cores(model, side, workers, steps):

@@ -162,9 +162,9 @@ def test_a_launched_run_equals_one_by_hand(launch, tmp_path):
         ((1, 1, 1), "replace"),
         ((1, 2, 3), "replace"),
         pytest.param((2, 2, 2), "replace", marks=pytest.mark.system),
-        pytest.param((3, 3, 2), "replace", marks=pytest.mark.system),
-        pytest.param((1, 1, 1), "shrink", marks=pytest.mark.system),
-        pytest.param((2, 2, 2), "shrink", marks=pytest.mark.system),
+        pytest.param((3, 3, 2), "replace", marks=pytest.mark.nightly),
+        pytest.param((1, 1, 1), "shrink", marks=pytest.mark.nightly),
+        pytest.param((2, 2, 2), "shrink", marks=pytest.mark.nightly),
         pytest.param((2, 1, 2), "shrink", marks=pytest.mark.system),
     ],
 )
@@ -190,6 +190,7 @@ def test_the_others_go_on_after_a_loss(sizes, policy, launch, tmp_path, capfd):
     assert ("worker 1 joined at step" in said) == replaces
 
 
+@pytest.mark.system
 def test_a_run_says_what_it_lacks_for_another_worker(launch, tmp_path, capfd):
     """Of 10 CPUs two workers take 8, and train until the user is told about the third."""
     told, printed = tmp_path / "told", []
@@ -270,12 +271,14 @@ def test_a_run_goes_on_from_checkpoints_without_frozen_layers(launch, tmp_path):
         ("parallel_sgd", {"period": None}),
         ("diloco", {"pace": "by_speed"}),
         ("streaming_diloco", {"fragments": 2, "delay": 1, "wire": {"name": "int4"}}),
-        ("sparseloco", {}),
-        ("hierarchical_sgd", {"groups": 2, "group_period": 2}),
+        pytest.param("sparseloco", {}, marks=pytest.mark.nightly),
+        pytest.param(
+            "hierarchical_sgd", {"groups": 2, "group_period": 2}, marks=pytest.mark.nightly
+        ),
         ("gossip_pga", {"topology": {"name": "one_peer_exponential"}}),
-        ("gossip_cta", {"period": None, "topology": "ring"}),
+        pytest.param("gossip_cta", {"period": None, "topology": "ring"}, marks=pytest.mark.nightly),
         ("gt_pga", {"topology": "ring"}),
-        ("noloco", {"topology": "random_matchings"}),
+        pytest.param("noloco", {"topology": "random_matchings"}, marks=pytest.mark.nightly),
     ],
 )
 def test_every_kind_of_method_survives(method, options, launch, tmp_path, capfd):

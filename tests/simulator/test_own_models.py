@@ -150,7 +150,9 @@ def test_a_layer_trains_as_in_a_plain_loop_and_a_warning_says_if_it_is_not_stack
     assert len(told) == (not LAYERS[name][1])
 
 
-@pytest.mark.parametrize("seed", range(24))
+@pytest.mark.parametrize(
+    "seed", [*range(6), *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(6, 24))]
+)
 def test_random_models_losses_and_optimizers_train_as_in_a_plain_loop(seed):
     """For more than 50 steps, after which passes may be replayed.
 

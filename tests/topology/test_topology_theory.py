@@ -225,9 +225,9 @@ def test_a_method_may_require_eigenvalues_above_a_bound_at_ten_thousand(only_spa
     [
         "ring",
         "torus",
-        pytest.param("exponential", marks=pytest.mark.system),
+        pytest.param("exponential", marks=pytest.mark.nightly),
         pytest.param("random_regular", marks=pytest.mark.system),
-        pytest.param("base", marks=pytest.mark.system),
+        pytest.param("base", marks=pytest.mark.nightly),
     ],
 )
 def test_all_figures_of_ten_thousand_need_no_dense_matrix(name, only_sparse):

@@ -179,7 +179,7 @@ def train(rank, method, options, fault=None, folder=None):
     ("method", "options"),
     [
         ("local_sgd", {"period": 8}),
-        ("diloco", {"period": 10}),
+        pytest.param("diloco", {"period": 10}, marks=pytest.mark.nightly),
         ("streaming_diloco", {"period": 12, "fragments": 2, "delay": 2}),
         ("gossip_pga", {"period": 8}),
     ],

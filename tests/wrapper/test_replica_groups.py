@@ -165,7 +165,7 @@ def test_a_replica_group_trains_like_one_process(one_process, how):
                 torch.testing.assert_close(seen, expected, rtol=1e-9, atol=1e-11, msg=method)
 
 
-@pytest.mark.parametrize("processes", [3, 5])
+@pytest.mark.parametrize("processes", [3, pytest.param(5, marks=pytest.mark.system)])
 def test_workers_with_different_numbers_of_processes_train_like_one_process(one_process, processes):
     ends = run_on_ranks(processes, train, "unequal", METHODS)
     for method in METHODS:
@@ -308,11 +308,11 @@ def load(rank, how, folder):
     ("saved", "loaded"),
     [
         ("fsdp", "alone"),
-        ("fsdp", "fsdp"),
+        pytest.param("fsdp", "fsdp", marks=pytest.mark.nightly),
         pytest.param("fsdp", "tp", marks=pytest.mark.system),
-        ("unequal", "unequal"),
+        pytest.param("unequal", "unequal", marks=pytest.mark.nightly),
         ("unequal", "fsdp"),
-        ("fsdp", "unequal"),
+        pytest.param("fsdp", "unequal", marks=pytest.mark.system),
     ],
 )
 def test_a_run_goes_on_from_a_checkpoint_with_another_sharding(tmp_path, saved, loaded):

@@ -149,6 +149,7 @@ def in_lightning(rank):
     return train([rank], model, wrapped(model)), [*ddp.state_dict().values()]
 
 
+@pytest.mark.system
 def test_ddp_stays_off_when_lightning_optimises_manually():
     pytest.importorskip("lightning")
     for plain, in_ddp in run_on_ranks(2, in_lightning):
