@@ -102,7 +102,7 @@ def _run(rank: int, backend: str, function: Callable[..., Any], arguments: Any) 
     pretend()
     if backend == "nccl":
         store, n = distributed_c10d._get_default_store(), dist.get_world_size()
-        processes.meet(dist.PrefixStore("gloo", store), rank, n)  # some may still connect
+        processes.wait_for_all(dist.PrefixStore("gloo", store), rank, n)  # some may still connect
         dist.destroy_process_group()
         place = dist.PrefixStore("nccl", store)
         dist.init_process_group("nccl", store=place, rank=rank, world_size=n)
