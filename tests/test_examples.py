@@ -149,6 +149,7 @@ assert losses[-1] > 1.1 * losses[0], losses
 torch.testing.assert_close(trainer.evaluate()["eval_loss"], losses[0])
 saved = load_file("out/checkpoint-7/model.safetensors")["layer.weight"]
 torch.testing.assert_close(saved, asks.mean)
+dist.destroy_process_group()  # else a thread of gloo may abort the process at its exit
 """
 
 
