@@ -93,6 +93,8 @@ class Average(TrainerCallback):
             # It has taken note of the step function of its optimizer, so it must be made again.
             optimizer.__init__(self._optimizer, device_placement=False, scaler=optimizer.scaler)
         if isinstance(site := self._optimizer.strategy, SiteStrategy):
+            if self._job is not None:  # of a training that has ended with an error
+                self._job.release()
             self._job = TrainerAtSite(trainer, site, others["train_dataloader"], control)
         if len(self._optimizer.strategy.replica_groups.workers) > 1:
             args.average_tokens_across_devices = False  # which needs a message in every step

@@ -9,7 +9,7 @@ from decentral.sites import SITE
 
 FORMAT = 2
 NOBODY = "0" * 12
-PIECE = 2**21  # numbers of the model in one file
+PIECE = 2**20  # numbers of the model in one file
 Id = Annotated[str, Field(pattern=r"^[0-9a-f]{12}$")]  # random: of a run, or a process of a site
 Label = Annotated[str, Field(pattern=f"^{SITE.pattern}$")]
 Total = Annotated[int, Field(ge=0, lt=10**20)]

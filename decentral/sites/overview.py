@@ -16,6 +16,8 @@ from decentral.sites.joining import open_run
 from decentral.sites.manifests import FORMAT, NOBODY, Closed, Contribution, Head, Heartbeat
 from decentral.sites.store import BucketStore, Patient
 
+MOST_ROUNDS = 10**6
+
 
 class Overview:
     """Reads the run at a URL, and never writes. Raises UserError, with `key`, if there is none.
@@ -55,6 +57,8 @@ class Overview:
 
         if fragment not in self._is_listed:
             numbers = range(len(rounds), files.open_round() or 0)
+            if len(numbers) > MOST_ROUNDS:
+                raise Damaged(f"{files.folder} names more than {MOST_ROUNDS:,} rounds")
             rounds += self.store.each([partial(closed, number) for number in numbers])
             self._is_listed.add(fragment)
         while (found := closed(len(rounds))) is not None:

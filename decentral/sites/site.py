@@ -100,7 +100,7 @@ class Site:
         self._carried = [Work() for _ in heads]  # of `unsent`, what earlier rounds should have had
         self._counted_lr: list[float | None] = [None for _ in heads]
         self._stepped_s, self._step_s = clock.now(), 0.0
-        self._again_s = -math.inf
+        self._again_s, self._has_claimed = -math.inf, False
 
     # For the training loop.
 
@@ -284,6 +284,7 @@ class Site:
         """Make the requests that are most urgent. Returns the seconds until more are due."""
         due_s, job = self._next_job()
         if due_s <= self.clock.now():
+            self._has_claimed = job is self.claims
             try:
                 job.advance()
                 self.standing.reached(self._name_of(job))
@@ -295,8 +296,6 @@ class Site:
         return max(0.0, due_s - self.clock.now())
 
     def _next_job(self) -> tuple[float, Rounds | Claims]:
-        if self.claims is not None and self.claims.wants_more:
-            return self._again_s, self.claims
         # Fragments take turns, so of all others than the next there is seldom news.
         following = max(range(len(self.turns)), key=lambda number: self.turns[number].steps)
         jobs = [
@@ -304,6 +303,10 @@ class Site:
             for number, rounds in enumerate(self.rounds)
         ]
         due_s, number = min(jobs)
+        # Claims take turns with rounds, or a loop that is faster than them would stop all rounds.
+        has_turn = not self._has_claimed or due_s > self.clock.now()
+        if self.claims is not None and self.claims.wants_more and has_turn:
+            return self._again_s, self.claims
         return max(due_s, self._again_s), self.rounds[number]
 
     def _name_of(self, job: Rounds | Claims) -> str:

@@ -1,9 +1,11 @@
 """`decentral export` and `decentral rollback`: the common model of sites, without their script."""
 
+import math
 import secrets
 from collections.abc import Callable
 from pathlib import Path
 
+import psutil
 import torch
 
 from decentral.algorithms import PRESETS, Algorithm
@@ -19,9 +21,11 @@ from decentral.sites.fragment import Fragment
 from decentral.sites.manifests import FORMAT, Head
 from decentral.sites.model_file import write_model
 from decentral.sites.store import BucketStore, Patient
+from decentral.tools.units import written
 from decentral.validation import refuse, site_errors
 
 Say = Callable[[str], None]
+MODELS = 4  # in memory: the outer one, its momentum, the mean of a round, and the result
 
 
 def export(url: str, out: Path, number: int | None = None, say: Say = print) -> None:
@@ -82,6 +86,14 @@ class _Models:
     def __init__(self, url: str):
         self._store = Patient(BucketStore(url, "URL"))
         self.run = joining.open_run(self._store, "URL")
+        sizes = {each.name: math.prod(each.shape) for each in self.run.parameters}
+        size = sum(t.itemsize * sizes[name] for name, t in joining.dtypes_of(self.run).items())
+        if not 0 < MODELS * size <= (memory := psutil.virtual_memory().total):
+            raise UserError(
+                f"this needs the memory of {MODELS} models of {written(size, 'bytes', 3)}, and this"
+                f" machine has {written(memory, 'bytes', 3)}; use a larger one",
+                "URL",
+            )
         plan = joining.plan_for(self.run, self._algorithm())
         self.fragments: list[Fragment] = joining.fragments_of(self.run, plan)
         self.has_guessed = self.run.format != FORMAT and plan.outer.needs_matrices

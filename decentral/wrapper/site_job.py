@@ -60,11 +60,13 @@ class Follower:
         self._rates = [float(group.setdefault("initial_lr", group["lr"])) for group in groups]
         if isinstance(scheduler, LRScheduler):
             self._first = copy.deepcopy(scheduler.state_dict()), [float(g["lr"]) for g in groups]
-        self._share, self._rollbacks, self._left_at = 0.0, 0, self._position
+        self._share, self._rollbacks, self._taken = 0.0, 0, 0
+        self._left_at = self._position
 
     @property
     def _position(self) -> int:
-        return self._scheduler.last_epoch if isinstance(self._scheduler, LRScheduler) else 0
+        """The steps that the scheduler has taken. A ChainedScheduler does not count them."""
+        return getattr(self._scheduler, "last_epoch", self._taken)
 
     def check_untouched(self) -> None:
         if self._position != self._left_at:
@@ -86,10 +88,12 @@ class Follower:
         elif goes_back:
             scheduler.load_state_dict(copy.deepcopy(self._first[0]))
             self._set_rates(self._first[1])
+            self._taken = 0
         with warnings.catch_warnings():  # a site that joins has taken no step yet
             warnings.filterwarnings("ignore", r".*`(lr_scheduler|optimizer)\.step\(\)`")
-            for _ in range(scheduler.last_epoch, step):
+            for _ in range(self._position, step):
                 scheduler.step()
+                self._taken += 1
         self._left_at = self._position
 
     def _set_rates(self, rates: list[float]) -> None:

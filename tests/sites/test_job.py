@@ -115,6 +115,7 @@ SCHEDULERS = {
     "cosine": lambda o: torch.optim.lr_scheduler.CosineAnnealingLR(o, 30),
     "one cycle": lambda o: torch.optim.lr_scheduler.OneCycleLR(o, 0.1, 30, cycle_momentum=False),
     "lambda": lambda o: torch.optim.lr_scheduler.LambdaLR(o, lambda step: 1 - step / 30),
+    "chained": lambda o: torch.optim.lr_scheduler.ChainedScheduler([SCHEDULERS["cosine"](o)]),
     "function": lambda o: lambda share: 1 - share,
 }
 
@@ -220,11 +221,13 @@ def test_export_and_rollback_have_the_model_of_each_round(method, more, capsys):
     assert ".safetensors" in call(capsys, "export", "run", "--out", "model.pt", code=2)
 
 
-def test_export_runs_no_code_that_a_bucket_names(tmp_path, capsys):
+def test_export_runs_no_code_that_a_bucket_names_and_knows_its_memory(tmp_path, capsys):
     Script().optimizer.close()
     run = tmp_path / "run" / "run.json"
     run.write_text(run.read_text().replace('"diloco"', '"os:abort"'))
     assert "a method of your own" in call(capsys, "export", "run", code=2)
+    run.write_text(run.read_text().replace("[4,4]", "[4000000,4000000]"))
+    assert "needs the memory of 4 models of 64 TB" in call(capsys, "export", "run", code=2)
 
 
 def test_a_site_whose_work_cannot_get_in_keeps_its_model_in_a_file(tmp_path):

@@ -1,5 +1,7 @@
 """What sites do on a bad day, each fault at a chosen moment of simulated time."""
 
+from collections import deque
+
 import pytest
 import torch
 from site_schedules import SIZE, Killed, World
@@ -282,6 +284,15 @@ def test_no_block_of_data_is_claimed_twice_whatever_fails():
     blocks = [block for site in sites for block in site.blocks]
     assert len(blocks) == len({*blocks}) > 200
     assert len({site.order for site in sites}) == 1
+
+
+def test_rounds_go_on_while_a_loop_needs_blocks_faster_than_they_can_be_claimed():
+    world = World(period=5)
+    process = world.start(100)
+    site = world.go(2).processes[0].site
+    site.claims = Claims(process.store, "run", site.id, 100, Order(seed=0, block=1))
+    site.claims.blocks = deque(maxlen=0)  # each is used up at once
+    assert len(world.go(60).rounds()) > 5
 
 
 def test_a_block_has_the_samples_of_a_period_unless_the_data_is_small():
