@@ -28,9 +28,10 @@ from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 import decentral
 from decentral.cli import main
 from decentral.errors import UserError, WorkerError
-from decentral.launcher.batches import Data
+from decentral.launcher.batches import samples_of_batches
 from decentral.tools.report import runs
 from decentral.wrapper import checkpoint
+from decentral.wrapper.loaders import Data
 
 PERIOD = 4
 
@@ -392,14 +393,14 @@ def test_wrong_arguments_are_refused_before_anything_starts(arguments, told, mon
 
 def test_batches_are_dealt_out_in_passes():
     numbers = torch.arange(50)
-    data = Data.of(DataLoader(TensorDataset(numbers), batch_size=4, shuffle=True))
-    parts = [data.batches(first, 3, seed=1) for first in range(3)]
+    data = Data.of(DataLoader(TensorDataset(numbers), batch_size=4, shuffle=True), "steps")
+    parts = [data.batches(samples_of_batches(data, first, 3, seed=1)) for first in range(3)]
     steps = [[next(part)[0].tolist() for part in parts] for _ in range(8)]
     passes = [batch for step in steps for batch in step]
     first, second = np.array(passes).reshape(2, 48).tolist()
     assert len({*first}) == len({*second}) == 48  # the last two samples make no batch
     assert first != second
-    again = data.batches(7, 3, seed=1)  # a worker that joins at step 2
+    again = data.batches(samples_of_batches(data, 7, 3, seed=1))  # a worker that joins at step 2
     assert next(again)[0].tolist() == passes[7]
 
 
@@ -419,7 +420,7 @@ class Endless(IterableDataset):
 )
 def test_data_that_cannot_be_dealt_out_is_refused(source, told):
     with pytest.raises(UserError, match=told):
-        Data.of(source)
+        Data.of(source, "worker.steps")
 
 
 OWN = """
