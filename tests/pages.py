@@ -8,6 +8,7 @@ Where a block cannot run, a comment before it says why: <!-- not run: it needs A
 import importlib
 import re
 import shlex
+import subprocess
 import sys
 from dataclasses import dataclass
 from pathlib import Path
@@ -121,11 +122,15 @@ def run_block(block: Block, names: dict[str, Any]) -> None:
         Path(block.title).write_text(block.text)
         importlib.invalidate_caches()
     if block.language == "python" and block.title is not None:
-        importlib.import_module(Path(block.title).stem)
+        if "sys.argv" not in block.text:  # or it is a script, which a later block starts
+            importlib.import_module(Path(block.title).stem)
     elif block.language == "python":
         exec(compile("\n" * (block.line - 1) + block.text, str(block.page), "exec"), names)
     elif block.language == "bash":
         for words in block.commands:
+            if words[0] == "python":
+                subprocess.run([sys.executable, *words[1:]], check=True)
+                continue
             assert words[0] == "decentral", f"{block}: runs {words[0]}; mark it as not run, and why"
             run_command(words[1:])
     elif block.language == "yaml":
