@@ -78,7 +78,7 @@ class Contribution(Manifest):
     seconds: in which the steps were taken. needs_s: see `Heartbeat`.
     norm: None if it is not finite. lr_growth: since the site's last contribution that counted.
     tensors: for `clip_changes`, the norm of each tensor; in a closed round, its factor.
-    sample, first_batch: some numbers, and a checksum, which are equal if sites have the same data.
+    sketch, first_batch: some sums, and a checksum, which are equal if sites have the same data.
     checksums: CRC-32 of each piece. size: bytes of all pieces.
     """
 
@@ -93,7 +93,7 @@ class Contribution(Manifest):
     norm: NonNegative | None = None
     lr_growth: NonNegative = 1.0
     tensors: list[NonNegative] = []
-    sample: list[float] = []
+    sketch: list[float] = []
     first_batch: int | None = None
     checksums: list[int] = []
     size: Total = 0

@@ -17,7 +17,7 @@ log = logging.getLogger(__name__)
 
 ROUNDS = 3  # without this site, after which it warns
 REPEAT_S = 60.0  # between two such warnings
-LEAST_SAMPLE, NEAR = 16, 0.01  # two pseudo-gradients are the same if so many numbers are so near
+NEAR = 0.01  # two pseudo-gradients are the same if their sketches differ by this share
 SAME = (
     "The sites {} and {} seem to train on the same batches, which wastes one of them. Loop over"
     " optimizer.batches(loader) with Bucket(..., total_steps=...), or give each site its own data"
@@ -183,6 +183,6 @@ class Standing:
 def _have_same_data(own: Contribution, other: Contribution) -> bool:
     if own.first_batch is not None and own.first_batch == other.first_batch:
         return True
-    if len(own.sample) != len(other.sample) or sum(map(bool, own.sample)) < LEAST_SAMPLE:
+    if len(own.sketch) != len(other.sketch):
         return False
-    return math.dist(own.sample, other.sample) < NEAR * math.hypot(*own.sample)
+    return math.dist(own.sketch, other.sketch) < NEAR * math.hypot(*own.sketch)

@@ -17,7 +17,7 @@ from decentral.sites.fragment import Fragment, cut, weights_of
 from decentral.sites.manifests import Closed, Contribution
 from decentral.sites.store import AT_ONCE, Store
 
-SAMPLE = 32  # numbers of a pseudo-gradient that its manifest has
+SKETCH = 32  # signed sums of the numbers of a pseudo-gradient, by which two are compared
 NO_KEY = torch.zeros((), dtype=torch.int64)
 
 
@@ -34,7 +34,7 @@ class Sending:
     checksums: list[int] = field(default_factory=list)
     square: float = 0.0
     squares: Tensor | None = None  # of each tensor of the model, if they may be clipped
-    sample: list[float] = field(default_factory=list)
+    sketch: Tensor = field(default_factory=lambda: torch.zeros(SKETCH, dtype=torch.float64))
 
     def is_done(self, fragment: Fragment) -> bool:
         return len(self.checksums) == len(fragment.pieces)
@@ -57,8 +57,9 @@ class Sending:
         if clips is not None:
             squares = clips.squares(value, fragment.place.start + fragment.pieces[number].start)
             self.squares = squares if self.squares is None else self.squares + squares
-        if not self.sample:
-            self.sample = value[:: max(1, len(value) // SAMPLE)][:SAMPLE].tolist()
+        rows = value[: len(value) // (2 * SKETCH) * 2 * SKETCH].view(-1, 2, SKETCH)
+        added, subtracted = rows.sum(dim=0, dtype=torch.float64)
+        self.sketch = self.sketch + added - subtracted
 
     def manifest(self, fragment: Fragment) -> Contribution:
         measured: dict[str, object] = {
@@ -67,7 +68,8 @@ class Sending:
         }
         if math.isfinite(self.square):
             norms = [] if self.squares is None else self.squares.sqrt().tolist()
-            measured |= {"norm": math.sqrt(self.square), "sample": self.sample, "tensors": norms}
+            sketch = self.sketch.tolist()
+            measured |= {"norm": math.sqrt(self.square), "sketch": sketch, "tensors": norms}
         return self.contribution.model_copy(update=measured)
 
 

@@ -15,6 +15,7 @@ from decentral.sites.manifests import Contribution, Head
 from decentral.sites.plan import Plan
 from decentral.sites.simulated_store import SimulatedStore
 from decentral.sites.stacked import FlatWeights
+from decentral.sites.standing import _have_same_data
 from decentral.sites.transfers import Merging, Sending
 from decentral.training.clipping import Clipping
 from decentral.training.flat_model import Layout
@@ -171,3 +172,12 @@ def test_fragments_end_between_tensors():
     assert cut_between_tensors([4, 4, 2, 6], 1) == [slice(0, 16)]
     assert cut_between_tensors([4, 4, 2, 6], 2) == [slice(0, 8), slice(8, 16)]
     assert cut_between_tensors([10, 1, 1], 3) == [slice(0, 10), slice(10, 11), slice(11, 12)]
+
+
+def test_only_pseudo_gradients_that_are_nearly_the_same_have_the_same_data():
+    """Most rows of an embedding only decay, and so are equal at all sites."""
+    decay, own, other = torch.randn(3, 6400, generator=torch.Generator().manual_seed(0)).double()
+    own[:6000] = other[:6000] = 0.01 * decay[:6000]
+    first, same, different = round_of([own, 1.001 * own, other])[0].counted
+    assert _have_same_data(first, same)
+    assert not _have_same_data(first, different)
