@@ -695,6 +695,73 @@ def test_the_dockerfile_passes_hadolint():
     assert done.returncode == 0, done.stdout
 
 
+# SkyPilot
+
+SKYPILOT = yaml.safe_load((LAUNCH / "skypilot.yaml").read_text())
+PARSE = """
+import json, sys, sky
+task = sky.Task.from_yaml(sys.argv[1])
+(resources,) = task.resources
+print(json.dumps([resources.use_spot, task.envs["URL"], sorted(task.secrets)]))
+"""
+
+
+def given_to_skypilot(flag: str) -> dict[str, str]:
+    """The variables that the README's command sets with this flag."""
+    words = shlex.split(block("Spot instances", "sky jobs launch"))
+    given = [word for before, word in itertools.pairwise(words) if before == flag]
+    return {word.partition("=")[0]: word.partition("=")[2] or "made up" for word in given}
+
+
+def test_the_readme_gives_skypilot_what_its_file_leaves_open():
+    for section, flag in (("envs", "--env"), ("secrets", "--secret")):
+        left_open = {name for name, value in SKYPILOT[section].items() if value is None}
+        assert set(given_to_skypilot(flag)) == left_open
+
+
+def test_skypilots_commands_name_variables_files_and_extras_that_exist():
+    assert set(re.findall(r"\$(\w+)", SKYPILOT["setup"] + SKYPILOT["run"])) <= set(SKYPILOT["envs"])
+    (constraints,) = re.findall(r"pip install .*-c (\S+)", SKYPILOT["setup"])
+    assert (ROOT / SKYPILOT["workdir"] / constraints).exists()
+    for extra in SKYPILOT["envs"]["EXTRAS"].split(","):
+        assert f"\n{extra} = [" in (ROOT / "pyproject.toml").read_text()
+
+
+@pytest.mark.system
+def test_skypilots_job_trains_and_may_start_again_after_the_run_has_ended(tmp_path):
+    subprocess.run(["bash", "-n"], input=SKYPILOT["setup"], text=True, check=True)
+    name, page = SKYPILOT["envs"]["SCRIPT"], (ROOT / "docs/sites.md").read_text()
+    (tmp_path / name).write_text(page.split(f'```python title="{name}"\n')[1].split("```")[0])
+    (tmp_path / ".venv").symlink_to(sys.prefix)
+    environment = os.environ | SKYPILOT["envs"] | {"URL": str(tmp_path / "bucket")}
+    for _ in range(2):
+        subprocess.run(["bash", "-c", SKYPILOT["run"]], cwd=tmp_path, env=environment, check=True)
+    assert any((tmp_path / "bucket").iterdir())
+
+
+@pytest.mark.system
+def test_skypilot_takes_the_task(tmp_path):
+    """SkyPilot may be in an environment of its own, with `sky` on PATH. It only parses here."""
+    python = Path(tool("sky")).resolve().with_name("python")
+    task = SKYPILOT | {
+        "envs": SKYPILOT["envs"] | given_to_skypilot("--env"),
+        "secrets": given_to_skypilot("--secret"),
+    }
+    (tmp_path / "task.yaml").write_text(yaml.safe_dump(task))
+    environment = {"HOME": str(tmp_path), "SKYPILOT_DISABLE_USAGE_COLLECTION": "1"}
+    done = subprocess.run(
+        [python, "-c", PARSE, tmp_path / "task.yaml"],
+        cwd=ROOT,
+        env=os.environ | environment,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == 0, done.stderr
+    found = json.loads(done.stdout.splitlines()[-1])
+    assert found == [True, "s3://bucket/run", sorted(SKYPILOT["secrets"])]
+
+
 # Shell
 
 
