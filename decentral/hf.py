@@ -128,9 +128,21 @@ class Average(TrainerCallback):
                 folder,
             )
 
-    def after_step(self, control: TrainerControl) -> None:
+    def after_step(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl
+    ) -> None:
         if self._job is not None:
             self._job.follow_run(control)
+            if self._optimizer.is_finished:  # as the trainer does after `max_steps` of its own
+                control.should_evaluate |= args.eval_strategy == "steps"
+                control.should_save |= args.save_strategy == "steps"
+            elif self._job.has_end and state.global_step >= state.max_steps:
+                log.warning(
+                    "This trainer ends because it has taken max_steps=%d steps of its own, but the"
+                    " run is not over, as after a rollback. To train on, start it again without"
+                    " resume_from_checkpoint.",
+                    state.max_steps,
+                )
         self.before_use(control)
 
     def before_use(self, control: TrainerControl, may_end: bool = False) -> None:
@@ -198,7 +210,7 @@ class _AfterOthers(TrainerCallback):
     def on_step_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **others: Any
     ) -> None:
-        self._average.after_step(control)
+        self._average.after_step(args, state, control)
 
     def on_log(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **others: Any

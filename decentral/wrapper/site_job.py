@@ -60,7 +60,9 @@ class Follower:
         self._rates = [float(group.setdefault("initial_lr", group["lr"])) for group in groups]
         if isinstance(scheduler, LRScheduler):
             self._first = copy.deepcopy(scheduler.state_dict()), [float(g["lr"]) for g in groups]
-        self._share, self._rollbacks, self._taken = 0.0, 0, 0
+        self._share, self._taken = 0.0, 0
+        # The first move goes back too: a scheduler from a checkpoint may be ahead of the run.
+        self._rollbacks: int | None = None
         self._left_at = self._position
 
     @property

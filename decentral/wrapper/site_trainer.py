@@ -36,6 +36,10 @@ class TrainerAtSite:
             self.follow_run(control)
         trainer.training_step = self._step
 
+    @property
+    def has_end(self) -> bool:
+        return self._site.has_end
+
     def release(self) -> None:
         """Give the trainer its own methods back."""
         for name in REPLACED:

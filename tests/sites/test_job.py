@@ -1,11 +1,13 @@
 """A whole job through a bucket: its data, its schedule, its end, its result, and the way back."""
 
 import itertools
+import json
 import os
 import subprocess
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
 
 import pytest
 import torch
@@ -304,8 +306,11 @@ def test_a_script_that_fails_while_the_bucket_is_away_ends_and_says_what_is_miss
     assert "its last 1 steps may not be in the common model" in done.stderr
 
 
-def in_a_trainer(rank, folder, label, stops_at=None, **total):
-    """Returns the samples, the learning rates, and the model at the end."""
+def in_a_trainer(rank, folder, label, stops_at=None, more=(), resumes=None, **total):
+    """Returns the samples, the learning rates, and the model at the end.
+
+    more: further arguments of the trainer.
+    """
     from transformers import Trainer, TrainerCallback, TrainingArguments
 
     import decentral.hf
@@ -329,8 +334,11 @@ def in_a_trainer(rank, folder, label, stops_at=None, **total):
     options = {"use_cpu": True, "disable_tqdm": True, "save_strategy": "no", "learning_rate": 0.1}
     options |= {"max_steps": 20, "per_device_train_batch_size": 2, "gradient_accumulation_steps": 2}
     callbacks = [decentral.hf.Average("diloco", period=4, over=over), Looks()]
-    arguments = TrainingArguments(f"{folder}/{label}", **options)
-    Trainer(model, arguments, train_dataset=data, callbacks=callbacks).train()
+    arguments = TrainingArguments(f"{folder}/{label}", **options | dict(more))
+    trainer = Trainer(
+        model, arguments, train_dataset=data, eval_dataset=data[:2], callbacks=callbacks
+    )
+    trainer.train(resume_from_checkpoint=resumes)
     return seen, rates, {name: p.tolist() for name, p in model.named_parameters()}
 
 
@@ -348,3 +356,38 @@ def test_the_trainer_takes_data_schedule_and_end_from_the_run(tmp_path, total, c
     assert late == ([], [], second[2])
     assert second[2] == exported(capsys)
     assert all(0 < each.loss < 9 for closed in rounds() for each in closed.counted)
+
+
+def in_a_run_of_20_steps(rank, folder, *arguments):
+    """Returns the learning rates, and the warnings of the callback."""
+    with mock.patch("decentral.hf.log") as log:
+        _, rates, _ = in_a_trainer(rank, folder, *arguments, total_steps=20)
+    return rates, " ".join(each.args[0] % each.args[1:] for each in log.warning.call_args_list)
+
+
+@pytest.mark.system
+def test_a_trainer_that_resumes_after_a_rollback_follows_the_run_and_says_if_it_ends_early(
+    tmp_path, capsys
+):
+    pytest.importorskip("transformers")
+    saves = {"save_strategy": "steps", "save_steps": 16}
+    [(_, said)] = run_on_ranks(1, in_a_run_of_20_steps, tmp_path, "a", 16, saves)
+    assert "max_steps" not in said
+    call(capsys, "rollback", "run", "--round", "1")
+    [(rates, said)] = run_on_ranks(1, in_a_run_of_20_steps, tmp_path, "a", None, saves, True)
+    assert rates == pytest.approx([0.1 * (1 - step / 20) for step in range(4, 8)])
+    assert "max_steps=20 steps of its own, but the run is not over" in said
+
+
+@pytest.mark.system
+def test_a_trainer_evaluates_and_saves_the_model_with_which_the_run_ends(tmp_path, capsys):
+    pytest.importorskip("transformers")
+    run_on_ranks(1, in_a_run_of_20_steps, tmp_path, "a", 6)
+    more = {"save_strategy": "steps", "save_steps": 10, "eval_strategy": "steps", "eval_steps": 10}
+    [(_, said)] = run_on_ranks(1, in_a_run_of_20_steps, tmp_path, "b", None, more)
+    assert "max_steps" not in said
+    last = tmp_path / "b" / "checkpoint-14"
+    saved = load_file(last / "model.safetensors")
+    assert {name: tensor.tolist() for name, tensor in saved.items()} == exported(capsys)
+    history = json.loads((last / "trainer_state.json").read_text())["log_history"]
+    assert [row["step"] for row in history if "eval_runtime" in row] == [10, 14]
