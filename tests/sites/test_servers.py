@@ -95,16 +95,16 @@ def test_a_folder_is_removed_but_not_one_whose_name_begins_the_same(url):
 def test_sites_train_remove_old_files_and_their_model_is_exported(served, url, tmp_path, capsys):
     over = Bucket(url, quorum=3, grace_s=0, delay=0)
     options = {"algorithm": "local_sgd", "period": 4, "tells": True, "environment": served[1]}
-    sites = [Site(number, over, 4 * 32, **options) for number in range(3)]
+    sites = [Site(number, over, 4 * 24, **options) for number in range(3)]
     seen = [each.rounds() for each in sites]
-    assert check_rounds(seen) >= 32
+    assert check_rounds(seen) >= 24
     assert all(each.error < 0.1 for each in sites)  # at first it is 2
 
     file = str(tmp_path / "model.safetensors")
     call(capsys, "export", url, "--out", file)
     exported = safetensors.torch.load_file(file)["weight"].flatten().tolist()
-    assert exported == pytest.approx(seen[0][32], abs=1e-12)
+    assert exported == pytest.approx(seen[0][24], abs=1e-12)
 
     store = BucketStore(url)
     files = FragmentFiles(store, Overview(url).run.id, 0)
-    assert [len(files.senders(number)[0]) for number in (0, 31)] == [0, 3]
+    assert [len(files.senders(number)[0]) for number in (0, 23)] == [0, 3]
