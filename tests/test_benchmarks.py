@@ -84,11 +84,14 @@ NEEDS_HOSTS = {
     "slow_links": ["--rate", "1000", "--width", "8", "--periods", "1"],
     "overlap": ["--rate", "1000", "--workers", "2", "--hidden", "8", "--rounds", "1"],
 }
+NEEDS_S3 = {"sites_lora": ["--steps", "100", "--period", "5", "--length", "16", "--step-ms", "200"]}
+if s3.why_not() is None:
+    SMALL |= NEEDS_S3
 if hosts.why_not() is None:
     SMALL |= {n: o for n, o in NEEDS_HOSTS.items() if n != "sites" or s3.why_not() is None}
 
 
-AS_A_USER = ("driver_kills", "sites", "soak")  # with child processes of their own
+AS_A_USER = ("driver_kills", "sites", "sites_lora", "soak")  # with child processes of their own
 # Of the same scripts.
 MORE_RESULTS = {
     "exchange_100ms",
@@ -148,7 +151,12 @@ def write_pretrained(folder):
     return ["--text", str(text), "--model", str(write_model(folder / "base", text))]
 
 
-DATA = {"language_models": write_books, "lora": write_pretrained, "unequal_data": write_images}
+DATA = {
+    "language_models": write_books,
+    "lora": write_pretrained,
+    "sites_lora": write_pretrained,
+    "unequal_data": write_images,
+}
 
 
 def run_here(name, options):
@@ -184,7 +192,7 @@ def test_every_benchmark_is_run_here_and_has_a_committed_result():
         "trials",
     }
     # The smallest run of lost_workers takes minutes, and test_launcher.py kills workers too.
-    assert scripts == {*SMALL, *NEEDS_HOSTS, "lost_workers"}
+    assert scripts == {*SMALL, *NEEDS_HOSTS, *NEEDS_S3, "lost_workers"}
     results = {path.stem for path in (BENCHMARKS / "results").glob("*.json")}
     assert results == scripts | MORE_RESULTS
     for name in scripts:
@@ -278,6 +286,15 @@ def test_language_models_of_one_learning_rate_are_the_main_ones(tmp_path):
     assert {(run["config"]["workers"], run["config"]["optimizer"]["lr"]) for run in runs} == {
         (8, 0.01)
     }
+
+
+@pytest.mark.skipif(s3.why_not() is not None, reason=str(s3.why_not()))
+def test_sites_train_no_sample_twice_and_peft_loads_their_adapters(outputs):
+    result, _ = outputs["sites_lora"]
+    assert result["steps_counted"] >= result["settings"]["steps"]
+    assert result["samples_trained_twice"] == 0
+    loss = result["loss"]
+    assert loss["saved_by_peft"] == loss["exported"] < loss["untrained"]
 
 
 def test_a_soak_run_finishes_after_a_worker_was_killed(outputs):
