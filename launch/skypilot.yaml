@@ -12,7 +12,7 @@ resources:
   job_recovery: {max_restarts_on_errors: 3} # preemptions do not count
 envs: # --env NAME=VALUE overrides these; those that are null must be given
   URL: null # of the run, the same at all sites
-  SCRIPT: site.py # in the checkout; it gets the URL as its argument
+  SCRIPT: train.py # in the checkout; it gets the URL as its argument
   EXTRAS: s3 # of decentral, such as s3,transformers
   AWS_ENDPOINT_URL: "" # if the server is not AWS
 secrets: # --secret NAME takes the value from your shell
