@@ -1,13 +1,14 @@
 """What do ten times the workers, and ten times the parameters, cost in a simulated bucket?
 
 DiLoCo with a round every 10 steps, on digits, with and without `over`, each run in a process of its
-own. Seconds are those of the run without its evaluation, and memory is the peak of the process.
+own. Seconds are those of the processor, and memory is the peak of the process.
 
     python benchmarks/simulated_sites.py --out benchmarks/results/simulated_sites.json
 """
 
 import os
 import resource
+import time
 from concurrent.futures import ProcessPoolExecutor
 from multiprocessing import get_context
 from pathlib import Path
@@ -23,7 +24,8 @@ import decentral
 
 
 def train(workers: int, width: int, over: dict[str, float] | None, steps: int) -> dict[str, Any]:
-    summary = decentral.run(
+    run, began = decentral.run, time.process_time()
+    summary = run(
         {
             "workers": workers,
             "steps": steps,
@@ -32,13 +34,14 @@ def train(workers: int, width: int, over: dict[str, float] | None, steps: int) -
             "algorithm": {"name": "diloco", "period": 10},
             "network": {"compute_ms": 100, "bandwidth_gbps": 1},
             "over": over,
+            "sim": {"threads": 1},
         }
     ).summary
     return {
         "workers": workers,
         "parameters": summary["parameters"],
         "bucket": over is not None,
-        "seconds": summary["seconds"] - summary["evaluation_s"],
+        "seconds": time.process_time() - began,
         "memory_mb": resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1e3,
     }
 

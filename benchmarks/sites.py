@@ -69,9 +69,9 @@ SITES = {
 
 
 def main(
-    seconds: Annotated[float, typer.Option(min=1, help="That the sites train.")] = 600,
+    seconds: Annotated[float, typer.Option(min=1, help="That the sites train.")] = 180,
     step_ms: Annotated[float, typer.Option(min=0, help="Of a site that is not slow.")] = 250,
-    period: Annotated[int, typer.Option(min=1, help="Steps in a round.")] = 50,
+    period: Annotated[int, typer.Option(min=1, help="Steps in a round.")] = 20,
     grace: Annotated[float | None, typer.Option(min=0, help="Seconds, as in `Bucket`.")] = None,
     width: Annotated[int, typer.Option(min=4, help="Of the model.")] = 128,
     rate: Annotated[float, typer.Option(min=1, help="Mbit/s of the far sites.")] = 50,

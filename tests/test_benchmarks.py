@@ -54,6 +54,7 @@ SMALL = {
         *("--workers", "4", "--rounds", "1"),
         *("--recorded", "10", "--digits", "4", "--logistic", "4"),
     ],
+    "open_rounds": ["--seeds", "1", "--period", "2", "--width", "4"],
     "site_size": ["--parameters", "1000", "--sites", "2", "--rounds", "2", "--step-ms", "10"],
     "simulated_sites": ["--workers", "2", "--width", "4", "--steps", "10"],
     "simulator_rate": ["--workers", "3", "--repeats", "1", "--seconds", "0"],

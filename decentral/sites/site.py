@@ -29,6 +29,7 @@ from decentral.sites.store import Store
 from decentral.sites.transfers import Sending
 
 AGAIN_S = 0.2, 10.0  # the least and the most seconds until a failed request is made again
+SILENT_S = 30.0  # for the few bytes of a heartbeat, after which the storage counts as away
 COUNTING_BEATS = 3  # at which a new site counts the living ones
 
 
@@ -97,6 +98,7 @@ class Site:
         self.first_batch: int | None = None  # a checksum of it, if it is known
         self.claims: Claims | None = None
         self.has_ended = False
+        self._beating_s: float | None = None  # since when a heartbeat is being written
         self._carried = [Work() for _ in heads]  # of `unsent`, what earlier rounds should have had
         self._counted_lr: list[float | None] = [None for _ in heads]
         self._stepped_s, self._step_s = clock.now(), 0.0
@@ -291,7 +293,7 @@ class Site:
             except StorageError as error:
                 lasted_s = self.standing.failed(self._name_of(job), error)
                 self._again_s = self.clock.now() + min(max(lasted_s / 2, AGAIN_S[0]), AGAIN_S[1])
-            self._watch()
+            self.watch()
             due_s, _ = self._next_job()
         return max(0.0, due_s - self.clock.now())
 
@@ -312,13 +314,18 @@ class Site:
     def _name_of(self, job: Rounds | Claims) -> str:
         return job.files.folder if isinstance(job, Rounds) else "data"
 
-    def _watch(self) -> None:
+    def watch(self) -> None:
+        """Warn if no work counts. The loop calls this too: a request may hang, with its thread."""
+        since_s = self._beating_s
+        if since_s is not None and self.clock.now() - since_s > SILENT_S:
+            self.standing.failed("run", StorageError(f"{self.store.url} does not answer"))
         periods = self.open_steps // self.plan.period
         self.standing.watch([each.now for each in self.rounds], periods)
 
     def beat(self) -> float:
         """Write a heartbeat, and check that the run is still there. Raises RunError if not."""
         every_s = min(EVERY_S, max(self.over.patience_s / 4, 0.1))
+        self._beating_s = self.clock.now()
         try:
             check_same_run(self.store, self.run)
             self.beats += 1
@@ -338,7 +345,9 @@ class Site:
             self.standing.reached("run")
         except StorageError as error:
             self.standing.failed("run", error)
-        self._watch()
+        finally:
+            self._beating_s = None
+        self.watch()
         return every_s
 
     def _others(self) -> list[str]:

@@ -214,6 +214,7 @@ class SiteStrategy(Strategy):
         """Raises RunError on all processes if the site cannot go on."""
         machine, own, failure = self.machine, Status(), None
         if machine is not None:
+            machine.watch()
             failure = self._failure(machine)
             waits = machine.open_steps > 0 if self._is_leaving else machine.must_wait
             steps, tokens = machine.trained()
@@ -415,8 +416,8 @@ def _let_go(machine: Site, threads: Threads, process: int) -> None:
         return
     if steps := machine.open_steps:
         log.warning(
-            "This site ends without optimizer.close(), so its last %d steps may not be in the"
-            " common model.",
+            "This site ends before it has left the run, so its last %d steps may not be in the"
+            " common model. After a loop over your own batches, call optimizer.close().",
             steps,
         )
     threads.stop()

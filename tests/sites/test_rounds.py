@@ -85,6 +85,21 @@ def test_a_site_trains_on_through_an_outage_and_loses_nothing():
     assert (site.status, world.newest()[0]) == ("ended", 300)
 
 
+def test_the_loop_says_so_while_a_request_hangs():
+    world = World(period=5)
+    process = world.start(100)
+
+    def hangs(kind, name):
+        for _ in range(100):  # seconds, in each of which the loop takes a step
+            process.store.now += 1
+            process.site.watch()
+
+    world.go(20)
+    process.store.fault = hangs
+    process.site.beat()
+    assert told(process, "does not answer") >= 3
+
+
 def test_a_site_whose_keys_may_only_read_ends_with_the_reason():
     world = World(Bucket("", patience_s=50), period=5)
     site = world.start(40)
