@@ -26,6 +26,10 @@ class WorkerError(RunError):
     """A worker failed or died during a run. The message names worker and step."""
 
 
+class NodeError(RunError):
+    """The machine of a worker lacks something. Raised on that worker; another machine may do."""
+
+
 class StepError(RuntimeError):
     """Worker `rank` could not finish step `step`, counted from 0. Raised on that worker."""
 

@@ -26,6 +26,7 @@ from decentral.network.timeout import FixedTimeout
 
 PERIOD = 4
 STEP_S = 1.0
+STALLS_S = 120.0
 NEVER_S = 3600.0  # a timeout that no test reaches
 
 
@@ -36,10 +37,13 @@ class Killed(RuntimeError):
 class Cluster:
     """Workers that run local SGD, and the threads that stand for `RayProcesses`.
 
-    faults: (action, worker, moment, step), each of which happens once. The action is "die" or
-        "hang". The moment is "start", "step", "average" (when only worker 0 has the message) or
-        "state" (its transfer after a rendezvous).
+    faults: (action, worker, moment, step), each of which happens once. The action is "die", "hang",
+        "vanish" (with its machine), or "stall" (for STALLS_S). The moment is "start", "prepare",
+        "join", "step", "average" (when only worker 0 has the message) or "state" (its transfer
+        after a rendezvous).
     room: for so many workers.
+    nodes: of workers, if they tell them. free_nodes: others that have room.
+    starts: (worker, node, time) of each start.
     said: what the worker group tells the user.
     broken: the failed exchanges, sorted, as (worker, step, the event that ended the wait).
     """
@@ -49,7 +53,8 @@ class Cluster:
         self.store = dist.HashStore()
         self.faults, self.timeout_s, self._room = [*faults], timeout_s, room
         self.said, self.broken, self.mail = [], [], defaultdict(dict)
-        self._has_begun = False
+        self._has_begun, self.starts, self.silent = False, [], []
+        self.nodes, self.free_nodes = defaultdict(str), []
         needs = Needs(workers, [1] * workers, cpus=4, gpus=0, **needs)
         self.group = WorkerGroup(
             needs, room, self._begin, self.said.append, clock=self.clock, processes=self
@@ -77,7 +82,10 @@ class Cluster:
         while not all(handle.is_waiting or handle.has_state for handle in handles.values()):
             list(self.group.turn())
         present = [worker for worker, handle in handles.items() if handle.has_state]
+        new = [handle for handle in handles.values() if not handle.has_state]
         self.group.ask(present, Worker.join, limit_s=NEVER_S, overdue_s=NEVER_S, patience=2)
+        while any(handles.get(each.worker) is each and not each.is_idle for each in new):
+            list(self.group.turn())
 
     # What `RayProcesses` does.
 
@@ -85,7 +93,18 @@ class Cluster:
         return self.store
 
     def start(self, worker, incarnation):
+        self.starts.append((worker, self.nodes[worker], self.clock.now()))
         return [Worker(self, worker, incarnation)]
+
+    def move(self, worker, avoided):
+        free = [node for node in self.free_nodes if node not in avoided]
+        if free:
+            self.nodes[worker] = free[0]
+        return bool(free)
+
+    def vanished(self):
+        found, self.silent = self.silent, []
+        return found
 
     def wait(self, calls, timeout_s):
         self.clock.sleep(timeout_s)
@@ -114,11 +133,13 @@ class Worker:
     """An actor, and the trainee of an elastic group. A step adds its number to its model."""
 
     def __init__(self, cluster, number, incarnation):
-        self.cluster, self.number = cluster, number
+        self.cluster, self.number, self._incarnation = cluster, number, incarnation
         self.is_alive, self.steps, self.x = True, 0, 0.0
         self.call = SimpleNamespace(remote=self._call_in_thread)
         store = Store(self)
         channel = ControlChannel(store, f"{incarnation}/0")
+        if node := cluster.nodes[number]:
+            channel.send(kind="here", node=node, pid=1)
         self.client = RendezvousClient(0, channel, store, store, clock=cluster.clock)
         self._elastic = ElasticGroup(self.client, self)
 
@@ -148,17 +169,27 @@ class Worker:
 
     def reach(self, moment):
         """Die or hang, if the script says so."""
-        for action in ("die", "hang"):
+        for action in ("die", "hang", "vanish", "stall"):
             if (fault := (action, self.number, moment, self.steps)) in self.cluster.faults:
                 self.cluster.faults.remove(fault)
-                self.is_alive = action == "hang"
+                if action == "stall":
+                    return self.sleep(STALLS_S)
+                self.is_alive = action != "die"
+                self.cluster.silent += [self._incarnation] * (action == "vanish")
                 while True:
                     self.sleep(0)
+        return None
+
+    def prepare(self):
+        """What a new worker of `decentral run` does before the driver asks it to join."""
 
     def join(self):
         while not self.cluster.has_room(self.number):
             self.sleep(0)
         self.reach("start")
+        if self.cluster.nodes[self.number]:
+            self.sleep(STEP_S)  # in which the driver learns its node
+            self.reach("prepare")
         self._elastic.rendezvous(may_join=True)
 
     def train(self, steps):
@@ -188,6 +219,10 @@ class Worker:
 
     def transfer_state(self, assignment, comm):
         self.steps = assignment.step
+        if self.number in assignment.new and assignment.step:
+            self.reach("join")
+            if self.client.has_failure:  # the others have closed their connections meanwhile
+                comm.leave(self.steps)
         if assignment.averages or assignment.new:
             self._average("state", without=assignment.new)
 

@@ -10,11 +10,13 @@ from typing import Any, NamedTuple
 import ray
 import torch
 import torch.distributed as dist
+from ray import cloudpickle
 
 from decentral.config.user_code import user_traceback
 from decentral.elastic.control_channel import PATIENCE, ControlChannel
 from decentral.elastic.rendezvous import RendezvousClient
-from decentral.errors import StepError
+from decentral.errors import NodeError, StepError
+from decentral.network.keepalive import be_watched
 from decentral.network.sockets import use_interface_of
 
 START_S = 300.0  # for the other processes of a worker to start
@@ -40,10 +42,26 @@ class DriverPaths:
 
 
 class Failure(NamedTuple):
-    """An error in a process, and whether it may be because another process has died."""
+    """An error in a process, and whether it may be because another process has died.
+
+    is_of_node: whether the machine lacks something, so that another one may do.
+    missing: the module that could not be imported, if that is the cause.
+    """
 
     what: str
     may_be_lost: bool
+    is_of_node: bool = False
+    missing: str | None = None
+
+
+class Shipped:
+    """A value for workers. They unpickle it inside a call, which can then tell what is missing."""
+
+    def __init__(self, value: object):
+        self._pickled = cloudpickle.dumps(value)
+
+    def opened(self) -> Any:
+        return cloudpickle.loads(self._pickled)
 
 
 class Place(NamedTuple):
@@ -64,17 +82,19 @@ class Place(NamedTuple):
 
 
 class Process:
-    """The process at `place`. The driver's store is at `store`, an address and a port.
+    """The process at `place`. The driver's store is at `store`, an address and a port, and its
+    `Watcher` at the port `watcher` of the same address.
 
     number: of the worker. It may change before the worker begins.
     state: what the functions that the driver calls here keep until the next call.
     """
 
     def __init__(
-        self, number: int, place: Place, store: tuple[str, int], paths: DriverPaths
+        self, number: int, place: Place, store: tuple[str, int], watcher: int, paths: DriverPaths
     ) -> None:
         paths.use()
         self.number, self.place, self._store = number, place, store
+        self._watched = be_watched((store[0], watcher), place.incarnation)
         self.device = "cuda" if ray.get_gpu_ids() else "cpu"
         self.state: Any = None
         self._channel: ControlChannel | None = None
@@ -89,10 +109,12 @@ class Process:
             return function(self, *arguments)
         except StepError as error:
             return Failure(f"failed at step {error.step}: {error.reason}", may_be_lost=False)
+        except NodeError as error:
+            return Failure(str(error), may_be_lost=False, is_of_node=True)
         except Exception as error:
             calls = user_traceback(error)
             lost = self.place.processes > 1 and any(word in str(error) for word in NETWORK)
-            return Failure(f"failed: {calls}", lost)
+            return Failure(f"failed: {calls}", lost, missing=_missing_module(error))
 
     def connect(self) -> tuple[ControlChannel, RendezvousClient]:
         """Connect to the driver, and to the other processes of the worker, once."""
@@ -122,3 +144,10 @@ class Process:
         self._rendezvous = RendezvousClient(place.process, channel, store, alerts, address)
         channel.send(kind="here", node=address, pid=os.getpid())
         return channel, self._rendezvous
+
+
+def _missing_module(error: BaseException | None) -> str | None:
+    """The module that could not be imported, if that has led to the error."""
+    while error is not None and not isinstance(error, ModuleNotFoundError):
+        error = error.__context__
+    return None if error is None else error.name

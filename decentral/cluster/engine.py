@@ -24,10 +24,11 @@ from ray.exceptions import RayActorError, RayError
 from torch import Tensor
 
 from decentral.cluster import placement
-from decentral.cluster.actor import Process
+from decentral.cluster.actor import Process, Shipped
 from decentral.cluster.poison_samples import PoisonSamples
-from decentral.cluster.ray_cluster import connect, workers_to_start
+from decentral.cluster.ray_cluster import connect
 from decentral.cluster.ray_processes import Needs
+from decentral.cluster.room import workers_to_start
 from decentral.cluster.worker import ClusterWorker
 from decentral.cluster.worker_group import WorkerGroup, WorkerHandle, needs_of
 from decentral.config.schema import Config
@@ -66,7 +67,8 @@ class RayEngine(Engine):
         self._error: WorkerError | None = None  # that comes after these reports
         self._sent: dict[int, int] = {}  # bytes, by each worker
         self._sent_before = 0  # by those that others have replaced
-        self._step = 0  # finished steps
+        self._step = self._reported = 0  # finished steps, and those that `run` has returned
+        self._missed_at: list[int] = []  # the steps at which workers failed in the last plan
         self._step_s = experiment.batch_s * config.gradient.accumulate  # seconds
         self._longest_s = 0.0  # that a call of `run` took
         self._evaluation_s = LONGEST * config.ray.timeout_s  # that the first worker may take
@@ -76,7 +78,7 @@ class RayEngine(Engine):
         self._cluster = connect(config.ray, config.workers, say=say)
         try:
             workers = workers_to_start(config)
-            self._parts = ray.put(_parts_of(experiment))
+            self._parts = ray.put(Shipped(_parts_of(experiment)))
             self._worker_group = WorkerGroup(
                 _needs_of(experiment), workers, self._begin, say, self._stopped, stays, clock
             )
@@ -97,7 +99,17 @@ class RayEngine(Engine):
 
     @property
     def absent(self) -> dict[str, int]:
-        return self._worker_group.absent
+        """As it was at the end of the last segment: workers may be ahead of their reports."""
+        absent = self._worker_group.absent
+        if later := sum(step >= self._reported for step in self._missed_at):
+            lost = absent["workers_lost"] - later
+            waiting = max(0, absent["workers_waiting"] - later)
+            return {
+                "workers": len(self.members) + later,
+                "workers_lost": lost,
+                "workers_waiting": waiting,
+            }
+        return absent
 
     def bytes_sent(self) -> int:
         self._sent |= {worker: sum(of) for worker, of in self._on_all("bytes_sent").items()}
@@ -114,6 +126,7 @@ class RayEngine(Engine):
         if not self._reports:
             assert self._error is not None, "else there is a report"
             raise self._error
+        self._reported = self._reports[0].stop
         return self._reports.popleft()
 
     def _run_plan(self, plan: Sequence[Segment]) -> None:
@@ -122,6 +135,8 @@ class RayEngine(Engine):
         steps = sum((segment.stop - segment.start) * segment.load for segment in plan)
         members = self.members
         answers = self._on_all("run", plan, limit_s=self._limit_s(steps))
+        stop, missed = plan[-1].stop, self._worker_group.missed
+        self._missed_at = [step for _, step in missed if step is not None and step < stop]
         while self._worker_group.missed:
             self._poison_samples.check(*self._worker_group.missed.pop(0), plan, members)
         self._step = plan[-1].stop
@@ -178,7 +193,7 @@ class RayEngine(Engine):
         for worker in absent:
             if worker not in workers:
                 self._worker_group.start(worker)
-        return [worker for worker in absent if workers[worker].is_idle]
+        return [worker for worker in absent if worker in workers and workers[worker].is_idle]
 
     def evaluate(self) -> tuple[dict[str, float], dict[str, list[float]]]:
         while True:
@@ -257,6 +272,7 @@ class RayEngine(Engine):
         topology = experiment.topology_of(range(count))
         several = sum(node["Alive"] for node in ray.nodes()) > 1
         self._is_placed = config.placement == "rank" or not several
+        worker_group.reserve()
         for worker in range(count):
             worker_group.start(worker)
         self._wait_for(range(count))
@@ -373,14 +389,14 @@ def arrive(process: Process) -> None:
     process.connect()
 
 
-def join(process: Process, parts: Parts, number: int, is_late: bool) -> None:
-    """Build a worker. If it `is_late`, others wait for it later, and it loads its code now."""
+def join(process: Process, parts: Shipped, number: int, is_late: bool) -> None:
+    """Build a worker from its `Parts`. If it `is_late`, it does now what would hold others up."""
     _, rendezvous = process.connect()
     process.number, place = number, process.place
-    experiment, local_rank = build(*parts, check=False), (place.process, place.processes)
+    experiment, local_rank = build(*parts.opened(), check=False), (place.process, place.processes)
     process.state = ClusterWorker(experiment, number, rendezvous, process.device, local_rank)
     if is_late:
-        process.state.rehearse()
+        process.state.prepare()
 
 
 def call_worker(process: Process, method: str, *arguments: Any) -> Any:

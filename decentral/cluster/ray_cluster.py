@@ -26,7 +26,8 @@ from ray.exceptions import RayError
 
 from decentral.cluster import worker_script
 from decentral.cluster.fork_server import WORKER, fork_server, remove_folder, signals_blocked
-from decentral.config.schema import Config, RayConfig
+from decentral.cluster.room import as_equal
+from decentral.config.schema import RayConfig
 from decentral.errors import UserError, WorkerError
 from decentral.network.sockets import GIVE_ADDRESS, unreachable
 from decentral.network.wall_clock import REAL_TIME, WallClock
@@ -292,40 +293,6 @@ def check_addresses() -> None:
             f" it; {GIVE_ADDRESS}",
             "ray.address",
         )
-
-
-def as_equal(config: RayConfig, workers: int) -> int:
-    """How many workers of size 1 need as much as so many workers, which may be the largest ones."""
-    return sum(sorted(config.sizes or [1] * workers, reverse=True)[:workers])
-
-
-def check_resources(config: RayConfig, workers: int) -> None:
-    """Raise UserError if the cluster cannot hold so many workers."""
-    total, workers = ray.cluster_resources(), as_equal(config, workers)
-    for resource, each, takers in (
-        ("CPU", config.cpus_per_worker, workers),
-        ("GPU", config.gpus_per_worker, workers - config.cpu_workers),
-    ):
-        there = total.get(resource, 0.0)
-        if takers * each > there:
-            raise UserError(
-                f"{takers} workers x {each:g} {resource} needed, the cluster has {there:g};"
-                f" lower workers or ray.{resource.lower()}s_per_worker, or add nodes",
-                f"ray.{resource.lower()}s_per_worker",
-            )
-
-
-def workers_to_start(config: Config) -> int:
-    """How many workers to start: all, or, if the config has `min_workers`, as many as fit. Raises
-    UserError if the cluster is too small. Ray would wait for more nodes for ever."""
-    check_resources(config.ray, config.min_workers or config.workers)
-    if config.min_workers is None:
-        return config.workers
-    there = ray.cluster_resources()
-    each = {"CPU": config.ray.cpus_per_worker, "GPU": config.ray.gpus_per_worker}
-    fits = [int(there.get(name, 0.0) / need) for name, need in each.items() if need > 0]
-    most = min(fits, default=math.inf)  # of size 1
-    return max(n for n in range(1, config.workers + 1) if as_equal(config.ray, n) <= most)
 
 
 class ClusterHead:

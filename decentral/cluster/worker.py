@@ -7,6 +7,7 @@ hold a rendezvous (elastic/group.py), and finish the call together.
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from datetime import timedelta
 from typing import TypeVar
 
 import numpy as np
@@ -27,9 +28,10 @@ from decentral.experiment import Experiment
 from decentral.network.comm import consecutive_groups
 from decentral.network.peer import PeerComm
 from decentral.network.timeout import AdaptiveTimeout
-from decentral.network.transport import Transport
+from decentral.network.transport import Transport, open_group
 from decentral.records.storage import Storage, StorageError, Written
 from decentral.runs.state_files import Writing
+from decentral.tasks import Sampler
 from decentral.training.flat_model import FlatModel
 from decentral.training.module_pass import ModulePass
 from decentral.training.recovery import blank_state, change_workers, with_zeros
@@ -110,6 +112,19 @@ class ClusterWorker:
     ) -> None:
         """See `WorkerParts`. Needs no `rendezvous`."""
         self._parts.rehearse(step, members, batches)
+
+    def prepare(self) -> None:
+        """Build the replica, and load the code of a step, before others wait for this worker."""
+        self.rehearse()
+        alone = open_group(dist.HashStore(), 0, 1, timedelta(seconds=1))
+        comm = PeerComm(None, Transport(alone, self._model.device, backend="gloo"))
+        if not self._experiment.algorithm.rule.asynchronous:
+            self._build(self._parts.sampler(), comm, None)
+
+    def _build(self, sampler: Sampler, comm: PeerComm, store: dist.Store | None) -> None:
+        self._gradient = self._parts.gradient(sampler)
+        self._gradient.slowdown = self._experiment.faults.slowdown_of(self._number)
+        self._replica = self._parts.replica(self._gradient, comm, store)
 
     def save(self, storage: Storage, folder: str) -> None:
         """Copy this worker's state, and begin to write it to a file of its own in `folder`."""
@@ -278,10 +293,7 @@ class ClusterWorker:
             comm.mean(torch.zeros(1, device=self._model.device), self.steps, counted=False)
         sampler = self._parts.sampler(assignment.members)
         if self._replica is None:
-            self._gradient = self._parts.gradient(sampler)
-            self._gradient.slowdown = self._experiment.faults.slowdown_of(self._number)
-            store = self._rendezvous.store_of(assignment)
-            self._replica = self._parts.replica(self._gradient, comm, store)
+            self._build(sampler, comm, self._rendezvous.store_of(assignment))
         self._gradient.sampler = sampler
         self._change_workers(assignment)
 
@@ -313,6 +325,9 @@ class ClusterWorker:
         if assignment.new:
             begins = comm.share(begins, root, self.steps)
         if begins:
+            if replica.comm is not comm:  # it was built for other workers
+                store = self._rendezvous.store_of(assignment)
+                self._replica = self._parts.replica(self._gradient, comm, store)
             return
         assert isinstance(replica, Replica), "asynchronous workers stay"
         new = None

@@ -5,15 +5,16 @@ rendezvous server (elastic/). `decentral.launch` asks each process to run one fu
 `decentral run` asks for one segment of the run after the other.
 """
 
-from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+import importlib.util
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import count
 from typing import Any
 
 from decentral.cluster.actor import Failure
 from decentral.cluster.ray_cluster import CHECK_S
-from decentral.cluster.ray_processes import Needs, ProcessDied, RayProcesses
+from decentral.cluster.ray_processes import ROOM_S, Needs, ProcessDied, RayProcesses
 from decentral.config.schema import Config
 from decentral.elastic.rendezvous_server import Participant, RendezvousResult, RendezvousServer
 from decentral.errors import StepError, WorkerError
@@ -24,7 +25,13 @@ GRACE_S = 3.0  # an error may be the first sign that another process of the work
 CALLED_S = 10.0  # that a worker whose answer is overdue has to come to a rendezvous instead
 RETRIES = 10  # worker failures in a row without a step
 NOBODY = "nobody is left"
-ROOM_S = 5.0  # in which Ray finds room for a worker, if there is some
+SETTLED_S = 60.0  # after which a worker that has joined no longer counts as a failed replacement
+MOST_PAUSE_S = 300.0  # before another replacement starts; it doubles with each that fails
+STALL_S = 3600.0  # that all workers may stand still together
+ON_ALL_NODES = (
+    "install it on all machines, start from a folder that they share, or let Ray send this folder:"
+    " ray job submit --working-dir . -- decentral ..."
+)
 
 
 def needs_of(config: Config) -> Needs:
@@ -40,6 +47,7 @@ def needs_of(config: Config) -> Needs:
         each.cpu_workers,
         policy,
         config.min_workers or 1,
+        {name: need / each.processes_per_worker for name, need in (each.resources or {}).items()},
     )
 
 
@@ -49,7 +57,8 @@ class WorkerHandle(Participant):
 
     calls: Ray's references to what they were asked, with the number of the process.
     answers: what they have returned, by process. `is_last`: whether nothing comes after that.
-    since: when it was started.
+    since: when it was started. `replaces`: whether it takes the place of one that has failed.
+    joined: when it began to train with the others.
     """
 
     actors: list[Any] = field(default_factory=list)
@@ -58,6 +67,8 @@ class WorkerHandle(Participant):
     is_last: bool = False
     failure: tuple[float, Failure] | None = None  # and when it came
     since: float = 0.0
+    replaces: bool = False
+    joined: float | None = None
 
     def call(self, function: Callable[..., Any], *arguments: Any) -> None:
         """Ask each process for `function(process, *arguments)`."""
@@ -117,7 +128,11 @@ class WorkerGroup:
         self.failures: list[dict[str, Any]] = []
         self.missed: list[tuple[int, int | None]] = []
         self._failed: FailedWorkers | None = None  # after which there was no rendezvous yet
-        self._incarnations = count()
+        self._incarnations, self._expected = count(), expected
+        self._has_begun = False  # whether the first workers have connected
+        self._setbacks = Counter[int]()  # replacements that have failed in a row, by worker
+        self._due: dict[int, float] = {}  # when a worker that has failed is started again
+        self._bad_nodes = Counter[str]()  # on which replacements have failed
         # Since the last rendezvous at another step, and that step.
         self._failures_in_a_row, self._lost_at = 0, 0
         self._reasons: deque[str] = deque(maxlen=3)  # why workers failed
@@ -132,16 +147,24 @@ class WorkerGroup:
     def absent(self) -> dict[str, int]:
         """For the records: how many workers failed so far, and how many will yet join."""
         lost = sum(len(failure["lost"]) for failure in self.failures)
-        waiting = sum(not handle.has_state for handle in self.workers.values())
+        waiting = len(self._due) + sum(not handle.has_state for handle in self.workers.values())
         return {"workers_lost": lost, "workers_waiting": waiting}
 
+    def reserve(self) -> None:
+        """Wait until the cluster has room for the first workers, all at once."""
+        workers = range(self._expected)
+        self._processes.reserve(workers, lambda: self._say_what_lacks(workers))
+
     def start(self, worker: int) -> None:
-        """Start the processes of a worker."""
+        """Start the processes of a worker, unless it is too soon after its last failure."""
+        if self._clock.now() < self._due.get(worker, 0.0):
+            return
         incarnation = f"worker-{worker}-{next(self._incarnations)}"
         actors = self._processes.start(worker, incarnation)
         handle = WorkerHandle(
             worker, incarnation, len(actors), actors=actors, since=self._clock.now()
         )
+        handle.replaces = self._due.pop(worker, None) is not None
         self.workers[worker] = handle
         self._begin(handle)
 
@@ -173,16 +196,33 @@ class WorkerGroup:
         asked = [self.workers[worker] for worker in workers]
         for handle in asked:
             handle.call(function, *arguments)
-        began, answered, were_called = self._clock.now(), False, False
+        began, answered, were_called, stalls = self._clock.now(), False, False, False
         end = began + limit_s
         while late := [i for i in asked if self.workers.get(i.worker) is i and not i.is_over]:
             list(self.turn())
             now = self._clock.now()
             if not answered and len(late) < len(asked):
                 end, answered = now + max(overdue_s, patience * (now - began)), True
+            if stalls and any(handle.asks for handle in asked):  # the server watches the others
+                end, stalls = now + max(overdue_s, patience * (now - began)), False
+            late = [i for i in late if self.workers.get(i.worker) is i]
+            if any(i.is_idle for i in asked) and all(
+                i.is_waiting and not i.has_state for i in late
+            ):
+                # The others have gone on without them, and come to no further rendezvous.
+                for handle in late if self._has_begun else ():
+                    self.lose(handle, "was too slow to take over the state of the others")
             if now > end and not were_called:
                 self.server.disconnect()  # some may only wait for one that hangs
                 end, were_called = now + CALLED_S, True
+            if now > end and not answered and not any(handle.asks for handle in asked):
+                # Nobody waits for anybody, so nobody has failed.
+                if not stalls:
+                    self._say(
+                        f"no worker has answered for {now - began:.0f} s, perhaps because"
+                        f" their storage stalls; waiting up to {STALL_S / 60:.0f} minutes"
+                    )
+                end, stalls = began + STALL_S, True
             for handle in late if now > end else ():
                 if not (handle.has_answered or handle.is_waiting):
                     self.lose(handle, f"has not answered for {now - began:.0f} s")
@@ -191,6 +231,10 @@ class WorkerGroup:
     def turn(self) -> Iterator[tuple[WorkerHandle, dict[str, Any]]]:
         """Poll the workers once: handle failures, advance the rendezvous, and yield messages."""
         self._watch_processes()
+        for incarnation in self._processes.vanished():
+            for handle in [*self.workers.values()]:
+                if handle.incarnation == incarnation:
+                    self.lose(handle, "has vanished: its machine does not answer")
         for handle, message in self.server.read():
             if message["kind"] != "here":
                 yield handle, message
@@ -200,6 +244,8 @@ class WorkerGroup:
             self.lose(self.workers[worker], what)
         for handle, waited_s in self.server.overdue():
             self.lose(handle, f"has not answered for {waited_s:.0f} s")
+        for worker in [] if self.server.stops else [*self._due]:
+            self.start(worker)
         self._tell_who_has_no_room()
 
     def _watch_processes(self) -> None:
@@ -230,9 +276,18 @@ class WorkerGroup:
             since, failure = handle.failure
             if len(handle.actors) > 1 and self._clock.now() - since < GRACE_S:
                 continue
-            if not failure.may_be_lost:
-                raise WorkerError(f"worker {handle.worker} {failure.what}")
-            self.lose(handle, f"lost a connection: {failure.what.splitlines()[0]}")
+            if (module := failure.missing) is not None and _has_module(module):
+                told = (
+                    f"cannot import {module}, which only the driver's machine has; {ON_ALL_NODES}"
+                )
+                failure = Failure(told, may_be_lost=False, is_of_node=True)
+            if failure.is_of_node and self._has_begun and not handle.has_state:
+                self.lose(handle, failure.what)
+            elif failure.may_be_lost:
+                self.lose(handle, f"lost a connection: {failure.what.splitlines()[0]}")
+            else:
+                who = handle if failure.is_of_node else f"worker {handle.worker}"
+                raise WorkerError(f"{who} {failure.what}")
 
     def lose(self, handle: WorkerHandle, what: str) -> None:
         """Replace a worker that has failed, or go on without it."""
@@ -248,7 +303,7 @@ class WorkerGroup:
             self._failed.what.append(what)
         if self.server.step != self._lost_at:
             self._failures_in_a_row, self._lost_at = 0, self.server.step
-        self._failures_in_a_row += 1
+        self._failures_in_a_row += not (self._has_begun and handle.replaces)
         self._reasons.append(what)
         left = sum(other.has_state for other in self.workers.values())
         if self.server.stops and not left:
@@ -261,13 +316,33 @@ class WorkerGroup:
         if reasons or needs.on_failure == "stop":
             raise WorkerError("; ".join(filter(None, [what, *reasons, self._ending()])))
         if not self.server.stops and (needs.on_failure == "replace" or not handle.has_state):
-            self.start(worker)
+            self._replace(handle, what)
+
+    def _replace(self, handle: WorkerHandle, what: str) -> None:
+        """Start another worker. If replacements fail, do so later and later, and elsewhere."""
+        worker, now, where = handle.worker, self._clock.now(), ""
+        has_settled = handle.joined is not None and now - handle.joined > SETTLED_S
+        is_setback = not handle.has_state or (handle.replaces and not has_settled)
+        self._setbacks[worker] = setbacks = self._setbacks[worker] + 1 if is_setback else 0
+        if is_setback and handle.node:
+            self._bad_nodes[handle.node] += 1
+            avoided = [node for node, count in self._bad_nodes.items() if count > 1]
+            if handle.node in avoided and self._processes.move(worker, avoided):
+                where, setbacks = " on another machine", 0
+        pause_s = min(2.0 ** min(setbacks - 1, 20), MOST_PAUSE_S)
+        pause_s = pause_s if self._has_begun and setbacks > 1 else 0.0
+        self._due[worker] = now + pause_s
+        self.start(worker)
         if not handle.has_state:
-            self._say(f"{what}; another takes its place")
+            when = f" in {pause_s:.0f} s" if pause_s else ""
+            self._say(f"{what}; another will be tried{where}{when}")
 
     def _tell(self, result: RendezvousResult) -> None:
         """Say who trains together now, and why they needed a rendezvous."""
         step, left, failed = result.step, len(result.members), self._failed
+        self._has_begun = True
+        for handle in (self.workers[worker] for worker in result.new if worker in self.workers):
+            handle.joined = self._clock.now()
         if failed is not None or result.failures:
             failed, self._failed = failed or FailedWorkers(since=result.since), None
             missed = [(worker, _missed_at(worker, result)) for worker in failed.workers]
@@ -306,18 +381,19 @@ class WorkerGroup:
             and not self._processes.has_room(handle.worker)
         ]
         if any(handle.incarnation not in self._without_room for handle in waiting):
-            processes = self._needs.processes[waiting[0].worker]
-            each = {"CPU": self._needs.cpus, "GPU": self._needs.gpus}
-            needs = {name: need * processes for name, need in each.items()}
-            free = self._processes.free_resources()
-            needed = " and ".join(f"{need:g} {name}" for name, need in needs.items() if need)
-            left = " and ".join(f"{free.get(name, 0):g}" for name, need in needs.items() if need)
-            whom = _names([handle.worker for handle in waiting])
-            self._say(
-                f"waiting for room for worker {whom}: each worker needs {needed}, and {left} are"
-                " free; add machines"
-            )
+            self._say_what_lacks([handle.worker for handle in waiting])
         self._without_room = {handle.incarnation for handle in waiting}
+
+    def _say_what_lacks(self, workers: Sequence[int]) -> None:
+        each = {"CPU": self._needs.cpus, "GPU": self._needs.gpus, **self._needs.resources}
+        needs = {name: need * self._needs.processes[workers[0]] for name, need in each.items()}
+        free = self._processes.free_resources()
+        needed = " and ".join(f"{need:g} {name}" for name, need in needs.items() if need)
+        left = " and ".join(f"{free.get(name, 0):g}" for name, need in needs.items() if need)
+        self._say(
+            f"waiting for room for worker {_names(workers)}: each worker needs {needed}, and {left}"
+            " are free; add machines"
+        )
 
     def close(self) -> None:
         self.server.disconnect()
@@ -325,6 +401,14 @@ class WorkerGroup:
             self._processes.end(handle.actors)
         self._processes.close()
         self.server.close()
+
+
+def _has_module(name: str) -> bool:
+    """Whether this process could import a module."""
+    try:
+        return importlib.util.find_spec(name) is not None
+    except (ImportError, ValueError):
+        return False
 
 
 def _missed_at(worker: int, result: RendezvousResult) -> int | None:

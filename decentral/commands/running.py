@@ -110,6 +110,13 @@ def launch(
         float | None,
         Option(help="CPUs that Ray reserves for each worker; by default one for each process."),
     ] = None,
+    resources: Annotated[
+        list[str],
+        Option(
+            help="NAME=AMOUNT of a custom resource of Ray that each worker needs, such as a100=1."
+            " May be repeated."
+        ),
+    ] = [],
     sizes: Annotated[
         list[str],
         Option(
@@ -165,6 +172,8 @@ def launch(
     sources = {name: context.get_parameter_source(name) for name in options}
     typed = [name for name, source in sources.items() if source and source.name == "COMMANDLINE"]
     given = {name: options[name] for name in typed}
+    if "resources" in given:
+        given["resources"] = parse_overrides(given["resources"])
     if "sizes" in given:
         given["sizes"] = parse_overrides([f"sizes=[{','.join(given['sizes'])}]"])["sizes"]
     if "loggers" in given:

@@ -309,6 +309,8 @@ class RayConfig(Keys):
     """CPU cores that Ray reserves for each worker."""
     gpus_per_worker: NonNegative = 0.0
     """GPUs of each worker; with 0.25, four workers share one."""
+    resources: dict[str, Positive] | None = None
+    """Ray's custom resources that each worker needs, such as `{a100: 1}`: they choose machines."""
     processes_per_worker: PositiveInt = 1
     """Processes that share each worker's model by FSDP. On GPUs, each has one of its own."""
     sizes: list[PositiveInt] | None = None
@@ -447,6 +449,11 @@ def _check_workers(config: Config) -> None:
         raise UserError(
             f"must have a number for each of the {config.workers} workers; got {ray.sizes}",
             "ray.sizes",
+        )
+    if own := {"CPU", "GPU"} & {*(ray.resources or ())}:
+        key = f"ray.{min(own).lower()}s_per_worker"
+        raise UserError(
+            f"is for custom resources; set {key} in place of {min(own)}", "ray.resources"
         )
     if not ray.gpus_per_worker:
         wrong = "needs GPUs for the other workers; set ray.gpus_per_worker, or remove cpu_workers"

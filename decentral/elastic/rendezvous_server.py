@@ -252,7 +252,8 @@ class RendezvousServer(Generic[G]):
         """Forget a worker. The others hold a rendezvous at once, if it was one of them."""
         self.participants.pop(participant.worker, None)
         self.awaited.discard(participant.worker)
-        if participant.has_state and not participant.has_finished:
+        is_connecting = participant.worker in self._connecting
+        if is_connecting or (participant.has_state and not participant.has_finished):
             self.disconnect()
 
     def disconnect(self) -> None:

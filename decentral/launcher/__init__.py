@@ -22,6 +22,7 @@ from decentral.launcher.driver import Driver
 from decentral.launcher.request import Request, as_config
 from decentral.records.progress import SafeConsole, Terminal
 from decentral.records.run_directory import locked
+from decentral.records.storage import Storage
 
 if TYPE_CHECKING:
     from decentral.launcher.worker import Worker
@@ -36,6 +37,7 @@ def launch(
     processes_per_worker: int | None = None,
     gpus_per_worker: float = 0,
     cpus_per_worker: float | None = None,
+    resources: Mapping[str, float] | None = None,
     sizes: Sequence[int] = (),
     address: str | None = None,
     on_worker_failure: Literal["replace", "shrink", "stop"] = "replace",
@@ -57,6 +59,7 @@ def launch(
         one.
     gpus_per_worker: GPUs of each worker; with 0.25, four workers share one.
     cpus_per_worker: CPUs that Ray reserves for each worker; by default one for each process.
+    resources: Ray's custom resources that each worker needs, such as {"a100": 1}.
     sizes: how many times the processes, GPUs and CPUs above each worker has, such as 1,2 if the
         second of two has twice as many.
     address: of a Ray cluster, or auto; by default one is started on this machine.
@@ -83,6 +86,7 @@ def launch(
         "processes_per_worker": processes,
         "gpus_per_worker": gpus_per_worker,
         "cpus_per_worker": processes if cpus_per_worker is None else cpus_per_worker,
+        "resources": resources and dict(resources),
         "sizes": [*sizes] or None,
         "address": address,
         "on_worker_failure": on_worker_failure,
@@ -103,5 +107,6 @@ def launch(
     with ExitStack() as stack:
         if folder is not None:
             stack.enter_context(locked(folder))
+            request = request._replace(probe=stack.enter_context(Storage(folder, "out").probe()))
         terminal = stack.enter_context(Terminal(SafeConsole()))
         return stack.enter_context(Driver(train, request, terminal)).run()

@@ -6,8 +6,10 @@ from typing import Any
 
 import ray
 
+from decentral.cluster.actor import Shipped
 from decentral.cluster.fork_server import LAUNCHED
-from decentral.cluster.ray_cluster import connect, workers_to_start
+from decentral.cluster.ray_cluster import connect
+from decentral.cluster.room import workers_to_start
 from decentral.cluster.worker_group import WorkerGroup, WorkerHandle, needs_of
 from decentral.launcher.process import train
 from decentral.launcher.records import Records
@@ -33,11 +35,11 @@ class Driver:
                 expected = workers_to_start(config)
             saves = config.checkpoint.every is not None
             remedy = "continue from the last checkpoint with resume" if saves else ""
-            function = ray.put(self._function)
+            shipped = ray.put(Shipped((self._function, self._request)))
 
             def begin(handle: WorkerHandle) -> None:
                 handle.is_last = True
-                handle.call(train, function, self._request)
+                handle.call(train, shipped)
 
             self._worker_group = WorkerGroup(
                 needs_of(config), expected, begin, say, lambda: remedy, stays
@@ -68,6 +70,7 @@ class Driver:
 
     def _run(self) -> None:
         worker_group, server = self._worker_group, self._worker_group.server
+        worker_group.reserve()
         for worker in range(self._request.config.workers):
             worker_group.start(worker)
         while not self._is_done():

@@ -123,5 +123,5 @@ class Records:
                 "workers": len(of),
                 **absent,
             }
-            self._watcher.advance(step, record)
             self._writer.add(record)
+            self._watcher.advance(step, record)

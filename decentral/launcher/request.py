@@ -26,6 +26,7 @@ ARGUMENTS = {  # of `launch`, by the key of a config
     "ray.sizes": "sizes",
     "ray.gpus_per_worker": "gpus_per_worker",
     "ray.cpus_per_worker": "cpus_per_worker",
+    "ray.resources": "resources",
     "checkpoint.every": "save_every",
     "record.every": "record_every",
     "loggers": "loggers",
@@ -34,11 +35,15 @@ LONGEST = 1000  # characters of an argument that is written out
 
 
 class Request(NamedTuple):
-    """A loop to run. `out`: its run directory, if it has one."""
+    """A loop to run. `out`: its run directory, if it has one.
+
+    probe: a file in there, which shows each worker that it sees the driver's folder.
+    """
 
     config: Config
     out: Path | None
     resumes: bool
+    probe: str | None = None
 
     @property
     def checkpoint(self) -> Path:

@@ -1,18 +1,23 @@
 """What a function gets that `launch` runs: its worker."""
 
+import os
+import time
 from collections.abc import Iterator
 from concurrent.futures import Future
+from contextlib import suppress
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from decentral.errors import UserError
+from decentral.errors import NodeError, UserError
 from decentral.launcher.batches import samples_of_batches
 from decentral.launcher.request import Request, written_out
 from decentral.wrapper.checkpoint import Stateful, load_peers, save_peers
 from decentral.wrapper.elastic import ElasticPeers, Launched
 from decentral.wrapper.loaders import IDLE, Data, Source
+
+LOOKS = 10  # into the run directory, a second apart: a shared file system may be late
 
 
 class Worker:
@@ -89,6 +94,7 @@ class Worker:
         def saves_now() -> bool:
             return save_every is not None and peers.steps % save_every == 0
 
+        self._check_folder()
         peers.start(others)
         if not peers.is_new:  # it has joined others between two steps
             saving = begin_saving() if saves_now() else None
@@ -119,6 +125,21 @@ class Worker:
             if peers.has_saved(saving[1]):
                 return
             saving = None
+
+    def _check_folder(self) -> None:
+        """Raise NodeError if this process does not see the driver's run directory."""
+        out, probe = self._request.out, self._request.probe
+        if out is None or probe is None:
+            return
+        for _ in range(LOOKS):
+            with suppress(OSError):
+                if probe in os.listdir(out):  # NFS would remember that one name is missing
+                    return
+            time.sleep(1)
+        raise NodeError(
+            f"does not see the files in {out}, so no checkpoint would be whole; give --out a folder"
+            " that all machines share"
+        )
 
     def log(self, **values: float | Tensor) -> None:
         """Add numbers, such as loss=loss, to the next record, which has their means over workers.

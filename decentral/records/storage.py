@@ -65,7 +65,8 @@ class Storage:
         if not self._is_local and any(letter in root for letter in "*?["):
             raise UserError(f"must be a URL without * ? [; got {self.url!r}", key)
         self._root = root.rstrip("/")
-        self.address = self._fs.unstrip_protocol(self._root)
+        # fsspec would drop the account of abfs://container@account, and the host of sftp://.
+        self.address = self._fs.unstrip_protocol(self._root) if self._is_local else self.url
 
     def __reduce__(self) -> tuple[Any, ...]:
         return Storage, (self.address,)

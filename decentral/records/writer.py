@@ -1,5 +1,6 @@
 """Sends the records of a run to its directory and to its loggers, for `run` and for `launch`."""
 
+import json
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -8,7 +9,7 @@ from typing import Any
 from decentral.config.schema import Config
 from decentral.errors import RunError
 from decentral.records.loggers import Loggers, build
-from decentral.records.run_directory import Record, RunDirectory
+from decentral.records.run_directory import Record, RunDirectory, open_file
 
 
 class RecordWriter:
@@ -20,6 +21,8 @@ class RecordWriter:
     def __init__(self, path: Path | None, say: Callable[[str], None]):
         self.directory = None if path is None else RunDirectory(path, say)
         self.records: list[Record] = []
+        self._failures: list[Any] = []  # from before the run was resumed
+        self._lost = 0  # workers, by then
         self._path, self._say, self._loggers = path, say, Loggers({}, say)
 
     def open_loggers(self, config: Config) -> None:
@@ -29,11 +32,16 @@ class RecordWriter:
     def start(self, config: Config, step: int, *about: Any) -> None:
         """Begin with the records after `step`. `about`: see `RunDirectory.start`."""
         if self.directory is not None:
+            self._failures = _failures_until(self.directory.path, step)
             self.records += self.directory.start(config, step, *about)
+        recorded = self.records[-1].get("workers_lost") if self.records else None
+        self._lost = recorded if isinstance(recorded, int) else 0
         self._loggers.start(step)
 
     def add(self, record: Record, own: dict[str, Any] | None = None) -> None:
         """Write a record, and the metrics of each worker if it has an evaluation."""
+        if self._lost and isinstance(lost := record.get("workers_lost"), int):
+            record["workers_lost"] = self._lost + lost
         self.records.append(record)
         self._loggers.log(record)
         if self.directory is not None:
@@ -47,9 +55,19 @@ class RecordWriter:
         """Write the summary. That of a run with an error is written as far as possible."""
         if self.directory is None or not self.directory.started:
             return
+        summary = {**summary, "failures": [*self._failures, *summary["failures"]]}
         # The caller raises the error that has ended the run.
         with suppress(*[RunError] if "error" in summary else []):
             self.directory.finish(summary)
+
+
+def _failures_until(path: Path, step: int) -> list[Any]:
+    """The failures in the summary of a run that goes on from `step`; none if it has no summary."""
+    try:
+        with open_file(path / "summary.json") as file:
+            return [each for each in json.loads(file.read())["failures"] if each["step"] <= step]
+    except (OSError, ValueError, KeyError, TypeError, RecursionError):
+        return []
 
 
 def bytes_of_absent(recorded: int, of_present: int) -> int:

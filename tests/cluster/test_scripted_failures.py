@@ -4,9 +4,12 @@ A step takes a second and adds the worker's number to its model, and every fourt
 All seconds here are those of the manual clock. test_worker_failures.py kills real processes.
 """
 
-import pytest
-from scripted_cluster import scripted
+from itertools import pairwise
 
+import pytest
+from scripted_cluster import NEVER_S, Worker, scripted
+
+from decentral.cluster import worker_group
 from decentral.cluster.worker_group import CALLED_S, RETRIES
 from decentral.elastic.rendezvous_server import OVERDUE_S
 from decentral.errors import WorkerError
@@ -102,11 +105,81 @@ def test_a_worker_that_hangs_after_the_others_have_answered_is_lost_when_it_is_o
     assert waited_s(cluster) == pytest.approx(2 + 20 + CALLED_S, abs=1)
 
 
-def test_a_run_whose_workers_all_hang_ends_at_the_limit_of_the_driver():
+def test_a_run_whose_workers_all_hang_ends_after_a_long_wait(monkeypatch):
+    monkeypatch.setattr(worker_group, "STALL_S", 100)
     with scripted(*[("hang", worker, "step", 2) for worker in range(3)]) as cluster:
-        with pytest.raises(WorkerError, match="worker 2 has not answered for 30 s; nobody is left"):
+        with pytest.raises(
+            WorkerError, match="worker 2 has not answered for 100 s; nobody is left"
+        ):
             cluster.train(4, limit_s=20)
         assert cluster.broken == []
+
+
+def test_workers_that_all_stall_are_waited_for():
+    with scripted(*[("stall", worker, "step", 2) for worker in range(3)]) as cluster:
+        assert [*cluster.train(8, limit_s=20)] == [0, 1, 2]
+    assert cluster.said[0].startswith("no worker has answered for 30 s")
+    assert [lost for _, lost in failures(cluster)] == [[]]
+
+
+def test_a_worker_whose_machine_vanishes_is_lost_before_any_timeout():
+    with scripted(("vanish", 1, "step", 2), on_failure="shrink") as cluster:
+        assert [*cluster.train(4)] == [0, 2]
+    assert cluster.broken == [(0, 4, "closed"), (2, 4, "closed")]
+    assert "worker 1 has vanished" in cluster.said[0]
+
+
+def test_the_others_go_on_without_a_new_worker_that_is_too_slow_to_join():
+    """As in `decentral run`, the driver waits for the new worker too."""
+    with scripted(("die", 2, "step", 2), ("stall", 2, "join", 4), timeout_s=20) as cluster:
+        cluster.group._begin = lambda handle: handle.call(Worker.prepare)
+        cluster.train(4)
+        cluster.group.server.awaited = {0, 1, 2}
+        limits = {"limit_s": NEVER_S, "overdue_s": 200, "patience": 2}
+        assert [*cluster.group.ask([0, 1, 2], Worker.join, **limits)] == [0, 1]
+        assert [*cluster.train(8)] == [0, 1]
+    assert any("too slow to take over the state" in line for line in cluster.said)
+
+
+def test_a_new_worker_that_dies_while_it_joins_ends_the_wait_for_it():
+    with scripted(("die", 2, "step", 2), ("die", 2, "join", 4)) as cluster:
+        cluster.train(4)
+        cluster.admit()
+    assert {event for _, _, event in cluster.broken} == {"closed"}
+
+
+def test_replacements_that_die_are_tried_later_and_later_while_the_others_train(monkeypatch):
+    monkeypatch.setattr(worker_group, "MOST_PAUSE_S", 8)
+    with scripted(("die", 1, "step", 2), workers=2) as cluster:
+        cluster.train(1)
+        cluster.faults += [("die", 1, "start", 0)] * (RETRIES + 2)
+        assert [*cluster.train(100)] == [0]
+        cluster.admit()
+        assert [*cluster.train(104)] == [0, 1]
+    times = [time for _, _, time in cluster.starts[2:]]
+    assert [round(b - a) for a, b in pairwise(times)] == [0, 2, 4] + [8] * (RETRIES - 1)
+    assert "worker 1 died; another will be tried in 4 s" in cluster.said
+
+
+def test_a_replacement_that_dies_in_its_first_steps_counts_as_one_that_failed():
+    deaths = [("die", 1, "step", step) for step in (2, 4, 8)]
+    with scripted(*deaths, workers=2) as cluster:
+        for steps in (4, 8):
+            cluster.train(steps)
+            cluster.admit()
+        cluster.train(10)
+        assert [*cluster.group.workers] == [0]
+        assert cluster.group.absent["workers_waiting"] == 1
+
+
+def test_after_two_failed_replacements_on_a_machine_another_one_is_tried():
+    with scripted(("die", 1, "step", 2), workers=2) as cluster:
+        cluster.train(1)
+        cluster.nodes[1], cluster.free_nodes = "bad", ["bad", "good"]
+        cluster.faults += [("die", 1, "prepare", 0)] * 2
+        cluster.train(8)
+    assert [node for _, node, _ in cluster.starts[2:]] == ["bad", "bad", "good"]
+    assert any(line.endswith("will be tried on another machine") for line in cluster.said)
 
 
 def test_a_replacement_joins_between_two_calls_and_the_others_do_not_wait_for_it():
@@ -122,10 +195,10 @@ def test_a_replacement_joins_between_two_calls_and_the_others_do_not_wait_for_it
 def test_a_worker_that_dies_at_its_start_is_replaced_even_if_the_run_may_shrink():
     with scripted(("die", 1, "start", 0), on_failure="shrink") as cluster:
         assert cluster.train(4) == dict.fromkeys([0, 1, 2], 4.0)
-    assert cluster.said == ["worker 1 died; another takes its place"]
+    assert cluster.said == ["worker 1 died; another will be tried"]
 
 
-def test_a_run_ends_if_replacements_die_again_and_again():
+def test_a_run_ends_if_a_worker_dies_again_and_again_before_the_first_step():
     with (
         scripted(*[("die", 1, "start", 0)] * (RETRIES + 1)) as cluster,
         pytest.raises(WorkerError, match=f"{RETRIES} workers failed without a step"),

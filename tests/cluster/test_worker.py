@@ -9,7 +9,8 @@ import torch
 from rendezvous import alone
 
 from decentral import UserError
-from decentral.cluster.ray_cluster import check_addresses, check_resources
+from decentral.cluster.ray_cluster import check_addresses
+from decentral.cluster.room import check_resources
 from decentral.config.reading import load
 from decentral.config.schema import RayConfig
 from decentral.experiment import build
@@ -32,11 +33,27 @@ from decentral.training.segment import Averaging, Segment
         (RayConfig(gpus_per_worker=0.8, cpu_workers=1), "2 workers x 0.8 GPU needed, the cluster"),
     ],
 )
-def test_a_cluster_that_is_too_small_is_refused(config, missing, monkeypatch):
-    monkeypatch.setattr(ray, "cluster_resources", lambda: {"CPU": 4.0, "GPU": 1.0})
+def test_a_cluster_that_is_too_small_is_refused(config, missing):
+    nodes = [{"CPU": 4.0, "GPU": 1.0}]
     with pytest.raises(UserError, match=missing):
-        check_resources(config, 3)
-    check_resources(config, 2)
+        check_resources(config, 3, nodes)
+    check_resources(config, 2, nodes)
+
+
+@pytest.mark.parametrize(
+    ("keys", "missing"),
+    [
+        ({"gpus_per_worker": 0.6}, "x 0.6 GPU needed, the cluster has 2, in which 2 fit"),
+        ({"cpus_per_worker": 3}, "x 3 CPU needed, the cluster has 9, in which 2 fit"),
+        ({"resources": {"ssd": 3}}, "ray.resources: 3 workers x 3 ssd needed, the cluster has 8"),
+        ({"resources": {"ssd": 1}, "cpus_per_worker": 2}, "the nodes that have all of it hold 2"),
+    ],
+)
+def test_workers_must_fit_on_single_nodes_and_gpus(keys, missing):
+    nodes = [{"CPU": 4.0, "GPU": 2.0, "ssd": 8.0}, {"CPU": 5.0}]
+    with pytest.raises(UserError, match=missing):
+        check_resources(RayConfig(**keys), 3, nodes)
+    check_resources(RayConfig(**keys), 2, nodes)
 
 
 @pytest.mark.parametrize(

@@ -522,3 +522,25 @@ def test_a_run_on_ray_resumes_with_another_number_of_workers(cluster, quick, tmp
     for column in ("loss", "consensus_distance", "workers", "bytes_sent"):
         a, b = results["sim"][column], results["ray"][column]
         np.testing.assert_allclose(a, b, rtol=1e-9, err_msg=column)
+
+
+def test_records_from_before_a_failure_count_the_worker_that_failed_later(cluster, quick):
+    """Workers are ahead of their reports, and those of the failed one are lost."""
+    keys = {"workers": 3, "steps": 60, "on_worker_failure": "shrink", "ray": {"ahead_s": 1000}}
+    with running(quick | {"record": {"every": 4}}, **keys) as run:
+        run.until(4)
+        run.on(2, dies_at, 40)
+        run.end()
+    counts = {r["step"]: (r["workers"], r["workers_lost"]) for r in run.records}
+    assert (counts[36], counts[44]) == ((3, 0), (2, 1))
+
+
+def dies_at(worker, step):
+    take_steps = worker._take_steps
+
+    def hooked(segment):
+        if segment.start >= step:
+            os.kill(os.getpid(), signal.SIGKILL)
+        return take_steps(segment)
+
+    worker._take_steps = hooked

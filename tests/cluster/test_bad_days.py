@@ -1,0 +1,166 @@
+"""Real workers on a cluster that is busy, or whose machines lack something.
+
+test_scripted_failures.py has the failures that need no real process.
+"""
+
+import json
+import os
+import signal
+import sys
+import time
+
+import hosts
+import pytest
+import ray
+import torch
+from ray.util.placement_group import placement_group, remove_placement_group
+from sharing import CPUS
+
+import decentral
+from decentral.cluster.ray_processes import Needs, RayProcesses
+from decentral.errors import UserError, WorkerError
+from decentral.records.storage import Storage
+
+
+@pytest.fixture
+def launch(cluster):
+    end = time.monotonic() + 60
+    while ray.available_resources().get("CPU", 0) < CPUS and time.monotonic() < end:
+        time.sleep(0.05)  # workers of the test before have not given theirs back yet
+    return decentral.launch
+
+
+def loop(worker, steps=8, before=None):
+    model = torch.nn.Linear(4, 1)
+    optimizer = decentral.wrap(model, torch.optim.SGD(model.parameters()), "local_sgd", period=2)
+    for step, number in worker.steps(float, steps):
+        if before is not None:
+            before(worker, step)
+        model(torch.full((1, 4), number)).sum().backward()
+        optimizer.step()
+
+
+def test_a_run_that_waits_for_room_keeps_none(launch, monkeypatch):
+    monkeypatch.setattr("decentral.cluster.ray_processes.ROOM_S", 1.0)
+    held, free = placement_group([{"CPU": 1}]), []
+    assert held.wait(60)
+
+    def waits():
+        rest = placement_group([{"CPU": CPUS - 1}])  # as another run would
+        free.append(rest.wait(60))
+        for group in (held, rest):
+            remove_placement_group(group)
+
+    processes = RayProcesses(Needs(CPUS, [1] * CPUS, cpus=1, gpus=0), stays=True)
+    processes.open_store()
+    try:
+        processes.reserve(range(CPUS), waits)
+        assert free[0]
+        assert all(map(processes.has_room, range(CPUS)))
+        assert processes.move(0, avoided=[ray.util.get_node_ip_address()]) is False
+    finally:
+        processes.close()
+
+
+def test_custom_resources_choose_machines(launch):
+    node = f"node:{ray.util.get_node_ip_address()}"
+
+    def assigned(worker):
+        return ray.get_runtime_context().get_assigned_resources()
+
+    assert launch(assigned, 1, resources={node: 0.5})[0][node] == 0.5
+    with pytest.raises(UserError, match="resources: 1 workers x 1 a100 needed, the cluster has 0"):
+        launch(assigned, 1, resources={"a100": 1})
+
+
+def test_a_launched_run_ends_at_its_start_if_a_worker_does_not_see_its_folder(launch, tmp_path):
+    def elsewhere(worker):
+        sys.modules["decentral.launcher.worker"].LOOKS = 1
+        worker._request = worker._request._replace(out=tmp_path / "other")
+        loop(worker)
+
+    with pytest.raises(WorkerError, match=r"on node .* does not see the files in .* all machines"):
+        launch(elsewhere, 1, out=tmp_path / "run")
+
+
+LAB = """
+import os, decentral, torch
+if "RAY_RAYLET_PID" in os.environ:  # a worker, on a machine without this file
+    raise ModuleNotFoundError("No module named 'only_here'", name="only_here")
+
+def train(worker): ...
+
+def task(workers: int, seed: int):
+    x = torch.ones(8, 1)
+    return decentral.Task(torch.nn.Linear(1, 1), torch.nn.functional.mse_loss, (x, x))
+"""
+
+
+@pytest.mark.parametrize("command", ["run", "launch"])
+def test_code_that_only_the_driver_has_is_named(launch, write_module, quick, command, monkeypatch):
+    write_module("only_here", LAB)
+    monkeypatch.delitem(sys.modules, "only_here", raising=False)
+    keys = {"engine": "ray", "workers": 2, "task": {"name": "only_here:task", "batch_size": 2}}
+    starts = {
+        "run": lambda: decentral.run(quick | keys),
+        "launch": lambda: launch(__import__("only_here").train, 1),
+    }
+    with pytest.raises(WorkerError, match=r"cannot import only_here, .* --working-dir") as error:
+        starts[command]()
+    assert "\n" not in str(error.value)
+
+
+def test_a_resumed_run_remembers_its_failures(launch, tmp_path):
+    def dies(worker, step):
+        if (worker.number, step) == (1, 3) and not (tmp_path / "died").exists():
+            (tmp_path / "died").touch()
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    options = {"out": tmp_path / "run", "on_worker_failure": "shrink", "record_every": 2}
+    launch(lambda worker: loop(worker, 8, dies), 2, **options)
+    launch(lambda worker: loop(worker, 12), 2, resume=True, **options)
+    summary = json.loads((tmp_path / "run" / "summary.json").read_text())
+    assert [each["lost"] for each in summary["failures"]] == [[1]]
+    assert summary["final"]["workers_lost"] == 1
+
+
+@pytest.mark.parametrize("url", ["memory://run/a", "abfs://box@account.blob.core.windows.net/run"])
+def test_workers_get_the_whole_url_of_a_storage(url):
+    if url.startswith("abfs"):
+        pytest.importorskip("adlfs")
+    assert Storage(url, anon=True).address == url
+
+
+WATCHES = """
+import sys, time
+from decentral.network import keepalive
+keepalive.IDLE_S, keepalive.EVERY_S, keepalive.PROBES = 1, 1, 3
+watcher = keepalive.Watcher(sys.argv[1])
+print(watcher.port, flush=True)
+while not (found := watcher.vanished()):
+    time.sleep(0.05)
+print(*found, flush=True)
+"""
+IS_WATCHED = """
+import sys, time
+from decentral.network import keepalive
+kept = keepalive.be_watched((sys.argv[1], int(sys.argv[2])), sys.argv[3])
+print(kept is not None, flush=True)
+time.sleep(1000)
+"""
+
+
+@pytest.mark.system
+@pytest.mark.skipif(hosts.why_not() is not None, reason=str(hosts.why_not()))
+def test_a_machine_that_is_cut_off_has_vanished_and_a_stopped_or_dead_process_has_not():
+    with hosts.hosts(3) as made:
+        watcher = made.start(0, sys.executable, "-c", WATCHES, made.addresses[0])
+        call = sys.executable, "-c", IS_WATCHED, made.addresses[0], watcher.stdout.readline()
+        places = {"stopped": 1, "dead": 1, "cut": 2}
+        started = {name: made.start(host, *call, name) for name, host in places.items()}
+        assert [each.stdout.readline() for each in started.values()] == ["True\n"] * 3
+        started["stopped"].send_signal(signal.SIGSTOP)
+        started["dead"].kill()
+        time.sleep(6)  # longer than all probes take
+        made.part(0, 2)
+        assert watcher.stdout.readline() == "cut\n"
