@@ -122,7 +122,6 @@ class Process:
             return self._channel, self._rendezvous
         place, address = self.place, ray.util.get_node_ip_address()
         torch.set_num_threads(place.threads)
-        use_interface_of(address)
         os.environ |= {
             "RANK": str(place.process),
             "WORLD_SIZE": str(place.processes),
@@ -133,6 +132,10 @@ class Process:
         store, alerts = (
             dist.TCPStore(*self._store, is_master=False, timeout=PATIENCE) for _ in range(2)
         )
+        nodes = dist.PrefixStore(f"{place.incarnation}/nodes", store)
+        nodes.set(str(place.process), address)
+        others = map(str, range(place.processes))
+        use_interface_of(address, lambda: all(nodes.get(p).decode() == address for p in others))
         dist.init_process_group(
             "cpu:gloo,cuda:nccl" if self.device == "cuda" else "gloo",
             store=dist.PrefixStore(place.incarnation, store),

@@ -7,7 +7,6 @@ hold a rendezvous (elastic/group.py), and finish the call together.
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from datetime import timedelta
 from typing import TypeVar
 
 import numpy as np
@@ -28,7 +27,7 @@ from decentral.experiment import Experiment
 from decentral.network.comm import consecutive_groups
 from decentral.network.peer import PeerComm
 from decentral.network.timeout import AdaptiveTimeout
-from decentral.network.transport import Transport, open_group
+from decentral.network.transport import Transport, group_of_one
 from decentral.records.storage import Storage, StorageError, Written
 from decentral.runs.state_files import Writing
 from decentral.tasks import Sampler
@@ -116,8 +115,7 @@ class ClusterWorker:
     def prepare(self) -> None:
         """Build the replica, and load the code of a step, before others wait for this worker."""
         self.rehearse()
-        alone = open_group(dist.HashStore(), 0, 1, timedelta(seconds=1))
-        comm = PeerComm(None, Transport(alone, self._model.device, backend="gloo"))
+        comm = PeerComm(None, Transport(group_of_one(), self._model.device, backend="gloo"))
         if not self._experiment.algorithm.rule.asynchronous:
             self._build(self._parts.sampler(), comm, None)
 

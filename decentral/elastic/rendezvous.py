@@ -164,7 +164,8 @@ class RendezvousClient:
         """
         rank, n, self._unreachable = assignment.members.index(worker), len(assignment.members), {}
         patience = timedelta(seconds=(CONNECT_S + n / 10) * 2**assignment.attempt)
-        self._tries_until = self._clock.now() + GLOO_FACTOR * patience.total_seconds()
+        limit = GLOO_FACTOR * patience
+        self._tries_until = self._clock.now() + limit.total_seconds()
         place, self._on_gpus = self.store_of(assignment), []
         self._connections = OwnSockets()
         if self._port is None:
@@ -172,16 +173,21 @@ class RendezvousClient:
         place.set(f"port/{rank}", f"{self._port.getsockname()[1]} {self._address}")
         try:
             with self._connections:
-                everyone, own = open_groups(place, rank, n, groups, patience, backend)
+                everyone, own = open_groups(
+                    place, rank, n, groups, patience, backend, self._address
+                )
+            self._connections.keep_shared(dist.PrefixStore("ends", place), rank, n, limit)
             if backend == "gloo":
                 distance = self._connections.round_trip_s(), place, patience
                 with self._connections:
-                    everyone = for_distance(everyone, *distance)
+                    everyone = for_distance(everyone, *distance, self._address)
+                self._connections.keep_shared(dist.PrefixStore("far ends", place), rank, n, limit)
             else:
                 self._on_gpus = [group for group in (everyone, own) if group is not None]
             return everyone, own
         except (RuntimeError, TimeoutError) as error:
             log.info("Could not connect to the other workers: %s", error)
+            self._connections.forget()  # gloo closes its own, as nobody refers to the groups
             self._find_unreachable(assignment, place)
             return None
 

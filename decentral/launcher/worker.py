@@ -118,6 +118,7 @@ class Worker:
                 raise UserError(f"no step in {IDLE} batches; call optimizer.step() in the loop")
             if not idle and saves_now():
                 saving = begin_saving()
+        self._count_bytes(peers)  # a run that is stopped may end between two records
         self._is_over = True
         while request.out is not None:
             if saving is None or saving[0] < peers.steps:

@@ -6,7 +6,10 @@ Gloo itself waits until its timeout if a machine disappears without closing its 
 import os
 import socket
 from contextlib import suppress
+from datetime import timedelta
 from types import TracebackType
+
+import torch.distributed as dist
 
 from decentral.network.distance import round_trip_s
 
@@ -39,6 +42,25 @@ class OwnSockets:
                 else:
                     copy.close()
 
+    def keep_shared(self, store: dist.Store, rank: int, n: int, timeout: timedelta) -> None:
+        """Forget the connections that lead to none of n processes, which all call this.
+
+        Another thread may have opened those, such as a user's logger. Raises RuntimeError if a
+        process does not call it in time.
+        """
+        ends = {own: _ends(own) for own in self._sockets}
+        store.set(
+            f"{rank}", " ".join(["ends", *(f"{here}>{there}" for here, there in ends.values())])
+        )
+        keys = [f"{other}" for other in range(n) if other != rank]
+        if keys:
+            store.wait(keys, timeout)
+        theirs = {word for key in keys for word in store.get(key).decode().split()}
+        for own, (here, there) in ends.items():
+            if f"{there}>{here}" not in theirs:
+                self._sockets.remove(own)
+                own.close()
+
     def round_trip_s(self) -> float:
         """The longest round trip to the other end of a connection: see distance.py."""
         return max(map(round_trip_s, self._sockets), default=0.0)
@@ -67,6 +89,15 @@ class OwnSockets:
         while self._sockets:
             with suppress(OSError, IndexError), self._sockets.pop() as own:
                 own.shutdown(socket.SHUT_RDWR)
+
+
+def _ends(own: socket.socket) -> tuple[str, str]:
+    """Address and port of this end of a connection, and of the other."""
+    try:
+        here, there = own.getsockname(), own.getpeername()
+    except OSError:  # it has been reset
+        return "", ""
+    return f"{here[0]}:{here[1]}", f"{there[0]}:{there[1]}"
 
 
 def _is_connected(own: socket.socket) -> bool:

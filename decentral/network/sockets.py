@@ -2,7 +2,7 @@
 
 import os
 import socket
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from datetime import timedelta
 
 import psutil
@@ -59,13 +59,17 @@ def interface_of(address: str) -> str:
     raise RuntimeError(f"no network interface of {host} carries {address}; {GIVE_ADDRESS}")
 
 
-def use_interface_of(address: str) -> None:
-    """Let gloo and NCCL connect over the interface that carries `address`.
+def use_interface_of(address: str, stays_here: Callable[[], bool] = bool) -> None:
+    """Let torch's groups connect over the interface that carries `address`.
 
-    Whoever has set NCCL_SOCKET_IFNAME keeps it.
+    gloo listens on the first address of an interface, which may be a public one. So where that is
+    another address, it gets the loopback interface if `stays_here` says that all processes of these
+    groups are on this node. Whoever has set NCCL_SOCKET_IFNAME keeps it.
     """
-    interface = interface_of(address)
-    os.environ["GLOO_SOCKET_IFNAME"] = interface
+    interface, families = interface_of(address), (socket.AF_INET, socket.AF_INET6)
+    first = next(a.address for a in psutil.net_if_addrs()[interface] if a.family in families)
+    is_elsewhere = first != address and stays_here()
+    os.environ["GLOO_SOCKET_IFNAME"] = interface_of(LOCAL) if is_elsewhere else interface
     os.environ.setdefault("NCCL_SOCKET_IFNAME", f"={interface}")  # else it is taken for a prefix
 
 

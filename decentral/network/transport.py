@@ -18,6 +18,7 @@ from decentral.network import gloo
 from decentral.network.comm import accumulation_dtype, all_finite, is_finite
 from decentral.network.distance import connections_for, send_buffer
 from decentral.network.own_sockets import OwnSockets
+from decentral.network.sockets import LOCAL
 from decentral.network.stopwatch import Stopwatch
 from decentral.network.timeout import AdaptiveTimeout
 
@@ -437,6 +438,7 @@ def open_group(
     timeout: timedelta,
     backend: str = "gloo",
     connections: int = 1,
+    address: str | None = None,
 ) -> dist.ProcessGroup:
     """A process group that torch.distributed does not know, beside the default one.
 
@@ -444,10 +446,11 @@ def open_group(
     those of nccl need its `abort`.
 
     connections: of gloo, from each process to each other one; at least one for each interface.
+    address: on which gloo listens. By default it takes the first one of each interface.
     """
     group = dist.ProcessGroup(store, rank, n)
     options = _Gloo._Options()
-    devices = _devices(connections)
+    devices = _devices(connections, address)
     options._timeout, options._threads, options._devices = timeout, 2 * len(devices), devices
     gloo = dist.ProcessGroupGloo(dist.PrefixStore("cpu", store), rank, n, options)
     kinds = dist.ProcessGroup.BackendType
@@ -468,8 +471,15 @@ def open_group(
     return group
 
 
-def _devices(connections: int) -> list[Any]:
-    """Where gloo opens connections: on the interfaces that torch would take, in turn."""
+def group_of_one() -> dist.ProcessGroup:
+    """A group of this process alone, which no other machine can reach."""
+    return open_group(dist.HashStore(), 0, 1, timedelta(seconds=1), address=LOCAL)
+
+
+def _devices(connections: int, address: str | None) -> list[Any]:
+    """Where gloo opens connections: at an address, or on the interfaces that torch would take."""
+    if address is not None:
+        return [_Gloo.create_device(hostname=address) for _ in range(connections)]
     names = [name for name in os.environ.get("GLOO_SOCKET_IFNAME", "").split(",") if name]
     if not names:
         return [_Gloo.create_default_device() for _ in range(connections)]
@@ -478,7 +488,11 @@ def _devices(connections: int) -> list[Any]:
 
 
 def for_distance(
-    group: dist.ProcessGroup, round_trip_s: float, store: dist.Store, timeout: timedelta
+    group: dist.ProcessGroup,
+    round_trip_s: float,
+    store: dist.Store,
+    timeout: timedelta,
+    address: str | None = None,
 ) -> dist.ProcessGroup:
     """`group`, or one with more connections, if some of its processes are far from each other.
 
@@ -493,7 +507,7 @@ def for_distance(
     store = dist.PrefixStore("far", store)
     patience, sockets = timeout * connections, OwnSockets()
     with sockets:
-        far = open_group(store, group.rank(), group.size(), patience, connections=connections)
+        far = open_group(store, group.rank(), group.size(), patience, "gloo", connections, address)
     sockets.pace()
     sockets.forget()
     return far
@@ -506,12 +520,13 @@ def open_groups(
     groups: Sequence[np.ndarray],
     timeout: timedelta,
     backend: str = "gloo",
+    address: str | None = None,
 ) -> tuple[dist.ProcessGroup, dist.ProcessGroup | None]:
     """As `open_group`: a process group of all, and another for this rank's own of `groups`."""
-    everyone, own = open_group(store, rank, n, timeout, backend), None
+    everyone, own = open_group(store, rank, n, timeout, backend, address=address), None
     for number, members in enumerate(groups):
         if rank in members:
             place = dist.PrefixStore(f"group/{number}", store)
             size, own_rank = len(members), members.tolist().index(rank)
-            own = open_group(place, own_rank, size, timeout, backend)
+            own = open_group(place, own_rank, size, timeout, backend, address=address)
     return everyone, own

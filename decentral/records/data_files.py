@@ -7,7 +7,8 @@ runs by the content of these files, and a run that is resumed needs the same con
 import hashlib
 import os
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -50,6 +51,15 @@ def contents(config: Config) -> dict[str, str]:
     return found
 
 
+def of_own_code(config: Config) -> list[str]:
+    """The paths among `contents` that the user's own functions get. These may write there."""
+    found: dict[str, str] = {}
+    for section in config.model_dump(include={"task", "topology", "algorithm"}).values():
+        if section is not None and ":" in str(section.get("name")):
+            replace(section, lambda path: found.setdefault(path, path))
+    return list(found)
+
+
 def check_unchanged(before: Mapping[str, str], config: Config) -> None:
     """Raise UserError if a file has other content than `before`."""
     for path, now in contents(config).items():
@@ -58,6 +68,16 @@ def check_unchanged(before: Mapping[str, str], config: Config) -> None:
                 f"{path} has changed since this run began; restore it, or start a new run",
                 "--resume",
             )
+
+
+def marks(paths: Iterable[str]) -> dict[str, int]:
+    """For each path, a number that changes when one of its files is written. It reads none."""
+    found = {}
+    for path in paths:
+        with suppress(OSError):
+            about = ((file, os.stat(file)) for file in _files(path))
+            found[path] = hash(tuple((file, s.st_size, s.st_mtime_ns) for file, s in about))
+    return found
 
 
 def content(path: str) -> str:

@@ -1,6 +1,7 @@
 """What a run gives beside its model: records, checkpoints, and the files of its run directory."""
 
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -61,7 +62,7 @@ class WrittenOutput(Output):
     def __init__(self, config: Config, say: Callable[[str], None], path: Path, resumes: bool):
         super().__init__(config, say, path)
         self._checkpoints = Checkpoints.of(config.checkpoint, path, say)
-        self.resumes = resumes
+        self.resumes, self._say = resumes, say
         if not resumes:
             run_directory.check(path)
         self._checkpoints.check(new=not resumes)
@@ -76,17 +77,32 @@ class WrittenOutput(Output):
         engine.check_storage(self._checkpoints.storage)
         if self.resumes:
             self._checkpoints.restore(coordinator, engine)
+        self._files = data_files.contents(experiment.config)
+        own = data_files.of_own_code(experiment.config)
+        self._marks = data_files.marks(own)
         self.writer.start(
             experiment.config,
             coordinator.step,
             experiment.shards,
             experiment.label_counts,
-            data_files.contents(experiment.config),
+            self._files,
         )
         self.of_workers += run_directory.read_workers(self._directory.path)
 
     def save_checkpoint(self, coordinator: Coordinator, engine: Engine) -> None:
+        self._forget_outputs()
         self._checkpoints.begin(coordinator, engine)
+
+    def _forget_outputs(self) -> None:
+        """What an option names is no data if it changes while the run trains, as logs do."""
+        now = data_files.marks(self._marks)
+        written = [path for path, mark in self._marks.items() if now.get(path) != mark]
+        for path in written:
+            self._say(f"{path} changes during the run, so --resume will not compare it")
+            del self._marks[path], self._files[path]
+        if written:
+            with suppress(OSError):  # the checkpoint will say what is wrong with the disk
+                run_directory.write_format(self._directory.path, self._files)
 
     def complete_checkpoint(self, engine: Engine, wait: bool = True) -> None:
         self._checkpoints.finish(engine, wait)

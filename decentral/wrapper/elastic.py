@@ -11,11 +11,9 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
-from datetime import timedelta
 from typing import Any, ClassVar, TypeVar
 
 import torch
-import torch.distributed as dist
 from torch import Tensor, nn
 
 from decentral.algorithms import Algorithm
@@ -27,7 +25,7 @@ from decentral.errors import UserError
 from decentral.network.comm import consecutive_groups
 from decentral.network.peer import PeerComm
 from decentral.network.timeout import FixedTimeout
-from decentral.network.transport import Transport, open_group
+from decentral.network.transport import Transport, group_of_one
 from decentral.topology import Topology
 from decentral.training.recovery import change_workers
 from decentral.training.segment import Segment
@@ -102,7 +100,7 @@ class ElasticPeers(Peers):
         **options: Any,
     ):
         device, self._timeout = str(model.parameters.device), FixedTimeout(timeout_s)
-        comm = PeerComm(None, Transport(_alone(), device, self._timeout, "gloo"))
+        comm = PeerComm(None, Transport(group_of_one(), device, self._timeout, "gloo"))
         super().__init__(model, optimizers, algorithm, comm, topology, **options)
         self.choices = choices
         self._launched, self._topology_of = launched, topology_of
@@ -218,7 +216,7 @@ class ElasticPeers(Peers):
         """Connect to the same shard of the model on the other workers; None if that fails."""
         members, replica_groups = assignment.members, self._replica_groups_of(assignment)
         groups = consecutive_groups(len(members), self.algorithm.schedule.groups)
-        connected = _alone(), None
+        connected = group_of_one(), None
         if replica_groups.exchanges:
             connected = self._rendezvous.connect(assignment, self._launched.worker, groups)
         if connected is None:
@@ -317,11 +315,6 @@ class ElasticPeers(Peers):
             return copy if is_new else own
 
         replace_different(tensors, exchange, self.comm, self.model)
-
-
-def _alone() -> dist.ProcessGroup:
-    """A group of this process alone."""
-    return open_group(dist.HashStore(), 0, 1, timedelta(seconds=1))
 
 
 def _has_ended(saving: Future[None]) -> bool:

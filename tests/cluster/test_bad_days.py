@@ -6,19 +6,25 @@ test_scripted_failures.py has the failures that need no real process.
 import json
 import os
 import signal
+import socket
 import sys
+import threading
 import time
+from contextlib import ExitStack
+from datetime import timedelta
 
 import hosts
 import pytest
 import ray
 import torch
+import torch.distributed as dist
 from ray.util.placement_group import placement_group, remove_placement_group
 from sharing import CPUS
 
 import decentral
 from decentral.cluster.ray_processes import Needs, RayProcesses
 from decentral.errors import UserError, WorkerError
+from decentral.network.own_sockets import OwnSockets
 from decentral.records.storage import Storage
 
 
@@ -164,3 +170,73 @@ def test_a_machine_that_is_cut_off_has_vanished_and_a_stopped_or_dead_process_ha
         time.sleep(6)  # longer than all probes take
         made.part(0, 2)
         assert watcher.stdout.readline() == "cut\n"
+
+
+LOGS = """
+import pathlib, decentral, torch
+
+def task(workers: int, seed: int, logs: str, data: str):
+    def loss(output, target):
+        with pathlib.Path(logs, "log").open("a") as file:
+            file.write("a step")
+        return (output - target).square().mean()
+
+    return decentral.Task(torch.nn.Linear(1, 1), loss, (torch.ones(8, 1), torch.ones(8, 1)))
+"""
+
+
+@pytest.mark.slow
+def test_a_folder_that_a_task_writes_to_is_no_data(write_module, small, tmp_path):
+    write_module("with_logs", LOGS)
+    (tmp_path / "logs").mkdir()
+    (tmp_path / "data").write_text("1")
+    task = {"name": "with_logs:task", "logs": "logs", "data": "data", "batch_size": 1}
+    decentral.run(small | {"task": task, "checkpoint": {"every": 2}}, steps=2, out="run")
+    decentral.resume("run", steps=4)
+    (tmp_path / "data").write_text("2")
+    with pytest.raises(UserError, match="data has changed since this run began"):
+        decentral.resume("run", steps=6)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="elsewhere no connection is closed")
+def test_only_connections_between_workers_are_closed_after_a_failure():
+    """Each of two workers opens one to the other, and meanwhile a logger opens its own."""
+    with socket.create_server(("127.0.0.1", 0)) as server, ExitStack() as stack:
+
+        def connect():
+            return stack.enter_context(socket.create_connection(server.getsockname()))
+
+        store, first, second = dist.HashStore(), OwnSockets(), OwnSockets()
+        with first:
+            to_worker, of_logger = connect(), connect()
+        with second:
+            stack.enter_context(server.accept()[0])
+        limit = timedelta(hours=1)
+        other = threading.Thread(target=second.keep_shared, args=(store, 1, 2, limit))
+        other.start()
+        first.keep_shared(store, 0, 2, limit)
+        other.join()
+        first.close(), second.close()
+        of_logger.sendall(b"loss 0.1")
+        with pytest.raises(BrokenPipeError):
+            to_worker.sendall(b"a model")
+
+
+LISTENS = """
+import datetime, psutil, sys, torch.distributed as dist
+from decentral.network import sockets, transport
+sockets.use_interface_of(sys.argv[1], lambda: True)
+dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+limit = datetime.timedelta(seconds=60)
+groups = transport.open_groups(dist.HashStore(), 0, 1, [], limit, address=sys.argv[1])
+print(*sorted({c.laddr.ip for c in psutil.Process().net_connections() if c.status == "LISTEN"}))
+"""
+
+
+@pytest.mark.system
+@pytest.mark.skipif(hosts.why_not() is not None, reason=str(hosts.why_not()))
+def test_gloo_does_not_listen_on_another_address_of_the_nodes_interface():
+    with hosts.hosts(1) as made:
+        made.run(0, "ip", "address", "add", "10.99.0.1/24", "dev", "eth0")
+        listens = made.run(0, sys.executable, "-c", LISTENS, "10.99.0.1").stdout
+    assert listens.split() == ["10.99.0.1", "127.0.0.1"]
