@@ -32,7 +32,7 @@ ALL_CASES = CASES | IRREGULAR
 class OneProcess:
     """The engine of a process that is one worker. Each process runs its own coordinator."""
 
-    ahead_s, absent = 0.0, {}
+    ahead_s, absent, sites = 0.0, {}, None
 
     def __init__(self, worker, workers):
         self._worker, self.members = worker, tuple(range(workers))

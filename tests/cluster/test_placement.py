@@ -193,7 +193,8 @@ def scattered(cluster, monkeypatch):
             handle.node = f"node {int(handle.incarnation.split('-')[1]) % 3}"
 
     monkeypatch.setattr(RayEngine, "_wait_for", wait_for)
-    monkeypatch.setattr(ray, "nodes", lambda: 3 * [{"Alive": True}])
+    nodes = 3 * ray.nodes()
+    monkeypatch.setattr(ray, "nodes", lambda: nodes)
 
 
 @pytest.mark.system
