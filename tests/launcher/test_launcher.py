@@ -335,6 +335,30 @@ def test_a_run_can_be_stopped_and_continued(launch, tmp_path, capfd):
 
 
 @pytest.mark.system
+def test_the_last_record_of_a_stopped_run_counts_each_byte_once(launch, tmp_path):
+    out = tmp_path / "run"
+
+    def train(worker):
+        loop = Loop(tmp_path, 400)
+        optimizer, model, scheduler = loop.build(worker)
+        for step, number in worker.steps(int, 40, scheduler=scheduler):
+            if worker.number == 0 and step == 9:
+                while not (out / "metrics.jsonl").exists():  # until the driver knows of the loop
+                    time.sleep(0.01)
+                os.kill(driver, signal.SIGTERM)
+                time.sleep(0.5)
+            loop.loss(model, number).backward()
+            optimizer.step()
+        worker.log(own_bytes=optimizer.bytes_sent)
+
+    driver = os.getpid()
+    with pytest.raises(KeyboardInterrupt, match="stopped after step"):
+        launch(train, 2, out=out, record_every=7)
+    first, *_, last = map(json.loads, (out / "metrics.jsonl").read_text().splitlines())
+    assert last["bytes_sent"] == 2 * last["own_bytes"] > first["bytes_sent"]
+
+
+@pytest.mark.system
 def test_a_run_stops_if_too_few_workers_are_left(launch, tmp_path):
     loop = Loop(tmp_path, deaths=[(1, 0, 9)])
     with pytest.raises(WorkerError, match=r"worker 1 .* died; 2 workers are left"):

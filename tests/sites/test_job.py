@@ -216,8 +216,10 @@ def test_export_and_rollback_have_the_model_of_each_round(method, more, capsys):
     assert exported(capsys) == script.common()
     assert [exported(capsys, "--round", f"{n}") for n in (0, 3, 12)] == [*models[:4:3], models[12]]
     assert [top for top, *_ in sorted(os.walk("run"))] == [top for top, *_ in files]
+    newest = script.common()
     call(capsys, "rollback", "run", "--round", "3")
-    script.step(torch.ones(1)), script.step(torch.ones(1))
+    while script.common() == newest:  # it trains on while it downloads
+        script.step(torch.ones(1))
     assert script.common() == exported(capsys) == models[3]
     assert "must be 0 to 14" in call(capsys, "export", "run", "--round", "15", code=2)
     assert ".safetensors" in call(capsys, "export", "run", "--out", "model.pt", code=2)
