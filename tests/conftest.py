@@ -32,6 +32,14 @@ compileall.compile_dir(Path(decentral.__file__).parent, quiet=2)
 # By default Ray gives its workers a niceness of 15. Then tests wait for all else on the machine.
 os.environ.setdefault("RAY_worker_niceness", str(os.nice(0)))
 
+# A test that names an S3 bucket by mistake must reach neither AWS nor a developer's account.
+os.environ |= {
+    "AWS_ENDPOINT_URL": "http://127.0.0.1:9",
+    "AWS_ACCESS_KEY_ID": "none",
+    "AWS_SECRET_ACCESS_KEY": "none",
+    "AWS_EC2_METADATA_DISABLED": "true",
+}
+
 # Background jobs of a shell ignore Ctrl-C, and their child processes inherit that. Tests send it.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)

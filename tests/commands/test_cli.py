@@ -17,12 +17,14 @@ import time
 
 import psutil
 import pytest
+import torch
 import yaml
 from command_line import ROOT, call
+from processes import run_on_ranks
 from rich.console import Console
 from typer.main import get_command
 
-from decentral import WorkerError
+from decentral import Bucket, WorkerError, wrap
 from decentral.cli import app
 from decentral.records import progress
 from decentral.records.progress import Terminal
@@ -95,12 +97,26 @@ EXAMPLES = [
 ]
 
 
+def train_a_site(rank, folder):
+    model = torch.nn.Linear(1, 1)
+    own = torch.optim.SGD(model.parameters(), lr=0.1)
+    optimizer = wrap(model, own, "diloco", period=1, over=Bucket(folder, delay=0))
+    for _ in range(42):
+        model(torch.ones(1)).square().sum().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    optimizer.close()
+
+
 @pytest.mark.system
 @pytest.mark.parametrize("command", ["", *EXAMPLES])
 def test_the_example_of_a_help_works(command, capsys, place):
-    """As printed, but for fewer steps; the paths in it are those of the repository."""
+    """As printed, but for fewer steps and with a folder as bucket; paths are the repository's."""
     said = " ".join(call(capsys, *command.split(), "--help").split())
-    words = said.rpartition("Example: decentral ")[2].split()
+    example = said.rpartition("Example: decentral ")[2]
+    words = example.replace("s3://", "").split()
+    if "s3://" in example:
+        run_on_ranks(1, train_a_site, str(place / words[1]))
     os.symlink(ROOT / "configs", place / "configs")
     before = {
         "watch": ["--out", "runs/quickstart"],
