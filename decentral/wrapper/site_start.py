@@ -7,6 +7,7 @@ import socket
 from collections.abc import Mapping
 from typing import Any
 
+import torch
 import torch.distributed as dist
 
 from decentral.algorithms import Algorithm
@@ -58,6 +59,9 @@ def describe(model: UserModel, same: Mapping[str, Any], over: Bucket) -> Run:
 
 def join(own: Run, algorithm: Algorithm, over: Bucket, weights: Weights) -> Site:
     """Begin the run, or give `weights` its newest outer model. Raises UserError if that fails."""
+    # After a fork, torch renews its thread pool at the next use, and fails if two threads do that
+    # at once, as those of a download would. This call renews it now.
+    torch.set_num_threads(torch.get_num_threads())
     store, id = BucketStore(over.url), secrets.token_hex(6)
     may_remove = store.check()
     if not may_remove:
