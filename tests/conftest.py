@@ -8,12 +8,13 @@ import re
 import shutil
 import signal
 import sys
+import time
 from pathlib import Path
 
 import pytest
 import torch
 import yaml
-from sharing import SharedCluster
+from sharing import CPUS, SharedCluster
 
 import decentral
 
@@ -193,3 +194,14 @@ def place(tmp_path, monkeypatch, quick):
     monkeypatch.setattr(sys, "path", list(sys.path))
     monkeypatch.setenv("COLUMNS", "100")
     return tmp_path
+
+
+@pytest.fixture
+def launch(cluster):
+    """`decentral.launch`, once the workers of the test before have given their CPUs back."""
+    import ray
+
+    end = time.monotonic() + 60
+    while ray.available_resources().get("CPU", 0) < CPUS and time.monotonic() < end:
+        time.sleep(0.05)
+    return decentral.launch

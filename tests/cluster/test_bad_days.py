@@ -28,14 +28,6 @@ from decentral.network.own_sockets import OwnSockets
 from decentral.records.storage import Storage
 
 
-@pytest.fixture
-def launch(cluster):
-    end = time.monotonic() + 60
-    while ray.available_resources().get("CPU", 0) < CPUS and time.monotonic() < end:
-        time.sleep(0.05)  # workers of the test before have not given theirs back yet
-    return decentral.launch
-
-
 def loop(worker, steps=8, before=None):
     model = torch.nn.Linear(4, 1)
     optimizer = decentral.wrap(model, torch.optim.SGD(model.parameters()), "local_sgd", period=2)

@@ -18,9 +18,7 @@ from typing import Any
 import numpy as np
 import psutil
 import pytest
-import ray
 import torch
-from sharing import CPUS
 from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader, IterableDataset, TensorDataset
@@ -124,14 +122,6 @@ def check_batches(results, steps):
     assert len(numbers) == len(set(numbers))
     assert {taken[-1][0] for taken in batches} == {steps - 1}
     assert set(epochs) == {steps}
-
-
-@pytest.fixture
-def launch(cluster):
-    end = time.monotonic() + 30
-    while ray.available_resources().get("CPU", 0) < CPUS and time.monotonic() < end:
-        time.sleep(0.05)  # workers of the test before have not given theirs back yet
-    return decentral.launch
 
 
 def test_a_launched_run_equals_one_by_hand(launch, tmp_path):
@@ -294,6 +284,14 @@ def test_every_kind_of_method_survives(method, options, launch, tmp_path, capfd)
     assert np.linalg.norm(models.mean(0)) < 0.7 * first, "the best weights are 0"
 
 
+def stop_run(driver, out):
+    """Send SIGTERM to the driver as soon as it knows of the loop."""
+    while not (out / "metrics.jsonl").exists():
+        time.sleep(0.01)
+    os.kill(driver, signal.SIGTERM)
+    time.sleep(0.5)
+
+
 @pytest.mark.system
 def test_a_run_can_be_stopped_and_continued(launch, tmp_path, capfd):
     out = tmp_path / "run"
@@ -306,10 +304,7 @@ def test_a_run_can_be_stopped_and_continued(launch, tmp_path, capfd):
             numbers.append(number)
             if worker.number == 0 and step == 9 and not (tmp_path / "stopped").exists():
                 (tmp_path / "stopped").touch()
-                while not (out / "metrics.jsonl").exists():  # until the driver knows of the loop
-                    time.sleep(0.01)
-                os.kill(driver, signal.SIGTERM)
-                time.sleep(0.5)
+                stop_run(driver, out)
             loop.loss(model, number).backward()
             optimizer.step()
             scheduler.step()
@@ -343,10 +338,7 @@ def test_the_last_record_of_a_stopped_run_counts_each_byte_once(launch, tmp_path
         optimizer, model, scheduler = loop.build(worker)
         for step, number in worker.steps(int, 40, scheduler=scheduler):
             if worker.number == 0 and step == 9:
-                while not (out / "metrics.jsonl").exists():  # until the driver knows of the loop
-                    time.sleep(0.01)
-                os.kill(driver, signal.SIGTERM)
-                time.sleep(0.5)
+                stop_run(driver, out)
             loop.loss(model, number).backward()
             optimizer.step()
         worker.log(own_bytes=optimizer.bytes_sent)
