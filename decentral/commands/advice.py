@@ -1,5 +1,7 @@
 """Commands that tell what to choose: topology, measure, doctor, plan, methods."""
 
+import sys
+from contextlib import redirect_stdout
 from functools import partial
 from pathlib import Path
 from typing import Annotated
@@ -115,7 +117,8 @@ def doctor(
     cluster = load(words[0], parse_overrides(words[1:])).ray if words else RayConfig()
     if address is not None:
         cluster = cluster.model_copy(update={"address": address})
-    seen = probes.diagnose(cluster, say_on_stderr, seconds, timeout)
+    with redirect_stdout(sys.stderr):  # Ray prints there when a node dies, which spoils --json
+        seen = probes.diagnose(cluster, say_on_stderr, seconds, timeout)
     found = findings.findings(seen)
     print_result(as_json, show.as_json(seen, found), *show.tables(seen), show.text(found))
     if any(finding.wrong for finding in found):

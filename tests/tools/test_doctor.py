@@ -287,7 +287,13 @@ def test_a_machine_that_was_ended_is_no_problem(cluster, monkeypatch):
 )
 def test_the_command_ends_with_0_if_nothing_is_wrong_else_with_1(made, code, monkeypatch):
     asked = []
-    monkeypatch.setattr(probes, "diagnose", lambda *arguments: asked.append(arguments) or made)
+
+    def diagnose(*arguments):
+        print("(raylet) The node has been marked dead")  # as Ray does, whatever it is told
+        asked.append(arguments)
+        return made
+
+    monkeypatch.setattr(probes, "diagnose", diagnose)
     done = CliRunner().invoke(app, ["doctor", "--address", "10.0.0.1:6379", "--timeout", "7"])
     assert done.exit_code == code
     assert asked[0][0].address == "10.0.0.1:6379"
