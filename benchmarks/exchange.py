@@ -10,8 +10,9 @@ torch's own calls: `batch_isend_irecv` in one group, which moves the bytes and a
 
     nice -n -15 python benchmarks/exchange.py --out benchmarks/results/exchange.json
 
-With --round-trip, two hosts are that far from each other. Then it also shows what several raw TCP
-connections carry, because the relay between the hosts has a limit of its own.
+With --round-trip, the hosts are that far from each other. Then it compares the average of
+neighbours with that of all, and both with the simulated clock. It also shows what several raw TCP
+connections between two hosts carry, because the relay between the hosts has a limit of its own.
 
 Of the link means: bytes of parameters that a card sends, and as many that it hears at the same
 time, over what the rate would let pass one way. Ethernet, IP and TCP take 66 of 1514 bytes, and
@@ -30,6 +31,7 @@ from pathlib import Path
 from typing import Annotated, Any
 
 import machine
+import numpy as np
 import ranks
 import torch
 import torch.distributed as dist
@@ -42,8 +44,13 @@ from segments import median_ratio
 from torch import Tensor, nn
 
 import decentral
+from decentral import topology as topologies
+from decentral.clock.clock import Clock
+from decentral.clock.links import bytes_per_second
+from decentral.network.comm import Event
 
-POUR_S, CONNECTIONS = 5.0, 5
+POUR_S, CONNECTIONS = 3.0, 5
+OVERHEAD = 0.068  # see network.overhead
 IN_A_ROW = 4  # exchanges a timing: whole periods of each sequence, and no pause to save up for
 # What is exchanged along; messages that a card sends, and hears, at a step.
 TOPOLOGIES = {
@@ -62,7 +69,7 @@ def main(
         int, typer.Option("--hosts", min=2, max=4, help="At 1 Gbit/s, each needs a core.")
     ] = 4,
     out: Annotated[Path | None, typer.Option(help="Write the figures there, as JSON.")] = None,
-    round_trip: Annotated[float | None, typer.Option(min=0, help="ms, between two hosts.")] = None,
+    round_trip: Annotated[float | None, typer.Option(min=0, help="ms, between any two.")] = None,
     congestion: Annotated[
         str | None, typer.Option(help="TCP's congestion control, such as cubic.")
     ] = None,
@@ -72,11 +79,11 @@ def main(
     rank: Annotated[int | None, typer.Option(hidden=True)] = None,
 ) -> None:
     """Time exchanges between bandwidth-limited hosts, decentral's and torch's in turns."""
-    n = n if round_trip is None else 2
     rates = rate or [200.0, 1000.0]
     floats = round(megabytes * 1e6 / 4)
     if rank is not None:
-        print(json.dumps(pour(rank == -2) if rank < 0 else measure(rank, n, floats, rounds)))
+        near = round_trip is None
+        print(json.dumps(pour(rank == -2) if rank < 0 else measure(rank, n, floats, rounds, near)))
         return
     ranks.check_hosts()
     load, start = os.getloadavg()[0], time.perf_counter()
@@ -93,13 +100,14 @@ def main(
         for mbit in rates:
             made.set_rate(mbit)
             sizes = (f"--megabytes={megabytes}", f"--rounds={rounds}", f"--hosts={n}")
-            seconds = ranks.on_hosts(made, __file__, *sizes)
-            new = [row(name, n, mbit, 4 * floats, seconds) for name in topologies_of(n)]
-            if not near:
-                mean_ms = statistics.median(seconds["average of all"]) * 1e3
-                new[0] |= {"round_trip_ms": round_trip, "average_of_all_ms": mean_ms}
-                new[0]["relay_mbit"] = relayed(made)
-            console.print(table(new, n, mbit, megabytes))
+            if round_trip is None:
+                seconds = ranks.on_hosts(made, __file__, *sizes)
+                new = [row(name, n, mbit, 4 * floats, seconds) for name in topologies_of(n)]
+                console.print(table(new, n, mbit, megabytes))
+            else:
+                seconds = ranks.on_hosts(made, __file__, *sizes, f"--round-trip={round_trip}")
+                new = [far_row(n, mbit, round_trip, 4 * floats, seconds, relayed(made))]
+                console.print(far_table(new[0], n))
             rows += new
     if out is not None:
         result = {
@@ -163,9 +171,12 @@ def topologies_of(n: int) -> dict[str, tuple[str, int]]:
     return TOPOLOGIES if n > 2 else {"pair": TOPOLOGIES["pair"]}
 
 
-def measure(rank: int, n: int, floats: int, rounds: int) -> dict[str, list[float]]:
+def far_topology(n: int) -> str:
+    return "ring" if n > 2 else "pair"
+
+
+def measure(rank: int, n: int, floats: int, rounds: int, near: bool) -> dict[str, list[float]]:
     """On one host: seconds of each kind of exchange until the last rank is done, round by round."""
-    from decentral import topology as topologies
     from decentral.network.mixing import Mixing
     from decentral.network.peer import PeerComm
     from decentral.network.transport import Transport
@@ -176,15 +187,17 @@ def measure(rank: int, n: int, floats: int, rounds: int) -> dict[str, list[float
     lines = open_exchange_group(find_replica_groups(None, nn.Identity(), 60), x.device, 60)
     exchanges: dict[str, Callable[[int], object]] = {}
     local: dict[str, list[float]] = {}  # seconds in the local optimizer of `wrap`
-    for name, (topology, _) in topologies_of(n).items():
+    for name in topologies_of(n) if near else [far_topology(n)]:
+        topology, _ = TOPOLOGIES[name]
         mixing = Mixing(topologies.build(n, topology))
         comm = PeerComm(mixing, Transport(lines))
         exchanges[name] = lambda step, comm=comm: comm.start_mix_(x, step)(x)
-        exchanges[f"{name}, wrap"] = wrapped(topology, x, rank, local.setdefault(name, []))
+        if near:
+            exchanges[f"{name}, wrap"] = wrapped(topology, x, rank, local.setdefault(name, []))
         plans = [peers(matrix, rank) for matrix in mixing.matrices]
-        for order in TORCHS:
+        for order in TORCHS if near else TORCHS[1:]:
             exchanges[f"{name}, {order}"] = torchs_own(plans, x, order)
-    exchanges["average of all"] = lambda step: comm.mean(x, step)
+    exchanges["average of all"] = lambda step: comm.start_mean(x, step)(x)
     zeros = torch.zeros_like(x)  # which stay so when they are added up
     exchanges["all-reduce"] = lambda step: dist.all_reduce(zeros)
     seconds = ranks.in_turns(exchanges, rounds, IN_A_ROW).seconds
@@ -277,16 +290,11 @@ def row(
 
 
 def table(rows: list[dict[str, Any]], n: int, mbit: float, megabytes: float) -> Table:
-    everyone, far = rows[0]["all_reduce"], ""
-    if "relay_mbit" in rows[0]:
-        far = (
-            f"; decentral's average of all: {rows[0]['average_of_all_ms']:.0f} ms; the relay"
-            f" carries {rows[0]['relay_mbit']:.0f} Mbit/s"
-        )
+    everyone = rows[0]["all_reduce"]
     grid = Table(
         title=f"{n} hosts at {mbit:g} Mbit/s each way, {megabytes:g} MB a message:"
         " ms, and the share of the link",
-        caption=f"all-reduce: {everyone['ms']:.0f} ms, {everyone['of_the_link']:.3f}{far}",
+        caption=f"all-reduce: {everyone['ms']:.0f} ms, {everyone['of_the_link']:.3f}",
         box=box.SIMPLE_HEAD,
     )
     columns = (
@@ -305,6 +313,53 @@ def table(rows: list[dict[str, Any]], n: int, mbit: float, megabytes: float) -> 
         cells += [f"{r['ratio_to_all_reduce']:.3f}"]
         cells += [f"{t['ms']:.0f} {t['of_the_link']:.3f}" for t in r["torch"].values()]
         grid.add_row(r["exchange"], *cells)
+    return grid
+
+
+def far_row(
+    n: int,
+    mbit: float,
+    round_trip_ms: float,
+    size: int,
+    seconds: dict[str, list[float]],
+    relay_mbit: float,
+) -> dict[str, Any]:
+    """Mbit/s that arrive at a host in each kind of average; `size`: bytes of the model."""
+    name = far_topology(n)
+    topology, messages = TOPOLOGIES[name]
+
+    def arrive(kind: str, sent: float, own: str, torchs: str) -> dict[str, Any]:
+        link = round_trip_ms / 2e3, bytes_per_second(mbit / 1e3)
+        clock = Clock(np.zeros(n), *link, topologies.build(n, topology), overhead=OVERHEAD)
+        clock.advance(Event(kind, 0, size))
+        return {
+            "decentral": 8e-6 * sent / statistics.median(seconds[own]),
+            "clock": 8e-6 * sent / clock.time_s,
+            "torch": 8e-6 * sent / statistics.median(seconds[torchs]),
+            "decentral_each": [8e-6 * sent / taken_s for taken_s in seconds[own]],
+        }
+
+    return {
+        "mbit": mbit,
+        "round_trip_ms": round_trip_ms,
+        "neighbours": arrive("neighbours", messages * size, name, f"{name}, {TORCHS[1]}"),
+        "all": arrive("everyone", 2 * (n - 1) / n * size, "average of all", "all-reduce"),
+        "relay_mbit": relay_mbit,
+    }
+
+
+def far_table(row: dict[str, Any], n: int) -> Table:
+    grid = Table(
+        "Mbit/s that arrive",
+        title=f"{n} hosts at {row['mbit']:g} Mbit/s, {row['round_trip_ms']:g} ms",
+        caption=f"raw connections carry {row['relay_mbit']:.0f} Mbit/s",
+        box=box.SIMPLE_HEAD,
+    )
+    columns = "decentral", "clock", "torch"
+    for column in columns:
+        grid.add_column(column, justify="right")
+    for kind in ("neighbours", "all"):
+        grid.add_row(f"average of {kind}", *(f"{row[kind][column]:.0f}" for column in columns))
     return grid
 
 

@@ -23,10 +23,11 @@ from decentral import topology as topologies
 from decentral.algorithms.outer import TorchOptimizer
 from decentral.config.reading import load
 from decentral.network.comm import PeerError
+from decentral.network.groups import open_group
 from decentral.network.mixing import Mixing
 from decentral.network.peer import PeerComm
 from decentral.network.timeout import FixedTimeout
-from decentral.network.transport import Transport, open_group
+from decentral.network.transport import Transport
 from decentral.tools.plan.candidates import Candidate
 from decentral.tools.plan.language_models import model_copies
 from decentral.training.segment import Averaging, Segment

@@ -10,7 +10,15 @@ import networkx as nx
 import numpy as np
 
 from decentral.clock.paths import Link, Pair, Paths
-from decentral.network.distance import IDLE_S, carried, connections_for, halvings, slow_start_s
+from decentral.network.distance import (
+    IDLE_S,
+    carried,
+    connections_for,
+    halvings,
+    is_far,
+    pieces_of,
+    slow_start_s,
+)
 
 
 @dataclass(frozen=True)
@@ -19,7 +27,8 @@ class AllReduce:
 
     bandwidth: what it achieves between nodes, in bytes a second. None: that of the links.
 
-    ring          2 (n-1) hops, each latency + size / n / bandwidth
+    ring          2 (n-1) hops, each latency + size / n / bandwidth. Between workers that are far
+                  apart it is what they really do: see `Links.pipelined_s`
     tree          up a binomial tree and down again: 2 ceil(log2 n) (latency + size / bandwidth)
     hierarchical  a ring inside each node, a ring over the nodes, and a broadcast inside
     """
@@ -71,12 +80,14 @@ class Links:
             self.cables = {(u, v): self._edge(cluster, u, v) for u, v in messages_of(cluster)}
             self._paths = Paths(cluster, self.cables)
         farthest_s = max((latency_s for latency_s, _ in self.cables.values()), default=default[0])
+        nearest_s = min((latency_s for latency_s, _ in self.cables.values()), default=default[0])
         is_measured = cluster is not None and "all_reduce_gbps" in cluster.graph
         # What `measure` calls latency is an exchange of small messages. It takes a round trip,
         # because gloo sends a message once the other end has said that it waits for it.
         self.latencies = 1 if is_measured else 2  # in a round trip
         self.round_trip_s = self.latencies * farthest_s
         self.connections = connections_for(self.round_trip_s)
+        self._all_are_far = is_far(self.latencies * nearest_s)  # unless they share a node
         # Seconds that a byte takes at least, for each second of a round trip.
         self.byte_s = 0.0 if is_measured else 1 / (self.connections * carried(1.0))
 
@@ -136,7 +147,11 @@ class Links:
         if chosen.kind == "tree":
             return self._tree_s(size, chosen.bandwidth, members, halved)
         if chosen.kind == "ring":
-            return self.ring_s(size, list(itertools.chain(*groups)), chosen.bandwidth, halved)
+            ring = list(itertools.chain(*groups))
+            if len(groups) == 1 or not is_far(self.round_trip_s):
+                return self.ring_s(size, ring, chosen.bandwidth, halved)
+            is_direct = self._all_are_far and len(groups) == len(members)
+            return self.pipelined_s(size, ring, chosen.bandwidth, is_direct, halved)
         inside = max(self.ring_s(size, group, None) for group in groups)
         over = self.ring_s(size, [group[0] for group in groups], chosen.bandwidth, halved)
         back = max(self._broadcast_s(size, group) for group in groups)
@@ -147,9 +162,7 @@ class Links:
         n = len(members)
         if n == 1:
             return 0.0
-        pairs = _around(members)
-        shared = [(latency_s, bandwidth / (n - 1)) for latency_s, bandwidth in self.between(pairs)]
-        hops = [self.hop(i, j, link) for (i, j), link in zip(pairs, shared, strict=True)]
+        hops = self._hops(_around(members), None, at_once=n - 1)
         slowest, farthest = max(hop.byte_s for hop in hops), max(hop.latency_s for hop in hops)
         return size * slowest + farthest + self._slow_start_s(size, hops, halved)
 
@@ -164,10 +177,29 @@ class Links:
             return 0.0
         hops = self._hops(_around(ring), reached)
         slowest = max(hop.byte_s for hop in hops)
-        latencies = [hop.latency_s for hop in hops]
-        spared = min(a + b for a, b in zip(latencies, latencies[1:] + latencies[:1], strict=True))
         sending_s = 2 * size * (n - 1) / n * slowest + self._slow_start_s(size / n, hops, halved)
-        return sending_s + 2 * sum(latencies) - spared
+        return sending_s + _twice_around_s([hop.latency_s for hop in hops])
+
+    def pipelined_s(
+        self, size: float, ring: list[int], reached: float | None, is_direct: bool, halved: int
+    ) -> float:
+        """Seconds of the all-reduce of distant workers, which network/pipelined.py has.
+
+        is_direct: in two stages, each with a message to all others. Else in 2 (n-1), around `ring`.
+        A piece travels on when it has arrived. So the links decide, which send without a pause, or
+        the way of the last piece through all stages.
+        """
+        n = len(ring)
+        stages = 2 if is_direct else 2 * (n - 1)
+        hops = self._hops(_around(ring), reached, at_once=n - 1 if is_direct else 1)
+        one_way = [hop.round_trip_s / 2 or hop.latency_s for hop in hops]
+        way_s = 2 * max(one_way) if is_direct else _twice_around_s(one_way)
+        stage_s = size / n * max(hop.byte_s for hop in hops)
+        late_s = self._slow_start_s(stages * size / n, hops, halved)
+        if reached is not None:  # measured as the time that bytes add to an empty all-reduce
+            return late_s + stages * stage_s + way_s
+        last_piece_s = stage_s + (stages - 1) * stage_s / pieces_of(size / n) + way_s
+        return late_s + max(stages * stage_s + max(one_way), last_piece_s)
 
     def _tree_s(self, size: float, reached: float | None, members: list[int], halved: int) -> float:
         """Up a binomial tree to the first member, round by round, and down again."""
@@ -189,13 +221,16 @@ class Links:
         slowest = min(bandwidth for _, bandwidth in links)
         return size / slowest + sum(latency_s for latency_s, _ in links)
 
-    def _hops(self, pairs: Sequence[Pair], reached: float | None) -> list[Hop]:
-        """Hops of an all-reduce. `reached`: its bandwidth between nodes, if it was measured."""
+    def _hops(self, pairs: Sequence[Pair], reached: float | None, at_once: int = 1) -> list[Hop]:
+        """Hops of an all-reduce. `reached`: its bandwidth between nodes, if it was measured.
+
+        at_once: so many messages share a worker's link.
+        """
         hops = []
-        for (i, j), link in zip(pairs, self.between(pairs), strict=True):
-            hop = self.hop(i, j, link)
+        for (i, j), (latency_s, bandwidth) in zip(pairs, self.between(pairs), strict=True):
+            hop = self.hop(i, j, (latency_s, bandwidth / at_once))
             if reached is not None and not self.share_node(i, j):
-                hop = hop._replace(byte_s=1 / reached)
+                hop = hop._replace(byte_s=at_once / reached)
             hops.append(hop)
         return hops
 
@@ -297,6 +332,12 @@ class GossipStep:
 
 def _around(ring: list[int]) -> list[Pair]:
     return list(itertools.pairwise([*ring, ring[0]]))
+
+
+def _twice_around_s(latencies: list[float]) -> float:
+    """The latencies of the longest way twice around a ring, without two hops."""
+    spared = min(a + b for a, b in zip(latencies, latencies[1:] + latencies[:1], strict=True))
+    return 2 * sum(latencies) - spared
 
 
 def messages_of(graph: nx.Graph) -> list[Pair]:

@@ -17,10 +17,10 @@ import numpy as np
 import torch.distributed as dist
 
 from decentral.elastic.control_channel import ControlChannel
+from decentral.network.groups import for_distance, open_groups
 from decentral.network.own_sockets import OwnSockets
 from decentral.network.peer import Left, PeerComm
 from decentral.network.sockets import LOCAL, listen, why_unreachable
-from decentral.network.transport import for_distance, open_groups
 from decentral.network.wall_clock import REAL_TIME, WallClock
 
 log = logging.getLogger(__name__)
@@ -178,7 +178,7 @@ class RendezvousClient:
                 )
             self._connections.keep_shared(dist.PrefixStore("ends", place), rank, n, limit)
             if backend == "gloo":
-                distance = self._connections.round_trip_s(), place, patience
+                distance = self._connections.round_trips_s(), place, patience
                 with self._connections:
                     everyone = for_distance(everyone, *distance, self._address)
                 self._connections.keep_shared(dist.PrefixStore("far ends", place), rank, n, limit)

@@ -18,6 +18,7 @@ DATA = 0.6  # of a buffer, measured; the rest is the system's own
 # would take seconds at each rendezvous, and each connection of a long link takes most of a second.
 LINK_RATE = 1.25e8
 MOST_CONNECTIONS = 8
+PIECE_BYTES, MOST_PIECES = 2**19, 16
 IDLE_S = 0.2  # after this and a round trip, Linux halves the window of an idle connection
 FIRST_WINDOW = 10 * 1448  # bytes: the least window, 10 packets
 TCP_INFO_BYTES, LEAST_ROUND_TRIP = 152, 148  # the size of the part we read; the place of a number
@@ -41,10 +42,20 @@ def carried(round_trip_s: float, buffer: int = USUAL_BUFFER) -> float:
     return DATA * buffer / round_trip_s if round_trip_s > 0 else math.inf
 
 
+def is_far(round_trip_s: float) -> bool:
+    """Whether a usual connection carries less than LINK_RATE: above 20 ms."""
+    return carried(round_trip_s) < LINK_RATE
+
+
 def connections_for(round_trip_s: float, buffer: int = USUAL_BUFFER) -> int:
     """How many connections two workers have. One, unless they are far from each other."""
     needed = math.ceil(LINK_RATE / carried(round_trip_s, buffer))
-    return max(1, min(needed, MOST_CONNECTIONS))
+    return max(2 if is_far(round_trip_s) else 1, min(needed, MOST_CONNECTIONS))
+
+
+def pieces_of(shard_bytes: float) -> int:
+    """In how many pieces a shard travels in an all-reduce between distant workers."""
+    return max(1, min(int(shard_bytes // PIECE_BYTES), MOST_PIECES))
 
 
 def halvings(pause_s: np.ndarray | float, round_trip_s: np.ndarray | float) -> np.ndarray:

@@ -61,12 +61,12 @@ class OwnSockets:
                 self._sockets.remove(own)
                 own.close()
 
-    def round_trip_s(self) -> float:
-        """The longest round trip to the other end of a connection: see distance.py."""
-        return max(map(round_trip_s, self._sockets), default=0.0)
+    def round_trips_s(self) -> list[float]:
+        """The round trip of each connection: see distance.py."""
+        return [*map(round_trip_s, self._sockets)]
 
     def round_trips(self) -> dict[str, float]:
-        """The same to each address at the other ends."""
+        """The round trip to each address at the other ends."""
         return {own.getpeername()[0]: round_trip_s(own) for own in self._sockets}
 
     def pace(self) -> None:

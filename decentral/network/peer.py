@@ -31,8 +31,9 @@ from decentral.network.comm import (
     summed_bytes,
 )
 from decentral.network.headers import Header
+from decentral.network.messages import ends
 from decentral.network.mixing import Mixing, PerMatrix
-from decentral.network.transport import Exchange, Transport, TransportError, ends
+from decentral.network.transport import Exchange, Transport, TransportError
 from decentral.states import load_safely
 
 # Large messages travel in pieces of at least so many bytes.
@@ -217,7 +218,7 @@ class PeerComm(Comm):
         return own_weight, list(heard.values()), receive
 
     def mean(self, x: Tensor, step: int, counted: bool = True) -> Tensor:
-        self._agree(step)
+        self._before_all_reduce(step)
         return super().mean(x, step, counted)
 
     def start_mean(
@@ -250,7 +251,7 @@ class PeerComm(Comm):
             self._note_not_finite(worker, message)
 
     def mean_of_others(self, x: Tensor, new: Tensor) -> Tensor:
-        self._agree(0)
+        self._before_all_reduce(0)
         total = self._start_sum(x, 0, takes_part=not new, counted=False)()
         return x.clone() if total is None else (total[:-1] / total[-1]).view(x.shape).to(x)
 
@@ -289,7 +290,7 @@ class PeerComm(Comm):
             self.failure = Left(self.rank, step, None, "the worker has left", would_wait_s)
 
     def minimum(self, x: Tensor, step: int, counted: bool = True) -> Tensor:
-        self._agree(step)
+        self._before_all_reduce(step)
         received = self._start(step, "everyone", self.transport.start_minimum, x)()
         if received is None:
             return x.clone()
@@ -429,6 +430,11 @@ class PeerComm(Comm):
         """As `_tell` everyone, and wait until they do the same. An exchange that follows at once
         cannot meet one of another size, at which gloo would end the process."""
         self._unless_failed(step, self._tell(step, "everyone"))
+
+    def _before_all_reduce(self, step: int) -> None:
+        """As `_agree`, but not between distant workers, where that would take a round trip."""
+        if not self.transport.is_far:
+            self._agree(step)
 
     def _partners(self, step: int, partners: Partners) -> tuple[list[int], list[int]]:
         """The workers to tell what this one does, and those to hear it from."""

@@ -3,37 +3,29 @@
 `PeerComm` uses it. Nothing is averaged or counted here.
 """
 
-import os
-import zlib
 from collections.abc import Callable, Sequence
 from datetime import timedelta
-from typing import Any, NamedTuple, ParamSpec
+from typing import NamedTuple, ParamSpec
 
-import numpy as np
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from decentral.network import gloo
+from decentral.network import gloo, pipelined
 from decentral.network.comm import accumulation_dtype, all_finite, is_finite
-from decentral.network.distance import connections_for, send_buffer
-from decentral.network.own_sockets import OwnSockets
-from decentral.network.sockets import LOCAL
+from decentral.network.groups import connections_of, sends_from_host
+from decentral.network.messages import HEADER, cut, first_tag, parts
 from decentral.network.stopwatch import Stopwatch
 from decentral.network.timeout import AdaptiveTimeout
 
 P = ParamSpec("P")
-_Gloo: Any = dist.ProcessGroupGloo  # torch declares a part of it only
+Work = dist.Work | pipelined.Reduction
 
 # Messages in flight. They must be kept: gloo drops a message whose tensor no longer exists, and the
 # receiver would then take the next message for it.
 _in_flight: set["Exchange"] = set()
 
 Messages = Sequence[tuple[int, Tensor]]  # with the rank at the other end
-
-BLOCKING_WAIT = "TORCH_NCCL_BLOCKING_WAIT"
-HEADER = 2**10  # the tag of notices; other messages have the number of their connection
-LEAST_BYTES = 2**14  # of a message that each of several connections carries
 
 
 class TransportError(Exception):
@@ -50,13 +42,6 @@ class _Kind(NamedTuple):
     shape: torch.Size
     dtype: torch.dtype
     pieces: int
-
-    @property
-    def tag(self) -> int:
-        """The same on all workers; above `HEADER`."""
-        return (
-            2 * HEADER + zlib.crc32(f"{[*self.shape]} {self.dtype} {self.pieces}".encode()) % 2**20
-        )
 
 
 class Transport:
@@ -95,6 +80,7 @@ class Transport:
         self._group: dist.ProcessGroup | None = group
         self._owns_group = owns_group
         self._connections = connections_of(group)
+        self._pipelined = pipelined.of(group)
         self.header_group = group if sends_from_host(group) else header_group
         on_gpu = self.device.type == "cuda"
         # Where no backend was named, torch chooses it by where the tensors are.
@@ -181,13 +167,11 @@ class Transport:
         kind: "_Kind",
     ) -> None:
         """Start to send or to receive `messages`, piece by piece."""
-        # gloo takes a connection by the rest of the tag, and ends the process if a message has
-        # another size than the receive that waits for it.
-        tag = kind.tag * self._connections if self._connections > 1 else 0
+        tag = first_tag(self._connections, *kind) if self._connections > 1 else 0
         in_pieces = [(peer, cut(tensor, len(exchange.works))) for peer, tensor in messages]
         for number in range(len(exchange.works)):
             for peer, pieces in in_pieces:
-                for connection, part in enumerate(self._parts(pieces[number])):
+                for connection, part in enumerate(parts(pieces[number], self._connections)):
                     exchange.add(number, peer, call, [part], peer, tag + connection)
 
     def _post_together(self, incoming: Messages, outgoing: Messages) -> dist.Work:
@@ -248,8 +232,11 @@ class Transport:
         if self._owns_group:
             group.set_timeout(options.timeout)
         exchange = Exchange(self, [total], [total] if of_gpu and self._in_host_memory else [])
-        parts = self._parts(total) if group is self.group else [total]
-        for part in parts:  # gloo takes one connection after the other
+        if self._pipelined is not None and group is self.group:
+            exchange.add(0, None, self._pipelined.start, group, total, operation, options.timeout)
+            return exchange
+        # gloo takes one connection after the other.
+        for part in parts(total, self._connections if group is self.group else 1):
             exchange.add(0, None, group.allreduce, [part], options)
         return exchange
 
@@ -263,7 +250,7 @@ class Transport:
             self.group.set_timeout(options.timeout)
         # Backends do not support every dtype, but bytes.
         exchange = Exchange(self, [sent], [])
-        for part in self._parts(sent.view(-1).view(torch.uint8)):
+        for part in parts(sent.view(-1).view(torch.uint8), self._connections):
             exchange.add(0, root, self.group.broadcast, [part], options)
         exchange.wait()
         return sent.to(x.device)
@@ -289,6 +276,8 @@ class Transport:
     def abandon_messages(self) -> None:
         """Do not wait for the messages in flight."""
         self._heard.clear()
+        if self._pipelined is not None:
+            self._pipelined.abandon()
         for exchange in [each for each in _in_flight if each.transport is self]:
             exchange.abandon()
 
@@ -297,13 +286,10 @@ class Transport:
         assert self._group is not None, "the transport is open"
         return self._group
 
-    def _parts(self, message: Tensor) -> Sequence[Tensor]:
-        """What each connection carries of a message."""
-        if self._connections == 1:
-            return [message]
-        whole = message.view(-1)
-        most = whole.numel() * whole.element_size() // LEAST_BYTES
-        return whole.tensor_split(max(1, min(self._connections, most)))
+    @property
+    def is_far(self) -> bool:
+        """Whether some workers are far apart. No all-reduce then meets one of another size."""
+        return self._pipelined is not None
 
     def _copy(self, x: Tensor, dtype: torch.dtype) -> Tensor:
         """A copy of x where the backend reads it."""
@@ -347,7 +333,7 @@ class Exchange:
         is_header: bool = False,
     ):
         # Those of each piece that is still in flight, with the peer; None: several.
-        self.works: list[list[tuple[int | None, dist.Work]]] = [[] for _ in range(pieces)]
+        self.works: list[list[tuple[int | None, Work]]] = [[] for _ in range(pieces)]
         self.transport, self._timeout, self._waits = transport, timeout, False
         self.received, self._reusable = received, reusable
         self._is_header = is_header  # the timeout of the exchange that follows counts this one too
@@ -356,7 +342,7 @@ class Exchange:
         self,
         number: int,
         peer: int | None,
-        start: Callable[P, dist.Work],
+        start: Callable[P, Work],
         *args: P.args,
         **kwargs: P.kwargs,
     ) -> None:
@@ -402,131 +388,3 @@ class Exchange:
         self.abandon()
         self.transport.abandon_messages()
         return TransportError(peer, str(error))
-
-
-def cut(message: Tensor, pieces: int) -> Sequence[Tensor]:
-    """The pieces in which a message travels."""
-    return message.tensor_split(ends(len(message), pieces)[:-1]) if pieces > 1 else [message]
-
-
-def ends(length: int, pieces: int) -> list[int]:
-    """Where each piece of a message ends.
-
-    The first and the last piece are small, because nothing travels while a worker prepares the
-    first one, or averages the last one.
-    """
-    return [length * k**2 * (3 * pieces - 2 * k) // pieces**3 for k in range(1, pieces + 1)]
-
-
-def connections_of(group: dist.ProcessGroup) -> int:
-    """How many connections each process of a group has to each other one."""
-    if not sends_from_host(group):
-        return 1
-    backend: Any = group._get_backend(torch.device("cpu"))
-    return len(backend.options._devices) if isinstance(backend, _Gloo) else 1
-
-
-def sends_from_host(group: dist.ProcessGroup) -> bool:
-    """Whether the group can send tensors in host memory. NCCL alone cannot."""
-    return torch.device("cpu") in group._device_types
-
-
-def open_group(
-    store: dist.Store,
-    rank: int,
-    n: int,
-    timeout: timedelta,
-    backend: str = "gloo",
-    connections: int = 1,
-    address: str | None = None,
-) -> dist.ProcessGroup:
-    """A process group that torch.distributed does not know, beside the default one.
-
-    Its processes meet in `store`. The connections of gloo close once nobody refers to the group;
-    those of nccl need its `abort`.
-
-    connections: of gloo, from each process to each other one; at least one for each interface.
-    address: on which gloo listens. By default it takes the first one of each interface.
-    """
-    group = dist.ProcessGroup(store, rank, n)
-    options = _Gloo._Options()
-    devices = _devices(connections, address)
-    options._timeout, options._threads, options._devices = timeout, 2 * len(devices), devices
-    gloo = dist.ProcessGroupGloo(dist.PrefixStore("cpu", store), rank, n, options)
-    kinds = dist.ProcessGroup.BackendType
-    group._set_default_backend(kinds.GLOO)
-    group._register_backend(torch.device("cpu"), kinds.GLOO, gloo)
-    if backend == "nccl":  # gloo sends the notices
-        options = dist.ProcessGroupNCCL.Options()
-        options._timeout = timeout
-        options.global_ranks_in_group = [*range(n)]
-        # Its waits need deadlines, as gloo's have. It reads this once, here.
-        before = os.environ.get(BLOCKING_WAIT)
-        os.environ[BLOCKING_WAIT] = "1"
-        nccl = dist.ProcessGroupNCCL(dist.PrefixStore("cuda", store), rank, n, options)
-        os.environ.pop(BLOCKING_WAIT)
-        if before is not None:
-            os.environ[BLOCKING_WAIT] = before
-        group._register_backend(torch.device("cuda"), kinds.NCCL, nccl)
-    return group
-
-
-def group_of_one() -> dist.ProcessGroup:
-    """A group of this process alone, which no other machine can reach."""
-    return open_group(dist.HashStore(), 0, 1, timedelta(seconds=1), address=LOCAL)
-
-
-def _devices(connections: int, address: str | None) -> list[Any]:
-    """Where gloo opens connections: at an address, or on the interfaces that torch would take."""
-    if address is not None:
-        return [_Gloo.create_device(hostname=address) for _ in range(connections)]
-    names = [name for name in os.environ.get("GLOO_SOCKET_IFNAME", "").split(",") if name]
-    if not names:
-        return [_Gloo.create_default_device() for _ in range(connections)]
-    count = max(connections, len(names))
-    return [_Gloo.create_device(interface=names[n % len(names)]) for n in range(count)]
-
-
-def for_distance(
-    group: dist.ProcessGroup,
-    round_trip_s: float,
-    store: dist.Store,
-    timeout: timedelta,
-    address: str | None = None,
-) -> dist.ProcessGroup:
-    """`group`, or one with more connections, if some of its processes are far from each other.
-
-    All its processes must call this. `round_trip_s`: the longest that this one knows.
-    """
-    options = dist.AllreduceOptions()
-    options.reduceOp, options.timeout = dist.ReduceOp(dist.ReduceOp.MAX), timeout
-    most = torch.tensor([connections_for(round_trip_s, send_buffer())])
-    group.allreduce([most], options).wait()
-    if (connections := int(most)) == 1:
-        return group
-    store = dist.PrefixStore("far", store)
-    patience, sockets = timeout * connections, OwnSockets()
-    with sockets:
-        far = open_group(store, group.rank(), group.size(), patience, "gloo", connections, address)
-    sockets.pace()
-    sockets.forget()
-    return far
-
-
-def open_groups(
-    store: dist.Store,
-    rank: int,
-    n: int,
-    groups: Sequence[np.ndarray],
-    timeout: timedelta,
-    backend: str = "gloo",
-    address: str | None = None,
-) -> tuple[dist.ProcessGroup, dist.ProcessGroup | None]:
-    """As `open_group`: a process group of all, and another for this rank's own of `groups`."""
-    everyone, own = open_group(store, rank, n, timeout, backend, address=address), None
-    for number, members in enumerate(groups):
-        if rank in members:
-            place = dist.PrefixStore(f"group/{number}", store)
-            size, own_rank = len(members), members.tolist().index(rank)
-            own = open_group(place, own_rank, size, timeout, backend, address=address)
-    return everyone, own

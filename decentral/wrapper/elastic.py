@@ -23,9 +23,10 @@ from decentral.elastic.group import ElasticGroup
 from decentral.elastic.rendezvous import Assignment, RendezvousClient
 from decentral.errors import UserError
 from decentral.network.comm import consecutive_groups
+from decentral.network.groups import group_of_one
 from decentral.network.peer import PeerComm
 from decentral.network.timeout import FixedTimeout
-from decentral.network.transport import Transport, group_of_one
+from decentral.network.transport import Transport
 from decentral.topology import Topology
 from decentral.training.recovery import change_workers
 from decentral.training.segment import Segment

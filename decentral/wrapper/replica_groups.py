@@ -23,13 +23,14 @@ from torch.distributed.tensor import DTensor
 
 from decentral.errors import UserError
 from decentral.network.agreement import default_store, gather
-from decentral.network.distance import connections_for
+from decentral.network.distance import is_far
+from decentral.network.groups import for_distance, sends_from_host
+from decentral.network.groups import open_group as open_apart
 from decentral.network.leader_ranks import LeaderRanks, ReshardingComm
 from decentral.network.mixing import Mixing
 from decentral.network.own_sockets import OwnSockets
 from decentral.network.peer import PeerComm
-from decentral.network.transport import Transport, for_distance, sends_from_host
-from decentral.network.transport import open_group as open_apart
+from decentral.network.transport import Transport
 from decentral.wrapper.resharding import Shards
 
 log = logging.getLogger(__name__)
@@ -241,16 +242,16 @@ def open_exchange_group(
         began = time.perf_counter()
         dist.all_reduce(torch.zeros(1), group=group)
         taken_s = min(taken_s, time.perf_counter() - began)
-    if connections_for(max(gather(taken_s, timeout_s))) == 1 or not replica_groups.exchanges:
+    if not is_far(max(gather(taken_s, timeout_s))) or not replica_groups.exchanges:
         return replica_groups.group
     name = f"decentral/exchanges/{next(_numbers)}/{replica_groups.workers[0]}"
     place, timeout = dist.PrefixStore(name, default_store()), timedelta(seconds=timeout_s)
     sockets = OwnSockets()
     with sockets:
         near = open_apart(place, replica_groups.number, group.size(), timeout)
-    round_trip_s = sockets.round_trip_s()
+    round_trips_s = sockets.round_trips_s()
     sockets.forget()
-    return for_distance(near, round_trip_s, place, timeout)
+    return for_distance(near, round_trips_s, place, timeout)
 
 
 def open_header_group(replica_groups: ReplicaGroups, timeout_s: float) -> dist.ProcessGroup | None:

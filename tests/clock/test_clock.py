@@ -316,12 +316,35 @@ def test_a_long_link_carries_what_fits_into_the_buffers_of_its_connections():
     path, size = topologies.build(3, "path"), 10**8
     fast = clock_of(path, latency_s=0.1, bandwidth=1.25e9)
     assert fast.link_s(0, 1, size) == pytest.approx(0.1 + size / most)
-    assert fast.all_reduce_s(size) == pytest.approx(2 * 2 * (0.1 + size / 3 / most))
+    # Each of the two others has connections of its own, for a third there and a third back.
+    assert fast.all_reduce_s(size) == pytest.approx(0.1 + 2 * size / 3 / most)
     # The worker in the middle has enough of its card for both others.
     np.testing.assert_allclose(after(fast, neighbours(size=size)), 0.1 + size / most)
     slow = clock_of(path, latency_s=0.1, bandwidth=most / 2)
     assert slow.link_s(0, 1, size) == pytest.approx(0.1 + size / (most / 2))
     np.testing.assert_allclose(after(slow, neighbours(size=size)), 0.1 + 2 * size / (most / 2))
+
+
+def test_distant_workers_wait_once_for_the_latency_of_a_large_all_reduce():
+    """And a round trip for a small one, however many they are. Near ones wait for each hop."""
+    size, bandwidth = 64 * 2**20, 1e7
+    far, near = (Clock(np.zeros(4), latency_s, bandwidth) for latency_s in (0.05, 0.01))
+    assert far.all_reduce_s(size) == pytest.approx(0.05 + 1.5 * size / bandwidth)
+    assert far.all_reduce_s(4000) == pytest.approx(0.1 + 1.5 * 4000 / bandwidth)
+    assert near.all_reduce_s(size) == pytest.approx(6 * 0.01 + 1.5 * size / bandwidth)
+
+
+def test_distant_nodes_with_several_workers_pass_pieces_around_a_ring():
+    """Of the 6 hops of a piece, 3 are long. A shard of 2 MiB has 4 pieces."""
+    nodes, size = Nodes(np.array([0, 0, 1, 1]), (0.0, np.inf)), 8 * 2**20
+    fast, slow = (Clock(np.zeros(4), 0.1, bandwidth, nodes=nodes) for bandwidth in (1e8, 1e6))
+    assert fast.all_reduce_s(size) == pytest.approx(3 * 0.1 + (1 + 5 / 4) * size / 4 / 1e8)
+    assert slow.all_reduce_s(size) == pytest.approx(0.1 + 6 * size / 4 / 1e6)
+
+
+def test_a_measured_all_reduce_of_distant_workers_takes_a_round_trip_and_its_bytes():
+    clock = Clock(np.zeros(4), 0.05, 1e9, all_reduce=AllReduce("ring", 1e7))
+    assert clock.all_reduce_s(10**8) == pytest.approx(0.1 + 15)
 
 
 def test_messages_inside_a_node_need_no_connection():

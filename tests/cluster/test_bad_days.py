@@ -216,11 +216,12 @@ def test_only_connections_between_workers_are_closed_after_a_failure():
 
 LISTENS = """
 import datetime, psutil, sys, torch.distributed as dist
-from decentral.network import sockets, transport
+from decentral.network import sockets
+from decentral.network.groups import open_groups
 sockets.use_interface_of(sys.argv[1], lambda: True)
 dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
 limit = datetime.timedelta(seconds=60)
-groups = transport.open_groups(dist.HashStore(), 0, 1, [], limit, address=sys.argv[1])
+groups = open_groups(dist.HashStore(), 0, 1, [], limit, address=sys.argv[1])
 print(*sorted({c.laddr.ip for c in psutil.Process().net_connections() if c.status == "LISTEN"}))
 """
 

@@ -10,15 +10,17 @@ import torch.distributed as dist
 from processes import run_on_ranks
 
 from decentral import topology as topologies
-from decentral.network import peer, stacked, transport
+from decentral.network import messages, peer, pipelined, stacked
 from decentral.network.agreement import default_store
 from decentral.network.comm import BLOCK_BYTES, all_reduce_bytes
+from decentral.network.groups import open_group
 from decentral.network.headers import Header
+from decentral.network.messages import HEADER, cut
 from decentral.network.mixing import Mixing
 from decentral.network.peer import PeerComm
 from decentral.network.stacked import StackedComm
 from decentral.network.timeout import AdaptiveTimeout
-from decentral.network.transport import HEADER, Transport, cut, open_group
+from decentral.network.transport import Transport
 from decentral.training.measurements import squared_distance
 
 CASES = [
@@ -58,7 +60,7 @@ def mixed(comm, x, step):
 
 def in_pieces(rank, piece_bytes, function, *arguments):
     """`function(rank, *arguments)`, with messages in pieces of so many bytes."""
-    least = mock.patch.object(transport, "LEAST_BYTES", 8)
+    least = mock.patch.object(messages, "LEAST_BYTES", 8)
     with mock.patch.object(peer, "PIECE_BYTES", piece_bytes), least:
         return function(rank, *arguments)
 
@@ -70,6 +72,8 @@ def mix_on_peer(rank, n, connections):
         for dtype in DTYPES:
             store = dist.PrefixStore(f"{name} {dtype}", default_store())
             group = open_group(store, rank, n, patience, connections=connections)
+            if connections > 1:
+                pipelined.use_for(group, connections, around_ring=name == "ring")
             comm = PeerComm(Mixing(topologies.build(n, name, **options)), Transport(group))
             x = start(n, dtype)[rank].clone()
             for step in range(2):  # less than a period: circulant matrices commute

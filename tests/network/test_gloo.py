@@ -13,8 +13,9 @@ from processes import run_on_ranks
 
 from decentral.network import gloo
 from decentral.network.agreement import default_store
+from decentral.network.groups import connections_of, for_distance, open_group
 from decentral.network.own_sockets import SO_MAX_PACING_RATE, OwnSockets
-from decentral.network.transport import Transport, connections_of, for_distance, open_group
+from decentral.network.transport import Transport
 
 pytestmark = pytest.mark.skipif(
     not hasattr(os, "SCHED_BATCH"), reason="only Linux has these scheduling policies"
@@ -57,7 +58,7 @@ def unpaced_connections(rank: int, round_trip_s: float) -> tuple[int, int]:
     group, sockets = dist.group.WORLD, OwnSockets()
     assert group is not None
     with sockets:
-        far = for_distance(group, round_trip_s, default_store(), timedelta(seconds=60))
+        far = for_distance(group, [round_trip_s], default_store(), timedelta(seconds=60))
     rates = [
         struct.unpack("Q", own.getsockopt(socket.SOL_SOCKET, SO_MAX_PACING_RATE, 8))[0]
         for own in sockets._sockets

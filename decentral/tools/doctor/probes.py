@@ -25,15 +25,16 @@ from decentral.config.schema import RayConfig
 from decentral.network.distance import (
     USUAL_BUFFER,
     carried,
-    connections_for,
+    is_far,
     send_buffer,
     setting,
 )
+from decentral.network.groups import open_group
 from decentral.network.own_sockets import OwnSockets
 from decentral.network.peer import PeerComm
 from decentral.network.sockets import interface_of, open_store, why_unreachable
 from decentral.network.timeout import AdaptiveTimeout
-from decentral.network.transport import Transport, open_group
+from decentral.network.transport import Transport
 from decentral.tools.measure import ROUND_S, link, tournament
 
 PACKAGES = ("torch", "ray", "decentral", "numpy", "networkx")
@@ -107,7 +108,7 @@ class Seen:
     def far(self) -> dict[Pair, float]:
         """Nodes so far from each other that one connection with usual settings is too slow, and the
         bytes per second that it carries with theirs."""
-        far = {pair: s for pair, s in self.distances.items() if connections_for(s) > 1}
+        far = {pair: s for pair, s in self.distances.items() if is_far(s)}
         return {
             pair: carried(s, min(self.nodes[a].buffer for a in pair)) for pair, s in far.items()
         }
@@ -292,7 +293,7 @@ class Probe:
         sockets = OwnSockets()
         with sockets:
             group = open_group(store, rank, 2, LINK_TIMEOUT)
-        round_trip_s = sockets.round_trip_s()
+        round_trip_s = max(sockets.round_trips_s(), default=0.0)
         sockets.forget()
         timeout = AdaptiveTimeout(10.0, LINK_TIMEOUT.total_seconds())
         comm = PeerComm(None, Transport(group, timeout=timeout))
