@@ -5,6 +5,7 @@ import os
 import signal
 import threading
 import time
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
@@ -85,8 +86,13 @@ def test_processes_share_nested_lists_of_blocks():
 
 
 def processes():
-    """Those of workers."""
-    return [p for p in psutil.process_iter(["cmdline"]) if "ray::Process" in str(p.info["cmdline"])]
+    """Those of this test's workers. Others on the machine belong to other runs."""
+    found = []
+    for process in psutil.Process().children(recursive=True):
+        with suppress(psutil.Error):
+            if "ray::Process" in str(process.cmdline()):
+                found.append(process)
+    return found
 
 
 @pytest.mark.system
