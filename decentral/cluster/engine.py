@@ -62,7 +62,7 @@ class RayEngine(Engine):
     ):
         config = experiment.config
         self.ahead_s = config.ray.ahead_s
-        self._experiment, self._clock = experiment, clock
+        self._experiment, self._clock, self._say = experiment, clock, say
         self._reports: deque[Report] = deque()  # that `run` has yet to return
         self._error: WorkerError | None = None  # that comes after these reports
         self._sent: dict[int, int] = {}  # bytes, by each worker
@@ -73,7 +73,7 @@ class RayEngine(Engine):
         self._longest_s = 0.0  # that a call of `run` took
         self._evaluation_s = LONGEST * config.ray.timeout_s  # that the first worker may take
         self._saving: tuple[int, ...] = ()  # the workers of the last checkpoint
-        self._poison_samples = PoisonSamples(experiment, self._kills)
+        self._poison_samples = PoisonSamples(experiment, self._repeat)
         stays = ray.is_initialized()
         self._cluster = connect(config.ray, config.workers, say=say)
         try:
@@ -152,21 +152,25 @@ class RayEngine(Engine):
             reports = {w: of_worker([r[number] for r, _ in of]) for w, of in answers.items()}
             self._reports.append(self._joined(reports, began))
 
-    def _kills(self, worker: int, step: int, members: Sequence[int], batches: Batches) -> bool:
-        """Whether a step of a worker kills another process that repeats it."""
+    def _repeat(
+        self, worker: int, steps: Sequence[int], members: Sequence[int], batches: Batches
+    ) -> int | None:
+        """The first of these steps of a worker that kills another process that repeats them."""
+        self._say(f"repeating the last steps of worker {worker}, to look for a poison sample")
         timeout_s, actor = self._experiment.config.ray.timeout_s, self._worker_group.spare(worker)
         try:
             ray.get(actor.call.remote(join, self._parts, worker, False), timeout=timeout_s)
-            repeated = actor.call.remote(call_worker, "rehearse", step, members, batches)
-            try:
-                ray.get(repeated, timeout=timeout_s)
-            except RayActorError:
-                return True
+            for step in steps:
+                repeated = actor.call.remote(call_worker, "rehearse", step, members, batches)
+                try:
+                    ray.get(repeated, timeout=timeout_s)
+                except RayActorError:
+                    return step
         except RayError as error:
             log.warning("cannot repeat a step in which worker %d failed: %s", worker, error)
         finally:
             ray.kill(actor)
-        return False
+        return None
 
     def regroup(self, members: Sequence[int], new: Sequence[int] = ()) -> None:
         workers = self._worker_group.workers

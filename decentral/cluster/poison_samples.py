@@ -11,19 +11,20 @@ from decentral.tasks import Stream
 from decentral.training.segment import Batches, Segment
 
 LISTED = 20  # samples in a message
+EARLIER = 20  # steps among which a harmless one is looked for
 
-Kills = Callable[[int, int, Sequence[int], Batches], bool]
+Repeat = Callable[[int, Sequence[int], Sequence[int], Batches], int | None]
 
 
 class PoisonSamples:
     """Remembers which samples the failed workers read last.
 
-    kills: whether a step of a worker, while these members train on these batches, kills another
-        process that repeats it.
+    repeat: lets another process repeat steps of a worker, while these members train on these
+        batches. Returns the step that kills it, or None.
     """
 
-    def __init__(self, experiment: Experiment, kills: Kills):
-        self._experiment, self._kills = experiment, kills
+    def __init__(self, experiment: Experiment, repeat: Repeat):
+        self._experiment, self._repeat = experiment, repeat
         self._read: set[int] = set()
 
     def check(
@@ -45,23 +46,26 @@ class PoisonSamples:
         first = last - algorithm.gossip_period if algorithm.needs_topology else segment.start
         members = sorted({*members, worker})
         sampler = self._experiment.sampler([worker], members)
-        read = {
-            step: {int(i) for batch in batches.of(step) for i in sampler.indices(batch)[0]}
-            for step in range(max(0, min(first, last)), last + 1)
-        }
+
+        def samples_of(step: int) -> set[int]:
+            return {int(i) for batch in batches.of(step) for i in sampler.indices(batch)[0]}
+
+        first = max(0, min(first, last))
+        read = {step: samples_of(step) for step in range(first, last + 1)}
         again = {step: sorted(samples & self._read) for step, samples in read.items()}
-        suspects = [step for step, samples in again.items() if samples]
-        for step in suspects:
-            if self._kills(worker, step, members, batches):
+        if suspects := [step for step, samples in again.items() if samples]:
+            # A process that dies in a harmless step too has a bad machine, not a bad sample.
+            earlier = range(max(0, first - EARLIER), first)
+            harmless = [step for step in earlier if not samples_of(step) & self._read][-1:]
+            step = self._repeat(worker, [*harmless, *suspects], members, batches)
+            if step is not None and step in suspects:
                 samples, train = again[step], self._experiment.task.train
                 names = map(train.name if isinstance(train, Stream) else str, samples[:LISTED])
                 more = f" and {len(samples) - LISTED} more" if len(samples) > LISTED else ""
                 raise WorkerError(
                     f"worker {worker} died at step {step}, and another process that repeated"
                     " this step died too. A worker that failed before read the same training"
-                    f" samples: {', '.join(names)}{more}. Correct or remove"
-                    " them"
+                    f" samples: {', '.join(names)}{more}. Correct or remove them"
                 )
-        if suspects:
             self._read.clear()
         self._read.update(*read.values())
