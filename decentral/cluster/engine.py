@@ -136,9 +136,11 @@ class RayEngine(Engine):
         members = self.members
         answers = self._on_all("run", plan, limit_s=self._limit_s(steps))
         stop, missed = plan[-1].stop, self._worker_group.missed
-        self._missed_at = [step for _, step in missed if step is not None and step < stop]
-        while self._worker_group.missed:
-            self._poison_samples.check(*self._worker_group.missed.pop(0), plan, members)
+        self._missed_at = [step for _, step, _ in missed if step is not None and step < stop]
+        while missed:
+            worker, step, has_died = missed.pop(0)
+            if has_died:  # else Ray might start the check on a machine that has vanished
+                self._poison_samples.check(worker, step, plan, members)
         self._step = plan[-1].stop
         if steps:
             seconds = time.perf_counter() - began

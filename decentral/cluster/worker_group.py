@@ -10,7 +10,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import count
-from typing import Any
+from typing import Any, NamedTuple
 
 from decentral.cluster.actor import Failure
 from decentral.cluster.ray_cluster import CHECK_S
@@ -95,13 +95,25 @@ class FailedWorkers:
     since: float
     workers: list[int] = field(default_factory=list)
     what: list[str] = field(default_factory=list)
+    dead: set[int] = field(default_factory=set)
+
+
+class Missed(NamedTuple):
+    """A worker that has failed, and the step at which the others have missed it, if they have.
+
+    has_died: whether a process of it has ended. Else it hangs, or it is cut off.
+    """
+
+    worker: int
+    step: int | None
+    has_died: bool
 
 
 class WorkerGroup:
     """`workers` has those that are there, by number.
 
     failures: what has happened to workers, and how long it took until the others went on.
-    missed: the workers that failed, each with the step at which the others have missed it.
+    missed: the workers that have failed.
 
     begin: asks a new worker for its first call.
     expected: how many there are at the start.
@@ -126,7 +138,7 @@ class WorkerGroup:
         store = self._processes.open_store()
         self.server = RendezvousServer[WorkerHandle](store, expected, self._tell, clock)
         self.failures: list[dict[str, Any]] = []
-        self.missed: list[tuple[int, int | None]] = []
+        self.missed: list[Missed] = []
         self._failed: FailedWorkers | None = None  # after which there was no rendezvous yet
         self._incarnations, self._expected = count(), expected
         self._has_begun = False  # whether the first workers have connected
@@ -262,7 +274,8 @@ class WorkerGroup:
             try:
                 answer = self._processes.answer(call)
             except ProcessDied:
-                self.lose(handle, f"process {process} died" if len(handle.actors) > 1 else "died")
+                what = f"process {process} died" if len(handle.actors) > 1 else "died"
+                self.lose(handle, what, has_died=True)
                 return
             if not isinstance(answer, Failure):
                 handle.answers[process] = answer
@@ -289,7 +302,7 @@ class WorkerGroup:
                 who = handle if failure.is_of_node else f"worker {handle.worker}"
                 raise WorkerError(f"{who} {failure.what}")
 
-    def lose(self, handle: WorkerHandle, what: str) -> None:
+    def lose(self, handle: WorkerHandle, what: str, has_died: bool = False) -> None:
         """Replace a worker that has failed, or go on without it."""
         needs, worker = self._needs, handle.worker
         self.server.lose(handle)
@@ -301,6 +314,8 @@ class WorkerGroup:
             self._failed = self._failed or FailedWorkers(self._clock.now())
             self._failed.workers.append(worker)
             self._failed.what.append(what)
+            if has_died:
+                self._failed.dead.add(worker)
         if self.server.step != self._lost_at:
             self._failures_in_a_row, self._lost_at = 0, self.server.step
         self._failures_in_a_row += not (self._has_begun and handle.replaces)
@@ -345,9 +360,9 @@ class WorkerGroup:
             handle.joined = self._clock.now()
         if failed is not None or result.failures:
             failed, self._failed = failed or FailedWorkers(since=result.since), None
-            missed = [(worker, _missed_at(worker, result)) for worker in failed.workers]
+            missed = [Missed(i, _missed_at(i, result), i in failed.dead) for i in failed.workers]
             self.missed += missed
-            steps = ["" if step is None else f" at step {step}" for _, step in missed]
+            steps = ["" if step is None else f" at step {step}" for _, step, _ in missed]
             lost = [what + step for what, step in zip(failed.what, steps, strict=True)]
             what = "; ".join(lost) or self._what_failed(result)
             seconds = self._clock.now() - failed.since

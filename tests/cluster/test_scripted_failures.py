@@ -127,6 +127,7 @@ def test_a_worker_whose_machine_vanishes_is_lost_before_any_timeout():
         assert [*cluster.train(4)] == [0, 2]
     assert cluster.broken == [(0, 4, "closed"), (2, 4, "closed")]
     assert "worker 1 has vanished" in cluster.said[0]
+    assert [missed.has_died for missed in cluster.group.missed] == [False], "no poison sample"
 
 
 def test_the_others_go_on_without_a_new_worker_that_is_too_slow_to_join():
