@@ -218,6 +218,7 @@ class RendezvousClient:
         """
         number, connections, on_gpus = assignment.number, self._connections, self._on_gpus
         self.number, self._members, self._tries_until = number, assignment.members, 0.0
+        connections.close_when_cut()
 
         def wait() -> None:
             with suppress(RuntimeError):  # the driver has ended

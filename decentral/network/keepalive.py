@@ -2,19 +2,38 @@
 
 Each process keeps an idle connection to the driver, on which the driver's kernel sends TCP's
 keepalive probes. The other kernel answers them itself. So a process that is busy, stopped or
-swapped out gives no false alarm.
+swapped out gives no false alarm. The connections between workers get such probes too: a link
+between two of their machines may be cut while both reach the driver.
 """
 
 import errno
 import selectors
 import socket
+import struct
 from contextlib import suppress
 
 from decentral.network.sockets import CONNECT_S, listen
 
 IDLE_S, EVERY_S, PROBES = 3, 2, 5  # so a machine has vanished after 11 to 13 s of silence
+CUT_S = 10.0  # of silence, after which two workers' machines cannot reach each other
+MOST_PROBES = 127  # of Linux
+LAST_HEARD = struct.Struct("52xII")  # in TCP_INFO: milliseconds since data, and since an answer
 MOST_NAME = 200  # bytes
 SILENT = errno.ETIMEDOUT, errno.EHOSTUNREACH, errno.ENETUNREACH
+
+
+def probe(connection: socket.socket, probes: int = MOST_PROBES) -> None:
+    """Let the kernel probe a connection while it is idle, and end it after so many in vain."""
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    idle = "TCP_KEEPIDLE" if hasattr(socket, "TCP_KEEPIDLE") else "TCP_KEEPALIVE"
+    for name, value in {idle: IDLE_S, "TCP_KEEPINTVL": EVERY_S, "TCP_KEEPCNT": probes}.items():
+        connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+
+
+def is_silent(connection: socket.socket) -> bool:
+    """Whether nothing has come on a connection for CUT_S, though it has `probe`. Linux only."""
+    info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, LAST_HEARD.size)
+    return len(info) == LAST_HEARD.size and min(LAST_HEARD.unpack(info)) > CUT_S * 1e3
 
 
 def be_watched(watcher: tuple[str, int], name: str) -> socket.socket | None:
@@ -64,11 +83,7 @@ class Watcher:
                 connection.setblocking(False)
                 self._names[connection] = b""
                 self._sockets.register(connection, selectors.EVENT_READ)
-                connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-                idle = "TCP_KEEPIDLE" if hasattr(socket, "TCP_KEEPIDLE") else "TCP_KEEPALIVE"
-                options = {idle: IDLE_S, "TCP_KEEPINTVL": EVERY_S, "TCP_KEEPCNT": PROBES}
-                for name, value in options.items():
-                    connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+                probe(connection, PROBES)
 
     def close(self) -> None:
         self._sockets.close()

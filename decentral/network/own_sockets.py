@@ -5,15 +5,20 @@ Gloo itself waits until its timeout if a machine disappears without closing its 
 
 import os
 import socket
+import threading
+import time
+from collections import defaultdict
 from contextlib import suppress
 from datetime import timedelta
 from types import TracebackType
 
 import torch.distributed as dist
 
+from decentral.network import keepalive
 from decentral.network.distance import round_trip_s
 
 SO_MAX_PACING_RATE = 47  # of Linux; Python has no name for it
+WATCH_S = 0.5  # between looks at silent connections
 NO_LIMIT = 2**31 - 1  # bytes a second
 
 
@@ -79,6 +84,30 @@ class OwnSockets:
             with suppress(OSError):  # some sandboxes do not have the option
                 own.setsockopt(socket.SOL_SOCKET, SO_MAX_PACING_RATE, NO_LIMIT)
 
+    def close_when_cut(self) -> None:
+        """From now on, close the connections to a machine if all of them have fallen silent.
+
+        So only an exchange with that machine fails, and it does not wait for its timeout.
+        """
+        by_machine: dict[str, list[socket.socket]] = defaultdict(list)
+        for own in [*self._sockets]:
+            with suppress(OSError):
+                if (there := own.getpeername()[0]) != own.getsockname()[0]:
+                    keepalive.probe(own)
+                    by_machine[there].append(own)
+
+        def watch() -> None:
+            time.sleep(keepalive.CUT_S)  # until now they may have been idle without probes
+            while self._sockets:
+                for connections in by_machine.values():
+                    with suppress(OSError):  # they have been closed
+                        if all(map(keepalive.is_silent, connections)):
+                            _shut_down(connections)
+                time.sleep(WATCH_S)
+
+        if by_machine:
+            threading.Thread(target=watch, name="decentral-links", daemon=True).start()
+
     def forget(self) -> None:
         """Leave the connections open, and to others."""
         while self._sockets:
@@ -89,6 +118,12 @@ class OwnSockets:
         while self._sockets:
             with suppress(OSError, IndexError), self._sockets.pop() as own:
                 own.shutdown(socket.SHUT_RDWR)
+
+
+def _shut_down(connections: list[socket.socket]) -> None:
+    while connections:
+        with suppress(OSError):
+            connections.pop().shutdown(socket.SHUT_RDWR)
 
 
 def _ends(own: socket.socket) -> tuple[str, str]:

@@ -164,6 +164,42 @@ def test_a_machine_that_is_cut_off_has_vanished_and_a_stopped_or_dead_process_ha
         assert watcher.stdout.readline() == "cut\n"
 
 
+LISTENS = """
+import socket, time
+server = socket.create_server(("", 5000))
+print(flush=True)
+time.sleep(1000)
+"""
+EXCHANGES = """
+import select, socket, sys, time
+from decentral.network import keepalive
+from decentral.network.own_sockets import OwnSockets
+keepalive.IDLE_S, keepalive.EVERY_S, keepalive.CUT_S = 1, 1, 3
+with OwnSockets() as sockets:
+    peers = {socket.create_connection((there, 5000)): there for there in sys.argv[1:] * 2}
+sockets.close_when_cut()
+print(flush=True)
+while not (closed := select.select(peers, [], [], 0.1)[0]):
+    list(peers)[1].send(b"data that nobody confirms")
+time.sleep(1)
+print(*[peers[each] for each in select.select(peers, [], [], 0)[0]], flush=True)
+"""
+
+
+@pytest.mark.system
+@pytest.mark.skipif(hosts.why_not() is not None, reason=str(hosts.why_not()))
+def test_workers_close_their_connections_over_a_cut_link_and_keep_those_to_a_busy_worker():
+    with hosts.hosts(3) as made:
+        busy, cut = (made.start(host, sys.executable, "-c", LISTENS) for host in (1, 2))
+        assert busy.stdout.readline() == cut.stdout.readline() == "\n"
+        worker = made.start(0, sys.executable, "-c", EXCHANGES, *made.addresses[1:])
+        worker.stdout.readline()
+        busy.send_signal(signal.SIGSTOP)
+        time.sleep(4)  # longer than a silence may be
+        made.part(2, 0)
+        assert worker.stdout.readline().split() == [made.addresses[2]] * 2
+
+
 LOGS = """
 import pathlib, decentral, torch
 
