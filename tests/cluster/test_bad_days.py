@@ -164,7 +164,7 @@ def test_a_machine_that_is_cut_off_has_vanished_and_a_stopped_or_dead_process_ha
         assert watcher.stdout.readline() == "cut\n"
 
 
-LISTENS = """
+ACCEPTS = """
 import socket, time
 server = socket.create_server(("", 5000))
 print(flush=True)
@@ -190,7 +190,7 @@ print(*[peers[each] for each in select.select(peers, [], [], 0)[0]], flush=True)
 @pytest.mark.skipif(hosts.why_not() is not None, reason=str(hosts.why_not()))
 def test_workers_close_their_connections_over_a_cut_link_and_keep_those_to_a_busy_worker():
     with hosts.hosts(3) as made:
-        busy, cut = (made.start(host, sys.executable, "-c", LISTENS) for host in (1, 2))
+        busy, cut = (made.start(host, sys.executable, "-c", ACCEPTS) for host in (1, 2))
         assert busy.stdout.readline() == cut.stdout.readline() == "\n"
         worker = made.start(0, sys.executable, "-c", EXCHANGES, *made.addresses[1:])
         worker.stdout.readline()
