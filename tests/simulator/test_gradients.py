@@ -468,8 +468,7 @@ def faults():
 step()
 without = faults()
 keep_freed_memory()
-first = [faults() for _ in range(4)]  # in these the heap still grows
-print(without, faults())
+print(without, min(faults() for _ in range(8)))  # at first, and at times later, the heap grows
 """
 
 
