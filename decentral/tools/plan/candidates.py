@@ -2,10 +2,11 @@
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from decentral.algorithms.outer_advice import DEFAULT_PERIODS, OuterSettings, outer_settings
 from decentral.config.options import choose
 from decentral.errors import UserError
 from decentral.tools.plan.options import METHODS
@@ -33,6 +34,7 @@ class Candidate:
     fragments  how many fragments of the model are averaged one after the other
     delay      steps that the workers train on while an average is on its way
     code       the codec that quantizes what is sent; None: as they are
+    outer      the settings of DiLoCo's outer optimizer; None: the method's defaults
     """
 
     method: str
@@ -41,6 +43,14 @@ class Candidate:
     fragments: int = 1
     delay: int = 0
     code: str | None = None
+    outer: OuterSettings | None = None
+
+    def tuned(self, steps: float | None, workers: int) -> "Candidate":
+        """With the outer settings that suit a training of so many steps, if the method has any."""
+        if self.method not in DEFAULT_PERIODS or self.period is None:
+            return self
+        rounds = None if steps is None else steps / self.period
+        return replace(self, outer=outer_settings(rounds, workers))
 
     @property
     def options(self) -> dict[str, Any]:
@@ -50,6 +60,8 @@ class Candidate:
         options: dict[str, Any] = {name: self.period} if has_period else {}
         if self.method == "streaming_diloco":
             options |= {"fragments": self.fragments, "delay": self.delay}
+        if self.outer is not None:
+            options |= self.outer.options(self.method)
         return options if self.code is None else {**options, "wire": {"name": self.code}}
 
     @property

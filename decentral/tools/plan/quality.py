@@ -93,3 +93,13 @@ def reported(method: str, parameters: float, workers: int, period: int) -> Repor
     is_milder = most < workers or longest < period
     increase = losses[most, longest] / base - 1
     return Reported(increase, size, most, longest, details, source, is_milder)
+
+
+def cost_in_words(rounds: float | None, workers: int) -> str:
+    """A sentence on what DiLoCo has cost in loss. `rounds`: None if their number is not known."""
+    one = reported("diloco", min(REPORTS["diloco"].losses), workers, 30)
+    assert one is not None
+    return (
+        f"With {one.workers} workers and an average every {one.period} steps, the held-out loss of"
+        f" a small language model was {one.increase:.1%} above that with DDP ({one.source})."
+    )
