@@ -40,22 +40,12 @@ class Collectives:
 
     def step(self, optimizer: torch.optim.Optimizer) -> None:
         """Take a step. Raises UserError if the optimizer has communicated with other workers."""
-        before = self._counts()
+        before = collectives_begun(self._device)
         optimizer.step()
-        for group, count in self._counts().items():
+        for group, count in collectives_begun(self._device).items():
             if count != before.get(group, 0):
                 self._check_group(group, optimizer)
                 self.has_seen = True
-
-    def _counts(self) -> dict[dist.ProcessGroup, int]:
-        """How many collectives each group of this process has begun with tensors like the model."""
-        counts: dict[dist.ProcessGroup, int] = {}
-        for group in dist.distributed_c10d._world.pg_map:
-            if group.size() > 1 and torch.device(self._device.type) in group._device_types:
-                with suppress(RuntimeError):  # gloo and NCCL count them, MPI does not
-                    backend: Any = group._get_backend(self._device)
-                    counts[group] = backend._get_sequence_number_for_group()
-        return counts
 
     def _check_group(self, group: dist.ProcessGroup, optimizer: torch.optim.Optimizer) -> None:
         ranks = dist.get_process_group_ranks(group)
@@ -65,3 +55,14 @@ class Collectives:
                 f" {type(optimizer).__name__} communicates with the ranks {ranks}; use a plain"
                 " optimizer, such as AdamW, or give it the process group of one worker"
             )
+
+
+def collectives_begun(device: torch.device) -> dict[dist.ProcessGroup, int]:
+    """How many collectives each group of this process has begun with tensors on `device`."""
+    counts: dict[dist.ProcessGroup, int] = {}
+    for group in dist.distributed_c10d._world.pg_map:
+        if group.size() > 1 and torch.device(device.type) in group._device_types:
+            with suppress(RuntimeError):  # gloo and NCCL count them, MPI does not
+                backend: Any = group._get_backend(device)
+                counts[group] = backend._get_sequence_number_for_group()
+    return counts
