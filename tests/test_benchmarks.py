@@ -83,6 +83,7 @@ NEEDS_HOSTS = {
         *("--grace", "0.2", "--width", "8"),
     ],
     "slow_links": ["--rate", "1000", "--width", "8", "--periods", "1"],
+    "two_machines": ["--program", "plain_loop", "--rate", "5", "--width", "32", "--steps", "20"],
     "overlap": ["--rate", "1000", "--workers", "2", "--hidden", "8", "--rounds", "1"],
 }
 NEEDS_S3 = {"sites_lora": ["--steps", "100", "--period", "5", "--length", "16", "--step-ms", "200"]}
@@ -156,6 +157,7 @@ DATA = {
     "language_models": write_books,
     "lora": write_pretrained,
     "sites_lora": write_pretrained,
+    "two_machines": lambda folder: ["--text", str(write_text(folder / "book.txt"))],
     "unequal_data": write_images,
 }
 

@@ -25,6 +25,7 @@ ALLOWED = {
     "network/transport.py": "groups of our own, with several connections",
     "records/loggers/tensorboard.py": "hyperparameters in the run's own file",
     "states.py": "pytree",
+    "tools/profile/hooks.py": "the parameters of the older FSDP",
     "training/flat_model.py": "copies many tensors at once, also shards",
     "training/recovery.py": "pytree",
     "training/module_copies.py": "the hooks of parameters",

@@ -1,4 +1,4 @@
-"""Commands that tell what to choose: topology, measure, doctor, plan, methods."""
+"""Commands that tell what to choose: topology, measure, doctor, profile, plan, methods."""
 
 import sys
 from contextlib import redirect_stdout
@@ -10,6 +10,7 @@ import typer
 from typer import Argument, Option
 
 from decentral.commands.plan import plan
+from decentral.commands.profile import profile
 from decentral.commands.shared import (
     AsJson,
     console,
@@ -124,6 +125,11 @@ def doctor(
     if any(finding.wrong for finding in found):
         raise typer.Exit(1)
 
+
+app.command(
+    epilog="Example: decentral profile --steps 5000 train.py --lr 3e-4",
+    context_settings={"allow_interspersed_args": False},  # later options are the script's
+)(profile)
 
 app.command(
     epilog="Example: decentral plan --workers 16 --bandwidth-gbps 1 --latency-ms 0.5"

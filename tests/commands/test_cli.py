@@ -93,7 +93,8 @@ SLOW = ("measure", "doctor", "compare")  # they start processes
 EXAMPLES = [
     pytest.param(c, marks=pytest.mark.slow if c in SLOW else ())
     for c in COMMANDS
-    if c != "launch"  # its example needs a cluster; test_launcher.py runs the command
+    # These need a cluster and torchrun; test_launcher.py and test_profile_scripts.py run them.
+    if c not in ("launch", "profile")
 ]
 
 

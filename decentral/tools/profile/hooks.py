@@ -1,0 +1,159 @@
+"""Notices the steps of a training loop that knows nothing of it, from DDP and the optimizers.
+
+A step begins with the first forward pass after an optimizer's step. So it has all the batches whose
+gradients are accumulated, and the steps of all optimizers. That holds too where the forward pass
+is inside of the optimizer's step, as in Lightning.
+"""
+
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import wraps
+from typing import Any
+from unittest.mock import patch
+
+import torch
+from torch.distributed.tensor import DTensor
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
+from torch.optim.optimizer import (
+    register_optimizer_step_post_hook,
+    register_optimizer_step_pre_hook,
+)
+
+from decentral.errors import UserError
+from decentral.wrapper.optimizer import AveragingOptimizer
+
+MOST_STEPS_WITHOUT_DDP = 5
+MOST_PASSES = 4096  # in one step
+
+
+class Ended(BaseException):
+    """Ends the script from inside its loop. Like SystemExit, it passes `except Exception`."""
+
+
+class Hooks:
+    """Calls `begin_step` before each step but the first, and ends the script once that says so.
+
+    begin_step: returns whether the script goes on. A UserError of it ends the script too.
+
+    ddp, optimizers, has_scaler: what the loop has used so far.
+    refusal: why the script was ended before it was measured.
+    """
+
+    def __init__(self, begin_step: Callable[["Hooks"], bool]):
+        self.ddp: DistributedDataParallel | None = None
+        self.optimizers: list[Optimizer] = []
+        self.has_scaler = False
+        self.refusal: UserError | None = None
+        self.steps = 0  # that are over
+        self._begin_step = begin_step
+        self._stepping: list[Optimizer] = []  # one may call the step of another, as ZeRO does
+        self._has_stepped = self._has_ended = False
+        self._passes = self._steps_without_ddp = 0
+
+    @contextmanager
+    def installed(self) -> Iterator[None]:
+        """Inside, every DDP and every optimizer of this process is watched."""
+        forward, scaled_step = DistributedDataParallel.forward, torch.amp.GradScaler.step
+        before_forward = torch.compiler.disable(self._before_forward)
+
+        @wraps(forward)
+        def watched_forward(ddp: DistributedDataParallel, *args: Any, **kwargs: Any) -> Any:
+            if torch.is_grad_enabled():
+                before_forward(ddp)
+            return forward(ddp, *args, **kwargs)
+
+        @wraps(scaled_step)
+        def watched_step(scaler: torch.amp.GradScaler, *args: Any, **kwargs: Any) -> Any:
+            # A step that the scaler skips counts, for without DDP it may be skipped on one worker.
+            result = scaled_step(scaler, *args, **kwargs)
+            self.has_scaler |= scaler.is_enabled()
+            self._has_stepped |= bool(self.optimizers)
+            return result
+
+        with ExitStack() as stack:
+            stack.enter_context(patch.object(DistributedDataParallel, "forward", watched_forward))
+            stack.enter_context(patch.object(torch.amp.GradScaler, "step", watched_step))
+            for register, hook in (
+                (register_optimizer_step_pre_hook, self._before_step),
+                (register_optimizer_step_post_hook, self._after_step),
+            ):
+                stack.enter_context(register(torch.compiler.disable(hook)))
+            yield
+
+    def _before_forward(self, ddp: DistributedDataParallel) -> None:
+        if self._has_ended:  # the script has caught that
+            raise Ended
+        if self.ddp is not None and ddp is not self.ddp:
+            self._refuse(
+                "profile measures the training of one model, but the script trains several, each"
+                " with a DistributedDataParallel of its own. Put them into one module with one DDP,"
+                " or time a step on one machine and give that to `decentral plan`"
+            )
+        self.ddp, self._passes = ddp, self._passes + 1
+        if self._passes > MOST_PASSES:
+            self._refuse(
+                "profile counts the steps of a torch.optim.Optimizer, but the script has taken none"
+                f" in {MOST_PASSES} forward passes. decentral needs such an optimizer too"
+            )
+        if not self._has_stepped:
+            return
+        self._passes, self.steps = 0, self.steps + 1
+        try:
+            goes_on = self._begin_step(self)
+        except UserError as error:
+            self.refusal, goes_on = error, False
+        if not goes_on:
+            self._has_ended = True
+            raise Ended
+        self._has_stepped = False  # `begin_step` may have tried optimizers of its own
+
+    def _before_step(self, optimizer: Optimizer, *_: Any) -> None:
+        if isinstance(optimizer, AveragingOptimizer):
+            self._refuse(
+                "profile measures a script that trains with DDP, but this one averages with"
+                " decentral already; take out `wrap` or `Average` for the measurement"
+            )
+        self._stepping.append(optimizer)
+
+    def _after_step(self, optimizer: Optimizer, *_: Any) -> None:
+        self._stepping.pop()
+        if self._stepping:
+            return
+        if self.ddp is not None:
+            self._has_stepped = True
+            if optimizer not in self.optimizers and _trains(optimizer, self.ddp):
+                self.optimizers.append(optimizer)
+            return
+        self._steps_without_ddp += 1
+        if _is_sharded(optimizer):
+            self._refuse(
+                "profile cannot measure a model that FSDP or tensor parallelism shards, because no"
+                " machine can take a step without the others. Time a step on one machine, and give"
+                " that to `decentral plan --hosts`, which prints the lines for such a model"
+            )
+        if self._steps_without_ddp == MOST_STEPS_WITHOUT_DDP:
+            self._refuse(
+                "profile measures a script that trains with DistributedDataParallel, but this one"
+                f" has taken {MOST_STEPS_WITHOUT_DDP} steps without a forward pass of it. Call the"
+                " model that DDP returns. Without GPUs, the Trainer needs use_cpu=True for DDP, and"
+                " Accelerate cpu=True"
+            )
+
+    def _refuse(self, reason: str) -> None:
+        self.refusal, self._has_ended = self.refusal or UserError(reason), True
+        raise Ended
+
+
+def _parameters(optimizer: Optimizer) -> list[torch.Tensor]:
+    return [p for group in optimizer.param_groups for p in group["params"]]
+
+
+def _trains(optimizer: Optimizer, model: torch.nn.Module) -> bool:
+    return not {*model.parameters()}.isdisjoint(_parameters(optimizer))
+
+
+def _is_sharded(optimizer: Optimizer) -> bool:
+    """Whether it has parameters of `fully_shard`, tensor parallelism or the older FSDP."""
+    parameters = _parameters(optimizer)
+    return any(isinstance(p, DTensor) or hasattr(p, "_fsdp_flattened") for p in parameters)

@@ -1,0 +1,97 @@
+"""The kinds of training loops: how to recognise one, and the lines that add a method to it."""
+
+import inspect
+import math
+import sys
+from typing import Any, NamedTuple
+
+from decentral.tools.plan.candidates import Candidate
+from decentral.tools.profile.measurements import Kind, Loop, Measurements
+
+# The package and the name of a class, one of whose methods is running during a forward pass.
+CALLERS: dict[tuple[str, str], Kind] = {
+    ("transformers", "Trainer"): "transformers",
+    ("lightning", "Trainer"): "lightning",
+    ("pytorch_lightning", "Trainer"): "lightning",
+    ("lightning", "_FabricModule"): "fabric",
+    ("lightning_fabric", "_FabricModule"): "fabric",
+}
+
+
+class Trainer(NamedTuple):
+    """What runs the loop. `itself`: the object, if it is not the script's own code."""
+
+    kind: Kind
+    itself: Any = None
+
+
+class Change(NamedTuple):
+    """Lines of code, and where in the script they belong."""
+
+    where: str
+    lines: list[str]
+
+
+def find_trainer() -> Trainer:
+    """What has called the forward pass that is running. This imports none of the packages."""
+    frame = inspect.currentframe()
+    while frame is not None:
+        caller, frame = frame.f_locals.get("self"), frame.f_back
+        for base in type(caller).__mro__:
+            if kind := CALLERS.get((base.__module__.partition(".")[0], base.__name__)):
+                return Trainer(kind, caller)
+    state = sys.modules.get("accelerate.state")
+    return Trainer("accelerate" if state is not None and state.is_initialized() else "plain")
+
+
+def loop_of(trainer: Trainer, steps: int | None, optimizers: int, has_scaler: bool) -> Loop:
+    """The loop, with the length that its trainer knows, unless the user has given `steps`."""
+    planned = 0
+    if trainer.kind == "transformers":
+        planned = trainer.itself.state.max_steps
+    elif trainer.kind == "lightning":
+        planned = trainer.itself.estimated_stepping_batches
+    known = int(planned) if 0 < planned < math.inf else None
+    return Loop(trainer.kind, steps or known, optimizers, has_scaler)
+
+
+def stop_counting_tokens(trainer: Trainer) -> None:
+    """Stop the Trainer's message in every step, as the callback `decentral.hf.Average` does."""
+    if trainer.kind == "transformers":
+        trainer.itself.args.average_tokens_across_devices = False
+
+
+def changes(measured: Measurements, candidate: Candidate) -> list[Change]:
+    """What to add to the script, so that it trains with the candidate."""
+    loop, options, before = measured.loop, candidate.options, []
+    arguments = ", ".join([f'"{candidate.method}"', *(f"{k}={v!r}" for k, v in options.items())])
+    if measured.processes > 1:  # DDP stays inside each machine
+        arguments += ', mesh=mesh["worker"]'
+        before = [
+            "from torch.distributed.device_mesh import init_device_mesh",
+            f'mesh = init_device_mesh("{measured.device}", ({measured.machines},'
+            f' {measured.processes}), mesh_dim_names=("worker", "shard"))',
+        ]
+    if loop.kind == "transformers":
+        add = f"trainer.add_callback(decentral.hf.Average({arguments}))"
+        return [Change("before trainer.train()", ["import decentral.hf", *before, add])]
+    if loop.kind == "lightning":
+        add = f"trainer.callbacks.append(decentral.lightning.Average({arguments}))"
+        return [Change("before trainer.fit()", ["import decentral.lightning", *before, add])]
+    own = "optimizer"
+    if loop.optimizers > 1:
+        own = f"[{', '.join(f'optimizer{n + 1}' for n in range(loop.optimizers))}]"
+    where, name, after = "after DDP and the optimizer are made", "optimizer", []
+    if loop.kind != "plain":
+        prepare = "accelerator.prepare" if loop.kind == "accelerate" else "fabric.setup_optimizers"
+        where = "after " + ("accelerator.prepare" if loop.kind == "accelerate" else "fabric.setup")
+        if loop.has_scaler:  # which must be outside of what `wrap` returns
+            where += " of the model, but leave the optimizer out of that call"
+            name, after = "averaging", [f"optimizer = {prepare}(averaging)"]
+    if loop.optimizers > 1:
+        where += ", and then call only optimizer.step()"
+    wrap = f"{name} = decentral.wrap(model, {own}, {arguments})"
+    return [
+        Change(where, ["import decentral", *before, wrap, *after]),
+        Change("after the loop, on every process, before you save", [f"{name}.average()"]),
+    ]

@@ -1,0 +1,69 @@
+"""What `decentral profile` has measured. All that it prints follows from these numbers."""
+
+from dataclasses import dataclass
+from typing import Literal
+
+Kind = Literal["plain", "transformers", "accelerate", "lightning", "fabric"]
+
+
+@dataclass(frozen=True)
+class Loop:
+    """The script's training loop.
+
+    steps       of the optimizer in the whole training; None if they are not known
+    optimizers  how many share the model's parameters
+    has_scaler  whether a GradScaler takes the steps
+    """
+
+    kind: Kind
+    steps: int | None = None
+    optimizers: int = 1
+    has_scaler: bool = False
+
+
+@dataclass(frozen=True)
+class Link:
+    """The network between the workers, as a global average finds it.
+
+    bandwidth_gbps: of one process, while all processes of its machine send.
+    """
+
+    latency_ms: float
+    bandwidth_gbps: float
+
+
+@dataclass(frozen=True)
+class Measurements:
+    """A script on its machines. Each is a worker; on a single machine, each process is one.
+
+    processes    of each machine
+    device       the type of the device that has the model
+    size         bytes that a global average adds up
+    ddp_s        seconds of a step of the unchanged script
+    local_s      for each worker, seconds of a step without DDP between the workers
+    collectives  that the script itself runs between the workers in such a step
+    """
+
+    loop: Loop
+    machines: int
+    processes: int
+    device: str
+    size: int
+    ddp_s: float
+    local_s: tuple[float, ...]
+    collectives: float
+    link: Link
+
+    @property
+    def workers(self) -> int:
+        return len(self.local_s)
+
+    @property
+    def waiting_s(self) -> float:
+        """Of a step with DDP: the seconds in which not even the slowest worker computes."""
+        return max(0.0, self.ddp_s - max(self.local_s))
+
+    @property
+    def speed_up_over_one(self) -> float:
+        """Samples a second of all workers with DDP, over those of the fastest one alone."""
+        return self.workers * min(self.local_s) / self.ddp_s

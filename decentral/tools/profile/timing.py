@@ -1,0 +1,194 @@
+"""Times a script's steps: first as they are, then with DDP kept inside each machine."""
+
+import os
+import socket
+import statistics
+from collections.abc import Callable, Generator, Sequence
+from itertools import groupby, pairwise
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+
+from decentral.errors import UserError
+from decentral.network.agreement import gather
+from decentral.network.comm import accumulation_dtype
+from decentral.tools.profile.hooks import Hooks
+from decentral.tools.profile.link import measure_link, now
+from decentral.tools.profile.loops import find_trainer, loop_of, stop_counting_tokens
+from decentral.tools.profile.measurements import Measurements
+from decentral.wrapper.arguments import Checked, check
+from decentral.wrapper.collectives import collectives_begun
+from decentral.wrapper.model import averaged_buffers
+
+WARM_UP = 4  # steps; DDP sorts its buckets in the second
+FEWEST, MOST = 3, 30  # steps that are timed, with DDP and without
+PHASE_S = 15.0  # how long they should take
+UNTIMED = WARM_UP + 3  # other steps: DDP sorts again inside a machine, and the last only begins
+LONGEST = 2 * MOST + UNTIMED
+PAUSE = 3.0  # a step that takes so many times the median has an evaluation or a checkpoint
+TIMEOUT_S = 600.0
+
+Steps = Generator[None, None, Any]  # goes on when the script begins its next step
+
+
+class Timing:
+    """The measurement on one process. All processes of the script's group must take part.
+
+    steps: of the whole training, if the user has given them.
+
+    measured: the result, the same on all processes; None until the end.
+    apart_from: the number of steps after which the workers' models differ; None until then.
+    """
+
+    def __init__(self, steps: int | None, say: Callable[[str], None]):
+        self.measured: Measurements | None = None
+        self.apart_from: int | None = None
+        self._steps, self._say = steps, say
+        self._phases: Steps | None = None
+
+    def begin_step(self, hooks: Hooks) -> bool:
+        """Whether the script goes on. Raises UserError if it cannot be measured."""
+        self._phases = self._phases or self._measure(hooks)
+        next(self._phases, None)
+        return self.measured is None
+
+    def _measure(self, hooks: Hooks) -> Steps:
+        assert hooks.ddp is not None, "a step begins with its forward pass"
+        model, trainer = hooks.ddp.module, find_trainer()
+        device = next(p for p in model.parameters() if p.requires_grad).device
+        machines, processes = machines_of(gather([_machine()], TIMEOUT_S))
+        _check_group(hooks.ddp.process_group)
+        warm_up = yield from _time(WARM_UP - 1, device)
+        checked = _check(model, hooks, device, machines, processes)
+        loop = loop_of(trainer, self._steps, len(hooks.optimizers), hooks.has_scaler)
+
+        count = min(_of_all(steps_to_time(min(warm_up), loop.steps)))
+        self._say(f"timing {count} steps with DDP")
+        ddp_s = max(_of_all(typical((yield from _time(count, device)))))
+
+        self._say(f"timing {count} steps without averages")
+        self.apart_from = hooks.steps
+        checked.ddp.confine()
+        stop_counting_tokens(trainer)
+        yield from _time(2, device)
+        before = _collectives(device, checked)
+        own_s = typical((yield from _time(count, device)))
+        collectives = (_collectives(device, checked) - before) / count
+        of_ranks = _of_all((checked.replica_groups.number, own_s, collectives))
+        workers = range(len(checked.replica_groups.workers))
+
+        self._say("measuring the network")
+        size = _size(model, checked)
+        self.measured = Measurements(
+            loop,
+            machines,
+            processes,
+            device.type,
+            size,
+            ddp_s,
+            tuple(max(s for number, s, _ in of_ranks if number == worker) for worker in workers),
+            max(own for *_, own in of_ranks),
+            measure_link(checked.replica_groups, device, size, TIMEOUT_S),
+        )
+
+
+def steps_to_time(step_s: float, steps: int | None) -> int:
+    """How many steps of about `step_s` to time in each phase, in a training of `steps`."""
+    room = MOST if steps is None else (steps - UNTIMED) // 2
+    return max(FEWEST, min(MOST, room, round(PHASE_S / step_s)))
+
+
+def typical(seconds: Sequence[float]) -> float:
+    """The mean of the steps that had no pause. Batches may differ in length, so not the median."""
+    limit = PAUSE * statistics.median(seconds)
+    return statistics.fmean(each for each in seconds if each <= limit)
+
+
+def machines_of(names: Sequence[Any]) -> tuple[int, int]:
+    """The number of machines, and of the processes of each. `names`: of each rank's machine."""
+    runs = [(name, len([*ranks])) for name, ranks in groupby(map(str, names))]
+    sizes = [size for _, size in runs]
+    if len(dict(runs)) < len(runs) or len({*sizes}) > 1:
+        raise UserError(
+            "profile needs the same number of processes on each machine, with ranks that follow"
+            f" each other, but they come in groups of {sizes}; give each torchrun the same"
+            " --nproc_per_node"
+        )
+    return len(sizes), sizes[0]
+
+
+def _machine() -> str:
+    """Containers on different machines may have the same name, so the launcher is asked first."""
+    return os.environ.get("GROUP_RANK") or os.environ.get("SLURM_NODEID") or socket.gethostname()
+
+
+def _check_group(group: Any) -> None:
+    if dist.get_world_size() == 1:
+        raise UserError(
+            "profile measures how processes wait for each other, but the script's process group has"
+            " only one; let init_process_group take rank and world size from torchrun"
+        )
+    if group.size() != dist.get_world_size():
+        raise UserError(
+            f"profile measures a DDP over all {dist.get_world_size()} processes, but the script's"
+            f" has {group.size()}, as with tensor or pipeline parallelism. Time a step on one"
+            " machine, and give that to `decentral plan --hosts`"
+        )
+
+
+def _check(
+    model: nn.Module, hooks: Hooks, device: torch.device, machines: int, processes: int
+) -> Checked:
+    """Check model and optimizers as `wrap` does, so that no advice is given that it refuses."""
+    mesh = None
+    if machines > 1 and processes > 1:
+        names = "worker", "shard"
+        mesh = init_device_mesh(device.type, (machines, processes), mesh_dim_names=names)["worker"]
+    try:
+        return check(
+            model,
+            hooks.optimizers,
+            "diloco",
+            {},
+            topology=None,
+            buffers="average",
+            seed=0,
+            timeout_s=TIMEOUT_S,
+            mesh=mesh,
+            outer_device=None,
+            pace="equal",
+        )
+    except UserError as error:
+        raise UserError(f"decentral cannot train this script as it is: {error}") from None
+
+
+def _time(count: int, device: torch.device) -> Generator[None, None, list[float]]:
+    """The seconds of each of the next steps."""
+    times = [now(device)]
+    for _ in range(count):
+        yield
+        times.append(now(device))
+    return [end - start for start, end in pairwise(times)]
+
+
+def _of_all(own: Any) -> list[Any]:
+    """The value of each rank. Unlike `gather`, it fails at once if the script has failed on one."""
+    values = [None] * dist.get_world_size()
+    dist.all_gather_object(values, own)
+    return values
+
+
+def _collectives(device: torch.device, checked: Checked) -> int:
+    """How many this process has begun with processes of other workers."""
+    own, counts = {*checked.replica_groups.own}, collectives_begun(device)
+    return sum(n for group, n in counts.items() if {*dist.get_process_group_ranks(group)} - own)
+
+
+def _size(model: nn.Module, checked: Checked) -> int:
+    """Bytes that a global average adds up."""
+    buffers = [getattr(module, name) for module, name in averaged_buffers(model)]
+    tensors = [*checked.parameters.values(), *buffers]
+    return sum(t.numel() * accumulation_dtype(t.dtype).itemsize for t in tensors)
