@@ -89,6 +89,7 @@ nav:  # a page's own title is its name here
   - Home: index.md
   - tutorial.md
   - How to:
+      - profile.md
       - plan.md
       - wrapper.md
       - launch.md

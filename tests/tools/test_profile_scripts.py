@@ -144,7 +144,8 @@ trainer.fit(Model(), torch.utils.data.DataLoader(torch.randn(160, 3), 4))
     "fabric": f"""{MODEL}
 import lightning
 
-fabric = lightning.Fabric("cpu", "ddp", num_nodes=2, devices=int(os.environ["LOCAL_WORLD_SIZE"]))
+devices = int(os.environ["LOCAL_WORLD_SIZE"])
+fabric = lightning.Fabric(accelerator="cpu", strategy="ddp", num_nodes=2, devices=devices)
 fabric.launch()
 model, optimizer = fabric.setup(net, torch.optim.SGD(net.parameters(), lr=0.1))
 # FIRST

@@ -6,7 +6,7 @@ is inside of the optimizer's step, as in Lightning.
 """
 
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from functools import wraps
 from typing import Any
 from unittest.mock import patch
@@ -55,7 +55,8 @@ class Hooks:
     def installed(self) -> Iterator[None]:
         """Inside, every DDP and every optimizer of this process is watched."""
         forward, scaled_step = DistributedDataParallel.forward, torch.amp.GradScaler.step
-        before_forward = torch.compiler.disable(self._before_forward)
+        uncompiled: Any = torch.compiler.disable  # the script may compile DDP or the optimizer
+        before_forward = uncompiled(self._before_forward)
 
         @wraps(forward)
         def watched_forward(ddp: DistributedDataParallel, *args: Any, **kwargs: Any) -> Any:
@@ -71,14 +72,12 @@ class Hooks:
             self._has_stepped |= bool(self.optimizers)
             return result
 
-        with ExitStack() as stack:
-            stack.enter_context(patch.object(DistributedDataParallel, "forward", watched_forward))
-            stack.enter_context(patch.object(torch.amp.GradScaler, "step", watched_step))
-            for register, hook in (
-                (register_optimizer_step_pre_hook, self._before_step),
-                (register_optimizer_step_post_hook, self._after_step),
-            ):
-                stack.enter_context(register(torch.compiler.disable(hook)))
+        with (
+            patch.object(DistributedDataParallel, "forward", watched_forward),
+            patch.object(torch.amp.GradScaler, "step", watched_step),
+            register_optimizer_step_pre_hook(uncompiled(self._before_step)),
+            register_optimizer_step_post_hook(uncompiled(self._after_step)),
+        ):
             yield
 
     def _before_forward(self, ddp: DistributedDataParallel) -> None:
