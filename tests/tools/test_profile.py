@@ -23,8 +23,9 @@ from decentral.tools.profile.verdict import decide
 
 # An average of 5 MB takes 0.2 s between two machines.
 SLOW = Measurements(
-    Loop("plain", 3000), 2, 1, "cpu", 5_000_000, 0.3, (0.11, 0.12), 0, Link(0.0, 0.2)
+    Loop("plain", 3000), 2, 1, "cpu", 5_000_000, 0.3, 1, (0.11, 0.12), 0, Link(0.0, 0.2)
 )
+FAST = Link(0.05, 20.0)  # 2.1 ms
 
 
 def said(measured):
@@ -53,13 +54,11 @@ def test_the_promise_is_a_local_step_and_a_share_of_the_average():
 @pytest.mark.parametrize(
     ("changes", "why"),
     [
-        (
-            {"ddp_s": 0.135, "link": Link(0.05, 20.0)},
-            "no problem. Fewer averages would be only 1.12",
-        ),
+        ({"ddp_s": 0.14}, "no problem. Fewer averages would gain little"),  # DDP hides the link
         ({"ddp_s": 0.11}, "waiting 0 ms"),
         ({"loop": Loop("plain", 100), "link": Link(0.0, 0.025)}, "although it waits"),
-        ({"ddp_s": 0.003, "local_s": (0.001, 0.001), "link": Link(0.05, 20.0)}, "less than 5 ms"),
+        ({"link": FAST}, "The link is faster than this waiting"),
+        ({"ddp_s": 0.004, "local_s": (0.001, 0.001), "link": FAST}, "no problem"),
         ({"machines": 1, "processes": 2}, "there is no network between these processes"),
     ],
 )
@@ -74,14 +73,20 @@ def test_ddp_stays_if_little_is_to_gain(changes, why):
 @pytest.mark.parametrize(
     ("changes", "note"),
     [
-        ({"collectives": 3}, "communicates 3 times in each step"),
+        ({"averages": 4}, "no_sync"),
+        ({"collectives": 3, "link": Link(2.0, 0.2)}, "communicates 3 times in each step"),
+        ({"collectives": 1, "ddp_s": 0.13}, "communicates once in each step"),
         ({"local_s": (0.05, 0.12)}, "worker 1 computes a step in 120 ms"),
         ({"loop": Loop("plain")}, "profile --steps"),
     ],
 )
 def test_what_limits_the_result_is_said(changes, note):
     assert note in said(replace(SLOW, **changes))
-    assert note not in said(SLOW)
+    assert note not in said(replace(SLOW, collectives=1))
+
+
+def test_a_fast_link_is_too_slow_for_many_averages_in_a_step():
+    assert decide(replace(SLOW, link=FAST, averages=64)).advice is not None
 
 
 def test_the_link_is_that_of_all_processes_of_a_machine():

@@ -210,7 +210,7 @@ def train():
 
 def train_as_advised(folder, source, measured):
     """Paste in the lines for a slow link, and check that all ranks end with one model."""
-    slow = replace(measured, ddp_s=1.0, local_s=(0.1, 0.1), link=Link(0.1, 1.0))
+    slow = replace(measured, ddp_s=1.0, local_s=(0.1, 0.1), link=Link(100.0, 1.0))
     advice = decide(slow).advice
     assert advice is not None
     for place, change in zip(("FIRST", "SECOND"), changes(slow, advice.candidate), strict=False):
@@ -235,6 +235,7 @@ def test_a_loop_trains_with_ddp_and_then_without(name, tmp_path):
     assert isinstance(measured, Measurements), measured
     assert measured.loop == Loop("plain", STEPS, has_scaler=name == "scaler")
     assert (measured.machines, measured.processes, measured.size) == (2, 1, SIZE)
+    assert measured.averages == (3 if name == "accumulation" else 1)
     assert measured.collectives == (name == "scaler")
     timed = int(said.split()[2])  # fewer on a very busy machine
     assert steps_apart(tmp_path, 0, 1) == [False] * (4 + timed + 1) + [True] * (2 + timed)
@@ -275,9 +276,48 @@ def test_a_trainer_is_recognised_and_trains_with_the_printed_lines(kind, process
     measured, said = profiled(tmp_path, TRAINERS[kind], processes, None if knows_steps else STEPS)
     assert isinstance(measured, Measurements), measured
     assert (measured.loop, measured.size) == (Loop(kind, STEPS), SIZE)
-    assert measured.collectives < 1
+    assert (measured.collectives >= 1) == (kind == "lightning")  # which asks for a SIGTERM
+    assert measured.averages == 1
     assert ("checkpoint" in said) == knows_steps
     train_as_advised(tmp_path, TRAINERS[kind], measured)
+
+
+SCALED = {  # with a GradScaler as on a GPU; and the model set up without the optimizer
+    "accelerate": (
+        "accelerator.scaler = torch.amp.GradScaler('cpu', init_scale=2.0)",
+        "accelerator.prepare(net)",
+    ),
+    "fabric": (
+        "fabric.strategy.precision = lightning.fabric.plugins.MixedPrecision("
+        "'16-mixed', 'cpu', torch.amp.GradScaler('cpu', init_scale=2.0))",
+        "fabric.setup(net)",
+    ),
+}
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("kind", SCALED)
+def test_with_a_scaler_the_lines_put_the_trainers_optimizer_outside(kind, tmp_path):
+    scaler, model_alone = SCALED[kind]
+    (both,) = re.findall("^model, optimizer = .*", TRAINERS[kind], re.MULTILINE)
+    measured, _ = profiled(tmp_path, TRAINERS[kind].replace(both, f"{scaler}\n{both}"))
+    assert measured.loop == Loop(kind, STEPS, has_scaler=True)
+    apart = f"{scaler}\nmodel = {model_alone}\n{SGD}"
+    train_as_advised(tmp_path, TRAINERS[kind].replace(both, apart), measured)
+
+
+@pytest.mark.nightly
+def test_lightning_is_measured_with_manual_optimisation_too(tmp_path):
+    manual = (
+        "optimizer = self.optimizers(); optimizer.zero_grad()\n"
+        "        self.manual_backward(self.net(x).square().mean()); optimizer.step()"
+    )
+    source = TRAINERS["lightning"].replace("return self.net(x).square().mean()", manual)
+    source = source.replace("self.net = net", "self.net, self.automatic_optimization = net, False")
+    source = source.replace("accumulate_grad_batches=2, ", "")
+    measured, _ = profiled(tmp_path, source, steps=None)
+    assert (measured.loop, measured.averages) == (Loop("lightning", STEPS), 1)
+    train_as_advised(tmp_path, source, measured)
 
 
 REFUSED = {

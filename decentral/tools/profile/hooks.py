@@ -46,6 +46,7 @@ class Hooks:
         self.has_scaler = False
         self.refusal: UserError | None = None
         self.steps = 0  # that are over
+        self.averages = 0  # of gradients, by DDP in these steps and the present one
         self._begin_step = begin_step
         self._stepping: list[Optimizer] = []  # one may call the step of another, as ZeRO does
         self._has_stepped = self._has_ended = False
@@ -95,8 +96,11 @@ class Hooks:
                 "profile counts the steps of a torch.optim.Optimizer, but the script has taken none"
                 f" in {MOST_PASSES} forward passes. decentral needs such an optimizer too"
             )
-        if not self._has_stepped:
-            return
+        if self._has_stepped:
+            self._next_step()
+        self.averages += ddp.require_backward_grad_sync
+
+    def _next_step(self) -> None:
         self._passes, self.steps = 0, self.steps + 1
         try:
             goes_on = self._begin_step(self)

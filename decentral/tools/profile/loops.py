@@ -61,6 +61,12 @@ def stop_counting_tokens(trainer: Trainer) -> None:
         trainer.itself.args.average_tokens_across_devices = False
 
 
+def name_of_wrapped(loop: Loop) -> str:
+    """The variable for what `wrap` returns. With a GradScaler, the optimizers of Accelerate and
+    Fabric must be around it."""
+    return "averaging" if loop.has_scaler and loop.kind != "plain" else "optimizer"
+
+
 def changes(measured: Measurements, candidate: Candidate) -> list[Change]:
     """What to add to the script, so that it trains with the candidate."""
     loop, options, before = measured.loop, candidate.options, []
@@ -81,13 +87,13 @@ def changes(measured: Measurements, candidate: Candidate) -> list[Change]:
     own = "optimizer"
     if loop.optimizers > 1:
         own = f"[{', '.join(f'optimizer{n + 1}' for n in range(loop.optimizers))}]"
-    where, name, after = "after DDP and the optimizer are made", "optimizer", []
+    where, name, after = "after DDP and the optimizer are made", name_of_wrapped(loop), []
     if loop.kind != "plain":
         prepare = "accelerator.prepare" if loop.kind == "accelerate" else "fabric.setup_optimizers"
         where = "after " + ("accelerator.prepare" if loop.kind == "accelerate" else "fabric.setup")
-        if loop.has_scaler:  # which must be outside of what `wrap` returns
+        if loop.has_scaler:
             where += " of the model, but leave the optimizer out of that call"
-            name, after = "averaging", [f"optimizer = {prepare}(averaging)"]
+            after = [f"optimizer = {prepare}({name})"]
     if loop.optimizers > 1:
         where += ", and then call only optimizer.step()"
     wrap = f"{name} = decentral.wrap(model, {own}, {arguments})"

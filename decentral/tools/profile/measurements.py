@@ -40,6 +40,7 @@ class Measurements:
     device       the type of the device that has the model
     size         bytes that a global average adds up
     ddp_s        seconds of a step of the unchanged script
+    averages     of gradients, that DDP takes in such a step
     local_s      for each worker, seconds of a step without DDP between the workers
     collectives  that the script itself runs between the workers in such a step
     """
@@ -50,6 +51,7 @@ class Measurements:
     device: str
     size: int
     ddp_s: float
+    averages: float
     local_s: tuple[float, ...]
     collectives: float
     link: Link

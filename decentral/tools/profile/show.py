@@ -9,14 +9,15 @@ from typing import Any
 
 from decentral.tools.plan.advice import Advice
 from decentral.tools.plan.language_models import model_copies
-from decentral.tools.profile.loops import changes
+from decentral.tools.profile.loops import changes, name_of_wrapped
 from decentral.tools.profile.measurements import Measurements
-from decentral.tools.profile.verdict import LEAST_SPEED_UP, LEAST_WAITING_S, Verdict
+from decentral.tools.profile.verdict import LEAST_SPEED_UP, Verdict
 from decentral.tools.units import written
 
 WIDTH = 80
 MOST_PATHS = 6  # in one list
 DDP_COPIES = 4  # of the model: parameters, gradients and AdamW's two moments
+NOTICEABLE = 0.05  # of a step
 UNEQUAL = 1.2  # a worker whose step takes so many times as long as another's is worth a note
 
 
@@ -98,17 +99,19 @@ def _why_ddp_stays(measured: Measurements, verdict: Verdict) -> str:
             "Keep DDP: there is no network between these processes. To measure one, start profile"
             " on each machine."
         )
-    fine = "Keep DDP: the network is no problem" + " for the gradients" * (
-        measured.collectives >= 1
-    )
-    if measured.waiting_s < LEAST_WAITING_S:
-        return f"{fine}. A step waits for less than {_time(LEAST_WAITING_S)}."
-    gain = f"would be only {verdict.speed_up:.2f} times as fast, and cost some loss"
+    if verdict.network_is_slow:
+        return (
+            "Keep DDP, although it waits: the method that suits a training of this length would be"
+            f" only {verdict.speed_up:.2f} times as fast, and cost some loss. `decentral plan"
+            " --hosts` compares further ones, which send fewer bytes."
+        )
+    which = " for the gradients" if measured.collectives >= 1 else ""
+    text = f"Keep DDP: the network is no problem{which}."
     if measured.ddp_s < LEAST_SPEED_UP * max(measured.local_s):
-        return f"{fine}. Fewer averages {gain}."
+        return f"{text} Fewer averages would gain little time, and cost some loss."
     return (
-        f"Keep DDP, although it waits: the method that suits a training of this length {gain}."
-        " `decentral plan --hosts` compares further ones, which send fewer bytes."
+        f"{text} The link is faster than this waiting, which comes from DDP's own work or from"
+        " steps of unequal length."
     )
 
 
@@ -134,11 +137,21 @@ def _advice(measured: Measurements, advice: Advice, speed_up: float) -> Iterator
 
 
 def _notes(measured: Measurements, verdict: Verdict) -> Iterator[str]:
-    if measured.collectives >= 1:
+    # Their sizes are not known. So if DDP is not what waits, they may be, whatever the latency.
+    own_s = measured.collectives * 2 * (measured.workers - 1) * measured.link.latency_ms * 1e-3
+    may_matter = verdict.advice is None or own_s > NOTICEABLE * max(measured.local_s)
+    if measured.collectives >= 1 and may_matter:
+        times = "once" if measured.collectives < 1.5 else f"{measured.collectives:.0f} times"
         yield (
-            f"beside DDP, the script communicates {measured.collectives:.0f} times in each step, as"
+            f"beside DDP, the script or its trainer communicates {times} in each step, as"
             " SyncBatchNorm or a logged mean of the loss does. That counts as computing here, so"
-            " one machine alone is faster than it seems. Without it, a step may be shorter."
+            " one machine alone is faster than it seems."
+        )
+    if measured.averages >= 2:
+        yield (
+            f"DDP averages gradients {measured.averages:.0f} times in each step. Once is enough,"
+            " and costs no loss: put all batches but the last into `with model.no_sync():`, and"
+            " measure again."
         )
     slowest, fastest = max(measured.local_s), min(measured.local_s)
     if slowest > UNEQUAL * fastest:
@@ -151,7 +164,8 @@ def _notes(measured: Measurements, verdict: Verdict) -> Iterator[str]:
     if measured.loop.kind in ("plain", "accelerate", "fabric"):
         yield (
             "between two averages, the machines have different models. To evaluate or save their"
-            " mean inside the loop, use `with optimizer.averaged():` on every process."
+            f" mean inside the loop, use `with {name_of_wrapped(measured.loop)}.averaged():` on"
+            " every process."
         )
     if measured.loop.steps is None:
         yield (

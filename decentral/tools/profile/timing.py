@@ -67,7 +67,9 @@ class Timing:
 
         count = min(_of_all(steps_to_time(min(warm_up), loop.steps)))
         self._say(f"timing {count} steps with DDP")
+        before = hooks.averages
         ddp_s = max(_of_all(typical((yield from _time(count, device)))))
+        averages = (hooks.averages - before) / count
 
         self._say(f"timing {count} steps without averages")
         self.apart_from = hooks.steps
@@ -89,6 +91,7 @@ class Timing:
             device.type,
             size,
             ddp_s,
+            averages,
             tuple(max(s for number, s, _ in of_ranks if number == worker) for worker in workers),
             max(own for *_, own in of_ranks),
             measure_link(checked.replica_groups, device, size, TIMEOUT_S),
