@@ -38,9 +38,7 @@ class Plan(NamedTuple):
 
     def message_size(self, like: Tensor) -> int:
         """Bytes of the message for a pseudo-gradient like this."""
-        if self.wire is None:
-            return like.nbytes
-        return self.wire.encode(like, torch.zeros((), dtype=torch.int64)).numel()
+        return like.nbytes if self.wire is None else self.wire.size(like)
 
 
 def plan_of(

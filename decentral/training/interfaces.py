@@ -114,3 +114,7 @@ class Compressor:
     def decode(self, message: Tensor, like: Tensor) -> Tensor:
         """The floats of a message, with the dtype and the last axis of `like`."""
         raise NotImplementedError
+
+    def size(self, like: Tensor) -> int:
+        """Bytes of the message for a tensor like this one, [D]."""
+        return self.encode(like, torch.zeros((), dtype=torch.int64)).numel()

@@ -124,7 +124,7 @@ def bytes_of_number(sent: str) -> float:
     if sent in DTYPES:
         return DTYPES[sent].itemsize
     numbers = torch.zeros(1024)  # a whole number of blocks
-    return COMPRESSORS[sent]().encode(numbers, torch.zeros((), dtype=torch.int64)).numel() / 1024
+    return COMPRESSORS[sent]().size(numbers) / 1024
 
 
 def model_copies(candidate: Candidate) -> float:
