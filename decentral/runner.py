@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from decentral.algorithms import PRESETS
+from decentral.algorithms.outer_advice import against_defaults
 from decentral.callbacks import Callback, call_callbacks, check_callbacks
 from decentral.config.reading import Source, check_cluster, load
 from decentral.config.schema import Config
@@ -180,6 +181,9 @@ def _execute(
             f"warning: {config.algorithm.name} turns from fast learning to a slow average over"
             f" algorithm.steps={steps}, but the run has {config.steps}; set them to the same number"
         )
+    found = against_defaults(config.algorithm.model_dump(), config.steps, config.workers)
+    if found and not resumes:  # a resumed run keeps its settings
+        watcher.say(f"warning: {found.reason}; set {found.keys}")
     if experiment.topology is not None and not experiment.algorithm.needs_topology:
         watcher.say(
             f"{config.algorithm.name} does not use the topology; {experiment.topology.name} is only"

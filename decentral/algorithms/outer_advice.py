@@ -1,13 +1,20 @@
 """Which outer learning rate and momentum suit a run of DiLoCo, by its rounds and workers.
 
-The defaults of `diloco` are those of its paper, whose runs have many rounds. `decentral plan` and
-the warning about these defaults take better values from here.
+The defaults of `diloco` are those of its paper, whose runs have many rounds. A momentum of 0.9
+remembers about ten of them, and overshoots in a short run. `decentral plan`, `decentral profile`
+and the warning about the defaults take better values from here. benchmarks/outer_settings.py has
+the measurements.
 """
 
+import inspect
+import math
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-DEFAULT_PERIODS = {"diloco": 500, "streaming_diloco": 100}
+from decentral.algorithms import PRESETS
+
+METHODS = ("diloco", "streaming_diloco")
+OWN_CHOICES = ("lr", "momentum", "outer", "schedule")  # with one of these, a user gets no warning
 
 
 class OuterSettings(NamedTuple):
@@ -17,7 +24,7 @@ class OuterSettings(NamedTuple):
     momentum: float
 
     def options(self, method: str) -> dict[str, Any]:
-        """These settings as options of `diloco` or `streaming_diloco`."""
+        """These settings as options of one of `METHODS`."""
         if method == "diloco":
             return self._asdict()
         return {"outer": {"name": "diloco", **self._asdict()}}
@@ -30,16 +37,43 @@ def outer_settings(rounds: float | None, workers: int) -> OuterSettings:
     return OuterSettings(1.0, 0.8) if rounds < 200 else OuterSettings(0.7, 0.9)
 
 
-def better_options(
-    algorithm: Mapping[str, Any], steps: float, workers: int
-) -> tuple[int, dict[str, Any]] | None:
-    """The rounds of a run and better options, if it has the paper's outer settings by default and
-    they suit it badly. `algorithm`: the method's name and the options that the user has given."""
-    name = algorithm["name"]
-    given = {key for key, value in algorithm.items() if value is not None}
-    if name not in DEFAULT_PERIODS or given & {"lr", "momentum", "outer"}:
+class Objection(NamedTuple):
+    """Why the default outer settings suit a run badly, and better ones as options of its method."""
+
+    reason: str
+    options: dict[str, Any]
+
+    @property
+    def arguments(self) -> str:
+        """The options as arguments of `decentral.wrap`."""
+        return ", ".join(f"{key}={value}" for key, value in self.options.items()).replace("'", '"')
+
+    @property
+    def keys(self) -> str:
+        """The options as keys on a command line."""
+        words = []
+        for key, value in self.options.items():
+            word = f"algorithm.{key}={value}".replace("'", "")
+            words.append(f"'{word}'" if " " in word else word)
+        return " ".join(words)
+
+
+def against_defaults(method: Mapping[str, Any], steps: float, workers: int) -> Objection | None:
+    """What speaks against the outer settings of a run, if the user has left them at their defaults.
+
+    method: its name, and the options that the user has given.
+    steps: of each worker. Not above 0, or infinite: they are not known.
+    """
+    name = method["name"]
+    if name not in METHODS or any(method.get(option) is not None for option in OWN_CHOICES):
         return None
-    rounds = int(steps // (algorithm.get("period") or DEFAULT_PERIODS[name]))
+    if workers < 2 or not 0 < steps < math.inf:
+        return None
+    period = method.get("period") or inspect.signature(PRESETS[name]).parameters["period"].default
+    rounds = int(steps // period)
     if not 0 < rounds < 200:
         return None
-    return rounds, outer_settings(rounds, workers).options(name)
+    reason = (
+        f"the default outer momentum of {name} suits hundreds of rounds, but this run has {rounds}"
+    )
+    return Objection(reason, outer_settings(rounds, workers).options(name))

@@ -13,6 +13,7 @@ from torch import Tensor
 from decentral.errors import NodeError, UserError
 from decentral.launcher.batches import samples_of_batches
 from decentral.launcher.request import Request, written_out
+from decentral.wrapper.advice import warn_of_short_training
 from decentral.wrapper.checkpoint import Stateful, load_peers, save_peers
 from decentral.wrapper.elastic import ElasticPeers, Launched
 from decentral.wrapper.loaders import IDLE, Data, Source
@@ -100,6 +101,10 @@ class Worker:
             saving = begin_saving() if saves_now() else None
         elif request.resumes:
             load_peers(request.checkpoint, peers.module, peers, others)
+        if peers.steps == 0:
+            warn_of_short_training(
+                peers.choices.algorithm.model_dump(), steps, peers.replica_groups
+            )
         self._count_bytes(peers)
         if self.process == 0:
             about = describe(peers) | {"sent": self._sent}

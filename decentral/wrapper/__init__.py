@@ -31,6 +31,7 @@ from decentral.network.peer import PeerComm
 from decentral.network.timeout import FixedTimeout
 from decentral.network.transport import Transport
 from decentral.sites import Bucket
+from decentral.wrapper.advice import warn_of_short_job, warn_of_traffic
 from decentral.wrapper.arguments import Checked, check
 from decentral.wrapper.checks import replace_different
 from decentral.wrapper.ddp import turn_off
@@ -124,6 +125,7 @@ def wrap(
     if over is not None:
         bucket = over if isinstance(over, Bucket) else Bucket(str(over))
         strategy = SiteStrategy(trained, own, chosen, bucket, checked.same, seed)
+        warn_of_short_job(strategy, checked.choices, bucket)
     elif Launched.current is not None:
         strategy = ElasticPeers(
             trained,
@@ -140,6 +142,7 @@ def wrap(
     else:
         comm = _connect(trained, checked, timeout_s)
         strategy = Peers(trained, own, chosen, comm, checked.topology, **common)
+    warn_of_traffic(chosen, checked.topology, trained.parameters.dtype, checked.replica_groups)
     return AveragingOptimizer(strategy, checked.ddp)
 
 

@@ -6,7 +6,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from decentral.algorithms.outer_advice import DEFAULT_PERIODS, OuterSettings, outer_settings
+from decentral.algorithms.outer_advice import METHODS as WITH_OUTER_SETTINGS
+from decentral.algorithms.outer_advice import OuterSettings, outer_settings
 from decentral.config.options import choose
 from decentral.errors import UserError
 from decentral.tools.plan.options import METHODS
@@ -47,7 +48,7 @@ class Candidate:
 
     def tuned(self, steps: float | None, workers: int) -> "Candidate":
         """With the outer settings that suit a training of so many steps, if the method has any."""
-        if self.method not in DEFAULT_PERIODS or self.period is None:
+        if self.method not in WITH_OUTER_SETTINGS or self.period is None:
             return self
         rounds = None if steps is None else steps / self.period
         return replace(self, outer=outer_settings(rounds, workers))
