@@ -25,6 +25,8 @@ PURPOSES = {
     "saving": "saves a checkpoint",
     "state": "shares its state with new workers",
     "join": "is in `with optimizer.join()`",
+    "copies": "averages the model and a copy of it",
+    "load": "calls load()",
 }
 _NAMES = [*PURPOSES]
 
