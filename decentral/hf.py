@@ -8,42 +8,36 @@ Start it with torchrun. Each process is a worker, unless `mesh` or `over` joins 
 
 import inspect
 import logging
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping
 from os import PathLike
 from pathlib import Path
 from typing import Any
 
-import torch
 from torch import Tensor, nn
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 from decentral.errors import UserError
-from decentral.wrapper import AveragingOptimizer, wrap
-from decentral.wrapper.checkpoint import load, save
-from decentral.wrapper.checkpoint_folder import find
-from decentral.wrapper.site import SiteStrategy
-from decentral.wrapper.site_trainer import TrainerAtSite
-from decentral.wrapper.state import forget_method
+from decentral.wrapper.site_trainer import TrainerJob, not_dealt
+from decentral.wrapper.training import FOLDER, Arguments, Replaced, Training
+from decentral.wrapper.trl_metrics import LocalMetrics
 
 log = logging.getLogger(__name__)
-
-FOLDER = "decentral"  # in a checkpoint of the trainer
 
 
 class Average(TrainerCallback):
     """Averages the workers' models as a method says, in place of their gradients at every step.
 
-    The arguments are those of `decentral.wrap`. Evaluations and checkpoints have the mean of all
-    models. So has the trainer's model at the end, unless `load_best_model_at_end` chooses a better
-    one. The folder `decentral` in each checkpoint has the state of every worker, from which
-    `trainer.train(resume_from_checkpoint=...)` goes on.
+    The arguments are those of `decentral.wrap`; `mesh` may also be a function that returns one.
+    Evaluations and checkpoints have the mean of all models. So has the trainer's model at the end,
+    unless `load_best_model_at_end` chooses a better one. The folder `decentral` in each checkpoint
+    has the state of every worker, from which `trainer.train(resume_from_checkpoint=...)` goes on.
 
     With `over`, the model of all sites stands for the mean, and a resumed trainer takes the newest
     one from the bucket. If the run has `total_steps` or `total_tokens`, it also deals out the
     batches, sets the learning rate and ends the training, as `optimizer.batches` does.
     """
 
-    _optimizer: AveragingOptimizer  # set when training begins
+    _training: Training  # set when training begins
     _trainer: Trainer
 
     def __init__(
@@ -52,13 +46,10 @@ class Average(TrainerCallback):
         topology: str | Mapping[str, Any] | None = None,
         **options: Any,
     ):
-        if options.get("pace", "equal") != "equal":
-            raise UserError("the trainer's loop cannot skip steps; remove it", "pace")
-        self._method, self._options = (algorithm, topology), options
-        self._is_site = options.get("over") is not None
-        self._own: list[Tensor] | None = None  # this worker's, while the trainer has the mean
-        self._last = _AfterOthers(self)
-        self._job: TrainerAtSite | None = None
+        self._arguments = Arguments.checked(algorithm, topology, options)
+        self._last, self._replaced = _AfterOthers(self), Replaced()
+        self._job: TrainerJob | None = None
+        self._metrics: LocalMetrics | None = None
 
     def on_train_begin(
         self,
@@ -73,77 +64,85 @@ class Average(TrainerCallback):
         trainer, checkpoint = _find_trainer()
         handler = trainer.callback_handler
         handler.callbacks = [*(c for c in handler.callbacks if c is not self._last), self._last]
-        self._trainer, self._own = trainer, None
+        self._replaced.release()  # of a training that has ended with an error
+        self._trainer, self._job, self._metrics = trainer, None, None
         if state.global_step and checkpoint is None:
             raise UserError(
                 "Average must know the checkpoint from which the trainer resumes, but it begins at"
                 f" step {state.global_step} without one; use train(resume_from_checkpoint=PATH)"
             )
         folder = None if checkpoint is None else checkpoint / FOLDER
-        has_workers = folder is not None and find(folder) is not None
         inner = optimizer.optimizer  # `optimizer` is that of Accelerate, around torch's
-        if isinstance(inner, AveragingOptimizer):
-            self._optimizer = inner
-            inner.confine_ddp()
-            inner.restart()
-        else:
-            if has_workers:  # the trainer has loaded the state of the first worker into all
-                forget_method(inner)
-            self._optimizer = wrap(model, inner, *self._method, **self._options)
+        steps = state.global_step, state.max_steps
+        self._training = training = Training(self._arguments, model, [inner], *steps, folder)
+        if training.optimizer is not inner:
             # It has taken note of the step function of its optimizer, so it must be made again.
-            optimizer.__init__(self._optimizer, device_placement=False, scaler=optimizer.scaler)
-        if isinstance(site := self._optimizer.strategy, SiteStrategy):
-            if self._job is not None:  # of a training that has ended with an error
-                self._job.release()
-            self._job = TrainerAtSite(trainer, site, others["train_dataloader"], control)
-        if len(self._optimizer.strategy.replica_groups.workers) > 1:
+            optimizer.__init__(training.optimizer, device_placement=False, scaler=optimizer.scaler)
+        training.restore(self._own_objects)
+        # The trainer sets the random states again, from a file that another machine may have.
+        has_file = checkpoint and (checkpoint / f"rng_state_{args.process_index}.pth").exists()
+        if training.states is not None and training.has_others and not has_file:
+            trainer._save_rng_state(str(checkpoint))
+        self._replaced.add(trainer, "training_step", self._step)
+        if training.site is not None and training.site.has_end:
+            setting, schedulers = "TrainingArguments(max_steps={})", [trainer.lr_scheduler]
+            self._job = TrainerJob(training.site, state.max_steps, setting, schedulers)
+            self._deal_batches(self._job, others["train_dataloader"])
+            control.should_training_stop |= not self._job.follow_run()
+        if training.has_others:
             args.average_tokens_across_devices = False  # which needs a message in every step
-        if folder is None or self._is_site:
-            return
-        if has_workers:
-            self._load_workers(folder, model)
-        else:
-            log.warning(
-                "%s has no checkpoint of the workers; all go on from the model that the trainer has"
-                " loaded",
-                folder,
-            )
+            self._metrics = LocalMetrics.of(trainer, self._replaced)
 
-    def _load_workers(self, folder: Path, model: nn.Module) -> None:
-        """Load the workers in `folder`. Warn if their mean is not what the trainer has loaded."""
-        optimizer, found = self._optimizer, find(folder)
-        loaded, *_ = optimizer.strategy.copy_model()
-        load(folder, model, optimizer)
-        if found is None or found[1]["workers"] != len(optimizer.strategy.replica_groups.workers):
-            return
-        with optimizer.averaged():
-            mean, *_ = optimizer.strategy.copy_model()
-        if mean.shape != loaded.shape:  # other layers trained then
-            return
-        rounding = 8 * max(torch.finfo(p.dtype).eps for p in model.parameters() if p.requires_grad)
-        if (mean - loaded).norm() > rounding * loaded.norm():
-            log.warning(
-                "Training goes on from the workers in %s, but their mean is not the model beside"
-                " them. If they are left from another run, remove that folder and resume again",
-                folder,
-            )
+    @property
+    def _own_objects(self) -> dict[str, Any]:
+        """What differs between workers, while the trainer saves that of the first alone."""
+        scaler = self._trainer.accelerator.scaler
+        return {} if scaler is None else {"scaler": scaler}
+
+    def _deal_batches(self, job: TrainerJob, loader: Any) -> None:
+        args = self._trainer.args
+        order = getattr(args, "train_sampling_strategy", "random")
+        if getattr(args, "group_by_length", False) or order == "group_by_length":
+            raise not_dealt("is grouped by length")
+        same_batch = self._trainer.get_tp_size() > 1
+        batches = job.batches(loader, args.train_batch_size, order != "sequential", same_batch)
+
+        def samples(get: Callable[..., Any], _: Iterator[Any], *more: Any, **named: Any) -> Any:
+            is_finished = self._training.optimizer.is_finished
+            return get(iter(()) if is_finished else batches, *more, **named)
+
+        self._replaced.add(self._trainer, "get_batch_samples", samples)
+
+    def _step(
+        self, step: Callable[..., Tensor], model: Any, inputs: Any, *more: Any, **named: Any
+    ) -> Tensor:
+        tokens = 0 if self._job is None else self._job.tokens_in(inputs)
+        loss = step(model, inputs, *more, **named)
+        self._training.tell(loss, tokens)
+        return loss
 
     def after_step(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl
     ) -> None:
+        self._training.end_step()
         if self._job is not None:
-            self._job.follow_run(control)
-            if self._optimizer.is_finished:  # as the trainer does after `max_steps` of its own
+            control.should_training_stop |= not self._job.follow_run()
+            if self._training.optimizer.is_finished:  # as the trainer does after its `max_steps`
                 control.should_evaluate |= args.eval_strategy == "steps"
                 control.should_save |= args.save_strategy == "steps"
-            elif self._job.has_end and state.global_step >= state.max_steps:
+            elif state.global_step >= state.max_steps:
                 log.warning(
                     "This trainer ends because it has taken max_steps=%d steps of its own, but the"
                     " run is not over, as after a rollback. To train on, start it again without"
                     " resume_from_checkpoint.",
                     state.max_steps,
                 )
+        self.before_log(control)
         self.before_use(control)
+
+    def before_log(self, control: TrainerControl) -> None:
+        if self._metrics is not None and (control.should_log or control.should_training_stop):
+            self._metrics.share()
 
     def before_use(self, control: TrainerControl, may_end: bool = False) -> None:
         """If an evaluation or a checkpoint comes next, replace the model by the mean.
@@ -151,54 +150,28 @@ class Average(TrainerCallback):
         may_end: whether the training may end now. The trainer would then load its best model, so a
             site puts its own aside, whose last steps it still has to contribute.
         """
-        keeps_own = may_end and self._is_site
-        if self._own is None and (control.should_save or control.should_evaluate or keeps_own):
-            self._optimizer.eval()  # the trainer calls `train` before each step
-            if control.should_training_stop and self._is_site:
-                self._optimizer.close()  # so that the model of all sites has the last steps
-            self._own = self._optimizer.strategy.replace_by_mean()
+        keeps_own = may_end and self._arguments.is_site
+        if control.should_save or control.should_evaluate or keeps_own:
+            self._training.take_mean(control.should_training_stop)
 
     def on_step_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **others: Any
     ) -> None:
-        if self._own is not None:
-            self._optimizer.strategy.set_model(self._own)
-            self._own = None
+        self._training.take_own()  # the trainer calls the optimizer's `train` itself
 
     def on_save(
-        self,
-        args: TrainingArguments,
-        state: TrainerState,
-        control: TrainerControl,
-        *,
-        model: nn.Module,
-        **others: Any,
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **others: Any
     ) -> None:
-        assert self._own is not None, "the trainer has saved the mean"
-        if self._is_site:
-            return
-        mean = self._optimizer.strategy.copy_model()
-        self._optimizer.strategy.set_model(self._own)
-        run = self._trainer._get_output_dir(self._trainer._trial)  # each trial of a search has one
-        folder = Path(run, f"checkpoint-{state.global_step}", FOLDER)
-        save(folder, model, self._optimizer, frozen=False).result()  # the trainer has the frozen
-        self._optimizer.strategy.set_model(mean)  # other callbacks may save it too
+        if not self._arguments.is_site:
+            run = self._trainer._get_output_dir(self._trainer._trial)  # each trial has its own
+            folder = Path(run, f"checkpoint-{state.global_step}", FOLDER)
+            self._training.save(folder, self._own_objects)
 
     def on_train_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **others: Any
     ) -> None:
-        own, self._own = self._own, None
-        if self._job is not None:
-            self._job.release()
-        if own is None:
-            self._optimizer.average()
-        elif self._is_site:  # it may have stopped early
-            present = self._optimizer.strategy.copy_model()
-            self._optimizer.strategy.set_model(own)
-            self._optimizer.average()  # which contributes the last steps
-            if args.load_best_model_at_end and state.best_model_checkpoint is not None:
-                self._optimizer.strategy.set_model(present)
-        # Otherwise the model stays the mean, or the best one, which the trainer has loaded.
+        self._replaced.release()
+        self._training.end(args.load_best_model_at_end and state.best_model_checkpoint is not None)
 
 
 class _AfterOthers(TrainerCallback):
@@ -220,6 +193,7 @@ class _AfterOthers(TrainerCallback):
     def on_epoch_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **others: Any
     ) -> None:
+        self._average.before_log(control)
         self._average.before_use(control, may_end=True)
 
 

@@ -132,7 +132,7 @@ def resumed_elsewhere(rank, folder):
     good, checkpoint = diloco("good"), folder / "good/checkpoint-6"
     ends = [trained(good)]
     trained(diloco("used", learning_rate=0.5))  # has left another checkpoint-6
-    with mock.patch("decentral.hf.log") as log:
+    with mock.patch("decentral.wrapper.training.log") as log:
         ends.append(trained(diloco("new"), str(checkpoint)))
         ends.append(trained(good, str(checkpoint)))  # whose optimizer is wrapped already
         ends.append(trained(diloco("used"), str(checkpoint)))

@@ -134,6 +134,16 @@ def same_on_all(values: Tensor, comm: PeerComm, step: int = 0) -> Tensor:
     return least == ~comm.minimum(~values, step, counted=False)  # the most: ~x is -x - 1
 
 
+def find_different(
+    tensors: Sequence[Tensor], comm: PeerComm, model: UserModel, step: int
+) -> list[Tensor]:
+    """The tensors that are not the same on all workers. All must call this."""
+    if not tensors:
+        return []
+    same = same_on_all(model.whole_fingerprints(tensors), comm, step).tolist()
+    return [tensor for tensor, is_same in zip(tensors, same, strict=True) if not is_same]
+
+
 def replace_different(
     tensors: Sequence[Tensor],
     exchange: Callable[[Tensor], Tensor],
@@ -145,11 +155,7 @@ def replace_different(
 
     exchange: gets what this process exchanges of a tensor, and returns the new values.
     """
-    if not tensors:
-        return
-    marks = model.whole_fingerprints(tensors)
-    same = same_on_all(marks, comm, step).tolist()
-    for tensor in [tensor for tensor, is_same in zip(tensors, same, strict=True) if not is_same]:
+    for tensor in find_different(tensors, comm, model, step):
         shards = model.replica_groups.shards([tensor])
         shards.distribute(exchange(shards.collect([tensor], shards.empty())), [tensor])
 

@@ -47,6 +47,11 @@ class Collectives:
                 self._check_group(group, optimizer)
                 self.has_seen = True
 
+    def between_workers(self) -> int:
+        """How many collectives this process has begun with processes that train another model."""
+        counts = self._counts().items()
+        return sum(n for of, n in counts if not {*dist.get_process_group_ranks(of)} <= self._ranks)
+
     def _counts(self) -> dict[dist.ProcessGroup, int]:
         """How many collectives each group of this process has begun with tensors like the model."""
         counts: dict[dist.ProcessGroup, int] = {}

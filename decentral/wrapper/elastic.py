@@ -29,14 +29,9 @@ from decentral.network.transport import Transport, group_of_one
 from decentral.topology import Topology
 from decentral.training.recovery import change_workers
 from decentral.training.segment import Segment
-from decentral.wrapper.checkpoint import (
-    Stateful,
-    add_tensors,
-    check_states,
-    load_extra_state,
-    state_of,
-)
+from decentral.wrapper.checkpoint import Stateful
 from decentral.wrapper.checkpoint_folder import NotWrittenError, WorkersChanged
+from decentral.wrapper.checkpoint_state import add_tensors, check_states, load_extra_state, state_of
 from decentral.wrapper.checks import replace_different
 from decentral.wrapper.model import UserModel, averaged_buffers, unwrapped
 from decentral.wrapper.pace import MeasuredPace
@@ -84,6 +79,7 @@ class ElasticPeers(Peers):
         "join": "under decentral.launch, join() does not work; loop over worker.steps(loader,"
         " steps), which gives all workers the same number of batches",
     }
+    has_one_group: ClassVar[bool] = False
 
     def __init__(
         self,

@@ -91,6 +91,11 @@ class UserModel:
         """The flat copies of the parameters and the float buffers, if there are any."""
         return [flat for flat in (self.parameters, self.buffers) if flat.numel()]
 
+    @property
+    def frozen(self) -> list[Tensor]:
+        """The float parameters that the method does not average."""
+        return [p for p in self._all if id(p) not in self._chosen and p.is_floating_point()]
+
     def has_changed(self, groups: Sequence[Mapping[str, Any]]) -> bool:
         """Whether other parameters train now than those that are averaged."""
         trained = {id(p) for group in groups for p in group["params"] if p.requires_grad}

@@ -17,6 +17,7 @@ from decentral.wrapper.checks import (
 )
 from decentral.wrapper.ddp import DataParallel
 from decentral.wrapper.loaders import Source
+from decentral.wrapper.mean import Copy, Mean
 from decentral.wrapper.peers import Peers
 from decentral.wrapper.site import SiteStrategy
 from decentral.wrapper.site_job import Scheduler
@@ -78,6 +79,13 @@ class AveragingOptimizer(torch.optim.Optimizer):
         self._ddp = DataParallel(self._model.module, self.strategy.replica_groups)
         self._ddp.confine()
 
+    def follow_loop(self) -> None:
+        """From now on the loop itself steps the user's optimizers, and `step` only exchanges."""
+        self._optimizers.are_stepped_by_loop = True
+        if self.strategy.is_new:  # the first `step` comes too late to see the model's start
+            self.strategy.restart()
+            self.strategy.is_new, self.strategy.has_state = False, True
+
     @torch.no_grad()
     def step(  # type: ignore[override]
         self,
@@ -111,6 +119,8 @@ class AveragingOptimizer(torch.optim.Optimizer):
             strategy.has_state = True
             self._optimizers.run()
             return loss
+        if strategy.told is not None:
+            (loss, tokens), strategy.told = strategy.told, None
         self._ddp.check()
         strategy.begin_step(loss)
         if self._overflows():
@@ -251,28 +261,32 @@ class AveragingOptimizer(torch.optim.Optimizer):
         self.strategy.require("close")
         self.strategy.close()
 
-    def average(self) -> None:
-        """Replace the model by the mean of the workers' models, float buffers too.
+    def average(self, *copies: Copy) -> None:
+        """Replace the model by the mean of the workers' models, as `averaged` does, and keep it.
 
         Do this at the end of the training. All workers must call it. To train on with a
         schedule-free optimizer, call `train` first. With `over`, it calls `close` first.
         """
         self.strategy.close()
         self.eval()
-        self.strategy.replace_by_mean()
+        Mean(self.strategy, copies)
 
     @contextmanager
-    def averaged(self) -> Iterator[None]:
-        """Inside, the model is the mean of the workers' models, float buffers too.
+    def averaged(self, *copies: Copy) -> Iterator[None]:
+        """Inside, the model is the mean of the workers' models, with float buffers and with frozen
+        parameters that the loop has changed.
 
         Evaluate or save it there. All workers must enter; each gets its own model back at the end.
+
+        copies: modules or lists of tensors outside the model that get their mean too, such as a
+            moving average of the weights.
         """
         with self._optimizers.evaluating():
-            own = self.strategy.replace_by_mean()
+            mean = Mean(self.strategy, copies)
             try:
                 yield
             finally:
-                self.strategy.set_model(own)
+                mean.undo()
 
     def consensus_distance(self) -> float:
         """sqrt((1/n) sum_i ||x_i - xbar||^2) of the present models. All workers must call this.

@@ -25,13 +25,18 @@ from decentral.training.replica import Replica
 from decentral.training.segment import Averaging, Segment
 from decentral.training.steps import run_step, start_average_early
 from decentral.wrapper.changes import carry_over, make_equal, parts_by_parameter
-from decentral.wrapper.checks import check_arguments, check_first_step
+from decentral.wrapper.checks import check_arguments, check_first_step, find_different
 from decentral.wrapper.method_state import MethodState
 from decentral.wrapper.model import UserModel, number_of, trained_parameters
 from decentral.wrapper.pace import StepTimer
 from decentral.wrapper.state import State
 from decentral.wrapper.strategy import Strategy
-from decentral.wrapper.uneven_inputs import announce_batch, check_join, take_part
+from decentral.wrapper.uneven_inputs import (
+    announce_batch,
+    check_join,
+    only_averages_models,
+    take_part,
+)
 from decentral.wrapper.user_optimizers import UserOptimizers
 
 T = TypeVar("T")
@@ -49,6 +54,8 @@ class Peers(Strategy):
         "batches": "only sites with a bucket share a job; loop over a DataLoader with a"
         " DistributedSampler",
     }
+    has_one_group: ClassVar[bool] = True
+    """Whether the default process group has the processes of all workers."""
 
     def __init__(
         self,
@@ -84,6 +91,10 @@ class Peers(Strategy):
     @property
     def bytes_sent(self) -> int:
         return self.comm.bytes_sent
+
+    @property
+    def only_averages_models(self) -> bool:
+        return only_averages_models(self.algorithm)
 
     @property
     def timeout_s(self) -> float:
@@ -303,7 +314,7 @@ class Peers(Strategy):
 
         return math.sqrt(self.together("distance", measure))
 
-    def means_of(self, own: Sequence[Tensor]) -> list[Tensor]:
+    def means_of(self, own: Sequence[Tensor], purpose: str) -> list[Tensor]:
         def exchange() -> list[Tensor]:
             mean = partial(self.comm.mean, step=self.steps, counted=False)
             of_buffers, n = self.replica.buffer_averages.mean, self.comm.n
@@ -313,7 +324,19 @@ class Peers(Strategy):
                 for flat, t in pairs
             ]
 
-        return self.together("averaged", exchange)
+        return self.together(purpose, exchange)
+
+    def means_of_different(self, tensors: Sequence[Tensor]) -> tuple[list[Tensor], list[Tensor]]:
+        def exchange() -> tuple[list[Tensor], list[Tensor]]:
+            different = find_different(tensors, self.comm, self.model, self.steps)
+            if not different:
+                return [], []
+            shards = self.replica_groups.shards(different)
+            own = shards.collect(different, shards.empty())  # a copy may be in host memory
+            mean = self.comm.mean(own.to(self.replica.x.device), self.steps, counted=False)
+            return different, shards.shards(mean.to(own.device))
+
+        return self.together("averaged", exchange) if tensors else ([], [])
 
     def mean_of_all(self, value: Tensor) -> Tensor:
         of_workers = partial(self.comm.mean, step=self.steps, counted=False)
@@ -371,12 +394,15 @@ class Peers(Strategy):
         Returns `text`, or that of the first worker if workers have no process group in common.
         Raises UserError if a worker does something else.
         """
+        self.meet("save", self.steps)
+        return text
+
+    def meet(self, purpose: str, step: int) -> None:
+        """Wait until all workers are here. Raises UserError if one does something else."""
         here = torch.zeros(1, device=self.replica.x.device)
         self.together(
-            "save",
-            lambda: self.replica_groups.share(self.comm.mean(here, self.steps, counted=False)),
+            purpose, lambda: self.replica_groups.share(self.comm.mean(here, step, counted=False))
         )
-        return text
 
     def wait_for(self, saving: Future[None]) -> None:
         """Wait until a checkpoint is written. Raises what went wrong."""

@@ -66,14 +66,15 @@ class SiteStrategy(Strategy):
 
     same: the arguments of `wrap` that must be the same on all workers.
 
-    `machine` is None on all processes but the first. `told` is a loss and tokens for the next step,
-    where a trainer calls that without arguments.
+    `machine` is None on all processes but the first.
     """
 
     refuses: ClassVar[Mapping[str, str]] = {
         "save": IN_BUCKET,
         "load": IN_BUCKET,
         "consensus_distance": "sites do not know each other's models; remove it",
+        "copies": "sites exchange only the parameters that train, so a copy of the model has no"
+        " mean; leave it out, and each site keeps its own",
     }
 
     def __init__(
@@ -91,7 +92,6 @@ class SiteStrategy(Strategy):
         self._period = algorithm.rule.period or algorithm.schedule.period
         self._is_closed = self._is_leaving = self._keeps_own = self._averages_gradients = False
         self._bytes_before, self._claimed_for = 0, None
-        self.told: tuple[float | Tensor, int] | None = None
         self.machine: Site | None = None
         self._threads: Threads | None = None
         own = describe(model, same, over)
@@ -166,8 +166,6 @@ class SiteStrategy(Strategy):
         return True
 
     def step(self, loss: float | Tensor | None, tokens: float | Tensor) -> None:
-        if self.told is not None:
-            (loss, tokens), self.told = self.told, None
         count = self._counted(tokens)
         for parameter in self.model.named.values() if self._averages_gradients else ():
             own = torch.zeros_like(parameter) if parameter.grad is None else parameter.grad
@@ -375,7 +373,7 @@ class SiteStrategy(Strategy):
                 self._weights.write(slice(start, start + len(copy)), copy)
                 start += len(copy)
 
-    def means_of(self, own: Sequence[Tensor]) -> list[Tensor]:
+    def means_of(self, own: Sequence[Tensor], purpose: str) -> list[Tensor]:
         """The outer model, which is the same at all sites."""
         if self.machine is None or self._keeps_own:
             return [*own]

@@ -11,6 +11,7 @@ from torch.optim.lr_scheduler import LambdaLR, LRScheduler, ReduceLROnPlateau
 
 from decentral.errors import UserError
 from decentral.wrapper.loaders import IDLE, Data, order_of_epoch
+from decentral.wrapper.mean import Mean
 
 if TYPE_CHECKING:
     from decentral.wrapper.site import SiteStrategy
@@ -122,4 +123,4 @@ def batches(
         if idle > IDLE:
             raise UserError(f"no step in {IDLE} batches; call optimizer.step() in the loop")
     site.close()
-    site.replace_by_mean()
+    Mean(site)

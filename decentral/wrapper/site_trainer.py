@@ -1,8 +1,4 @@
-"""Makes the Trainer of transformers a site's loop. `decentral.hf.Average` calls this.
-
-Callbacks see neither the loss of a step nor where batches come from. So two methods of this one
-trainer object are replaced while it trains: `training_step` and `get_batch_samples`.
-"""
+"""Lets a trainer follow a run through a bucket that has an end: its batches, and its schedule."""
 
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -15,102 +11,76 @@ from decentral.wrapper.loaders import Data
 from decentral.wrapper.site import SiteStrategy
 from decentral.wrapper.site_job import Follower, samples_of_batches
 
-REPLACED = "training_step", "get_batch_samples"
 
+class TrainerJob:
+    """For a site whose run has `total_steps` or `total_tokens`.
 
-class TrainerAtSite:
-    """Tells the site each loss. If the run has an end, the trainer follows the run too.
-
-    loader: the trainer's own. control: the trainer's, at its start.
+    steps: after which the trainer would end by itself. setting: what sets that, with {} for it.
+    schedulers: of the learning rate, made for so many steps.
     """
 
-    def __init__(self, trainer: Any, site: SiteStrategy, loader: Any, control: Any):
-        self._trainer, self._site, self._follower = trainer, site, None
-        self._own = {name: vars(trainer)[name] for name in REPLACED if name in vars(trainer)}
-        self._training_step, self._get_samples = trainer.training_step, trainer.get_batch_samples
-        if site.has_end:
-            self._check()
-            self._batches = self._dealt(loader)
-            self._follower = Follower(trainer.lr_scheduler, site.optimizers.param_groups)
-            trainer.get_batch_samples = self._samples
-            self.follow_run(control)
-        trainer.training_step = self._step
-
-    @property
-    def has_end(self) -> bool:
-        return self._site.has_end
-
-    def release(self) -> None:
-        """Give the trainer its own methods back."""
-        for name in REPLACED:
-            vars(self._trainer).pop(name, None)
-        vars(self._trainer).update(self._own)
-
-    def follow_run(self, control: Any) -> None:
-        """Set the learning rate of the next step, or end the training if the run has ended."""
-        self._site.told = None  # if a GradScaler has skipped the step
-        if self._follower is None:
-            return
-        if (status := self._site.next_step()) is None:
-            control.should_training_stop = True
-            return
-        step = int(status.share * self._trainer.state.max_steps + 1e-6)
-        self._follower.move(step, status.share, int(status.rollbacks))
-
-    def _check(self) -> None:
-        steps, total = self._trainer.state.max_steps, self._site.total_steps
-        if total is not None and steps < total:
+    def __init__(self, site: SiteStrategy, steps: float, setting: str, schedulers: list[Any]):
+        if (total := site.total_steps) is not None and steps < total:
             raise UserError(
                 f"the run has total_steps={total}, but this trainer would end after {steps} steps;"
-                f" set TrainingArguments(max_steps={total})"
+                f" set {setting.format(total)}"
             )
+        self._site, self._steps = site, steps
+        groups = site.optimizers.param_groups
+        self.followers = [
+            Follower(each, getattr(getattr(each, "optimizer", None), "param_groups", groups))
+            for each in schedulers
+        ]
 
-    def _dealt(self, loader: Any) -> Iterator[Any]:
-        """The trainer's batches, with the samples that the site claims."""
-        arguments = self._trainer.args
-        order = getattr(arguments, "train_sampling_strategy", "random")
-        by_length = getattr(arguments, "group_by_length", False)
-        if isinstance(loader.dataset, IterableDataset) or by_length or order == "group_by_length":
-            raise UserError(
-                "a run with total_steps or total_tokens deals out the samples itself, so the"
-                " trainer needs a data set with indices, and no grouping by length"
-            )
+    def follow_run(self) -> bool:
+        """Set the learning rate of the next step. Returns False if the run has ended."""
+        if (status := self._site.next_step()) is None:
+            return False
+        for follower in self.followers:
+            step = int(status.share * self._steps + 1e-6)
+            follower.move(step, status.share, int(status.rollbacks))
+        return True
+
+    def batches(
+        self, loader: Any, size: int, shuffles: bool, same_batch: bool = False
+    ) -> Iterator[Any]:
+        """Batches like those of the trainer's `loader`, with the samples that the site claims."""
+        if isinstance(loader.dataset, IterableDataset):
+            raise not_dealt("has no indices")
         plain = DataLoader(
             loader.dataset,
-            batch_size=arguments.train_batch_size,
-            shuffle=order != "sequential",
+            batch_size=size,
+            shuffle=shuffles,
             num_workers=loader.num_workers,
             collate_fn=loader.collate_fn,
             pin_memory=loader.pin_memory,
             worker_init_fn=loader.worker_init_fn,
             prefetch_factor=loader.prefetch_factor,
         )
-        data = Data.of(plain, "decentral.hf.Average")
-        same_batch = self._trainer.get_tp_size() > 1
-        return _lazily(lambda: data.batches(samples_of_batches(self._site, data, same_batch)))
+        data = Data.of(plain, "Average")
 
-    def _samples(self, _: Iterator[Any], *arguments: Any, **named: Any) -> Any:
-        batches = iter(()) if self._site.is_finished else self._batches
-        return self._get_samples(batches, *arguments, **named)
+        def lazily() -> Iterator[Any]:  # so that a site of a run that is over claims no data
+            yield from data.batches(samples_of_batches(self._site, data, same_batch))
 
-    def _step(self, model: Any, inputs: Any, *arguments: Any, **named: Any) -> Tensor:
-        tokens = 0
-        if self._site.total_tokens is not None:
-            tokens = _tokens_in(inputs) * self._trainer.args.world_size
-        loss = self._training_step(model, inputs, *arguments, **named)  # its share of the step's
-        before = self._site.told or (0.0, 0)
-        self._site.told = before[0] + loss.detach(), before[1] + tokens
-        return loss
+        return lazily()
 
-
-def _lazily(make: Any) -> Iterator[Any]:
-    """So that a site of a run that is over claims no data."""
-    yield from make()
+    def tokens_in(self, batch: Any) -> int:
+        """Of all processes of the site, if the run counts them, or else 0."""
+        if self._site.total_tokens is None:
+            return 0
+        if not isinstance(batch, Mapping) or "input_ids" not in batch:
+            raise UserError(
+                "the run has total_tokens, but the batches have no input_ids; use total_steps"
+            )
+        mask, tokens = batch.get("attention_mask"), batch["input_ids"]
+        has_mask = isinstance(mask, Tensor) and mask.shape == tokens.shape
+        own = int(mask.sum()) if has_mask else tokens.numel()  # pyright: ignore
+        return own * len(self._site.replica_groups.own)
 
 
-def _tokens_in(inputs: Any) -> int:
-    if isinstance(inputs, Mapping) and "input_ids" in inputs:
-        mask = inputs.get("attention_mask")
-        has_mask = isinstance(mask, Tensor) and mask.shape == inputs["input_ids"].shape
-        return int(mask.sum()) if has_mask else inputs["input_ids"].numel()  # pyright: ignore
-    raise UserError("the run has total_tokens, but the batches have no input_ids; use total_steps")
+def not_dealt(why: str) -> UserError:
+    return UserError(
+        "a run with total_steps or total_tokens deals out the samples itself, so the trainer needs"
+        " a data set with indices, and no grouping by length or sampler of its own, but its data"
+        f" {why}"
+    )

@@ -28,6 +28,7 @@ class Strategy:
     is_new: whether nobody has taken a step or loaded a state.
     has_state: whether `state` has what the method remembers.
     has_scaler: whether a GradScaler has called the last step.
+    told: a loss and tokens for the next step, where a trainer calls that without arguments.
     """
 
     refuses: ClassVar[Mapping[str, str]] = {}
@@ -38,6 +39,7 @@ class Strategy:
         self.loaded_weights = LoadedWeights(model)
         self.is_new, self.has_state, self.has_scaler = True, False, False
         self.keeps_one_model = False  # whether all workers have the same model after every step
+        self.told: tuple[float | Tensor, int] | None = None
 
     def require(self, call: str) -> None:
         """Raise UserError if this strategy does not offer the call."""
@@ -63,6 +65,11 @@ class Strategy:
     @property
     def is_finished(self) -> bool:
         return False
+
+    @property
+    def only_averages_models(self) -> bool:
+        """Whether the method takes a plain local step, and then needs nothing but the model."""
+        return True
 
     # A step, in the order of the calls.
 
@@ -129,16 +136,16 @@ class Strategy:
         copy_tensors(copies, self.model.flat)
         self.model.scatter()
 
-    @torch.no_grad()
-    def replace_by_mean(self) -> list[Tensor]:
-        """Replace the model by that of all workers. Returns what `copy_model` did before."""
-        own = self.copy_model()
-        self.set_model(self.means_of(own))
-        return own
-
-    def means_of(self, own: Sequence[Tensor]) -> list[Tensor]:
+    def means_of(self, own: Sequence[Tensor], purpose: str) -> list[Tensor]:
         """The model of all workers, where `own` is what `copy_model` has returned."""
         raise NotImplementedError
+
+    def means_of_different(self, tensors: Sequence[Tensor]) -> tuple[list[Tensor], list[Tensor]]:
+        """Those of the tensors that differ between workers, and this process's part of each mean.
+
+        A worker that cannot reach the others finds none.
+        """
+        return [], []
 
     def state(self) -> dict[Tensor, State]:
         """What the optimizers and the method remember, by parameter and sharded like it."""

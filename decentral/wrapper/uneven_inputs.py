@@ -43,10 +43,15 @@ def gather_join_status(
     return JoinStatus(anyone < 0, everyone > 0, int(-most), -highest)
 
 
+def only_averages_models(algorithm: Algorithm) -> bool:
+    """Whether the method needs no gradient of a worker, so that this one can skip a local step."""
+    rule = algorithm.rule
+    return not algorithm.schedule.needs_plain_average and (rule.plain_average or rule.has_schedule)
+
+
 def check_join(algorithm: Algorithm) -> None:
     """Raise UserError if the method needs a gradient of each worker in each step."""
-    rule = algorithm.rule
-    if algorithm.schedule.needs_plain_average or not (rule.plain_average or rule.has_schedule):
+    if not only_averages_models(algorithm):
         raise UserError(
             f"{algorithm.name} needs a gradient of each worker in each step; give all workers the"
             " same number of batches, for example with a DistributedSampler, or use gossip_pga,"

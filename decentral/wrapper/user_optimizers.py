@@ -56,6 +56,7 @@ class UserOptimizers:
         self.after_first_step: Callable[[dict[Tensor, dict[str, Any]]], None] | None = None
         self._exchanged: dict[Tensor, dict[str, Any]] | None = None  # inside of `exchanging`
         self._trains_later: bool | None = None  # inside of `evaluating`: the mode after that
+        self.are_stepped_by_loop = False  # whether they have taken their step before `run`
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:
@@ -107,7 +108,7 @@ class UserOptimizers:
 
     def run(self) -> None:
         """A step on the model itself."""
-        for optimizer in self._given:
+        for optimizer in () if self.are_stepped_by_loop else self._given:
             self.collectives.step(optimizer)
         if self.after_first_step is not None:
             check, self.after_first_step = self.after_first_step, None

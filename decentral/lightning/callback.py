@@ -1,0 +1,246 @@
+"""The callback for Lightning's Trainer. It wraps the optimizer when the training starts."""
+
+import math
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager
+from typing import Any
+
+from lightning.pytorch import Callback
+from torch import Tensor
+from torch.utils.data import DataLoader, DistributedSampler, RandomSampler, SequentialSampler
+
+from decentral.errors import UserError
+from decentral.lightning.checkpoints import KEY, Checkpoints, folder_of
+from decentral.lightning.checks import check_optimizers, check_trainer, check_wrapped, is_a
+from decentral.lightning.position import DataPosition
+from decentral.wrapper import AveragingOptimizer
+from decentral.wrapper.site import SiteStrategy
+from decentral.wrapper.site_trainer import TrainerJob, not_dealt
+from decentral.wrapper.training import Arguments, Replaced, Training
+
+
+class Average(Callback):
+    """Averages the workers' models as a method says, in place of their gradients at every step.
+
+    The arguments are those of `decentral.wrap`. Lightning opens the process group in `fit`, so
+    `mesh` may be a function that returns one. Validation and checkpoints have the mean of all
+    models, and so has the module after `fit`. The folder `decentral` beside a checkpoint has the
+    state of every worker, from which `trainer.fit(ckpt_path=...)` goes on.
+
+    With several optimizers, all their steps in one batch are one step of the method.
+
+    With `over`, the model of all sites stands for the mean, and a resumed trainer takes the newest
+    one from the bucket. If the run has `total_steps` or `total_tokens`, it also deals out the
+    batches, sets the learning rate and ends the training, as `optimizer.batches` does.
+    """
+
+    def __init__(
+        self,
+        algorithm: str | Mapping[str, Any],
+        topology: str | Mapping[str, Any] | None = None,
+        **options: Any,
+    ):
+        self._arguments = Arguments.checked(algorithm, topology, options)
+        self._replaced, self._workers = Replaced(), None
+        self._fit: _Fit | None = None
+
+    @property
+    def optimizer(self) -> AveragingOptimizer:
+        """What `wrap` has returned, once the training has started: for `bytes_sent` and so on."""
+        if self._fit is None:
+            raise AttributeError("Average has an optimizer once the training has started")
+        return self._fit.training.optimizer
+
+    def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
+        if stage != "fit":
+            return
+        self._replaced.release()
+        self._fit = self._workers = None
+        check_trainer(trainer, self._arguments.is_site)
+        loop, signals = trainer.fit_loop.epoch_loop, trainer._signal_connector
+        if hasattr(loop, "_broadcast_sigterm_tensor") and not self._arguments.is_site:
+            # Before each batch, Lightning lets rank 0 tell all whether it has got a SIGTERM.
+            self._replaced.add(loop, "_broadcast_sigterm_tensor", lambda _: None)
+            self._replaced.add(signals, "_sigterm_notifier_fn", _notifier(trainer))
+
+    def on_load_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
+        self._workers = checkpoint.get(KEY)
+
+    def on_train_start(self, trainer: Any, pl_module: Any) -> None:
+        check_optimizers(trainer, pl_module)
+        self._fit = _Fit(self._arguments, trainer, self._replaced, self._workers)
+
+    def on_train_batch_start(
+        self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int
+    ) -> None:
+        assert self._fit is not None, "the training has started"
+        self._fit.begin_batch(batch)
+
+    def on_train_batch_end(
+        self, trainer: Any, pl_module: Any, outputs: Any, batch: Any, batch_idx: int
+    ) -> None:
+        assert self._fit is not None, "the training has started"
+        self._fit.end_batch()
+
+    def on_train_end(self, trainer: Any, pl_module: Any) -> None:
+        assert self._fit is not None, "the training has started"
+        self._fit.end()
+
+    def teardown(self, trainer: Any, pl_module: Any, stage: str) -> None:
+        self._replaced.release()
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Without the last training: Lightning may send the callback to new processes."""
+        return vars(self) | {"_replaced": Replaced(), "_fit": None}
+
+
+class _Fit:
+    """One call of `trainer.fit`. The trainer keeps the user's optimizers, for its schedulers and
+    its other callbacks; their steps go through the wrapped one."""
+
+    def __init__(self, arguments: Arguments, trainer: Any, replaced: Replaced, workers: str | None):
+        self._trainer, strategy, module = trainer, trainer.strategy, trainer.lightning_module
+        self._optimizers = optimizers = [*trainer.optimizers]
+        steps = trainer.estimated_stepping_batches
+        self._steps = math.inf if steps < 0 else steps
+        folder = folder_of(trainer.ckpt_path, workers)
+        self.training = training = Training(
+            arguments, module, optimizers, trainer.global_step, self._steps, folder
+        )
+        check_wrapped(training.optimizer, module, len(optimizers))
+        self._is_in_step = self._has_stepped = False
+        self._hooks = [each.register_step_pre_hook(self._notice_step) for each in optimizers]
+        self._follows_loop = len(optimizers) > 1
+        if self._follows_loop:
+            training.optimizer.follow_loop()
+        else:
+            replaced.add(strategy, "optimizer_state", lambda get, _: get(training.optimizer))
+        replaced.add(strategy, "optimizer_step", self._step)
+        replaced.add(strategy, "pre_backward", self._before_backward)
+        replaced.add(trainer.fit_loop.epoch_loop.val_loop, "run", self._validate)
+        others: dict[str, Any] = {}
+        if (scaler := getattr(trainer.precision_plugin, "scaler", None)) is not None:
+            others["scaler"] = scaler
+        if training.site is None:
+            others["data"] = DataPosition(trainer, replaced)
+        training.restore(others)
+        self._checkpoints = Checkpoints(trainer, training, replaced, self._averaged, others)
+        self._job: TrainerJob | None = None
+        if training.site is not None and training.site.has_end:
+            self._follow_job(training.site, replaced)
+        training.optimizer.train()
+
+    # A step.
+
+    def begin_batch(self, batch: Any) -> None:
+        if self._job is not None:
+            self.training.tell(tokens=self._job.tokens_in(batch))
+
+    def _before_backward(self, before: Callable[[Tensor], None], loss: Tensor) -> None:
+        self.training.tell(loss)  # a GradScaler has not scaled it yet
+        before(loss)
+
+    def _step(self, step: Callable[..., Any], optimizer: Any, *more: Any, **named: Any) -> Any:
+        self._is_in_step = self._has_stepped = True
+        try:
+            return step(
+                optimizer if self._follows_loop else self.training.optimizer, *more, **named
+            )
+        finally:
+            self._is_in_step = False
+
+    def _notice_step(self, *_: Any) -> None:
+        if self._follows_loop:
+            self._has_stepped = True
+        elif not self._is_in_step:
+            raise UserError(
+                "a step of the optimizer must go through Lightning, or the workers would not"
+                " average; call step on what self.optimizers() returns, without"
+                " use_pl_optimizer=False"
+            )
+
+    def end_batch(self) -> None:
+        has_stepped, self._has_stepped = self._has_stepped, False
+        if not has_stepped:
+            return
+        if self._follows_loop:
+            self.training.optimizer.step()
+        self.training.end_step()
+        if self._job is not None:
+            for follower in self._job.followers:
+                follower.check_untouched()
+            self._trainer.should_stop |= not self._job.follow_run()
+
+    def end(self) -> None:
+        for hook in self._hooks:
+            hook.remove()
+        self.training.end(copies=self._copies)
+        self._checkpoints.follow_first()
+
+    # The mean.
+
+    def _validate(self, run: Callable[[], Any]) -> Any:
+        with self._averaged():
+            return run()
+
+    def _averaged(self) -> AbstractContextManager[None]:
+        trainer, loop = self._trainer, self._trainer.fit_loop
+        is_over = (
+            (trainer.should_stop and loop._can_stop_early)
+            or 0 <= trainer.max_steps <= trainer.global_step
+            or (trainer.current_epoch + 1 == trainer.max_epochs and trainer.is_last_batch)
+        )
+        return self.training.averaged(is_over, self._copies)
+
+    @property
+    def _copies(self) -> list[Any]:
+        """The moving averages of other callbacks. Each site keeps its own."""
+        averaging = [each for each in self._trainer.callbacks if is_a(each, "WeightAveraging")]
+        return [] if self.training.site else [each._average_model for each in averaging]
+
+    # A run through a bucket that has an end.
+
+    def _follow_job(self, site: SiteStrategy, replaced: Replaced) -> None:
+        trainer, configs = self._trainer, self._trainer.lr_scheduler_configs
+        is_automatic = trainer.lightning_module.automatic_optimization
+        if is_automatic and any((c.interval, c.frequency) != ("step", 1) for c in configs):
+            raise UserError(
+                "the learning rate follows the steps of all sites, but a scheduler counts epochs or"
+                ' has a frequency; make it for all steps, with "interval": "step"'
+            )
+        if configs and self._steps == math.inf:
+            raise UserError("a schedule needs the steps of all sites; set Trainer(max_steps=...)")
+        schedulers = [config.scheduler for config in configs]
+        self._job = job = TrainerJob(site, self._steps, "Trainer(max_steps={})", schedulers)
+        loader = trainer.train_dataloader
+        plain = DistributedSampler, RandomSampler, SequentialSampler
+        if not isinstance(loader, DataLoader):
+            raise not_dealt("is not one DataLoader")
+        if loader.batch_size is None or type(loader.sampler) not in plain:
+            raise not_dealt(f"has a {type(loader.batch_sampler or loader.sampler).__name__}")
+        shuffles = getattr(loader.sampler, "shuffle", isinstance(loader.sampler, RandomSampler))
+        batches = job.batches(loader, loader.batch_size, shuffles)
+
+        def dealt(fetcher: Any) -> Iterator[tuple[Any, int, int]]:
+            while fetcher.fetched < fetcher.length:
+                yield next(batches), fetcher.fetched, 0
+
+        def begin_epoch(begin: Callable[[Any], None], fetcher: Any) -> None:
+            begin(fetcher)
+            fetcher.iterator = dealt(fetcher)
+
+        replaced.add(trainer.fit_loop.epoch_loop, "on_run_start", begin_epoch)
+        replaced.add(trainer.fit_loop.epoch_loop, "update_lr_schedulers", lambda *_, **__: None)
+        trainer.should_stop |= not job.follow_run()
+
+
+def _notifier(trainer: Any) -> Callable[..., None]:
+    """Lightning's handler of SIGTERM without its broadcast: this process ends after its batch."""
+
+    def notify(_: Any, signal: int, frame: Any) -> None:
+        signals, launcher = trainer._signal_connector, trainer.strategy.launcher
+        if not signals.received_sigterm and launcher is not None:
+            launcher.kill(signal)
+        signals.received_sigterm = True
+
+    return notify

@@ -1,0 +1,79 @@
+"""The settings of Lightning's Trainer with which workers would train wrongly."""
+
+from typing import Any
+
+import torch.distributed as dist
+from torch import nn
+
+from decentral.errors import UserError
+from decentral.wrapper import AveragingOptimizer
+
+
+def is_a(thing: Any, name: str) -> bool:
+    """Whether it is of the class of this name, in `lightning.pytorch` or in `pytorch_lightning`."""
+    return any(kind.__name__ == name for kind in type(thing).__mro__)
+
+
+def check_trainer(trainer: Any, is_site: bool) -> None:
+    """Raise UserError for what is known before the model is set up."""
+    strategy = trainer.strategy
+    name = type(strategy).__name__
+    if is_a(strategy, "SingleDeviceStrategy") and not is_a(strategy, "SingleDeviceXLAStrategy"):
+        if not is_site:
+            raise UserError(
+                'Average needs the processes of strategy="ddp", but this Trainer has one device;'
+                ' set strategy="ddp", devices and num_nodes, or leave the callback out'
+            )
+    elif not is_a(strategy, "DDPStrategy") or any(
+        is_a(strategy, other) for other in ("DeepSpeedStrategy", "XLAStrategy")
+    ):
+        raise UserError(
+            f'Average needs strategy="ddp", but the Trainer has {name}; for a model that needs'
+            " several GPUs, use decentral.wrap with fully_shard in a loop of your own"
+        )
+    if getattr(strategy, "_ddp_comm_state", None) or getattr(strategy, "_ddp_comm_hook", None):
+        raise UserError(
+            "workers do not average gradients by DDP, so it can have no communication hook; remove"
+            " ddp_comm_hook and ddp_comm_state from DDPStrategy"
+        )
+    if getattr(trainer, "_val_check_time_interval", None) is not None and not is_site:
+        raise UserError(
+            "all workers must validate after the same step, but each would follow its own clock;"
+            " give a number of batches",
+            "val_check_interval",
+        )
+    if sum(is_a(callback, "Average") for callback in trainer.callbacks) > 1:
+        raise UserError("the Trainer has several callbacks Average; give it one")
+    if any(is_a(callback, "StochasticWeightAveraging") for callback in trainer.callbacks):
+        raise UserError(
+            "StochasticWeightAveraging would end with the average of one worker; use the callback"
+            " WeightAveraging, whose model gets the mean of all"
+        )
+
+
+def check_optimizers(trainer: Any, module: Any) -> None:
+    if any(isinstance(optimizer, AveragingOptimizer) for optimizer in trainer.optimizers):
+        raise UserError("Average wraps the optimizer itself; remove wrap from configure_optimizers")
+    if not module.automatic_optimization and getattr(trainer.model, "static_graph", False):
+        raise UserError(
+            "with manual optimization and static_graph, Lightning itself starts an all-reduce of"
+            " the gradients; remove static_graph from DDPStrategy"
+        )
+
+
+def check_wrapped(optimizer: AveragingOptimizer, module: nn.Module, optimizers: int) -> None:
+    """Raise UserError for what depends on the method and on the processes of a worker."""
+    own = optimizer.strategy.replica_groups.own
+    for layer in module.modules():
+        if isinstance(layer, nn.SyncBatchNorm):
+            ranks = dist.get_process_group_ranks(layer.process_group or dist.group.WORLD)
+            if not {*ranks} <= {*own}:
+                raise UserError(
+                    f"SyncBatchNorm would connect the ranks {ranks} in every step, which are"
+                    " several workers; remove sync_batchnorm. The method averages the statistics"
+                )
+    if optimizers > 1 and not optimizer.strategy.only_averages_models:
+        raise UserError(
+            "with several optimizers, workers can only average models after the steps of a batch,"
+            " but this method needs their gradients; use diloco, local_sgd or gossip_pga"
+        )

@@ -1,0 +1,243 @@
+"""One training of a trainer: what the callbacks for transformers and for Lightning share.
+
+It wraps the trainer's optimizer, resumes the workers, and puts the mean of all workers into the
+model while the trainer evaluates or saves it.
+"""
+
+import logging
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+
+from decentral.errors import UserError
+from decentral.network.agreement import find_disagreement, gather
+from decentral.wrapper import AveragingOptimizer, wrap
+from decentral.wrapper.advice import warn_of_outer_defaults
+from decentral.wrapper.checkpoint import Stateful, load_source, save
+from decentral.wrapper.checkpoint_disks import find_source
+from decentral.wrapper.checkpoint_folder import find
+from decentral.wrapper.mean import Copy, Mean
+from decentral.wrapper.site import SiteStrategy
+from decentral.wrapper.state import forget_method
+
+log = logging.getLogger(__name__)
+
+FOLDER = "decentral"  # has the workers' states, in or beside a checkpoint of the trainer
+IN_LOCK_STEP = 20  # local steps in a row with a collective, after which the user hears of it
+
+
+class Arguments(NamedTuple):
+    """Those of `wrap`, as a callback has got them."""
+
+    algorithm: str | Mapping[str, Any]
+    topology: str | Mapping[str, Any] | None
+    options: Mapping[str, Any]
+
+    @classmethod
+    def checked(cls, algorithm: Any, topology: Any, options: Mapping[str, Any]) -> "Arguments":
+        if options.get("pace", "equal") != "equal":
+            raise UserError("the trainer's loop cannot skip steps; remove it", "pace")
+        return cls(algorithm, topology, options)
+
+    @property
+    def is_site(self) -> bool:
+        return self.options.get("over") is not None
+
+    @property
+    def timeout_s(self) -> float:
+        return {**(wrap.__kwdefaults__ or {}), **self.options}["timeout_s"]
+
+    def wrap(self, model: nn.Module, optimizers: Sequence[Any]) -> AveragingOptimizer:
+        options = {**self.options}
+        if callable(options.get("mesh")):  # a trainer may open the process group late
+            options["mesh"] = options["mesh"]()
+        return wrap(model, optimizers, self.algorithm, self.topology, **options)
+
+
+class Replaced:
+    """Methods of a trainer's objects that are replaced while it trains.
+
+    Callbacks do not see all that is needed, such as the loss of a step or where batches come from.
+    """
+
+    def __init__(self) -> None:
+        self._before: list[tuple[Any, str, Any]] = []
+
+    def add(self, owner: Any, name: str, function: Callable[..., Any]) -> None:
+        """Let `function` stand for a method of this one object. It gets the method first."""
+        method = getattr(owner, name)
+        self._before.append((owner, name, vars(owner).get(name)))
+        setattr(owner, name, lambda *arguments, **named: function(method, *arguments, **named))
+
+    def release(self) -> None:
+        """Give the objects their own methods back."""
+        while self._before:
+            owner, name, own = self._before.pop()
+            delattr(owner, name) if own is None else setattr(owner, name, own)
+
+
+class Training:
+    """Begins the training of `model`. All processes must make one.
+
+    optimizers: the trainer's. If it resumes, they have loaded the state of the first worker.
+    step: from which the trainer goes on. steps: at which it ends, if that is known.
+    folder: where the checkpoint from which it resumes should have the workers' states.
+
+    `states` has what this process has saved of other objects; None if the workers have not resumed.
+    """
+
+    def __init__(
+        self,
+        arguments: Arguments,
+        model: nn.Module,
+        optimizers: Sequence[Any],
+        step: int,
+        steps: float,
+        folder: Path | None,
+    ):
+        self._model, self._mean = model, None
+        self.states: dict[str, Any] | None = None
+        has_workers = not arguments.is_site and _has_workers(folder, step, arguments.timeout_s)
+        if isinstance(wrapped := optimizers[0], AveragingOptimizer):  # by an earlier training
+            self.optimizer = wrapped
+            wrapped.confine_ddp()
+            wrapped.restart()
+        else:
+            for optimizer in optimizers if has_workers else ():
+                forget_method(optimizer)
+            self.optimizer = arguments.wrap(model, optimizers)
+        self._strategy = strategy = self.optimizer.strategy
+        self.site = strategy if isinstance(strategy, SiteStrategy) else None
+        self.has_others = len(strategy.replica_groups.workers) > 1
+        if self.site is None:
+            warn_of_outer_defaults(self.optimizer, arguments.algorithm, arguments.options, steps)
+        if folder is not None and has_workers:
+            self._load_workers(folder)
+        elif folder is not None and self.site is None:
+            log.warning(
+                "%s has no checkpoint of the workers; all go on from the model that the trainer has"
+                " loaded",
+                folder,
+            )
+        self._sent, self._collectives, self._in_lock_step = strategy.bytes_sent, 0, 0
+
+    def _load_workers(self, folder: Path) -> None:
+        """Load the workers in `folder`. Warn if their mean is not what the trainer has loaded."""
+        peers = self.optimizer.peers("load")
+        loaded, *_ = peers.copy_model()
+        source = find_source(folder, peers)
+        assert source is not None, "a machine has it"
+        self.states = load_source(source, self._model, peers)
+        if source.lost or source.about["workers"] != len(peers.replica_groups.workers):
+            return
+        with self.optimizer.averaged():
+            mean, *_ = peers.copy_model()
+        if mean.shape != loaded.shape:  # other layers trained then
+            return
+        rounding = 8 * max(torch.finfo(p.dtype).eps for p in peers.model.named.values())
+        if (mean - loaded).norm() > rounding * loaded.norm():
+            log.warning(
+                "Training goes on from the workers in %s, but their mean is not the model beside"
+                " them. If they are left from another run, remove that folder and resume again",
+                folder,
+            )
+
+    def restore(self, others: Mapping[str, Stateful]) -> None:
+        """Give objects the states that this process has saved, if it has."""
+        for name, other in others.items():
+            if self.states is not None and name in self.states:
+                other.load_state_dict(self.states[name])
+
+    # A step.
+
+    def tell(self, loss: float | Tensor = 0.0, tokens: int = 0) -> None:
+        """Add the share of one batch to the loss and the tokens of the coming step."""
+        before = self._strategy.told or (0.0, 0)
+        own = loss.detach().mean() if isinstance(loss, Tensor) else loss
+        self._strategy.told = before[0] + own, before[1] + tokens
+
+    def end_step(self) -> None:
+        """Warn once if something else makes the workers wait for each other in every step."""
+        if not self.has_others or self._in_lock_step == IN_LOCK_STEP:
+            return
+        before, sent = self._collectives, self._sent
+        self._collectives = self._strategy.optimizers.collectives.between_workers()
+        self._sent = self._strategy.bytes_sent
+        if self._sent == sent:
+            self._in_lock_step = self._in_lock_step + 1 if self._collectives > before else 0
+        if self._in_lock_step == IN_LOCK_STEP and dist.get_rank() == 0:
+            log.warning(
+                "The method sends nothing in these steps, but the trainer or the model makes %d"
+                " collective(s) between workers in each. Every one costs a round trip, and lets"
+                " fast workers wait for slow ones. Log and gather metrics less often.",
+                self._collectives - before,
+            )
+
+    # The mean.
+
+    @property
+    def has_mean(self) -> bool:
+        return self._mean is not None
+
+    def take_mean(self, is_over: bool, copies: Sequence[Copy] = ()) -> None:
+        """Replace the model by the mean, unless it is that. is_over: whether no step follows."""
+        if self._mean is None:
+            self.optimizer.eval()
+            if is_over and self.site is not None:
+                self.optimizer.close()  # so that the model of all sites has the last steps
+            self._mean = Mean(self._strategy, copies)
+
+    def take_own(self) -> None:
+        """Give the worker its own model back, if it has the mean."""
+        mean, self._mean = self._mean, None
+        if mean is not None:
+            mean.undo()
+
+    @contextmanager
+    def averaged(self, is_over: bool, copies: Sequence[Copy]) -> Iterator[None]:
+        """As `take_mean`, for a block."""
+        if self.has_mean:
+            yield
+            return
+        with self._strategy.optimizers.evaluating():
+            self.take_mean(is_over, copies)
+            try:
+                yield
+            finally:
+                self.take_own()
+
+    def save(self, folder: Path, others: Mapping[str, Any]) -> None:
+        """Save the workers, while the trainer has the mean. It saves the frozen layers itself."""
+        assert self._mean is not None, "the trainer saves the mean"
+        with self._mean.undone():
+            save(folder, self._model, self.optimizer, frozen=False, **others).result()
+
+    def end(self, keeps_model: bool = False, copies: Sequence[Copy] = ()) -> None:
+        """End with the mean. keeps_model: whether the trainer has loaded a better model."""
+        if self._mean is None:
+            self.optimizer.average(*copies)
+        elif self.site is not None:  # it may have stopped early
+            present = self.site.copy_model()
+            self._mean.undo()
+            self.optimizer.average()  # which contributes the last steps
+            if keeps_model:
+                self.site.set_model(present)
+        # Otherwise the model stays the mean, or the best one, which the trainer has loaded.
+        self._mean = None
+
+
+def _has_workers(folder: Path | None, step: int, timeout_s: float) -> bool:
+    """Whether any machine has workers in `folder`. Raises UserError if they resume differently."""
+    if not dist.is_initialized():  # `wrap` says so
+        return False
+    if (difference := find_disagreement({"the step": step}, timeout_s)) is not None:
+        raise UserError(
+            f"all processes must resume from the same checkpoint, but {difference}; name one that"
+            " all machines have, or copy the newest to the others"
+        )
+    return any(gather(folder is not None and find(folder) is not None, timeout_s))
