@@ -17,8 +17,10 @@ from torch import Tensor, nn
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 from decentral.errors import UserError
+from decentral.wrapper.checkpoint_folder import FOLDER
+from decentral.wrapper.replaced import Replaced
 from decentral.wrapper.site_trainer import TrainerJob, not_dealt
-from decentral.wrapper.training import FOLDER, Arguments, Replaced, Training
+from decentral.wrapper.training import Arguments, Training
 from decentral.wrapper.trl_metrics import LocalMetrics
 
 log = logging.getLogger(__name__)

@@ -6,13 +6,16 @@ forked from one that has imported it. CUDA does not survive a fork, so with CUDA
 
 import gc
 import multiprocessing
+import os
 import sys
 import time
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from datetime import timedelta
 from multiprocessing.connection import Connection, wait
 from multiprocessing.context import ForkServerContext, SpawnContext
+from pathlib import Path
 from typing import Any
 
 import psutil
@@ -145,6 +148,18 @@ def _answer(rank, n, port, function, arguments):
         return result, None
     except BaseException:
         return None, traceback.format_exc()
+
+
+@contextmanager
+def working_in(folder: Path) -> Iterator[None]:
+    """A relative path inside is as on a machine whose own disk is `folder`."""
+    before = Path.cwd()
+    folder.mkdir(exist_ok=True)
+    os.chdir(folder)
+    try:
+        yield
+    finally:
+        os.chdir(before)
 
 
 def wait_for_all(store, rank, n):

@@ -36,6 +36,7 @@ ALLOWED = {
     "simulator/fast/recording.py": "a trick for speed, with a fallback",
     "simulator/fast/replay.py": "a trick for speed, with a fallback",
     "training/snapshot.py": "notices writes into large tensors",
+    "wrapper/accelerated.py": "what an Accelerator saves",
     "wrapper/checkpoint_state.py": "pytree",
     "wrapper/collectives.py": "counts the collectives of each group",
     "wrapper/ddp.py": "turns DDP off",

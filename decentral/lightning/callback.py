@@ -14,9 +14,10 @@ from decentral.lightning.checkpoints import KEY, Checkpoints, folder_of
 from decentral.lightning.checks import check_optimizers, check_trainer, check_wrapped, is_a
 from decentral.lightning.position import DataPosition
 from decentral.wrapper import AveragingOptimizer
+from decentral.wrapper.replaced import Replaced
 from decentral.wrapper.site import SiteStrategy
 from decentral.wrapper.site_trainer import TrainerJob, not_dealt
-from decentral.wrapper.training import Arguments, Replaced, Training
+from decentral.wrapper.training import Arguments, Training
 
 
 class Average(Callback):

@@ -17,8 +17,9 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
 
-from decentral.wrapper.checkpoint_folder import find
-from decentral.wrapper.training import FOLDER, Replaced, Training
+from decentral.wrapper.checkpoint_folder import FOLDER, find
+from decentral.wrapper.replaced import Replaced
+from decentral.wrapper.training import Training
 
 log = logging.getLogger(__name__)
 

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Any
 
 from decentral.wrapper.checkpoint_state import random_state, set_random_state
-from decentral.wrapper.training import Replaced
+from decentral.wrapper.replaced import Replaced
 
 
 class DataPosition:
@@ -35,6 +35,13 @@ class DataPosition:
                 warnings.filterwarnings("ignore", "You're resuming from a checkpoint that ended")
             reset()
 
+    def _count_epoch_once(self) -> None:
+        """With `max_steps`, Lightning ends a finished epoch again, and samplers would skip one."""
+        progress = self._trainer.fit_loop.epoch_progress
+        if progress.current.processed > progress.current.completed:
+            progress.current.processed -= 1
+            progress.total.processed -= 1
+
     def _begin_epoch(self, begin: Callable[[Any], None], fetcher: Any) -> None:
         loaders, saved = fetcher.combined_loader.flattened, self._saved
         if saved is None or all(hasattr(loader, "load_state_dict") for loader in loaders):
@@ -44,6 +51,7 @@ class DataPosition:
         begin(fetcher)
         done = self._loop.batch_progress.current.ready
         if done and self._loop._num_ready_batches_reached():  # the next epoch has the first batch
+            self._count_epoch_once()
             return
         self._saved, self._at_start = None, self._at_start if done else saved
         set_random_state(self._at_start)

@@ -12,6 +12,7 @@ zero_grad, backward, step. Each step is a step of a `Replica`, as in `decentral 
 numbers of processes. `ddp.py` and `collectives.py` keep DDP and the user's optimizer from mixing
 workers. `optimizer.py` is the optimizer that `wrap` returns. It is given a strategy
 (`strategy.py`): `peers.py`, `elastic.py` or `site.py`. `checkpoint.py` saves and loads all workers.
+`training.py` is what the callbacks for trainers share.
 """
 
 from collections.abc import Mapping, Sequence
@@ -31,6 +32,7 @@ from decentral.network.peer import PeerComm
 from decentral.network.timeout import FixedTimeout
 from decentral.network.transport import Transport
 from decentral.sites import Bucket
+from decentral.wrapper.accelerated import follow_accelerators
 from decentral.wrapper.arguments import Checked, check
 from decentral.wrapper.checks import replace_different
 from decentral.wrapper.ddp import turn_off
@@ -140,7 +142,9 @@ def wrap(
     else:
         comm = _connect(trained, checked, timeout_s)
         strategy = Peers(trained, own, chosen, comm, checked.topology, **common)
-    return AveragingOptimizer(strategy, checked.ddp)
+    wrapped = AveragingOptimizer(strategy, checked.ddp)
+    follow_accelerators(wrapped, optimizers)
+    return wrapped
 
 
 def _connect(trained: UserModel, checked: Checked, timeout_s: float) -> PeerComm:

@@ -71,8 +71,11 @@ class Source(NamedTuple):
     lost: list[int]
 
 
-def find_source(path: Path, peers: Peers) -> Source | None:
-    """None if no machine has a checkpoint at `path`. All processes must call this."""
+def find_source(path: Path, peers: Peers, needs_all: bool = False) -> Source | None:
+    """None if no machine has a checkpoint at `path`. All processes must call this.
+
+    needs_all: None also if the parts of a worker are missing.
+    """
     found = find(path)
     about = {} if found is None else found[1]
     if peers.has_one_group:
@@ -104,6 +107,8 @@ def find_source(path: Path, peers: Peers) -> Source | None:
     if peers.has_one_group and not all(gather(_of(about, *chosen) <= here, peers.timeout_s)):
         anywhere = {place for places in _gather(here, peers) for place in places}
         whole = [worker for worker in workers if _of(about, worker) <= anywhere]
+        if needs_all and len(whole) < len(workers):
+            return None
         present = range(len(peers.replica_groups.workers))
         chosen, lost = choose(whole), [w for w in workers if w in present and w not in whole]
         if len(lost) == min(len(workers), len(present)):

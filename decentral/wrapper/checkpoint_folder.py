@@ -27,6 +27,7 @@ from decentral.network.agreement import LEAVING_S
 from decentral.records.run_directory import write_atomically
 from decentral.released import data
 
+FOLDER = "decentral"  # has the workers' states, in or beside a checkpoint of another library
 FORMAT = 3  # 1: every worker has all tensors; 2: the workers' folders are beside checkpoint.json
 
 
@@ -160,6 +161,27 @@ class Unfinished:
                     " ended, or writing takes longer. Then give wrap a larger timeout_s"
                 )
             time.sleep(0.05)
+
+
+def write_alone(
+    path: Path,
+    about: Mapping[str, Any],
+    steps: int,
+    worker: int,
+    write_part: Callable[[Path], None],
+) -> None:
+    """Write the part of one process, without waiting for others. `load` must see whether all are
+    there. about: the workers and their processes."""
+    about = {**about, "id": f"{steps:08x}", "steps": steps, "common_in": []}
+    parts = parts_of(path, about | {"format": FORMAT})
+    (parts / f"worker-{worker}").mkdir(parents=True, exist_ok=True)
+    write_part(parts / f"worker-{worker}")
+    describe(path, about)
+    for older in path.glob(f"parts-*/worker-{worker}"):
+        if older.parent != parts:
+            shutil.rmtree(older, ignore_errors=True)
+            with suppress(OSError):  # another worker's part is still there
+                older.parent.rmdir()
 
 
 def describe(path: Path, about: Mapping[str, Any]) -> None:

@@ -2,7 +2,7 @@
 
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 import torch
@@ -30,14 +30,16 @@ class AveragingOptimizer(torch.optim.Optimizer):
 
     It shares its `param_groups` with these, so learning rate schedulers work as before.
 
-    If a GradScaler finds an infinity on one worker, all workers skip the step. To agree on that,
-    they all-reduce one number at each step.
+    If a GradScaler finds an infinity in a step without an exchange, this worker leaves its model as
+    it is, and the step counts. In the first step and in those with an exchange, all workers skip
+    the step; to agree on that, they all-reduce one number.
     """
 
     def __init__(self, strategy: Strategy, ddp: DataParallel):
         self.strategy, self._ddp = strategy, ddp
         self._model, self._optimizers = strategy.model, strategy.optimizers
         self._has_stepped = self._is_complete = False  # in this process
+        self._mean: Mean | None = None  # of the outermost `averaged`
         super().__init__(self._optimizers.param_groups, {})
         self._is_complete, self.defaults = True, self._optimizers.defaults
         if strategy.has_loaded_state():
@@ -51,7 +53,7 @@ class AveragingOptimizer(torch.optim.Optimizer):
 
     @property
     def steps(self) -> int:
-        """Finished steps. Steps that a GradScaler skips do not count."""
+        """Finished steps. Those that a GradScaler lets all workers skip do not count."""
         return self.strategy.steps
 
     @property
@@ -151,7 +153,7 @@ class AveragingOptimizer(torch.optim.Optimizer):
         self._has_stepped = True
 
     def _overflows(self) -> bool:
-        """Whether a GradScaler found an infinity on any worker; unscales the gradient if not."""
+        """Whether a GradScaler lets this worker skip the step; unscales the gradient if not."""
         found = getattr(self, "found_inf", None)  # set by GradScaler while it calls `step`
         self.strategy.has_scaler = found is not None
         if found is None:
@@ -282,11 +284,17 @@ class AveragingOptimizer(torch.optim.Optimizer):
             moving average of the weights.
         """
         with self._optimizers.evaluating():
-            mean = Mean(self.strategy, copies)
+            outer, mean = self._mean, Mean(self.strategy, copies)
+            self._mean = outer or mean
             try:
                 yield
             finally:
+                self._mean = outer
                 mean.undo()
+
+    def unaveraged(self) -> AbstractContextManager[None]:
+        """Inside, the worker has its own model, also within `averaged`."""
+        return nullcontext() if self._mean is None else self._mean.undone()
 
     def consensus_distance(self) -> float:
         """sqrt((1/n) sum_i ||x_i - xbar||^2) of the present models. All workers must call this.

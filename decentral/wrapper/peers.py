@@ -129,8 +129,22 @@ class Peers(Strategy):
         if self._is_joined:
             announce_batch(self)
 
+    def any_overflows(self, own: bool) -> bool:
+        if not self._is_alone_in_step():
+            return super().any_overflows(own)
+        found = torch.tensor(float(own), device=self.model.parameters.device)
+        return bool(self.replica_groups.sum(found) > 0)
+
     def skip_step(self) -> None:
         self.replica.has_mean_gradient = False
+        if self._is_alone_in_step():  # the others go on, so it counts
+            self.run_step(self.next_segment(), skips=True)
+
+    def _is_alone_in_step(self) -> bool:
+        """Whether there are other workers, and the coming step has no exchange with them."""
+        if self.is_new or self.comm.n == 1 or self.algorithm.rule.overlaps:
+            return False
+        return not self.exchanges(self.next_segment())
 
     def begin_run(self) -> None:
         if not self.replica.has_mean_gradient:  # or `average_gradients` has checked it
@@ -278,8 +292,13 @@ class Peers(Strategy):
         if self.optimizers.accumulates:
             return True
         self._prepare_step()
-        self.run_step(self.next_segment(), skips=True)
+        self.idle()
         return True
+
+    def idle(self) -> None:
+        """Take part in a step without a gradient, unless a GradScaler lets all workers skip it."""
+        if not (self.has_scaler and self.any_overflows(False)):
+            self.run_step(self.next_segment(), skips=True)
 
     @contextmanager
     def join(self) -> Iterator[None]:

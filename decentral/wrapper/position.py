@@ -15,7 +15,7 @@ BEFORE_SCHEDULE = 8  # numbers in a `Position.tensor`
 class Position:
     """The steps of a run, and what its schedule is to be told of them.
 
-    steps: finished. Steps that a GradScaler skips do not count.
+    steps: finished. Those that a GradScaler lets all workers skip do not count.
     """
 
     def __init__(self, schedule: Schedule, device: torch.device):

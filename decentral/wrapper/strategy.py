@@ -86,7 +86,7 @@ class Strategy:
         return self.replica_groups.mean(value)
 
     def any_overflows(self, own: bool) -> bool:
-        """Whether a GradScaler has found an infinity on any of these processes."""
+        """Whether a GradScaler has found an infinity on a process that this step depends on."""
         found = torch.tensor(float(own), device=self.model.parameters.device)
         return bool(self.mean_of_all(found) > 0)
 

@@ -5,7 +5,7 @@ model while the trainer evaluates or saves it.
 """
 
 import logging
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -27,7 +27,6 @@ from decentral.wrapper.state import forget_method
 
 log = logging.getLogger(__name__)
 
-FOLDER = "decentral"  # has the workers' states, in or beside a checkpoint of the trainer
 IN_LOCK_STEP = 20  # local steps in a row with a collective, after which the user hears of it
 
 
@@ -57,28 +56,6 @@ class Arguments(NamedTuple):
         if callable(options.get("mesh")):  # a trainer may open the process group late
             options["mesh"] = options["mesh"]()
         return wrap(model, optimizers, self.algorithm, self.topology, **options)
-
-
-class Replaced:
-    """Methods of a trainer's objects that are replaced while it trains.
-
-    Callbacks do not see all that is needed, such as the loss of a step or where batches come from.
-    """
-
-    def __init__(self) -> None:
-        self._before: list[tuple[Any, str, Any]] = []
-
-    def add(self, owner: Any, name: str, function: Callable[..., Any]) -> None:
-        """Let `function` stand for a method of this one object. It gets the method first."""
-        method = getattr(owner, name)
-        self._before.append((owner, name, vars(owner).get(name)))
-        setattr(owner, name, lambda *arguments, **named: function(method, *arguments, **named))
-
-    def release(self) -> None:
-        """Give the objects their own methods back."""
-        while self._before:
-            owner, name, own = self._before.pop()
-            delattr(owner, name) if own is None else setattr(owner, name, own)
 
 
 class Training:

@@ -13,7 +13,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from decentral.wrapper.training import Replaced
+from decentral.wrapper.replaced import Replaced
 
 # Their losses need nothing that they gather. Those of others do, such as GRPOTrainer's.
 ONLY_METRICS = "trl.trainer.sft_trainer", "trl.trainer.dpo_trainer"

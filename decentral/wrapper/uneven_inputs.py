@@ -80,17 +80,16 @@ def take_part(peers: "Peers") -> None:
         if not status.anyone:
             return
         peers.replica.lr_of_all = status.lr
-        if not (peers.has_scaler and peers.any_overflows(False)):
-            peers.run_step(peers.next_segment(), skips=True)
+        peers.idle()
 
 
 def _gathers_status_at(peers: "Peers", step: int) -> bool:
     """Whether workers in `join` tell each other before `step` whether they have a batch.
 
     They do so before an exchange. After a global average they do so because the schedule may
-    need the learning rate of all; with a GradScaler, because they agree on each step.
+    need the learning rate of all.
     """
-    if peers.has_scaler or peers.position.has_news:
+    if peers.position.has_news:
         return True
     return peers.exchanges(next_segment(peers.algorithm, step, stops=[step + 1]))
 
