@@ -23,7 +23,7 @@ parser.add_argument("--steps", type=int, default=200)
 parser.add_argument("--period", type=int, default=20, help="steps between two averages")
 parser.add_argument("--length", type=int, default=128, help="tokens in a sample")
 parser.add_argument("--out", default="lora-out")
-parser.add_argument("--save-every", type=int, help="all machines must see the folder --out")
+parser.add_argument("--save-every", type=int, help="steps between two checkpoints")
 parser.add_argument("--resume", action="store_true")
 options = parser.parse_args()
 
@@ -44,6 +44,7 @@ trainer = Trainer(
         per_device_train_batch_size=8,
         save_strategy="steps" if options.save_every else "no",
         save_steps=options.save_every or 1,
+        save_on_each_node=True,  # for machines without a common folder
         report_to="none",
         use_cpu=not has_gpu,
     ),

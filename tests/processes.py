@@ -17,6 +17,7 @@ from multiprocessing.connection import Connection, wait
 from multiprocessing.context import ForkServerContext, SpawnContext
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import psutil
 import torch
@@ -148,6 +149,19 @@ def _answer(rank, n, port, function, arguments):
         return result, None
     except BaseException:
         return None, traceback.format_exc()
+
+
+def with_accelerate(rank: int, function: Callable[..., Any], *arguments: Any) -> Any:
+    """Call a function that uses Accelerate in the group of this process, as under torchrun."""
+    from accelerate.state import AcceleratorState
+
+    n = str(dist.get_world_size())
+    ranks = {"RANK": str(rank), "LOCAL_RANK": str(rank), "WORLD_SIZE": n, "LOCAL_WORLD_SIZE": n}
+    AcceleratorState._reset_state(reset_partial_state=True)  # it remembers the last test's group
+    with mock.patch.dict(os.environ, ranks, MASTER_ADDR=LOCAL, OMP_NUM_THREADS="1"):
+        result = function(*arguments)
+    AcceleratorState._reset_state(reset_partial_state=True)
+    return result
 
 
 @contextmanager

@@ -2,6 +2,7 @@
 
 import re
 import shutil
+import textwrap
 
 import pytest
 import torch
@@ -93,6 +94,32 @@ def test_a_trainer_sends_and_saves_only_adapters_and_resumes_exactly(tmp_path, p
     torch.testing.assert_close(load_file(last / "adapter_model.safetensors"), mean)
 
 
+def fine_tune_with_trl(folder, pretrained, *more):
+    pytest.importorskip("trl")
+    lines = textwrap.fill((folder / "book.txt").read_text()[:20_000], 60)
+    (folder / "lines.txt").write_text(lines)
+    options = "lines.txt", "--model", pretrained, "--steps", 12, "--period", 4, *more
+    printed = run(folder, torchrun(2), "sft_lora.py", *options)
+    return float(re.findall(r"held-out loss (\S+) after 12 steps", printed)[0])
+
+
+def test_trl_fine_tunes_adapters_and_saves_their_mean(tmp_path, pretrained):
+    fine_tune_with_trl(tmp_path, pretrained)
+    middle = tmp_path / "sft-out/checkpoint-6"
+    workers = [load_file(file) for file in middle.glob("decentral/*/worker-*/*.safetensors")]
+    for name, value in load_file(middle / "adapter_model.safetensors").items():
+        first, second = (w[f"model/{name}".replace(".weight", ".default.weight")] for w in workers)
+        assert not torch.equal(first, second)
+        torch.testing.assert_close(value, (first + second) / 2)
+
+
+@pytest.mark.nightly
+def test_trl_resumes_exactly(tmp_path, pretrained):
+    whole = fine_tune_with_trl(tmp_path, pretrained)
+    shutil.rmtree(tmp_path / "sft-out/checkpoint-12")
+    assert fine_tune_with_trl(tmp_path, pretrained, "--resume") == whole
+
+
 def test_the_trainer_of_transformers_averages_and_resumes(tmp_path, text):
     pytest.importorskip("transformers")
     launcher = torchrun(2)
@@ -165,6 +192,7 @@ def test_a_trainer_saves_the_mean_and_ends_with_the_best_model(tmp_path):
     [
         ("accelerate", "accelerated.py", torchrun(2)),
         ("lightning", "fabric.py", []),
+        pytest.param("lightning", "lightning_trainer.py", [], marks=pytest.mark.nightly),
     ],
 )
 def test_loops_of_other_libraries_average_and_resume(tmp_path, package, example, launcher):

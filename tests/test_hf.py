@@ -3,17 +3,19 @@
 import importlib.util
 import os
 import shutil
+from contextlib import nullcontext
 from typing import Any
 from unittest import mock
 
 import pytest
 import torch
 import torch.distributed as dist
-from processes import run_on_ranks
+from pretrained import write_model, write_text
+from processes import run_on_ranks, with_accelerate, working_in
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 
-from decentral import Bucket
+from decentral import Bucket, UserError
 from decentral.sites.overview import Overview
 
 pytestmark = [
@@ -34,15 +36,10 @@ class Regression(nn.Linear):
 
 def trainer(out, average: dict[str, Any] | None, *callbacks, **options) -> Any:
     """A trainer in the group of this process. `average`: the arguments of the callback."""
-    from accelerate.state import AcceleratorState
     from transformers import Trainer, TrainingArguments
 
     from decentral.hf import Average
 
-    AcceleratorState._reset_state(reset_partial_state=True)  # it remembers the last test's group
-    rank, n = str(dist.get_rank()), str(dist.get_world_size())
-    os.environ.update(RANK=rank, LOCAL_RANK=rank, WORLD_SIZE=n, LOCAL_WORLD_SIZE=n)
-    os.environ.update(MASTER_ADDR="127.0.0.1", OMP_NUM_THREADS="1")
     torch.manual_seed(0)
     model = Regression(3, 1)
     # Some samples do not count, so processes have unequal numbers of labels.
@@ -66,17 +63,12 @@ def trained(one, resume=None) -> list[float]:
     return one.model.weight.flatten().tolist()
 
 
-def in_own_environment(rank, function, *arguments):
-    from accelerate.state import AcceleratorState
-
-    with mock.patch.dict(os.environ):  # other tests use these processes too
-        result = function(rank, *arguments)
-    AcceleratorState._reset_state(reset_partial_state=True)
-    return result
+def with_rank(function, *arguments):
+    return function(dist.get_rank(), *arguments)
 
 
 def on_ranks(n, function, *arguments):
-    return run_on_ranks(n, in_own_environment, function, *arguments)
+    return run_on_ranks(n, with_accelerate, with_rank, function, *arguments)
 
 
 def local_sgd(period: int = 4, **options: Any) -> dict[str, Any]:
@@ -155,6 +147,85 @@ def resumed_elsewhere(rank, folder):
 def test_a_trainer_resumes_the_workers_of_the_checkpoint_that_it_is_given(tmp_path):
     for whole, *resumed in on_ranks(2, resumed_elsewhere, tmp_path):
         assert resumed == [whole] * 3
+
+
+def on_own_disks(rank, folder):
+    """The machines come back with each other's ranks. Then one has lost its newest checkpoint."""
+    os.environ.update(LOCAL_RANK="0", LOCAL_WORLD_SIZE="1")
+
+    def diloco():
+        options = {"save_strategy": "steps", "save_steps": 6, "save_on_each_node": True}
+        one = trainer("out", {"algorithm": "diloco", "period": 4}, **options)
+        one.model.register_forward_pre_hook(noisy, with_kwargs=True)
+        return one
+
+    def noisy(_, arguments, named):
+        return arguments, named | {"x": named["x"] + torch.randn(())}
+
+    with working_in(folder / str(rank)):
+        whole = trained(diloco())
+        assert trained(diloco(), "out/checkpoint-6") == whole
+    with working_in(folder / str(1 - rank)):
+        assert trained(diloco(), "out/checkpoint-6") == whole
+        if rank:
+            shutil.rmtree("out/checkpoint-10")
+        with pytest.raises(UserError, match="the step is 10 on rank 0 but 6 on rank 1; name one"):
+            trained(diloco(), True)
+
+
+def test_a_trainer_resumes_on_machines_with_disks_of_their_own(tmp_path):
+    on_ranks(2, on_own_disks, tmp_path)
+
+
+def with_trl(rank, folder, kind, is_local):
+    """The adapters at the end, the last metrics, and the collectives of a local step."""
+    import trl
+    from datasets import Dataset
+    from peft import LoraConfig
+    from transformers import TrainerCallback
+
+    from decentral.hf import Average
+
+    counts = []
+
+    class Counting(TrainerCallback):
+        def on_step_begin(self, *_, optimizer, **others):
+            counts.append(optimizer.optimizer.strategy.optimizers.collectives.between_workers())
+
+    words = (folder / "text").read_text().split()
+    texts = [" ".join(words[start : start + 3 + start % 7]) for start in range(200)]
+    data = {"text": texts}
+    if kind == "DPO":
+        data = {"prompt": texts[:64], "chosen": texts[64:128], "rejected": texts[128:192]}
+    options = {"max_steps": 4, "logging_steps": 4, "per_device_train_batch_size": 2, "bf16": False}
+    options |= {"save_strategy": "no", "use_cpu": True, "disable_tqdm": True, "report_to": "none"}
+    arguments = getattr(trl, f"{kind}Config")(str(folder), learning_rate=0.01, **options)
+    torch.manual_seed(0)
+    one = getattr(trl, f"{kind}Trainer")(
+        str(folder / "base"),
+        args=arguments,
+        train_dataset=Dataset.from_dict(data),
+        peft_config=LoraConfig(r=2),
+        callbacks=[Average(**local_sgd()), Counting()],
+    )
+    with (
+        nullcontext() if is_local else mock.patch("decentral.wrapper.trl_metrics.ONLY_METRICS", ())
+    ):
+        one.train()
+    adapters = [p.tolist() for p in one.model.parameters() if p.requires_grad]
+    return adapters, one.state.log_history[0], counts[3] - counts[2]
+
+
+@pytest.mark.skipif(not importlib.util.find_spec("trl"), reason="needs trl")
+@pytest.mark.parametrize("kind", ["SFT", pytest.param("DPO", marks=pytest.mark.nightly)])
+def test_trl_trains_the_same_without_collectives_in_local_steps(tmp_path, kind):
+    write_model(tmp_path / "base", write_text(tmp_path / "text"))
+    (adapters, logged, count), _ = on_ranks(2, with_trl, tmp_path, kind, True)
+    (expected, gathered, before), _ = on_ranks(2, with_trl, tmp_path, kind, False)
+    assert adapters == expected
+    assert before > count == 0
+    assert logged["num_tokens"] == gathered["num_tokens"]
+    assert logged["entropy"] == pytest.approx(gathered["entropy"], rel=1e-3)  # a mean of means
 
 
 def stopping_early(rank, folder, after, keeps_best):

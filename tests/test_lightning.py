@@ -207,13 +207,20 @@ CASES = {
 }
 
 
+FURTHER = "in the first epoch", "after the last batch", "after a validation"
+
+
 @pytest.mark.parametrize(
-    ("average", "optimizers", "options", "saves", "step"), CASES.values(), ids=CASES
+    ("average", "optimizers", "options", "saves", "step"),
+    [
+        pytest.param(*case, id=name, marks=[pytest.mark.nightly] * (name in FURTHER))
+        for name, case in CASES.items()
+    ],
 )
 def test_lightning_equals_a_plain_loop_also_after_a_stop(
     tmp_path, average, optimizers, options, saves, step
 ):
-    """Shuffled batches, dropout, BatchNorm and a schedule. Validation and the file have the mean."""
+    """Shuffled batches, dropout, BatchNorm and a schedule. Validation and files have the mean."""
     on_ranks(2, stops_and_resumes, tmp_path, average, optimizers, options, saves, step)
 
 

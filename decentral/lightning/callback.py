@@ -1,11 +1,12 @@
 """The callback for Lightning's Trainer. It wraps the optimizer when the training starts."""
 
+import logging
 import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager
-from typing import Any
+from importlib.util import find_spec
+from typing import TYPE_CHECKING, Any
 
-from lightning.pytorch import Callback
 from torch import Tensor
 from torch.utils.data import DataLoader, DistributedSampler, RandomSampler, SequentialSampler
 
@@ -18,6 +19,13 @@ from decentral.wrapper.replaced import Replaced
 from decentral.wrapper.site import SiteStrategy
 from decentral.wrapper.site_trainer import TrainerJob, not_dealt
 from decentral.wrapper.training import Arguments, Training
+
+if TYPE_CHECKING or find_spec("lightning") or not find_spec("pytorch_lightning"):
+    from lightning.pytorch import Callback
+else:
+    from pytorch_lightning import Callback
+
+log = logging.getLogger(__name__)
 
 
 class Average(Callback):
@@ -175,6 +183,11 @@ class _Fit:
     def end(self) -> None:
         for hook in self._hooks:
             hook.remove()
+        if self._job and not (self.training.optimizer.is_finished or self._trainer.should_stop):
+            log.warning(
+                "This trainer has reached its own max_steps or max_epochs, but the run is not over."
+                " To train on, start it again without ckpt_path."
+            )
         self.training.end(copies=self._copies)
         self._checkpoints.follow_first()
 

@@ -28,7 +28,10 @@ KEY = "decentral_workers"  # in the file
 
 def folder_of(path: Any, name: str | None) -> Path | None:
     """Where the workers of the checkpoint at `path` should be. name: what the file has as KEY."""
-    return None if path is None else Path(os.path.realpath(path)).parent / FOLDER / (name or "none")
+    if path is None:
+        return None
+    file = Path(os.path.realpath(path))
+    return file.parent / FOLDER / (name or file.name)
 
 
 class Checkpoints:

@@ -157,17 +157,16 @@ class Training:
 
     # The mean.
 
-    @property
-    def has_mean(self) -> bool:
-        return self._mean is not None
-
-    def take_mean(self, is_over: bool, copies: Sequence[Copy] = ()) -> None:
+    def take_mean(self, is_over: bool) -> None:
         """Replace the model by the mean, unless it is that. is_over: whether no step follows."""
         if self._mean is None:
             self.optimizer.eval()
-            if is_over and self.site is not None:
-                self.optimizer.close()  # so that the model of all sites has the last steps
-            self._mean = Mean(self._strategy, copies)
+            self._replace(is_over, ())
+
+    def _replace(self, is_over: bool, copies: Sequence[Copy]) -> None:
+        if is_over and self.site is not None:
+            self.optimizer.close()  # so that the model of all sites has the last steps
+        self._mean = Mean(self._strategy, copies)
 
     def take_own(self) -> None:
         """Give the worker its own model back, if it has the mean."""
@@ -178,11 +177,11 @@ class Training:
     @contextmanager
     def averaged(self, is_over: bool, copies: Sequence[Copy]) -> Iterator[None]:
         """As `take_mean`, for a block."""
-        if self.has_mean:
+        if self._mean is not None:
             yield
             return
         with self._strategy.optimizers.evaluating():
-            self.take_mean(is_over, copies)
+            self._replace(is_over, copies)
             try:
                 yield
             finally:

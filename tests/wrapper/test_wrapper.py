@@ -608,6 +608,28 @@ def test_an_infinity_on_one_worker_is_no_step_on_all():
     assert run_on_ranks(3, overflowing) == [(2, [[pytest.approx(-4.0)] * 2])] * 3
 
 
+def overflowing_locally(rank):
+    """Worker 1 finds an infinity in a local step. Returns the steps, the end, and what was sent."""
+    model = nn.Linear(1, 1, bias=False, dtype=torch.float64)
+    nn.init.zeros_(model.weight)
+    optimizer = decentral.wrap(model, sgd(model, lr=1.0), "local_sgd", period=4)
+    scaler, counts = torch.amp.GradScaler("cpu", init_scale=4.0), []
+    for step in range(4):
+        optimizer.zero_grad()
+        scaler.scale(model.weight.sum() * (rank + 1)).backward()
+        if rank == 1 and step == 1:
+            gradient(model, "weight").fill_(math.inf)
+        scaler.step(optimizer)
+        scaler.update()
+        counts.append(optimizer.strategy.optimizers.collectives.between_workers())
+    return optimizer.steps, model.weight.item(), counts[2] - counts[0]
+
+
+def test_an_infinity_in_a_local_step_concerns_its_worker_alone():
+    # The mean of four steps of -1, and three of -2.
+    assert run_on_ranks(2, overflowing_locally) == [(4, -5.0, 0)] * 2
+
+
 def normalising(rank):
     """One step of batch normalisation: the averaged model within the context, and after it."""
     model = nn.BatchNorm1d(1, dtype=torch.float64)

@@ -10,6 +10,7 @@ from contextlib import suppress
 from datetime import date
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -245,19 +246,17 @@ def test_a_frozen_layer_is_saved_once(tmp_path):
         assert first > 40_000 > 10_000 > second
 
 
-def save_on_disks_of_their_own(rank: int, folder: str) -> None:
+def save_too_slowly(rank: int, folder: str) -> None:
     """A worker gives up. The next save says why again, and the one after works."""
     model = nn.Linear(2, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    optimizer = decentral.wrap(model, optimizer, "local_sgd", period=2, timeout_s=1)
-    before, own = Path.cwd(), Path(folder, str(rank))
-    own.mkdir()
-    os.chdir(own)
-    try:
-        with pytest.raises(TimeoutError, match=r"after 1 s, .* do not share this folder"):
-            decentral.save("last", model, optimizer).result()
-    finally:
-        os.chdir(before)
+    optimizer = decentral.wrap(model, optimizer, "local_sgd", period=2, timeout_s=3)
+    with (
+        mock.patch("decentral.wrapper.checkpoint_folder.places_in", return_value=set()),
+        pytest.raises(TimeoutError, match=r"after 3 s, .* is still incomplete"),
+    ):
+        decentral.save(Path(folder, "last"), model, optimizer).result()
+    dist.barrier()
     with pytest.raises(TimeoutError):
         decentral.save(Path(folder, "last"), model, optimizer)
     decentral.save(Path(folder, "last"), model, optimizer).result()
@@ -297,4 +296,4 @@ def test_frozen_layers_can_be_left_out(group_of_one, tmp_path):
 
 
 def test_save_waits_for_other_workers_as_long_as_wrap_does(tmp_path):
-    run_on_ranks(2, save_on_disks_of_their_own, str(tmp_path))
+    run_on_ranks(2, save_too_slowly, str(tmp_path))
