@@ -6,14 +6,18 @@ forked from one that has imported it. CUDA does not survive a fork, so with CUDA
 
 import gc
 import multiprocessing
+import os
 import sys
 import time
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from datetime import timedelta
 from multiprocessing.connection import Connection, wait
 from multiprocessing.context import ForkServerContext, SpawnContext
+from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import psutil
 import torch
@@ -145,6 +149,31 @@ def _answer(rank, n, port, function, arguments):
         return result, None
     except BaseException:
         return None, traceback.format_exc()
+
+
+def with_accelerate(rank: int, function: Callable[..., Any], *arguments: Any) -> Any:
+    """Call a function that uses Accelerate in the group of this process, as under torchrun."""
+    from accelerate.state import AcceleratorState
+
+    n = str(dist.get_world_size())
+    ranks = {"RANK": str(rank), "LOCAL_RANK": str(rank), "WORLD_SIZE": n, "LOCAL_WORLD_SIZE": n}
+    AcceleratorState._reset_state(reset_partial_state=True)  # it remembers the last test's group
+    with mock.patch.dict(os.environ, ranks, MASTER_ADDR=LOCAL, OMP_NUM_THREADS="1"):
+        result = function(*arguments)
+    AcceleratorState._reset_state(reset_partial_state=True)
+    return result
+
+
+@contextmanager
+def working_in(folder: Path) -> Iterator[None]:
+    """A relative path inside is as on a machine whose own disk is `folder`."""
+    before = Path.cwd()
+    folder.mkdir(exist_ok=True)
+    os.chdir(folder)
+    try:
+        yield
+    finally:
+        os.chdir(before)
 
 
 def wait_for_all(store, rank, n):

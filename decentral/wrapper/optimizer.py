@@ -2,7 +2,7 @@
 
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 import torch
@@ -17,6 +17,7 @@ from decentral.wrapper.checks import (
 )
 from decentral.wrapper.ddp import DataParallel
 from decentral.wrapper.loaders import Source
+from decentral.wrapper.mean import Copy, Mean
 from decentral.wrapper.peers import Peers
 from decentral.wrapper.site import SiteStrategy
 from decentral.wrapper.site_job import Scheduler
@@ -29,14 +30,16 @@ class AveragingOptimizer(torch.optim.Optimizer):
 
     It shares its `param_groups` with these, so learning rate schedulers work as before.
 
-    If a GradScaler finds an infinity on one worker, all workers skip the step. To agree on that,
-    they all-reduce one number at each step.
+    If a GradScaler finds an infinity in a step without an exchange, this worker leaves its model as
+    it is, and the step counts. In the first step and in those with an exchange, all workers skip
+    the step; to agree on that, they all-reduce one number.
     """
 
     def __init__(self, strategy: Strategy, ddp: DataParallel):
         self.strategy, self._ddp = strategy, ddp
         self._model, self._optimizers = strategy.model, strategy.optimizers
         self._has_stepped = self._is_complete = False  # in this process
+        self._mean: Mean | None = None  # of the outermost `averaged`
         super().__init__(self._optimizers.param_groups, {})
         self._is_complete, self.defaults = True, self._optimizers.defaults
         if strategy.has_loaded_state():
@@ -50,7 +53,7 @@ class AveragingOptimizer(torch.optim.Optimizer):
 
     @property
     def steps(self) -> int:
-        """Finished steps. Steps that a GradScaler skips do not count."""
+        """Finished steps. Those that a GradScaler lets all workers skip do not count."""
         return self.strategy.steps
 
     @property
@@ -77,6 +80,13 @@ class AveragingOptimizer(torch.optim.Optimizer):
         """Keep a DDP that has come after `wrap` inside this worker. All must call this."""
         self._ddp = DataParallel(self._model.module, self.strategy.replica_groups)
         self._ddp.confine()
+
+    def follow_loop(self) -> None:
+        """From now on the loop itself steps the user's optimizers, and `step` only exchanges."""
+        self._optimizers.are_stepped_by_loop = True
+        if self.strategy.is_new:  # the first `step` comes too late to see the model's start
+            self.strategy.restart()
+            self.strategy.is_new, self.strategy.has_state = False, True
 
     @torch.no_grad()
     def step(  # type: ignore[override]
@@ -111,6 +121,8 @@ class AveragingOptimizer(torch.optim.Optimizer):
             strategy.has_state = True
             self._optimizers.run()
             return loss
+        if strategy.told is not None:
+            (loss, tokens), strategy.told = strategy.told, None
         self._ddp.check()
         strategy.begin_step(loss)
         if self._overflows():
@@ -141,7 +153,7 @@ class AveragingOptimizer(torch.optim.Optimizer):
         self._has_stepped = True
 
     def _overflows(self) -> bool:
-        """Whether a GradScaler found an infinity on any worker; unscales the gradient if not."""
+        """Whether a GradScaler lets this worker skip the step; unscales the gradient if not."""
         found = getattr(self, "found_inf", None)  # set by GradScaler while it calls `step`
         self.strategy.has_scaler = found is not None
         if found is None:
@@ -251,28 +263,38 @@ class AveragingOptimizer(torch.optim.Optimizer):
         self.strategy.require("close")
         self.strategy.close()
 
-    def average(self) -> None:
-        """Replace the model by the mean of the workers' models, float buffers too.
+    def average(self, *copies: Copy) -> None:
+        """Replace the model by the mean of the workers' models, as `averaged` does, and keep it.
 
         Do this at the end of the training. All workers must call it. To train on with a
         schedule-free optimizer, call `train` first. With `over`, it calls `close` first.
         """
         self.strategy.close()
         self.eval()
-        self.strategy.replace_by_mean()
+        Mean(self.strategy, copies)
 
     @contextmanager
-    def averaged(self) -> Iterator[None]:
-        """Inside, the model is the mean of the workers' models, float buffers too.
+    def averaged(self, *copies: Copy) -> Iterator[None]:
+        """Inside, the model is the mean of the workers' models, with float buffers and with frozen
+        parameters that the loop has changed.
 
         Evaluate or save it there. All workers must enter; each gets its own model back at the end.
+
+        copies: modules or lists of tensors outside the model that get their mean too, such as a
+            moving average of the weights.
         """
         with self._optimizers.evaluating():
-            own = self.strategy.replace_by_mean()
+            outer, mean = self._mean, Mean(self.strategy, copies)
+            self._mean = outer or mean
             try:
                 yield
             finally:
-                self.strategy.set_model(own)
+                self._mean = outer
+                mean.undo()
+
+    def unaveraged(self) -> AbstractContextManager[None]:
+        """Inside, the worker has its own model, also within `averaged`."""
+        return nullcontext() if self._mean is None else self._mean.undone()
 
     def consensus_distance(self) -> float:
         """sqrt((1/n) sum_i ||x_i - xbar||^2) of the present models. All workers must call this.

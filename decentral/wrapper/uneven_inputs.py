@@ -43,10 +43,15 @@ def gather_join_status(
     return JoinStatus(anyone < 0, everyone > 0, int(-most), -highest)
 
 
+def only_averages_models(algorithm: Algorithm) -> bool:
+    """Whether the method needs no gradient of a worker, so that this one can skip a local step."""
+    rule = algorithm.rule
+    return not algorithm.schedule.needs_plain_average and (rule.plain_average or rule.has_schedule)
+
+
 def check_join(algorithm: Algorithm) -> None:
     """Raise UserError if the method needs a gradient of each worker in each step."""
-    rule = algorithm.rule
-    if algorithm.schedule.needs_plain_average or not (rule.plain_average or rule.has_schedule):
+    if not only_averages_models(algorithm):
         raise UserError(
             f"{algorithm.name} needs a gradient of each worker in each step; give all workers the"
             " same number of batches, for example with a DistributedSampler, or use gossip_pga,"
@@ -75,17 +80,16 @@ def take_part(peers: "Peers") -> None:
         if not status.anyone:
             return
         peers.replica.lr_of_all = status.lr
-        if not (peers.has_scaler and peers.any_overflows(False)):
-            peers.run_step(peers.next_segment(), skips=True)
+        peers.idle()
 
 
 def _gathers_status_at(peers: "Peers", step: int) -> bool:
     """Whether workers in `join` tell each other before `step` whether they have a batch.
 
     They do so before an exchange. After a global average they do so because the schedule may
-    need the learning rate of all; with a GradScaler, because they agree on each step.
+    need the learning rate of all.
     """
-    if peers.has_scaler or peers.position.has_news:
+    if peers.position.has_news:
         return True
     return peers.exchanges(next_segment(peers.algorithm, step, stops=[step + 1]))
 

@@ -20,7 +20,6 @@ from decentral.tools.profile.link import measure_link, now
 from decentral.tools.profile.loops import find_trainer, loop_of, stop_counting_tokens
 from decentral.tools.profile.measurements import Measurements
 from decentral.wrapper.arguments import Checked, check
-from decentral.wrapper.collectives import collectives_begun
 from decentral.wrapper.model import averaged_buffers
 
 WARM_UP = 4  # steps; DDP sorts its buckets in the second
@@ -76,9 +75,9 @@ class Timing:
         checked.ddp.confine()
         stop_counting_tokens(trainer)
         yield from _time(2, device)
-        before = _collectives(device, checked)
+        before = checked.collectives.between_workers()
         own_s = typical((yield from _time(count, device)))
-        collectives = (_collectives(device, checked) - before) / count
+        collectives = (checked.collectives.between_workers() - before) / count
         of_ranks = _of_all((checked.replica_groups.number, own_s, collectives))
         workers = range(len(checked.replica_groups.workers))
 
@@ -182,12 +181,6 @@ def _of_all(own: Any) -> list[Any]:
     values = [None] * dist.get_world_size()
     dist.all_gather_object(values, own)
     return values
-
-
-def _collectives(device: torch.device, checked: Checked) -> int:
-    """How many this process has begun with processes of other workers."""
-    own, counts = {*checked.replica_groups.own}, collectives_begun(device)
-    return sum(n for group, n in counts.items() if {*dist.get_process_group_ranks(group)} - own)
 
 
 def _size(model: nn.Module, checked: Checked) -> int:
