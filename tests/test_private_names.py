@@ -29,6 +29,7 @@ ALLOWED = {
     "records/loggers/tensorboard.py": "hyperparameters in the run's own file",
     "states.py": "pytree",
     "tools/profile/hooks.py": "the parameters of the older FSDP",
+    "tools/profile/loops.py": "stops Lightning's broadcast before each batch",
     "training/flat_model.py": "copies many tensors at once, also shards",
     "training/recovery.py": "pytree",
     "training/module_copies.py": "the hooks of parameters",

@@ -276,7 +276,7 @@ def test_a_trainer_is_recognised_and_trains_with_the_printed_lines(kind, process
     measured, said = profiled(tmp_path, TRAINERS[kind], processes, None if knows_steps else STEPS)
     assert isinstance(measured, Measurements), measured
     assert (measured.loop, measured.size) == (Loop(kind, STEPS), SIZE)
-    assert (measured.collectives >= 1) == (kind == "lightning")  # which asks for a SIGTERM
+    assert measured.collectives < 1  # some for a checkpoint
     assert measured.averages == 1
     assert ("checkpoint" in said) == knows_steps
     train_as_advised(tmp_path, TRAINERS[kind], measured)

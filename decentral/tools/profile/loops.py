@@ -7,6 +7,8 @@ from typing import Any, NamedTuple
 
 from decentral.tools.plan.candidates import Candidate
 from decentral.tools.profile.measurements import Kind, Loop, Measurements
+from decentral.wrapper.replaced import Replaced
+from decentral.wrapper.trl_metrics import LocalMetrics
 
 # The package and the name of a class, one of whose methods is running during a forward pass.
 CALLERS: dict[tuple[str, str], Kind] = {
@@ -55,10 +57,21 @@ def loop_of(trainer: Trainer, steps: int | None, optimizers: int, has_scaler: bo
     return Loop(trainer.kind, steps or known, optimizers, has_scaler)
 
 
-def stop_counting_tokens(trainer: Trainer) -> None:
-    """Stop the Trainer's message in every step, as the callback `decentral.hf.Average` does."""
+def check_trainer(trainer: Trainer) -> None:
+    """Raise UserError if decentral's callback would refuse the trainer's settings."""
+    if trainer.kind == "lightning":
+        from decentral.lightning import checks  # which imports Lightning
+
+        checks.check_trainer(trainer.itself, is_site=False)
+
+
+def stop_messages(trainer: Trainer) -> None:
+    """Stop those messages in every step of a trainer that decentral's callback stops too."""
     if trainer.kind == "transformers":
         trainer.itself.args.average_tokens_across_devices = False
+        LocalMetrics.of(trainer.itself, Replaced())
+    elif trainer.kind == "lightning":
+        trainer.itself.fit_loop.epoch_loop._broadcast_sigterm_tensor = lambda: None
 
 
 def name_of_wrapped(loop: Loop) -> str:
@@ -72,12 +85,14 @@ def changes(measured: Measurements, candidate: Candidate) -> list[Change]:
     loop, options, before = measured.loop, candidate.options, []
     arguments = ", ".join([f'"{candidate.method}"', *(f"{k}={v!r}" for k, v in options.items())])
     if measured.processes > 1:  # DDP stays inside each machine
-        arguments += ', mesh=mesh["worker"]'
-        before = [
-            "from torch.distributed.device_mesh import init_device_mesh",
-            f'mesh = init_device_mesh("{measured.device}", ({measured.machines},'
-            f' {measured.processes}), mesh_dim_names=("worker", "shard"))',
-        ]
+        shape = measured.machines, measured.processes
+        mesh = f'init_device_mesh("{measured.device}", {shape}, mesh_dim_names=("worker", "shard"))'
+        before = ["from torch.distributed.device_mesh import init_device_mesh"]
+        if loop.kind == "lightning":  # its process group is not open yet
+            before += ["def mesh():", f'    return {mesh}["worker"]']
+        else:
+            before += [f'mesh = {mesh}["worker"]']
+        arguments += ", mesh=mesh"
     if loop.kind == "transformers":
         add = f"trainer.add_callback(decentral.hf.Average({arguments}))"
         return [Change("before trainer.train()", ["import decentral.hf", *before, add])]

@@ -17,7 +17,13 @@ from decentral.network.agreement import gather
 from decentral.network.comm import accumulation_dtype
 from decentral.tools.profile.hooks import Hooks
 from decentral.tools.profile.link import measure_link, now
-from decentral.tools.profile.loops import find_trainer, loop_of, stop_counting_tokens
+from decentral.tools.profile.loops import (
+    Trainer,
+    check_trainer,
+    find_trainer,
+    loop_of,
+    stop_messages,
+)
 from decentral.tools.profile.measurements import Measurements
 from decentral.wrapper.arguments import Checked, check
 from decentral.wrapper.model import averaged_buffers
@@ -61,7 +67,7 @@ class Timing:
         machines, processes = machines_of(gather([_machine()], TIMEOUT_S))
         _check_group(hooks.ddp.process_group)
         warm_up = yield from _time(WARM_UP - 1, device)
-        checked = _check(model, hooks, device, machines, processes)
+        checked = _check(model, hooks, trainer, device, machines, processes)
         loop = loop_of(trainer, self._steps, len(hooks.optimizers), hooks.has_scaler)
 
         count = min(_of_all(steps_to_time(min(warm_up), loop.steps)))
@@ -73,7 +79,7 @@ class Timing:
         self._say(f"timing {count} steps without averages")
         self.apart_from = hooks.steps
         checked.ddp.confine()
-        stop_counting_tokens(trainer)
+        stop_messages(trainer)
         yield from _time(2, device)
         before = checked.collectives.between_workers()
         own_s = typical((yield from _time(count, device)))
@@ -142,7 +148,12 @@ def _check_group(group: Any) -> None:
 
 
 def _check(
-    model: nn.Module, hooks: Hooks, device: torch.device, machines: int, processes: int
+    model: nn.Module,
+    hooks: Hooks,
+    trainer: Trainer,
+    device: torch.device,
+    machines: int,
+    processes: int,
 ) -> Checked:
     """Check model and optimizers as `wrap` does, so that no advice is given that it refuses."""
     mesh = None
@@ -150,6 +161,7 @@ def _check(
         names = "worker", "shard"
         mesh = init_device_mesh(device.type, (machines, processes), mesh_dim_names=names)["worker"]
     try:
+        check_trainer(trainer)
         return check(
             model,
             hooks.optimizers,
