@@ -91,13 +91,16 @@ def measure(made: hosts.Hosts, script: Path, text: Path, steps: int, width: int)
 
 
 def pasted(source: str, places: list[str], printed: str) -> str:
-    """The program with each block of code that `profile` has printed in its place."""
+    """The program with each block of code that `profile` has printed in its place, and the
+    imports at the top."""
     paragraphs = printed.strip().split("\n\n")
     blocks = [paragraphs[n + 1] for n, text in enumerate(paragraphs) if text.startswith("Add ")]
     for place, block in zip(places, blocks, strict=True):
-        lines = "\n".join(line.removeprefix("    ") for line in block.splitlines())
+        lines = [line.removeprefix("    ") for line in block.splitlines()]
+        imports = "".join(f"{line}\n" for line in lines if line.startswith("import "))
+        rest = "".join(f"{line}\n" for line in lines if not line.startswith("import "))
         assert source.count(f"\n{place}") == 1, place
-        source = source.replace(f"\n{place}", f"\n{lines}\n{place}")
+        source = imports + source.replace(f"\n{place}", f"\n{rest}{place}")
     return source
 
 

@@ -73,6 +73,7 @@ def test_ddp_stays_if_little_is_to_gain(changes, why):
 @pytest.mark.parametrize(
     ("changes", "note"),
     [
+        ({"loop": Loop("plain", 100), "ddp_s": 2, "link": Link(0.0, 0.02)}, "still no faster"),
         ({"averages": 4}, "no_sync"),
         ({"collectives": 3, "link": Link(2.0, 0.2)}, "communicates 3 times in each step"),
         ({"collectives": 1, "ddp_s": 0.13}, "communicates once in each step"),

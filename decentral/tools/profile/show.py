@@ -118,10 +118,13 @@ def _why_ddp_stays(measured: Measurements, verdict: Verdict) -> str:
 def _advice(measured: Measurements, advice: Advice, speed_up: float) -> Iterator[str]:
     candidate, steps = advice.candidate, measured.loop.steps
     over_one = speed_up * measured.speed_up_over_one
+    beside_one = f"and {over_one:.1f} times as fast as one machine"
+    if over_one <= 1:
+        beside_one = "but still no faster than one machine alone, which costs no loss"
     text = (
         f"Use {candidate.method}: each machine trains by itself, and they average their models"
         f" every {candidate.period} steps. Expect {_time(advice.step_s)} a step: {speed_up:.1f}"
-        f" times as fast as now, and {over_one:.1f} times as fast as one machine."
+        f" times as fast as now, {beside_one}."
     )
     if steps is not None:
         text += (
