@@ -144,6 +144,8 @@ def test_the_files_that_a_script_touches_are_named(tmp_path, monkeypatch):
         os.remove("lock")
         os.remove("gone.txt")
         shutil.rmtree("old")
+        os.mkdir("scratch")
+        shutil.rmtree("scratch")
     Path("later.txt").write_text("")
     assert left_behind(files.created, files.changed, files.removed, 7).splitlines()[-3:] == [
         "  created: model.safetensors",

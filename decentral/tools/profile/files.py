@@ -26,6 +26,7 @@ class Files:
     def __init__(self) -> None:
         self._written: dict[Path, bool] = {}  # whether each was there before
         self._removed: set[Path] = set()
+        self._new_folders: set[Path] = set()
         self._is_watching = False
         self._folder = Path.cwd()
 
@@ -70,6 +71,10 @@ class Files:
             return
         if event == "open" and arguments[2] & (os.O_WRONLY | os.O_RDWR):
             self._write(arguments[0])
+        elif event == "os.mkdir":
+            path = _absolute(arguments[0])
+            if path is not None and not path.exists():
+                self._new_folders.add(path)
         elif event == "os.rename":
             self._write(arguments[1])
         elif event == "shutil.rmtree" or (event == "os.remove" and arguments[1] == -1):
@@ -83,9 +88,9 @@ class Files:
             self._written[path] = path.exists() or path in self._removed
 
     def _is_new(self, path: Path) -> bool:
-        """Whether the script itself has made this file, or all files of this folder."""
-        files = [each for each in path.rglob("*") if each.is_file()] if path.is_dir() else [path]
-        return all(self._written.get(file) is False for file in files)
+        """Whether the script itself has made it, or a folder that it is in."""
+        in_new_folder = not self._new_folders.isdisjoint([path, *path.parents])
+        return in_new_folder or self._written.get(path) is False
 
     def _outputs(self, paths: list[Path]) -> list[Path]:
         return sorted(p for p in paths if self._is_output(p) and (p.is_file() or p.is_dir()))

@@ -97,7 +97,8 @@ def changes(measured: Measurements, candidate: Candidate) -> list[Change]:
         add = f"trainer.add_callback(decentral.hf.Average({arguments}))"
         return [Change("before trainer.train()", ["import decentral.hf", *before, add])]
     if loop.kind == "lightning":
-        add = f"trainer.callbacks.append(decentral.lightning.Average({arguments}))"
+        # Not at the end: the callbacks that save checkpoints must stay the last.
+        add = f"trainer.callbacks.insert(0, decentral.lightning.Average({arguments}))"
         return [Change("before trainer.fit()", ["import decentral.lightning", *before, add])]
     own = "optimizer"
     if loop.optimizers > 1:
