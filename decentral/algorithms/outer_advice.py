@@ -1,9 +1,9 @@
 """Which outer learning rate and momentum suit a run of DiLoCo, by its rounds and workers.
 
-The defaults of `diloco` are those of its paper, whose runs have many rounds. A momentum of 0.9
-remembers about ten of them, and overshoots in a short run. `decentral plan`, `decentral profile`
-and the warning about the defaults take better values from here. benchmarks/outer_settings.py has
-the measurements.
+The defaults of `diloco` are those of its paper. They move the model up to lr / (1 - momentum) = 7
+times as far as the workers did. That overshoots in a short run with the inner learning rate of
+DDP. `decentral plan`, `decentral profile` and the warning about the defaults take better values
+from here. benchmarks/outer_settings.py has the measurements.
 """
 
 import inspect
@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 from decentral.algorithms import PRESETS
 
 METHODS = ("diloco", "streaming_diloco")
+MOST_ROUNDS = 300  # that were measured
 OWN_CHOICES = ("lr", "momentum", "outer", "schedule")  # with one of these, a user gets no warning
 
 
@@ -31,10 +32,15 @@ class OuterSettings(NamedTuple):
 
 
 def outer_settings(rounds: float | None, workers: int) -> OuterSettings:
-    """The settings for a run with so many global averages. None: their number is not known."""
-    if rounds is None or rounds < 50:
-        return OuterSettings(1.0, 0.5)
-    return OuterSettings(1.0, 0.8) if rounds < 200 else OuterSettings(0.7, 0.9)
+    """The settings for a run with so many global averages. None: their number is not known.
+
+    The mean of many workers' changes is shorter than each of them, and momentum makes up for that
+    if it has the rounds. The limits lie between what was measured: 2 and 8 workers, and 10, 30, 100
+    and 300 rounds.
+    """
+    if workers <= 4 or (rounds is not None and rounds < 20):
+        return OuterSettings(0.7, 0.5)
+    return OuterSettings(0.7, 0.7 if rounds is None or rounds < 60 else 0.8)
 
 
 class Objection(NamedTuple):
@@ -71,9 +77,8 @@ def against_defaults(method: Mapping[str, Any], steps: float, workers: int) -> O
         return None
     period = method.get("period") or inspect.signature(PRESETS[name]).parameters["period"].default
     rounds = int(steps // period)
-    if not 0 < rounds < 200:
+    if not 0 < rounds <= MOST_ROUNDS:
         return None
-    reason = (
-        f"the default outer momentum of {name} suits hundreds of rounds, but this run has {rounds}"
-    )
+    averages = "1 round" if rounds == 1 else f"{rounds} rounds"
+    reason = f"{name} has {averages}, for which its default outer momentum is too high"
     return Objection(reason, outer_settings(rounds, workers).options(name))

@@ -52,7 +52,7 @@ def warn_of_short_training(
 ) -> None:
     """The same for a method's name and options, as a config has them."""
     if found := against_defaults(method, steps, len(replica_groups.workers)):
-        _warn(replica_groups, f"{found.reason}. Add the arguments {found.arguments}")
+        _warn(replica_groups, f"In this run, {found.reason}. Add {found.arguments}")
 
 
 def warn_of_short_job(site: SiteStrategy, choices: Choices, over: Bucket) -> None:
@@ -66,8 +66,8 @@ def warn_of_short_job(site: SiteStrategy, choices: Choices, over: Bucket) -> Non
     if found := against_defaults(choices.algorithm.model_dump(), site.total_steps / sites, sites):
         _warn(
             site.replica_groups,
-            f"With {sites} sites, {found.reason}. Add the arguments {found.arguments} at all sites,"
-            " and begin in an empty folder: a run keeps its settings",
+            f"With {sites} sites, {found.reason}. Add {found.arguments} at all sites, and begin in"
+            " an empty folder: a run keeps its settings",
         )
 
 
@@ -84,10 +84,10 @@ def warn_of_traffic(
     if sent >= by_ddp > 0:
         _warn(
             replica_groups,
-            f"{algorithm.name} on {topology.name} sends no less than DDP: with {topology.n} workers,"
-            f" a worker sends {sent:.3g} times the size of its model in a step, and {by_ddp:.3g}"
-            ' times with DDP. If bandwidth limits your training, use "diloco" or "local_sgd" with a'
-            " period; decentral plan compares their times",
+            f"{algorithm.name} on {topology.name} sends no less than DDP: with {topology.n}"
+            f" workers, one sends {sent:.0%} of its model's size in a step, and {by_ddp:.0%} with"
+            ' DDP. If bandwidth limits your training, use "diloco" or "local_sgd" with a period;'
+            " decentral plan compares their times",
         )
 
 

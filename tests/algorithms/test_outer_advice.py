@@ -32,7 +32,7 @@ def test_nothing_speaks_against_long_runs_and_settings_that_the_user_has_chosen(
 @pytest.mark.parametrize(("name", "steps"), [("diloco", 10_499), ("streaming_diloco", 2000)])
 def test_the_arguments_in_a_warning_give_the_method_the_settings_of_the_rule(name, steps):
     found = against_defaults({"name": name, "period": None, "momentum": None}, steps, 2)
-    assert found.reason.endswith("this run has 20")
+    assert f"{name} has 20 rounds" in found.reason
     options = eval(f"dict({found.arguments})")
     assert tuple(options.get("outer", options).values())[-2:] == outer_settings(20, 2)
     PRESETS[name](**options)
@@ -50,7 +50,8 @@ def test_a_short_run_warns_once_with_keys_that_end_the_warning(name, small, tmp_
     first = said(str(tmp_path / "short.yaml"), "--out", str(tmp_path / "a"), "checkpoint.every=40")
     keys = against_defaults(config["algorithm"], 80, config["workers"]).keys
     assert first.count("warning:") == 1
-    assert f"this run has 10; set {keys}" in first
+    assert f"warning: {name} has 10 rounds" in first
+    assert f"; set {keys}" in first
     assert "warning" not in said("--resume", str(tmp_path / "a"), "steps=88")
     better = said(str(tmp_path / "short.yaml"), "--out", str(tmp_path / "b"), *shlex.split(keys))
     assert "warning" not in better

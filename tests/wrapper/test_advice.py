@@ -56,14 +56,14 @@ def test_the_first_rank_warns_once_of_gossip_that_sends_no_less_than_ddp():
     (ring, *silent), *others = run_on_ranks(3, warnings_of_gossip, [("ring", {}), *less])
     (text,) = ring
     assert "gossip_pga on ring sends no less than DDP" in text
-    assert "sends 2 times the size of its model in a step, and 1.33 times with DDP" in text
+    assert "sends 200% of its model's size in a step, and 133% with DDP" in text
     assert silent == [[]] * 3
     assert others == [[[]] * 4] * 2
 
 
 def test_two_workers_that_gossip_send_as_much_as_ddp_and_one_sends_nothing():
     ((text,),), _ = run_on_ranks(2, warnings_of_gossip, [("ring", {})])
-    assert "sends 1 times the size of its model in a step, and 1 times with DDP" in text
+    assert "sends 100% of its model's size in a step, and 100% with DDP" in text
     assert run_on_ranks(1, warnings_of_gossip, [("ring", {})]) == [[[]]]
 
 
@@ -105,8 +105,8 @@ def test_a_trainer_warns_once_if_it_knows_that_its_run_is_short():
     others = [("diloco", {"period": 10}, steps) for steps in (-1, math.inf, 1e6)]
     first, second = run_on_ranks(2, warnings_of_a_trainer, short + others)
     (text,), (same,), *silent = first
-    assert "but this run has 20" in text
-    assert text.endswith("Add the arguments lr={}, momentum={}.".format(*outer_settings(20, 2)))
+    assert "diloco has 20 rounds" in text
+    assert text.endswith("Add lr={}, momentum={}.".format(*outer_settings(20, 2)))
     assert (same, silent, second) == (text, [[]] * 3, [[]] * 5)
 
 
@@ -123,8 +123,7 @@ def test_a_site_warns_of_a_short_job_only_before_its_first_round(folder):
         optimizer = wrapped("diloco", period=5, over=over)
         advice.warn_of_outer_defaults(optimizer, "diloco", {"period": 5}, 200)  # as a trainer does
     (text,) = said
-    assert "With 2 sites" in text
-    assert "but this run has 20" in text
+    assert "With 2 sites, diloco has 20 rounds" in text
     for _ in range(5):
         for parameter in optimizer.param_groups[0]["params"]:
             parameter.grad = torch.ones_like(parameter)

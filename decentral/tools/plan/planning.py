@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from decentral.algorithms.outer_advice import MOST_ROUNDS
 from decentral.config.reading import dump, override
 from decentral.config.schema import Config
 from decentral.errors import UserError
@@ -115,7 +116,7 @@ class HostPlan:
 
     def json(self) -> dict[str, Any]:
         """Everything in plain types."""
-        candidate = "method", "period", "fragments", "delay", "code"
+        candidate = "method", "period", "fragments", "delay", "code", "outer"
         names = "step_s", "seconds", "computing", "bytes_per_gpu", "reported"
         return {
             **_pick(self.options, "hosts", "gpus_per_host", "wan_gbps", "dtype"),
@@ -192,7 +193,10 @@ def _plan_for_hosts(options: PlanOptions) -> HostPlan:
     latency_ms = LATENCY_MS if options.latency_ms is None else options.latency_ms
     network = {"latency_ms": latency_ms, "bandwidth_gbps": options.wan_gbps}
     cluster = Cluster(hosts, compute_s, network)
-    these = candidates_for_hosts(options.method, options.period)
+    these = [  # longer runs keep the momentum with which the reported losses were reached
+        each.tuned(steps, hosts) if steps <= MOST_ROUNDS * (each.period or 1) else each
+        for each in candidates_for_hosts(options.method, options.period)
+    ]
     ranked = rank_for_hosts([estimate_for_hosts(c, cluster, options, steps) for c in these])
     buckets = [
         estimate_for_bucket(

@@ -170,7 +170,9 @@ def _how_to_start(plan: HostPlan) -> Iterator[str]:
         yield "    optimizer = torch.optim.AdamW(model.parameters())"
         yield "    optimizer = decentral.wrap("
         yield f'        model, optimizer, "{candidate.method}", mesh=mesh["worker"],'
-        yield f"        {', '.join(f'{key}={_code(v)}' for key, v in candidate.options.items())},"
+        arguments = [f"{key}={_code(value)}," for key, value in candidate.options.items()]
+        unbroken = " ".join(argument.replace(" ", "\xa0") for argument in arguments)
+        yield from _wrapped(unbroken, indent=" " * 8, hanging="")
         yield "    )"
     yield ""
     yield "examples/pretrain.py is a complete script. Start yours on every host:"
@@ -183,10 +185,14 @@ def _code(value: object) -> str:
     return repr(value).replace("'", '"')
 
 
-def _wrapped(text: str, indent: str = "") -> list[str]:
+def _wrapped(text: str, indent: str = "", hanging: str = "  ") -> list[str]:
     text = text.replace("arXiv ", "arXiv\xa0")  # keep the number on the same line
     lines = textwrap.wrap(
-        text, WIDTH, initial_indent=indent, subsequent_indent=f"{indent}  ", break_on_hyphens=False
+        text,
+        WIDTH,
+        initial_indent=indent,
+        subsequent_indent=indent + hanging,
+        break_on_hyphens=False,
     )
     return [line.replace("\xa0", " ") for line in lines]
 
