@@ -91,6 +91,7 @@ nav:  # a page's own title is its name here
   - How to:
       - plan.md
       - wrapper.md
+      - trainers.md
       - launch.md
       - launch/README.md
       - sites.md

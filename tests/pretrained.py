@@ -18,7 +18,7 @@ def write_model(folder: Path, text: Path) -> Path:
     tokenizers, transformers = map(pytest.importorskip, ("tokenizers", "transformers"))
     tokenizer = tokenizers.ByteLevelBPETokenizer()
     tokenizer.train([str(text)], vocab_size=300, show_progress=False)
-    own = transformers.PreTrainedTokenizerFast(tokenizer_object=tokenizer._tokenizer)
+    own = transformers.PreTrainedTokenizerFast(tokenizer_object=tokenizer._tokenizer, eos_token="!")
     own.save_pretrained(folder)
     sizes = {"hidden_size": 128, "intermediate_size": 512, "num_attention_heads": 2}
     config = transformers.LlamaConfig(vocab_size=300, num_hidden_layers=2, **sizes)

@@ -82,6 +82,7 @@ NEEDS_HOSTS = {
         *("--seconds", "20", "--step-ms", "10", "--period", "20"),
         *("--grace", "0.2", "--width", "8"),
     ],
+    "local_steps": ["--round-trip", "10", "--steps", "1"],
     "slow_links": ["--rate", "1000", "--width", "8", "--periods", "1"],
     "overlap": ["--rate", "1000", "--workers", "2", "--hidden", "8", "--rounds", "1"],
 }
@@ -92,7 +93,7 @@ if hosts.why_not() is None:
     SMALL |= {n: o for n, o in NEEDS_HOSTS.items() if n != "sites" or s3.why_not() is None}
 
 
-AS_A_USER = ("driver_kills", "sites", "sites_lora", "soak")  # with child processes of their own
+AS_A_USER = ("driver_kills", "local_steps", "sites", "sites_lora", "soak")  # with child processes
 # Of the same scripts.
 MORE_RESULTS = {
     "exchange_100ms",
