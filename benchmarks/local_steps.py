@@ -95,9 +95,10 @@ def work(rank: int, hosts: distance.FarHosts, folder: Path, steps: int, results:
     if rank == 0:
         write_model(folder / "base", write_text(folder / "text"))
     dist.init_process_group("gloo", init_method=f"file://{folder}/store", rank=rank, world_size=2)
+    agrees = mock.patch.object(Peers, "_is_alone_in_step", return_value=False)
     gathers = mock.patch("decentral.wrapper.trl_metrics.ONLY_METRICS", ())
     trainers = {
-        "GradScaler": (with_scaler, mock.patch.object(Peers, "_is_alone_in_step", lambda _: False)),
+        "GradScaler": (with_scaler, agrees),
         "Lightning": (in_lightning, mock.patch.object(decentral.lightning.Average, "setup")),
         "SFTTrainer": (lambda *more: in_trl("SFT", folder, *more), gathers),
         "DPOTrainer": (lambda *more: in_trl("DPO", folder, *more), gathers),

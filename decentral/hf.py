@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 from decentral.errors import UserError
+from decentral.wrapper.accelerated import leave_alone
 from decentral.wrapper.checkpoint_folder import FOLDER
 from decentral.wrapper.replaced import Replaced
 from decentral.wrapper.site_trainer import TrainerJob, not_dealt
@@ -74,6 +75,7 @@ class Average(TrainerCallback):
                 f" step {state.global_step} without one; use train(resume_from_checkpoint=PATH)"
             )
         folder = None if checkpoint is None else checkpoint / FOLDER
+        leave_alone(trainer.accelerator)
         inner = optimizer.optimizer  # `optimizer` is that of Accelerate, around torch's
         steps = state.global_step, state.max_steps
         self._training = training = Training(self._arguments, model, [inner], *steps, folder)

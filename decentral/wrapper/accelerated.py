@@ -46,7 +46,13 @@ def follow_accelerators(optimizer: AveragingOptimizer, given: list[Any]) -> None
         if "_load_model_state_pre_hook" in vars(accelerator):  # its constructor has not failed
             if "decentral_workers" not in vars(accelerator):
                 accelerator.decentral_workers = Workers(accelerator)
-            accelerator.decentral_workers.follow(optimizer)
+            if accelerator.decentral_workers is not None:
+                accelerator.decentral_workers.follow(optimizer)
+
+
+def leave_alone(accelerator: Any) -> None:
+    """Keep `wrap` from hooking into the Accelerator of a trainer, which saves in its own way."""
+    accelerator.decentral_workers = None
 
 
 class Workers:
@@ -60,9 +66,6 @@ class Workers:
         accelerator.register_save_state_pre_hook(self._save)
         accelerator.register_load_state_pre_hook(self._note_folder)
         Replaced().add(accelerator, "load_state", self._load)  # it has no hook that comes after
-
-    def __reduce__(self) -> tuple[Any, ...]:  # an Accelerator can be pickled
-        return str, ("the workers of decentral",)
 
     def follow(self, optimizer: AveragingOptimizer) -> None:
         self._frozen[optimizer] = _fingerprints(optimizer.peers("save"))
@@ -91,7 +94,11 @@ class Workers:
                     others[name] = other
             # What has not changed since `wrap` is the same on all workers, and Accelerate saves it.
             same = dict(_fingerprints(peers).items() & self._frozen[optimizer].items())
-            part = Part(unwrapped(peers.model.module), peers, others, [*same], same)
+            try:
+                part = Part(unwrapped(peers.model.module), peers, others, [*same], same)
+            except UserError as error:
+                log.warning("save_state keeps only the first worker, because %s", error)
+                return
             write_part = part.copy(with_common=False)
         groups = peers.replica_groups
         about = {"workers": len(groups.workers), "processes": groups.processes}

@@ -94,8 +94,10 @@ class Unfinished:
             own.mkdir(parents=True, exist_ok=True)
         except OSError as error:
             raise self._give_up(own, error) from error
+        is_written = False
         try:
             write_part(own)
+            is_written = True
             if self.disks.here or (self.disks.store is None and worker == process == 0):
                 self._complete()
             self._wait(lambda: _read(self.path).get("id") == self.id)
@@ -103,7 +105,7 @@ class Unfinished:
             raise
         except Exception as error:  # safetensors and torch have errors of their own
             if self._parts.exists():
-                raise self._give_up(own, error) from error
+                raise self._give_up(own, error, is_written) from error
             raise WorkersChanged("other workers have written a newer one") from error
 
     def _complete(self) -> None:
@@ -139,8 +141,10 @@ class Unfinished:
             time.sleep(0.01)
             knowing = store.add(f"{self._key}/know", 0)
 
-    def _give_up(self, own: Path, error: Exception) -> NotWrittenError:
-        shutil.rmtree(own, ignore_errors=True)  # which makes room for the next file
+    def _give_up(self, own: Path, error: Exception, is_written: bool = False) -> NotWrittenError:
+        # Another disk may name the new checkpoint already, if this one has said that it is written.
+        if self.disks.store is None or not is_written:
+            shutil.rmtree(own, ignore_errors=True)  # which makes room for the next file
         with suppress(OSError):
             self._failed.touch()
         if self.disks.store is not None:

@@ -1,6 +1,7 @@
 """`decentral.save` and `load` on machines that do not share a folder."""
 
 import shutil
+from contextlib import suppress
 from unittest import mock
 
 import pytest
@@ -114,6 +115,17 @@ def interrupted(rank, folder):
         whole = run.save(disk).to(9).weights
     assert Run(1).load(folder / "killed-0" if rank == 0 else disk).to(9).weights == whole
     assert Run(1).load(folder / f"killed-{rank}").optimizer.steps == 2
+    # Machine 0 cannot name it, after machine 1 has removed its part of the older one.
+    run = Run().to(7)
+    with suppress(NotWrittenError), working_in(disk):
+        if rank == 0:
+            mock.patch("decentral.wrapper.checkpoint_folder.describe", side_effect=OSError).start()
+        decentral.save("last", run.model, run.optimizer).result()
+    mock.patch.stopall()
+    assert Run(1).load(disk).to(9).weights == whole
+    if rank == 0:
+        with pytest.raises(NotWrittenError):
+            run.save(disk)
 
 
 def test_an_interrupted_save_leaves_a_checkpoint_that_all_machines_have(tmp_path):
