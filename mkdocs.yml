@@ -92,6 +92,7 @@ nav:  # a page's own title is its name here
       - profile.md
       - plan.md
       - wrapper.md
+      - trainers.md
       - launch.md
       - launch/README.md
       - sites.md
