@@ -52,7 +52,7 @@ class Average(TrainerCallback):
         self._arguments = Arguments.checked(algorithm, topology, options)
         self._last, self._replaced = _AfterOthers(self), Replaced()
         self._job: TrainerJob | None = None
-        self._metrics: LocalMetrics | None = None
+        self._local_metrics: LocalMetrics | None = None
 
     def on_train_begin(
         self,
@@ -68,7 +68,7 @@ class Average(TrainerCallback):
         handler = trainer.callback_handler
         handler.callbacks = [*(c for c in handler.callbacks if c is not self._last), self._last]
         self._replaced.release()  # of a training that has ended with an error
-        self._trainer, self._job, self._metrics = trainer, None, None
+        self._trainer, self._job, self._local_metrics = trainer, None, None
         if state.global_step and checkpoint is None:
             raise UserError(
                 "Average must know the checkpoint from which the trainer resumes, but it begins at"
@@ -95,7 +95,7 @@ class Average(TrainerCallback):
             control.should_training_stop |= not self._job.follow_run()
         if training.has_others:
             args.average_tokens_across_devices = False  # which needs a message in every step
-            self._metrics = LocalMetrics.of(trainer, self._replaced)
+            self._local_metrics = LocalMetrics.of(trainer, self._replaced)
 
     @property
     def _own_objects(self) -> dict[str, Any]:
@@ -145,8 +145,8 @@ class Average(TrainerCallback):
         self.before_use(control)
 
     def before_log(self, control: TrainerControl) -> None:
-        if self._metrics is not None and (control.should_log or control.should_training_stop):
-            self._metrics.share()
+        if self._local_metrics is not None and (control.should_log or control.should_training_stop):
+            self._local_metrics.share()
 
     def before_use(self, control: TrainerControl, may_end: bool = False) -> None:
         """If an evaluation or a checkpoint comes next, replace the model by the mean.

@@ -49,14 +49,14 @@ class Checkpoints:
         averaged: Callable[[], AbstractContextManager[None]],
         others: Mapping[str, Any],
     ):
-        self._trainer, self._strategy, self._training = trainer, trainer.strategy, training
+        self._trainer, self.strategy, self._training = trainer, trainer.strategy, training
         self._averaged, self._others = averaged, others
         self._folder: Path | None = None  # of the checkpoint that is being saved
         self._is_keeper = self._has_warned = False
         self._removed: list[str] = []  # by rank 0, since it has last told the others
         replaced.add(trainer, "save_checkpoint", self._save)
-        replaced.add(self._strategy, "save_checkpoint", self._write)
-        replaced.add(self._strategy, "remove_checkpoint", self._remove)
+        replaced.add(self.strategy, "save_checkpoint", self._write)
+        replaced.add(self.strategy, "remove_checkpoint", self._remove)
 
     def _save(
         self,
@@ -92,7 +92,7 @@ class Checkpoints:
                 )
             self._has_warned = True
             return
-        name = self._strategy.broadcast(f"{Path(path).name}-{secrets.token_hex(4)}")
+        name = self.strategy.broadcast(f"{Path(path).name}-{secrets.token_hex(4)}")
         self._folder = folder = Path(path).parent / FOLDER / name
         self._training.save(folder, self._others)
         found = find(folder)
@@ -108,7 +108,7 @@ class Checkpoints:
         if self._folder is not None:
             checkpoint[KEY] = self._folder.name
             if self._is_keeper and not self._trainer.is_global_zero:
-                write = self._strategy.checkpoint_io.save_checkpoint
+                write = self.strategy.checkpoint_io.save_checkpoint
         write(checkpoint, filepath, storage_options=storage_options)
 
     def _remove(self, remove: Callable[[Any], None], filepath: Any) -> None:
@@ -120,9 +120,9 @@ class Checkpoints:
 
     def follow_first(self, path: str = "") -> str:
         """Remove what rank 0 has removed, and return its `path`. All processes must call this."""
-        (path, removed), self._removed = self._strategy.broadcast((path, self._removed)), []
+        (path, removed), self._removed = self.strategy.broadcast((path, self._removed)), []
         for each in removed if self._is_keeper and not self._trainer.is_global_zero else ():
-            self._strategy.checkpoint_io.remove_checkpoint(each)
+            self.strategy.checkpoint_io.remove_checkpoint(each)
             _remove_workers(each)
         return path
 

@@ -29,7 +29,7 @@ class Mean:
     def __init__(self, strategy: "Strategy", copies: Sequence[Copy] = ()):
         if copies:
             strategy.require("copies")
-        self._strategy, self._copies = strategy, copies
+        self.strategy, self._copies = strategy, copies
         self._reshard()
         trained = {*map(id, strategy.model.named.values())}
         outside = [tensor for copy in copies for tensor in _tensors_of(copy)]
@@ -47,7 +47,7 @@ class Mean:
     @contextmanager
     def undone(self) -> Iterator[None]:
         """Inside, the worker has its own values. Afterwards it has the present ones again."""
-        present = self._strategy.copy_model(), self._copy_others()
+        present = self.strategy.copy_model(), self._copy_others()
         self.undo()
         try:
             yield
@@ -60,7 +60,7 @@ class Mean:
     @torch.no_grad()
     def _set(self, flat: Sequence[Tensor], others: Sequence[Tensor]) -> None:
         self._reshard()
-        self._strategy.set_model(flat)
+        self.strategy.set_model(flat)
         copy_tensors(others, self._others)
 
     def _reshard(self) -> None:

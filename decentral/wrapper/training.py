@@ -88,7 +88,7 @@ class Training:
             for optimizer in optimizers if has_workers else ():
                 forget_method(optimizer)
             self.optimizer = arguments.wrap(model, optimizers)
-        self._strategy = strategy = self.optimizer.strategy
+        self.strategy = strategy = self.optimizer.strategy
         self.site = strategy if isinstance(strategy, SiteStrategy) else None
         self.has_others = len(strategy.replica_groups.workers) > 1
         if self.site is None:
@@ -134,17 +134,17 @@ class Training:
 
     def tell(self, loss: float | Tensor = 0.0, tokens: int = 0) -> None:
         """Add the share of one batch to the loss and the tokens of the coming step."""
-        before = self._strategy.told or (0.0, 0)
+        before = self.strategy.told or (0.0, 0)
         own = loss.detach().mean() if isinstance(loss, Tensor) else loss
-        self._strategy.told = before[0] + own, before[1] + tokens
+        self.strategy.told = before[0] + own, before[1] + tokens
 
     def end_step(self) -> None:
         """Warn once if something else makes the workers wait for each other in every step."""
         if not self.has_others or self._in_lock_step == IN_LOCK_STEP:
             return
         before, sent = self._collectives, self._sent
-        self._collectives = self._strategy.optimizers.collectives.between_workers()
-        self._sent = self._strategy.bytes_sent
+        self._collectives = self.strategy.optimizers.collectives.between_workers()
+        self._sent = self.strategy.bytes_sent
         if self._sent == sent:
             self._in_lock_step = self._in_lock_step + 1 if self._collectives > before else 0
         if self._in_lock_step == IN_LOCK_STEP and dist.get_rank() == 0:
@@ -166,7 +166,7 @@ class Training:
     def _replace(self, is_over: bool, copies: Sequence[Copy]) -> None:
         if is_over and self.site is not None:
             self.optimizer.close()  # so that the model of all sites has the last steps
-        self._mean = Mean(self._strategy, copies)
+        self._mean = Mean(self.strategy, copies)
 
     def take_own(self) -> None:
         """Give the worker its own model back, if it has the mean."""
@@ -180,7 +180,7 @@ class Training:
         if self._mean is not None:
             yield
             return
-        with self._strategy.optimizers.evaluating():
+        with self.strategy.optimizers.evaluating():
             self._replace(is_over, copies)
             try:
                 yield
