@@ -33,6 +33,7 @@ from decentral.network.timeout import FixedTimeout
 from decentral.network.transport import Transport
 from decentral.sites import Bucket
 from decentral.wrapper.accelerated import follow_accelerators
+from decentral.wrapper.advice import warn_of_short_job, warn_of_traffic
 from decentral.wrapper.arguments import Checked, check
 from decentral.wrapper.checks import replace_different
 from decentral.wrapper.ddp import turn_off
@@ -126,6 +127,7 @@ def wrap(
     if over is not None:
         bucket = over if isinstance(over, Bucket) else Bucket(str(over))
         strategy = SiteStrategy(trained, own, chosen, bucket, checked.same, seed)
+        warn_of_short_job(strategy, checked.choices, bucket)
     elif Launched.current is not None:
         strategy = ElasticPeers(
             trained,
@@ -145,6 +147,8 @@ def wrap(
     wrapped = AveragingOptimizer(strategy, checked.ddp)
     follow_accelerators(wrapped, optimizers)
     return wrapped
+    warn_of_traffic(chosen, checked.topology, trained.parameters.dtype, checked.replica_groups)
+    return AveragingOptimizer(strategy, checked.ddp)
 
 
 def _connect(trained: UserModel, checked: Checked, timeout_s: float) -> PeerComm:

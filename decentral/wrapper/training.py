@@ -91,8 +91,7 @@ class Training:
         self.strategy = strategy = self.optimizer.strategy
         self.site = strategy if isinstance(strategy, SiteStrategy) else None
         self.has_others = len(strategy.replica_groups.workers) > 1
-        if self.site is None:
-            warn_of_outer_defaults(self.optimizer, arguments.algorithm, arguments.options, steps)
+        warn_of_outer_defaults(self.optimizer, arguments.algorithm, arguments.options, steps)
         if folder is not None and has_workers:
             self._load_workers(folder)
         elif folder is not None and self.site is None:
