@@ -44,7 +44,6 @@ ALLOWED = {
     "wrapper/replica_groups.py": "the names of process groups",
     "wrapper/model.py": "shards, and buffers that are not persistent",
     "wrapper/optimizer.py": "unscales gradients",
-    "wrapper/trl_metrics.py": "the metrics of TRL's trainers",
     "wrapper/user_optimizers.py": "the optimizer of Lightning",
 }
 

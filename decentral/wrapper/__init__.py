@@ -143,11 +143,10 @@ def wrap(
     else:
         comm = _connect(trained, checked, timeout_s)
         strategy = Peers(trained, own, chosen, comm, checked.topology, **common)
+    warn_of_traffic(chosen, checked.topology, trained.parameters.dtype, checked.replica_groups)
     wrapped = AveragingOptimizer(strategy, checked.ddp)
     follow_accelerators(wrapped, optimizers)
     return wrapped
-    warn_of_traffic(chosen, checked.topology, trained.parameters.dtype, checked.replica_groups)
-    return AveragingOptimizer(strategy, checked.ddp)
 
 
 def _connect(trained: UserModel, checked: Checked, timeout_s: float) -> PeerComm:

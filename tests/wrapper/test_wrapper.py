@@ -630,6 +630,27 @@ def test_an_infinity_in_a_local_step_concerns_its_worker_alone():
     assert run_on_ranks(2, overflowing_locally) == [(4, -5.0, 0)] * 2
 
 
+def overflowing_in_join(rank):
+    """Worker 1 has two batches. Worker 0 finds an infinity in a local step, and at an average."""
+    model = nn.Linear(1, 1, bias=False, dtype=torch.float64)
+    nn.init.zeros_(model.weight)
+    optimizer = decentral.wrap(model, sgd(model, lr=1.0), "local_sgd", period=4)
+    scaler = torch.amp.GradScaler("cpu", init_scale=4.0)
+    with optimizer.join():
+        for batch in range(2 if rank else 5):
+            optimizer.zero_grad()
+            factor = math.inf if batch in (2, 3) else rank + 1
+            scaler.scale(model.weight.sum() * factor).backward()
+            scaler.step(optimizer)
+            scaler.update()
+    return optimizer.steps, model.weight.item()
+
+
+def test_an_idle_worker_skips_the_same_steps_of_a_grad_scaler():
+    # The mean of three steps of -1, and two of -2.
+    assert run_on_ranks(2, overflowing_in_join) == [(4, -3.5)] * 2
+
+
 def normalising(rank):
     """One step of batch normalisation: the averaged model within the context, and after it."""
     model = nn.BatchNorm1d(1, dtype=torch.float64)
