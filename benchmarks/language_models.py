@@ -138,9 +138,9 @@ def read(file: str) -> dict[str, Tensor]:
     }
 
 
-def gpt(width: int, seed: int) -> GPT:
+def gpt(width: int, seed: int, context: int = CONTEXT, vocabulary: int = VOCABULARY) -> GPT:
     with seeded(seed):
-        model = GPT(CONTEXT, VOCABULARY, width, LAYERS, heads=width // 16)
+        model = GPT(context, vocabulary, width, LAYERS, heads=width // 16)
     for parameter in model.parameters():
         if parameter.dim() == 2:
             parameter.data *= 5  # GPT-2's initial values suit a width of 768, and are small here

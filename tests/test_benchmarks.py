@@ -55,6 +55,7 @@ SMALL = {
         *("--recorded", "10", "--digits", "4", "--logistic", "4"),
     ],
     "open_rounds": ["--seeds", "1", "--period", "2", "--width", "4"],
+    "outer_settings": ["--steps", "10", "--runs", "12"],
     "site_size": ["--parameters", "1000", "--sites", "2", "--rounds", "2", "--step-ms", "10"],
     "simulated_sites": ["--workers", "2", "--width", "4", "--steps", "10"],
     "simulator_rate": ["--workers", "3", "--repeats", "1", "--seconds", "0"],
@@ -135,6 +136,10 @@ def write_books(folder):
     return ["--texts", str(path)]
 
 
+def write_text_and_books(folder):
+    return ["--text", str(write_text(folder / "play.txt")), "--books", write_books(folder)[1]]
+
+
 def write_images(folder):
     """Write random images of ten classes. Returns the option that names them."""
     draws = np.random.default_rng(0)
@@ -155,6 +160,7 @@ def write_pretrained(folder):
 DATA = {
     "language_models": write_books,
     "lora": write_pretrained,
+    "outer_settings": write_text_and_books,
     "sites_lora": write_pretrained,
     "unequal_data": write_images,
 }
@@ -188,6 +194,7 @@ def test_every_benchmark_is_run_here_and_has_a_committed_result():
     scripts = {path.stem for path in BENCHMARKS.glob("*.py")} - {
         "digits",
         "machine",
+        "outer_tasks",
         "ranks",
         "segments",
         "trials",

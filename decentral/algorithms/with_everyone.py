@@ -67,7 +67,8 @@ def slowmo(period: PositiveInt, beta: Fraction = 0.5, alpha: Positive = 1.0) -> 
 def diloco(period: PositiveInt = 500, lr: Positive = 0.7, momentum: Fraction = 0.9) -> Algorithm:
     """Workers train alone for hundreds of steps, usually with AdamW. Then an outer optimizer, SGD
     with Nesterov momentum, steps along their mean pseudo-gradient. Take it for large models on slow
-    networks.
+    networks. The defaults are the paper's, and short runs do better with less momentum: `decentral
+    plan --hosts` says how much.
     """
     outer = diloco_step(lr, momentum)
     return local(Every(period), "Douillard et al. 2023, arXiv 2311.08105", outer)

@@ -14,6 +14,7 @@ import time
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import psutil
@@ -145,6 +146,18 @@ def test_a_launched_run_equals_one_by_hand(launch, tmp_path):
             for model in models:
                 model.weight.data = mean.clone()
     np.testing.assert_allclose(results[0][0], models[0].weight.tolist(), rtol=1e-12)
+
+
+def test_a_short_launched_run_of_diloco_warns_of_the_default_momentum(launch, tmp_path):
+    first, second = launch(partial(warnings_of, Loop(tmp_path, steps=8, method="diloco")), 2)
+    assert (len(first), second) == (1, [])
+    assert "diloco has 2 rounds" in first[0]
+
+
+def warnings_of(loop, worker):
+    with mock.patch("decentral.wrapper.advice._log_once") as warn:
+        loop(worker)
+    return [call.args[0] for call in warn.call_args_list]
 
 
 @pytest.mark.parametrize(

@@ -27,11 +27,14 @@ from published_times import (
 )
 
 import decentral
+from decentral.algorithms.outer_advice import METHODS as WITH_OUTER_SETTINGS
+from decentral.algorithms.outer_advice import outer_settings
 from decentral.clock.clock import Clock
 from decentral.clock.links import AllReduce
 from decentral.config.reading import load
 from decentral.errors import RunError
 from decentral.tools.plan import search
+from decentral.tools.plan.advice import advise
 from decentral.tools.plan.candidates import HOST_METHODS, Candidate, candidates
 from decentral.tools.plan.cluster import Cluster
 from decentral.tools.plan.estimate import Estimate, estimate, rank
@@ -813,6 +816,36 @@ def test_the_command_for_hosts_shows_the_best_and_how_to_start_it(capsys, monkey
     }
     load({**QUADRATIC, "optimizer": {"name": "sgd", "lr": 1}, "steps": 1,
           "algorithm": {"name": method, **options}})  # fmt: skip
+
+
+@pytest.mark.parametrize("method", WITH_OUTER_SETTINGS)
+def test_a_plan_for_hosts_has_the_outer_settings_of_the_rule_unless_it_is_long(method, capsys):
+    words = "plan", *HOSTS, "--method", method, "--period", "100", "--tokens-per-step", "1e6"
+    said = call(capsys, *words, "--tokens", "3e9")
+    code = said[said.index("period=100") : said.index("examples/pretrain.py")]
+    options = eval(f"dict({code}")
+    assert options.items() >= outer_settings(30, 8).options(method).items()
+    assert max(map(len, code.splitlines())) <= 80
+    best = json.loads(call(capsys, *words, "--tokens", "3e9", "--json"))["estimates"][0]
+    assert best["outer"] == outer_settings(30, 8)._asdict()
+    assert "momentum" not in call(capsys, *words, "--tokens", "31e9")
+
+
+@pytest.mark.parametrize(
+    ("gbps", "steps", "period"),
+    [(100, 1000, 10), (0.2, None, 50), (0.2, 400, 30), (0.001, None, 500), (0.2, 50, 10)],
+)
+def test_the_advice_is_the_shortest_period_that_hardly_waits_and_leaves_ten_rounds(
+    gbps, steps, period
+):
+    """Two hosts that average 10 MB send 80 Mbit each. At 0.2 Gbit/s, that takes four steps."""
+    cluster = Cluster(2, 0.1, {"latency_ms": 0.0, "bandwidth_gbps": gbps})
+    found = advise(cluster, 1e7, steps)
+    outer = outer_settings(steps and steps / period, 2)
+    assert found.candidate.config == {
+        "algorithm": {"name": "diloco", "period": period, **outer._asdict()}
+    }
+    assert found.step_s == pytest.approx(0.1 + 0.08 / gbps / period, rel=1e-3)
 
 
 WRONG_FOR_HOSTS = {
