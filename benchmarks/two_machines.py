@@ -8,8 +8,9 @@ Hosts are network namespaces on this machine. Needs root and iproute2.
 
     python benchmarks/two_machines.py --text novel.txt --out benchmarks/results/two_machines.json
 
-The text is Anthony Trollope's "Barchester Towers". Times are those of the whole loop, `train()` or
-`fit()`, with the start of DDP and the last average. The same command runs what is missing.
+The text is Anthony Trollope's "Barchester Towers". Minutes are those of the whole loop, `train()` or
+`fit()`, with the start and the last average. The promise is one for steps, so it is compared with
+the time after the first step, and with the whole. The same command runs what is missing.
 """
 
 import json
@@ -126,7 +127,7 @@ def torchrun(made: hosts.Hosts, machines: int, folder: Path, *words: object) -> 
 
 def table(runs: list[dict[str, Any]]) -> Table:
     grid = Table(title="minutes (held-out loss), and the speed-up over DDP", box=box.SIMPLE_HEAD)
-    for column in ("program", "one machine", "DDP", "advised", "promised", "measured"):
+    for column in ("program", "one machine", "DDP", "advised", "promised", "steps", "whole"):
         grid.add_column(column, justify="left" if column == "program" else "right")
     for run in runs:
         ways = (run[way] for way in ("one_machine", "ddp", "advised"))
@@ -134,7 +135,7 @@ def table(runs: list[dict[str, Any]]) -> Table:
             run["program"],
             *(f"{way['seconds'] / 60:.2f} ({way['loss']:.3f})" for way in ways),
             f"{run['profile']['advice']['speed_up']:.2f}",
-            f"{run['ddp']['seconds'] / run['advised']['seconds']:.2f}",
+            *(f"{run['ddp'][key] / run['advised'][key]:.2f}" for key in ("steps_s", "seconds")),
         )
     return grid
 

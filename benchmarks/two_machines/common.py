@@ -2,14 +2,25 @@
 
 import argparse
 import json
+import time
 from pathlib import Path
 
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
+from torch.optim.optimizer import register_optimizer_step_post_hook
 
 LENGTH, BATCH, LAYERS, HEADS, LR = 64, 8, 4, 4, 2e-3  # the batch is that of one machine
 HELD_OUT = 256  # samples
+_steps_ended: list[float] = []
+
+
+def _note_step(optimizer: torch.optim.Optimizer, *_: object) -> None:
+    if isinstance(optimizer, torch.optim.AdamW):
+        _steps_ended.append(time.perf_counter())
+
+
+register_optimizer_step_post_hook(_note_step)
 
 
 def options() -> argparse.Namespace:
@@ -56,8 +67,14 @@ class GPT(nn.Module):
         return nn.functional.cross_entropy(self.head(x)[:, :-1].mT, tokens[:, 1:])
 
 
-def report(seconds: float, loss: float) -> None:
+def seconds_since(began: float) -> dict[str, float]:
+    """Of the whole training, and without its start: from the end of the first step on."""
+    now = time.perf_counter()
+    return {"seconds": now - began, "steps_s": now - _steps_ended[0]}
+
+
+def report(seconds: dict[str, float], loss: float) -> None:
     """Print the result of a training, as the last line."""
-    print("\n" + json.dumps({"seconds": seconds, "loss": loss}), flush=True)
+    print("\n" + json.dumps({**seconds, "loss": loss}), flush=True)
     if dist.is_initialized():
         dist.destroy_process_group()

@@ -24,7 +24,7 @@ for batch in itertools.islice(itertools.cycle(loader), options.steps):
     torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
     optimizer.step()
     scheduler.step()
-seconds = time.perf_counter() - began
+seconds = common.seconds_since(began)
 
 with torch.no_grad():
     common.report(seconds, model(held_out).item())

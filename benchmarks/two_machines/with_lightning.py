@@ -43,7 +43,7 @@ trainer = lightning.Trainer(
 
 began = time.perf_counter()
 trainer.fit(module, DataLoader(train, common.BATCH, shuffle=True))
-seconds = time.perf_counter() - began
+seconds = common.seconds_since(began)
 
 with torch.no_grad():
     common.report(seconds, module.gpt(held_out).item())

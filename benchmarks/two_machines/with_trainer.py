@@ -33,7 +33,7 @@ trainer = Trainer(model, arguments, train_dataset=data)
 
 began = time.perf_counter()
 trainer.train()
-seconds = time.perf_counter() - began
+seconds = common.seconds_since(began)
 
 with torch.no_grad():
     common.report(seconds, model(held_out, labels=held_out).loss.item())
