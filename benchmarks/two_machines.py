@@ -8,9 +8,9 @@ Hosts are network namespaces on this machine. Needs root and iproute2.
 
     python benchmarks/two_machines.py --text novel.txt --out benchmarks/results/two_machines.json
 
-The text is Anthony Trollope's "Barchester Towers". Minutes are those of the whole loop, `train()` or
-`fit()`, with the start and the last average. The promise is one for steps, so it is compared with
-the time after the first step, and with the whole. The same command runs what is missing.
+The text is Anthony Trollope's "Barchester Towers". Minutes are those of the whole loop, `train()`
+or `fit()`, with the start and the last average. The promise is one for steps, so it is compared
+with the time after the first step, and with the whole. The same command runs what is missing.
 """
 
 import json

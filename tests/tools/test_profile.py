@@ -18,7 +18,13 @@ from decentral.tools.profile.files import Files
 from decentral.tools.profile.link import link_of
 from decentral.tools.profile.measurements import Link, Loop, Measurements
 from decentral.tools.profile.show import as_json, left_behind, report
-from decentral.tools.profile.timing import UNTIMED, machines_of, steps_to_time, typical
+from decentral.tools.profile.timing import (
+    UNTIMED,
+    local_steps_to_time,
+    machines_of,
+    steps_to_time,
+    typical,
+)
 from decentral.tools.profile.verdict import decide
 
 # An average of 5 MB takes 0.2 s between two machines.
@@ -117,6 +123,8 @@ def test_a_step_with_an_evaluation_does_not_count_but_a_long_batch_does():
 def test_as_many_steps_are_timed_as_time_and_training_allow():
     assert [steps_to_time(s, None) for s in (0.01, 1.5, 60)] == [30, 10, 3]
     assert steps_to_time(0.01, UNTIMED + 11) == 5
+    cases = (0.01, None), (0.01, 9000), (0.3, 9000), (0.01, UNTIMED + 110), (9, 9000)
+    assert [local_steps_to_time(*case, 30) for case in cases] == [30, 150, 50, 40, 30]
 
 
 def test_machines_need_equal_numbers_of_ranks_that_follow_each_other():

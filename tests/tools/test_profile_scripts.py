@@ -237,8 +237,8 @@ def test_a_loop_trains_with_ddp_and_then_without(name, tmp_path):
     assert (measured.machines, measured.processes, measured.size) == (2, 1, SIZE)
     assert measured.averages == (3 if name == "accumulation" else 1)
     assert measured.collectives == (name == "scaler")
-    timed = int(said.split()[2])  # fewer on a very busy machine
-    assert steps_apart(tmp_path, 0, 1) == [False] * (4 + timed + 1) + [True] * (2 + timed)
+    timed, local = map(int, re.findall(r"timing (\d+)", said))  # fewer on a very busy machine
+    assert steps_apart(tmp_path, 0, 1) == [False] * (4 + timed + 1) + [True] * (2 + local)
     assert f"after step {4 + timed}," in " ".join(said.split())
     assert "created: weights0.pt" in said
 
@@ -262,7 +262,7 @@ def test_two_optimizers_of_one_model_take_one_step(tmp_path):
     steps = "optimizer1.step(); optimizer2.step()"
     measured, said = profiled(tmp_path, plain(SGD, two, "optimizer.step()", steps))
     assert measured.loop.optimizers == 2
-    assert len(steps_apart(tmp_path, 0, 1)) == 7 + 2 * int(said.split()[2])
+    assert len(steps_apart(tmp_path, 0, 1)) == 7 + sum(map(int, re.findall(r"timing (\d+)", said)))
     train_as_advised(tmp_path, plain(SGD, two), measured)
 
 

@@ -74,8 +74,8 @@ def profile(
             f" {script} has ended without a step of it"
         )
     raise UserError(
-        f"profile needs up to {LONGEST} steps, but {script} has ended after {hooks.steps + 1}; let"
-        " it train longer. profile ends it in time"
+        f"profile needs {LONGEST} steps, or as many as its own --steps, but {script} has ended"
+        f" after {hooks.steps + 1}; let it train longer. profile ends it in time"
     )
 
 

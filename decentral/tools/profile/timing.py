@@ -30,6 +30,7 @@ from decentral.wrapper.model import averaged_buffers
 
 WARM_UP = 4  # steps; DDP sorts its buckets in the second
 FEWEST, MOST = 3, 30  # steps that are timed, with DDP and without
+MOST_LOCAL = 150  # without DDP, if the training is known to have them: a few seconds are noisy
 PHASE_S = 15.0  # how long they should take
 UNTIMED = WARM_UP + 3  # other steps: DDP sorts again inside a machine, and the last only begins
 LONGEST = 2 * MOST + UNTIMED
@@ -76,11 +77,12 @@ class Timing:
         ddp_s = max(_of_all(typical((yield from _time(count, device)))))
         averages = (hooks.averages - before) / count
 
-        self._say(f"timing {count} steps without averages")
         self.apart_from = hooks.steps
         checked.ddp.confine()
         stop_messages(trainer)
-        yield from _time(2, device)
+        first = yield from _time(2, device)
+        count = min(_of_all(local_steps_to_time(min(first), loop.steps, count)))
+        self._say(f"timing {count} steps without averages")
         before = checked.collectives.between_workers()
         own_s = typical((yield from _time(count, device)))
         collectives = (checked.collectives.between_workers() - before) / count
@@ -104,9 +106,15 @@ class Timing:
 
 
 def steps_to_time(step_s: float, steps: int | None) -> int:
-    """How many steps of about `step_s` to time in each phase, in a training of `steps`."""
+    """How many steps of about `step_s` to time with DDP, in a training of `steps`."""
     room = MOST if steps is None else (steps - UNTIMED) // 2
     return max(FEWEST, min(MOST, room, round(PHASE_S / step_s)))
+
+
+def local_steps_to_time(step_s: float, steps: int | None, with_ddp: int) -> int:
+    """How many steps without DDP to time, after `with_ddp` steps with it."""
+    room = 0 if steps is None else steps - UNTIMED - with_ddp
+    return max(with_ddp, min(MOST_LOCAL, room // 2, round(PHASE_S / step_s)))
 
 
 def typical(seconds: Sequence[float]) -> float:
