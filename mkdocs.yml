@@ -89,8 +89,10 @@ nav:  # a page's own title is its name here
   - Home: index.md
   - tutorial.md
   - How to:
+      - profile.md
       - plan.md
       - wrapper.md
+      - trainers.md
       - launch.md
       - launch/README.md
       - sites.md

@@ -55,6 +55,7 @@ SMALL = {
         *("--recorded", "10", "--digits", "4", "--logistic", "4"),
     ],
     "open_rounds": ["--seeds", "1", "--period", "2", "--width", "4"],
+    "outer_settings": ["--steps", "10", "--runs", "12"],
     "site_size": ["--parameters", "1000", "--sites", "2", "--rounds", "2", "--step-ms", "10"],
     "simulated_sites": ["--workers", "2", "--width", "4", "--steps", "10"],
     "simulator_rate": ["--workers", "3", "--repeats", "1", "--seconds", "0"],
@@ -82,7 +83,9 @@ NEEDS_HOSTS = {
         *("--seconds", "20", "--step-ms", "10", "--period", "20"),
         *("--grace", "0.2", "--width", "8"),
     ],
+    "local_steps": ["--round-trip", "10", "--steps", "1"],
     "slow_links": ["--rate", "1000", "--width", "8", "--periods", "1"],
+    "two_machines": ["--program", "plain_loop", "--rate", "5", "--width", "32", "--steps", "20"],
     "overlap": ["--rate", "1000", "--workers", "2", "--hidden", "8", "--rounds", "1"],
 }
 NEEDS_S3 = {"sites_lora": ["--steps", "100", "--period", "5", "--length", "16", "--step-ms", "200"]}
@@ -92,7 +95,7 @@ if hosts.why_not() is None:
     SMALL |= {n: o for n, o in NEEDS_HOSTS.items() if n != "sites" or s3.why_not() is None}
 
 
-AS_A_USER = ("driver_kills", "sites", "sites_lora", "soak")  # with child processes of their own
+AS_A_USER = ("driver_kills", "local_steps", "sites", "sites_lora", "soak")  # with child processes
 # Of the same scripts.
 MORE_RESULTS = {
     "exchange_100ms",
@@ -135,6 +138,10 @@ def write_books(folder):
     return ["--texts", str(path)]
 
 
+def write_text_and_books(folder):
+    return ["--text", str(write_text(folder / "play.txt")), "--books", write_books(folder)[1]]
+
+
 def write_images(folder):
     """Write random images of ten classes. Returns the option that names them."""
     draws = np.random.default_rng(0)
@@ -155,7 +162,9 @@ def write_pretrained(folder):
 DATA = {
     "language_models": write_books,
     "lora": write_pretrained,
+    "outer_settings": write_text_and_books,
     "sites_lora": write_pretrained,
+    "two_machines": lambda folder: ["--text", str(write_text(folder / "book.txt"))],
     "unequal_data": write_images,
 }
 
@@ -188,6 +197,7 @@ def test_every_benchmark_is_run_here_and_has_a_committed_result():
     scripts = {path.stem for path in BENCHMARKS.glob("*.py")} - {
         "digits",
         "machine",
+        "outer_tasks",
         "ranks",
         "segments",
         "trials",

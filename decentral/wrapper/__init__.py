@@ -12,6 +12,7 @@ zero_grad, backward, step. Each step is a step of a `Replica`, as in `decentral 
 numbers of processes. `ddp.py` and `collectives.py` keep DDP and the user's optimizer from mixing
 workers. `optimizer.py` is the optimizer that `wrap` returns. It is given a strategy
 (`strategy.py`): `peers.py`, `elastic.py` or `site.py`. `checkpoint.py` saves and loads all workers.
+`training.py` is what the callbacks for trainers share.
 """
 
 from collections.abc import Mapping, Sequence
@@ -30,6 +31,8 @@ from decentral.network.peer import PeerComm
 from decentral.network.timeout import FixedTimeout
 from decentral.network.transport import Transport
 from decentral.sites import Bucket
+from decentral.wrapper.accelerated import follow_accelerators
+from decentral.wrapper.advice import warn_of_short_job, warn_of_traffic
 from decentral.wrapper.arguments import Checked, check
 from decentral.wrapper.checks import replace_different
 from decentral.wrapper.ddp import turn_off
@@ -123,6 +126,7 @@ def wrap(
     if over is not None:
         bucket = over if isinstance(over, Bucket) else Bucket(str(over))
         strategy = SiteStrategy(trained, own, chosen, bucket, checked.same, seed)
+        warn_of_short_job(strategy, checked.choices, bucket)
     elif Launched.current is not None:
         strategy = ElasticPeers(
             trained,
@@ -139,7 +143,10 @@ def wrap(
     else:
         comm = _connect(trained, checked, timeout_s)
         strategy = Peers(trained, own, chosen, comm, checked.topology, **common)
-    return AveragingOptimizer(strategy, checked.ddp)
+    warn_of_traffic(chosen, checked.topology, trained.parameters.dtype, checked.replica_groups)
+    wrapped = AveragingOptimizer(strategy, checked.ddp)
+    follow_accelerators(wrapped, optimizers)
+    return wrapped
 
 
 def _connect(trained: UserModel, checked: Checked, timeout_s: float) -> PeerComm:
