@@ -3,11 +3,11 @@
     python benchmarks/outer_settings.py --text tinyshakespeare.txt --books books.jsonl \
         --out benchmarks/results/outer_settings.json
 
-sweep     tries a grid of settings on the two tasks of outer_tasks.py. The rule in
-          decentral/algorithms/outer_advice.py was made from it.
-variants  tries the rule with other values of Adam's beta2, and with streaming_diloco.
-check     compares the rule with the paper's settings, on the model and the books of
-          language_models.py, with other periods and three seeds.
+sweep  tries a grid of settings on the two tasks of outer_tasks.py. The rule in
+       decentral/algorithms/outer_advice.py was made from it.
+beta2  tries other values of Adam's beta2, with the rule's settings and 30 rounds.
+check  compares the rule with the paper's settings, on the model and the books of
+       language_models.py, with other periods and three seeds.
 
 All runs of a task and a length train on the same number of tokens, with AdamW, a warm-up and a
 cosine. They have the learning rate that is best for parallel_sgd: whoever comes from DDP keeps it.
@@ -59,7 +59,7 @@ BATCH = {"characters": 32, "lora": 16, "books": language_models.BATCH}  # of all
 
 class Part(str, Enum):
     sweep = "sweep"
-    variants = "variants"
+    beta2 = "beta2"
     check = "check"
 
 
@@ -74,13 +74,12 @@ class Run(NamedTuple):
     beta2: float = BETA2
     seed: int = 0
     lr: float | None = None
-    method: str = "diloco"
 
     @property
     def name(self) -> str:
         method = "parallel_sgd"
         if self.outer is not None:
-            method = f"{self.method} {self.outer.lr:g} {self.outer.momentum:g}"
+            method = f"diloco {self.outer.lr:g} {self.outer.momentum:g}"
         return (
             f"{self.task}, {self.rounds} x {self.period} steps, {self.workers} workers, {method},"
             f" lr {self.lr}, beta2 {self.beta2}, seed {self.seed}"
@@ -96,15 +95,6 @@ def cells(tasks: tuple[str, ...], lengths: tuple[tuple[int, int], ...]) -> list[
     return [Run(task, *length, n) for task in tasks for length in lengths for n in WORKERS]
 
 
-def variants(cell: Run) -> dict[str, Run]:
-    streaming = cell._replace(method="streaming_diloco")
-    return {
-        "streaming_diloco, the paper": streaming._replace(outer=PAPER),
-        "streaming_diloco, the rule": streaming.with_rule,
-        **{f"the rule, beta2 {each}": cell.with_rule._replace(beta2=each) for each in OTHER_BETA2},
-    }
-
-
 def planned(part: Part) -> Iterator[Run]:
     if part == "check":
         for cell, seed in itertools.product(cells(("books",), CHECK), range(3)):
@@ -116,7 +106,7 @@ def planned(part: Part) -> Iterator[Run]:
             tried = [outer for outer, most in GRID.items() if cell.rounds <= most[cell.task]]
             yield from (cell._replace(outer=outer) for outer in (None, *tried))
         elif cell.rounds == 30:
-            yield from variants(cell).values()
+            yield from (cell.with_rule._replace(beta2=beta2) for beta2 in OTHER_BETA2)
 
 
 def train(run: Run, text: str, books: str, most_steps: int) -> float:
@@ -135,9 +125,7 @@ def train(run: Run, text: str, books: str, most_steps: int) -> float:
         task["pretraining_steps"], test = min(3000, most_steps), outer_tasks.read(None)["test"]
     algorithm: dict[str, Any] = {"name": "parallel_sgd"}
     if run.outer is not None:
-        algorithm = {"name": run.method, "period": run.period, **run.outer.options(run.method)}
-    if run.method == "streaming_diloco":
-        algorithm["fragments"] = 5  # they divide the period
+        algorithm = {"name": "diloco", "period": run.period, **run.outer._asdict()}
     decay = 0.0 if run.task == "lora" else 0.1
     config = {
         "workers": run.workers,
@@ -203,7 +191,8 @@ def table_of(results: Results, task: str) -> Table:
         for outer in GRID
     }
     rows["the rule"] = [cell.with_rule for cell in columns]
-    rows |= {name: [variants(cell)[name] for cell in columns] for name in variants(columns[0])}
+    for beta2 in OTHER_BETA2:
+        rows[f"the rule, beta2 {beta2}"] = [run._replace(beta2=beta2) for run in rows["the rule"]]
     for name, runs in rows.items():
         texts = []
         for run in runs:

@@ -3,7 +3,7 @@
 The defaults of `diloco` are those of its paper. They move the model up to lr / (1 - momentum) = 7
 times as far as the workers did. That overshoots in a short run with the inner learning rate of
 DDP. `decentral plan`, `decentral profile` and the warning about the defaults take better values
-from here. benchmarks/outer_settings.py has the measurements.
+from here. benchmarks/outer_settings.py has the measurements, which are of `diloco` alone.
 """
 
 import inspect
@@ -11,9 +11,8 @@ import math
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from decentral.algorithms import PRESETS
+from decentral.algorithms.with_everyone import diloco
 
-METHODS = ("diloco", "streaming_diloco")
 MOST_ROUNDS = 300  # that were measured
 OWN_CHOICES = ("lr", "momentum", "outer", "schedule")  # with one of these, a user gets no warning
 
@@ -23,12 +22,6 @@ class OuterSettings(NamedTuple):
 
     lr: float
     momentum: float
-
-    def options(self, method: str) -> dict[str, Any]:
-        """These settings as options of one of `METHODS`."""
-        if method == "diloco":
-            return self._asdict()
-        return {"outer": {"name": "diloco", **self._asdict()}}
 
 
 def outer_settings(rounds: float | None, workers: int) -> OuterSettings:
@@ -44,24 +37,20 @@ def outer_settings(rounds: float | None, workers: int) -> OuterSettings:
 
 
 class Objection(NamedTuple):
-    """Why the default outer settings suit a run badly, and better ones as options of its method."""
+    """Why the default outer settings suit a run badly, and better ones."""
 
     reason: str
-    options: dict[str, Any]
+    better: OuterSettings
 
     @property
     def arguments(self) -> str:
-        """The options as arguments of `decentral.wrap`."""
-        return ", ".join(f"{key}={value}" for key, value in self.options.items()).replace("'", '"')
+        """The better settings as arguments of `decentral.wrap`."""
+        return f"lr={self.better.lr}, momentum={self.better.momentum}"
 
     @property
     def keys(self) -> str:
-        """The options as keys on a command line."""
-        words = []
-        for key, value in self.options.items():
-            word = f"algorithm.{key}={value}".replace("'", "")
-            words.append(f"'{word}'" if " " in word else word)
-        return " ".join(words)
+        """The better settings as keys on a command line."""
+        return f"algorithm.lr={self.better.lr} algorithm.momentum={self.better.momentum}"
 
 
 def against_defaults(method: Mapping[str, Any], steps: float, workers: int) -> Objection | None:
@@ -70,15 +59,14 @@ def against_defaults(method: Mapping[str, Any], steps: float, workers: int) -> O
     method: its name, and the options that the user has given.
     steps: of each worker. Not above 0, or infinite: they are not known.
     """
-    name = method["name"]
-    if name not in METHODS or any(method.get(option) is not None for option in OWN_CHOICES):
+    if method["name"] != "diloco" or any(method.get(option) is not None for option in OWN_CHOICES):
         return None
     if workers < 2 or not 0 < steps < math.inf:
         return None
-    period = method.get("period") or inspect.signature(PRESETS[name]).parameters["period"].default
+    period = method.get("period") or inspect.signature(diloco).parameters["period"].default
     rounds = int(steps // period)
     if not 0 < rounds <= MOST_ROUNDS:
         return None
     averages = "1 round" if rounds == 1 else f"{rounds} rounds"
-    reason = f"{name} has {averages}, for which its default outer momentum is too high"
-    return Objection(reason, outer_settings(rounds, workers).options(name))
+    reason = f"diloco has {averages}, for which its default outer momentum is too high"
+    return Objection(reason, outer_settings(rounds, workers))

@@ -27,7 +27,6 @@ from published_times import (
 )
 
 import decentral
-from decentral.algorithms.outer_advice import METHODS as WITH_OUTER_SETTINGS
 from decentral.algorithms.outer_advice import outer_settings
 from decentral.clock.clock import Clock
 from decentral.clock.links import AllReduce
@@ -818,14 +817,14 @@ def test_the_command_for_hosts_shows_the_best_and_how_to_start_it(capsys, monkey
           "algorithm": {"name": method, **options}})  # fmt: skip
 
 
-@pytest.mark.parametrize("method", WITH_OUTER_SETTINGS)
-def test_a_plan_for_hosts_has_the_outer_settings_of_the_rule_unless_it_is_long(method, capsys):
-    words = "plan", *HOSTS, "--method", method, "--period", "100", "--tokens-per-step", "1e6"
+def test_a_plan_for_hosts_has_the_outer_settings_of_the_rule_unless_it_is_long(capsys):
+    words = "plan", *HOSTS, "--method", "diloco", "--period", "100", "--tokens-per-step", "1e6"
     said = call(capsys, *words, "--tokens", "3e9")
     code = said[said.index("period=100") : said.index("examples/pretrain.py")]
-    options = eval(f"dict({code}")
-    assert options.items() >= outer_settings(30, 8).options(method).items()
-    assert max(map(len, code.splitlines())) <= 80
+    assert eval(f"dict({code}") == {"period": 100, **outer_settings(30, 8)._asdict()}
+    assert "few rounds: set lr={}, momentum={}".format(*outer_settings(30, 8)) in " ".join(
+        said.split()
+    )
     best = json.loads(call(capsys, *words, "--tokens", "3e9", "--json"))["estimates"][0]
     assert best["outer"] == outer_settings(30, 8)._asdict()
     assert "momentum" not in call(capsys, *words, "--tokens", "31e9")

@@ -17,7 +17,7 @@ class Advice(NamedTuple):
 
     candidate  its `method` and `options` are the arguments of `decentral.wrap`
     step_s     mean seconds of a step with it, on the simulated clock
-    cost       a sentence on what such settings have cost in loss, with its source
+    cost       sentences on what such settings have cost in loss, with its source
     """
 
     candidate: Candidate
@@ -37,5 +37,4 @@ def advise(cluster: Cluster, size: float, steps: float | None) -> Advice:
     step_s = {each: seconds_of_step(each, clock_of_hosts(cluster), size) for each in these}
     limit_s = (1 + NEARLY) * cluster.compute_s
     best = next((each for each in these if step_s[each] <= limit_s), these[-1])
-    rounds = None if steps is None else steps / best.every
-    return Advice(best, step_s[best], cost_in_words(rounds, cluster.workers))
+    return Advice(best, step_s[best], cost_in_words(cluster.workers))

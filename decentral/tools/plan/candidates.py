@@ -6,7 +6,6 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from decentral.algorithms.outer_advice import METHODS as WITH_OUTER_SETTINGS
 from decentral.algorithms.outer_advice import OuterSettings, outer_settings
 from decentral.config.options import choose
 from decentral.errors import UserError
@@ -47,8 +46,8 @@ class Candidate:
     outer: OuterSettings | None = None
 
     def tuned(self, steps: float | None, workers: int) -> "Candidate":
-        """With the outer settings that suit a training of so many steps, if the method has any."""
-        if self.method not in WITH_OUTER_SETTINGS or self.period is None:
+        """With the outer settings that suit a training of so many steps, if this is diloco."""
+        if self.method != "diloco" or self.period is None:
             return self
         rounds = None if steps is None else steps / self.period
         return replace(self, outer=outer_settings(rounds, workers))
@@ -62,7 +61,7 @@ class Candidate:
         if self.method == "streaming_diloco":
             options |= {"fragments": self.fragments, "delay": self.delay}
         if self.outer is not None:
-            options |= self.outer.options(self.method)
+            options |= self.outer._asdict()
         return options if self.code is None else {**options, "wire": {"name": self.code}}
 
     @property

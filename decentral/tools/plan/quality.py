@@ -1,8 +1,8 @@
-"""What the literature reports on the quality of language models, by method.
+"""What fewer averages have cost language models, in the literature and in our benchmark.
 
-These are losses on held-out text of C4, after about 20 tokens for each parameter. They are from
-tables 4 and 5 of arXiv 2503.09799, and tables 5 and 6 of arXiv 2501.18512. Nothing is estimated:
-`reported` looks up the experiment that is most like a given one.
+The reports are losses on held-out text of C4, after about 20 tokens for each parameter. They are
+from tables 4 and 5 of arXiv 2503.09799, and tables 5 and 6 of arXiv 2501.18512. Nothing is
+estimated: `reported` looks up the experiment that is most like a given one.
 """
 
 import math
@@ -59,6 +59,10 @@ REPORTS = {
 # What a delay of up to 10 steps in place of 1 adds to the loss of streaming_diloco.
 DELAY_COSTS = "0.2%, with 500M parameters (arXiv 2501.18512)"
 
+# By workers: the lowest and the highest increase of the loss with the settings of `outer_settings`,
+# over all tasks and lengths of benchmarks/outer_settings.py.
+MEASURED = {2: (0.008, 0.043), 8: (0.024, 0.126)}
+
 
 class Reported(NamedTuple):
     """An experiment from the literature.
@@ -95,11 +99,17 @@ def reported(method: str, parameters: float, workers: int, period: int) -> Repor
     return Reported(increase, size, most, longest, details, source, is_milder)
 
 
-def cost_in_words(rounds: float | None, workers: int) -> str:
-    """A sentence on what DiLoCo has cost in loss. `rounds`: None if their number is not known."""
-    one = reported("diloco", min(REPORTS["diloco"].losses), workers, 30)
-    assert one is not None
+def cost_in_words(workers: int) -> str:
+    """Two sentences on what DiLoCo has cost in loss with about so many workers."""
+    few = min(MEASURED, key=lambda tried: abs(math.log2(tried) - math.log2(workers)))
+    (lowest, highest), size = MEASURED[few], min(REPORTS["diloco"].losses)
+    paper = reported("diloco", size, few, 30)
+    assert paper is not None
     return (
-        f"With {one.workers} workers and an average every {one.period} steps, the held-out loss of"
-        f" a small language model was {one.increase:.1%} above that with DDP ({one.source})."
+        f"With {few} workers and such settings, the held-out loss of tiny language models was"
+        f" {lowest:.1%} to {highest:.1%} above that with DDP (benchmarks/README.md). A paper"
+        f" reports {paper.increase:.1%} for {size / 1e6:.0f}M parameters, an average every"
+        f" {paper.period} steps and tuned learning rates ({paper.source})."
+        + " Expect more with more workers."
+        * (workers > few)
     )

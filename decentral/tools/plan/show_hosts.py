@@ -150,6 +150,13 @@ def _notes(plan: HostPlan, rows: list[HostEstimate]) -> Iterator[str]:
         )
     if any(e.candidate.delay for e in known):
         yield from _wrapped(f"a delay of up to 10 steps added less than {DELAY_COSTS}", indent="  ")
+    for e in rows:
+        if (outer := e.candidate.outer) is not None:
+            yield from _wrapped(
+                f"diloco with an average every {e.candidate.period} steps has few rounds: set"
+                f" lr={outer.lr}, momentum={outer.momentum}",
+                indent="  ",
+            )
     if any(e.reported.is_milder for e in known if e.reported):
         yield "* expect more: the report is for fewer workers or more frequent averages"
 
@@ -170,9 +177,7 @@ def _how_to_start(plan: HostPlan) -> Iterator[str]:
         yield "    optimizer = torch.optim.AdamW(model.parameters())"
         yield "    optimizer = decentral.wrap("
         yield f'        model, optimizer, "{candidate.method}", mesh=mesh["worker"],'
-        arguments = [f"{key}={_code(value)}," for key, value in candidate.options.items()]
-        unbroken = " ".join(argument.replace(" ", "\xa0") for argument in arguments)
-        yield from _wrapped(unbroken, indent=" " * 8, hanging="")
+        yield f"        {', '.join(f'{key}={_code(v)}' for key, v in candidate.options.items())},"
         yield "    )"
     yield ""
     yield "examples/pretrain.py is a complete script. Start yours on every host:"
@@ -185,13 +190,13 @@ def _code(value: object) -> str:
     return repr(value).replace("'", '"')
 
 
-def _wrapped(text: str, indent: str = "", hanging: str = "  ") -> list[str]:
+def _wrapped(text: str, indent: str = "") -> list[str]:
     text = text.replace("arXiv ", "arXiv\xa0")  # keep the number on the same line
     lines = textwrap.wrap(
         text,
         WIDTH,
         initial_indent=indent,
-        subsequent_indent=indent + hanging,
+        subsequent_indent=f"{indent}  ",
         break_on_hyphens=False,
     )
     return [line.replace("\xa0", " ") for line in lines]
