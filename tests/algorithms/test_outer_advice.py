@@ -70,11 +70,17 @@ def measured_gaps():
             outer = tuple(map(float, method.split()[1:]))
             base = losses[name.replace(method, "parallel_sgd")]
             gaps[task, int(rounds), int(workers)][outer].append(loss / base - 1)
-    return {cell: {outer: mean(own) for outer, own in row.items()} for cell, row in gaps.items()}
+    return {
+        cell: {outer: mean(own) for outer, own in row.items()}
+        for cell, row in gaps.items()
+        if outer_settings(*cell[1:]) in row  # the benchmark may be unfinished
+    }
 
 
 def test_the_rule_is_within_a_point_of_the_best_measurement_and_beats_the_defaults():
-    for (task, rounds, workers), row in measured_gaps().items():
+    gaps = measured_gaps()
+    assert len(gaps) >= 11
+    for (task, rounds, workers), row in gaps.items():
         own = row[outer_settings(rounds, workers)]
         assert own < min(row.values()) + 0.01, (task, rounds, workers)
         assert own < row[0.7, 0.9], (task, rounds, workers)
