@@ -17,7 +17,7 @@ import torch.distributed as dist
 
 from decentral.errors import UserError
 from decentral.network.agreement import default_store, gather
-from decentral.network.transport import sends_from_host
+from decentral.network.groups import sends_from_host
 from decentral.records.run_directory import atomic
 from decentral.wrapper.checkpoint_folder import FORMAT, Disks, find, parts_of, places_in
 from decentral.wrapper.peers import Peers

@@ -108,10 +108,11 @@ def test_the_json_has_the_lines_that_are_printed():
 
 
 @pytest.mark.parametrize("workers", [2, 3, 5])
-def test_on_the_measured_link_the_clock_takes_the_measured_time(workers):
-    link = link_of(workers, 0.002, 4_000_000, 0.25)
+@pytest.mark.parametrize(("least_s", "is_far"), [(0.002, False), (0.06, True)])
+def test_on_the_measured_link_the_clock_takes_the_measured_time(workers, least_s, is_far):
+    link = link_of(workers, least_s, 4_000_000, 0.25, is_far)
     clock = Clock(np.zeros(workers), link.latency_ms * 1e-3, link.bandwidth_gbps * 1e9 / 8)
-    assert clock.all_reduce_s(0) == pytest.approx(0.002)
+    assert clock.all_reduce_s(0) == pytest.approx(least_s)
     assert clock.all_reduce_s(4_000_000) == pytest.approx(0.25)
     assert link_of(workers, 0.002, 40, 0.0019).bandwidth_gbps > 0
 

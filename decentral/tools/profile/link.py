@@ -38,16 +38,22 @@ def measure_link(
     probe = min(FIRST_BYTES, largest)
     while (probe_s := seconds(probe)) < least_s + LONG_ENOUGH_S and probe < largest:
         probe = min(4 * probe, largest)
+    is_far = comm.transport.is_far
     comm.close()
-    return link_of(len(replica_groups.workers), least_s, probe, probe_s)
+    return link_of(len(replica_groups.workers), least_s, probe, probe_s, is_far)
 
 
-def link_of(workers: int, least_s: float, size: int, size_s: float) -> Link:
+def link_of(workers: int, least_s: float, size: int, size_s: float, is_far: bool = False) -> Link:
     """The link on which the clock's ring needs `size_s` to average `size` bytes, and `least_s` for
-    none. It has 2 (n-1) hops, each with an n-th of the bytes."""
+    none. It has 2 (n-1) hops, each with an n-th of the bytes. Distant workers wait only for a round
+    trip, and for half of one if they send much."""
     hops = 2 * (workers - 1)
-    least_s = min(least_s, size_s / 2)  # for few bytes, the difference is noise
-    return Link(least_s / hops * 1e3, hops * size / workers / (size_s - least_s) * 8e-9)
+    if is_far:
+        latency_s = waiting_s = min(least_s, size_s) / 2
+    else:
+        waiting_s = min(least_s, size_s / 2)  # for few bytes, the difference is noise
+        latency_s = waiting_s / hops
+    return Link(latency_s * 1e3, hops * size / workers / (size_s - waiting_s) * 8e-9)
 
 
 def now(device: torch.device) -> float:
