@@ -15,6 +15,7 @@ import statistics
 import sys
 import tempfile
 import time
+import warnings
 from collections.abc import Callable
 from itertools import pairwise
 from multiprocessing import get_context
@@ -89,6 +90,7 @@ def work(rank: int, hosts: distance.FarHosts, folder: Path, steps: int, results:
     torch.set_num_threads(1)
     datasets.disable_progress_bars()
     logging.disable(logging.WARNING)
+    warnings.simplefilter("ignore")  # of the trainers
     os.environ.update(RANK=str(rank), GROUP_RANK=str(rank), WORLD_SIZE="2", LOCAL_RANK="0")
     os.environ.update(MASTER_ADDR=hosts.addresses[0], MASTER_PORT="29500", LOCAL_WORLD_SIZE="1")
     os.environ.update(GLOO_SOCKET_IFNAME="eth0", TORCHELASTIC_RUN_ID="0", OMP_NUM_THREADS="1")
