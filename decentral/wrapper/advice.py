@@ -97,7 +97,7 @@ def models_sent(algorithm: Algorithm, topology: Topology, dtype: torch.dtype) ->
     whole = WHOLE_MODELS.fullmatch(algorithm.rule.sends)
     if whole is None or not algorithm.needs_topology or algorithm.name not in PRESETS:
         return None
-    receivers = [(W != 0).sum(axis=0) - (W.diagonal() != 0) for W in topology.matrices]
+    receivers = [W.astype(bool).sum(axis=0) - (W.diagonal() != 0) for W in topology.matrices]
     numbers = torch.zeros(1024, dtype=dtype)  # a whole number of a codec's blocks
     share = 1 if algorithm.wire is None else algorithm.wire.size(numbers) / numbers.nbytes
     messages = int(whole[1] or 1) * float(np.mean(receivers, axis=0).max())
