@@ -28,7 +28,7 @@ with open(options.text) as file:
     lines = [line.strip() for line in file if line.strip()]
 
 has_gpu = torch.cuda.is_available()
-average = decentral.hf.Average("diloco", period=options.period, lr=1.0, momentum=0.5)
+average = decentral.hf.Average("diloco", period=options.period, lr=0.7, momentum=0.5)
 trainer = SFTTrainer(
     options.model,
     SFTConfig(
