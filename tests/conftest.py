@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 import torch
+import torch.distributed as dist
 import yaml
 from sharing import CPUS, SharedCluster
 
@@ -205,3 +206,11 @@ def launch(cluster):
     while ray.available_resources().get("CPU", 0) < CPUS and time.monotonic() < end:
         time.sleep(0.05)
     return decentral.launch
+
+
+@pytest.fixture
+def group_of_one():
+    """A default process group of this process alone."""
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    yield
+    dist.destroy_process_group()

@@ -84,6 +84,7 @@ class AveragingOptimizer(torch.optim.Optimizer):
     def follow_loop(self) -> None:
         """From now on the loop itself steps the user's optimizers, and `step` only exchanges."""
         self._optimizers.are_stepped_by_loop = True
+        self._optimizers.expect_steps()
         if self.strategy.is_new:  # the first `step` comes too late to see the model's start
             self.strategy.restart()
             self.strategy.is_new, self.strategy.has_state = False, True
@@ -109,6 +110,8 @@ class AveragingOptimizer(torch.optim.Optimizer):
         Raises PeerError, with the step and the worker that failed, if an exchange fails.
         """
         strategy = self.strategy
+        if not self._has_stepped:
+            self._optimizers.expect_steps()
         if isinstance(tokens, Tensor) or tokens:
             strategy.require("tokens")
         if self._optimizers.accumulates:

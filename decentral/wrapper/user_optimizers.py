@@ -9,6 +9,7 @@ from torch import Tensor
 
 from decentral.errors import UserError
 from decentral.training.flat_model import local
+from decentral.wrapper import bypass
 from decentral.wrapper.collectives import Collectives
 from decentral.wrapper.model import UserModel
 from decentral.wrapper.nested import load_nested, state_of_nested
@@ -57,6 +58,11 @@ class UserOptimizers:
         self._exchanged: dict[Tensor, dict[str, Any]] | None = None  # inside of `exchanging`
         self._trains_later: bool | None = None  # inside of `evaluating`: the mode after that
         self.are_stepped_by_loop = False  # whether they have taken their step before `run`
+        bypass.watch(self._optimizers)
+
+    def expect_steps(self) -> None:
+        """The loop has found the wrapped optimizer, so their steps need no warning."""
+        bypass.stop_watching(self._optimizers)
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:

@@ -190,14 +190,6 @@ def test_other_launchers_give_the_simulated_run(quick, tmp_path, launch, alone):
 # With one worker, the wrapped optimizer is the bare one.
 
 
-@pytest.fixture
-def group_of_one():
-    """A group of one, in this process."""
-    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
-    yield
-    dist.destroy_process_group()
-
-
 def network(dtype=torch.float64):
     torch.manual_seed(3)
     return nn.Sequential(nn.Linear(6, 8), nn.BatchNorm1d(8), nn.ReLU(), nn.Linear(8, 1)).to(dtype)

@@ -27,13 +27,6 @@ from decentral.wrapper import AveragingOptimizer
 pytestmark = pytest.mark.slow
 
 
-@pytest.fixture
-def group_of_one():
-    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
-    yield
-    dist.destroy_process_group()
-
-
 def wrapped(model: nn.Module) -> AveragingOptimizer:
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
     return decentral.wrap(model, optimizer, "local_sgd", period=4)

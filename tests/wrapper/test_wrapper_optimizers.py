@@ -16,14 +16,6 @@ from decentral import topology as topologies
 pytestmark = pytest.mark.slow
 
 
-@pytest.fixture
-def group_of_one():
-    """A group of one, in this process."""
-    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
-    yield
-    dist.destroy_process_group()
-
-
 def model_and_batches():
     torch.manual_seed(0)
     model = nn.Linear(6, 3)

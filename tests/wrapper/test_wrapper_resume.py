@@ -121,13 +121,6 @@ ROWS: dict[str, dict[str, Any]] = {
 NO_OPTIONS = {"model", "optimizer", "options", "over"}  # with `over`, save and load are refused
 
 
-@pytest.fixture
-def group_of_one():
-    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
-    yield
-    dist.destroy_process_group()
-
-
 def test_every_option_has_a_row(group_of_one):
     options = {*inspect.signature(decentral.wrap).parameters, *SHARED, *PARTS} - NO_OPTIONS
     assert options - {option for each in ROWS.values() for option in each} == set()

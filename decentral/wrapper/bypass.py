@@ -1,0 +1,42 @@
+"""Warns of a loop that steps its own optimizer, and not the one that `wrap` has returned.
+
+Its workers would never average, and nothing else would show that.
+"""
+
+import logging
+from collections.abc import Iterable
+from contextlib import suppress
+from itertools import count
+from typing import Any
+from weakref import WeakKeyDictionary
+
+log = logging.getLogger(__name__)
+
+STEPS = 3  # before the warning: libraries take single steps to create an optimizer's state
+_hooks: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()  # by optimizer, which may be wrapped anew
+
+
+def watch(optimizers: Iterable[Any]) -> None:
+    """Until `stop_watching`, steps of these optimizers go past the wrapped one."""
+    for optimizer in optimizers:
+        stop_watching([optimizer])
+        with suppress(AttributeError):  # not all call torch's __init__
+            _hooks[optimizer] = optimizer.register_step_pre_hook(_Warning())
+
+
+def stop_watching(optimizers: Iterable[Any]) -> None:
+    for optimizer in optimizers:
+        if (hook := _hooks.pop(optimizer, None)) is not None:
+            hook.remove()
+
+
+class _Warning:
+    def __init__(self) -> None:
+        self._steps = count(1)
+
+    def __call__(self, *_: Any) -> None:
+        if next(self._steps) == STEPS:
+            log.warning(
+                "The loop steps the optimizer that it has given to wrap, so the workers do not"
+                " average. Call step on the one that wrap has returned: opt = wrap(model, opt, ...)"
+            )
