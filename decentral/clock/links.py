@@ -14,6 +14,7 @@ from decentral.network.distance import (
     IDLE_S,
     carried,
     connections_for,
+    connections_to_each,
     halvings,
     is_far,
     pieces_of,
@@ -191,7 +192,11 @@ class Links:
         """
         n = len(ring)
         stages = 2 if is_direct else 2 * (n - 1)
-        hops = self._hops(_around(ring), reached, at_once=n - 1 if is_direct else 1)
+        peers = n - 1 if is_direct else 1
+        hops = self._hops(_around(ring), reached, at_once=peers)
+        if reached is None:
+            byte_s = self.byte_s * self.connections / connections_to_each(self.connections, peers)
+            hops = [h._replace(byte_s=max(h.byte_s, byte_s * h.round_trip_s)) for h in hops]
         one_way = [hop.round_trip_s / 2 or hop.latency_s for hop in hops]
         way_s = 2 * max(one_way) if is_direct else _twice_around_s(one_way)
         stage_s = size / n * max(hop.byte_s for hop in hops)

@@ -53,6 +53,14 @@ def connections_for(round_trip_s: float, buffer: int = USUAL_BUFFER) -> int:
     return max(2 if is_far(round_trip_s) else 1, min(needed, MOST_CONNECTIONS))
 
 
+def connections_to_each(connections: int, peers: int) -> int:
+    """How many of them an all-reduce uses to each of the peers that it sends to at the same time.
+
+    With more, they would together send far more than the link holds, and lose packets.
+    """
+    return math.ceil(connections / max(1, peers))
+
+
 def pieces_of(shard_bytes: float) -> int:
     """In how many pieces a shard travels in an all-reduce between distant workers."""
     return max(1, min(int(shard_bytes // PIECE_BYTES), MOST_PIECES))

@@ -16,7 +16,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from decentral.network.distance import pieces_of
+from decentral.network.distance import connections_to_each, pieces_of
 from decentral.network.messages import first_tag, parts
 
 Operation = dist.ReduceOp.RedOpType
@@ -140,8 +140,9 @@ class PipelinedAllReduce:
     def _reduce(
         self, group: dist.ProcessGroup, total: Tensor, operation: Operation, timeout: timedelta
     ) -> None:
-        n, stages, connections = group.size(), self._stages, self._connections
-        tag = first_tag(connections, "all-reduce", len(total), total.dtype)
+        n, stages = group.size(), self._stages
+        tag = first_tag(self._connections, "all-reduce", len(total), total.dtype)
+        connections = connections_to_each(self._connections, len(stages[0].sends))
         pieces = pieces_of(total.nbytes / n)
         shards = [shard.tensor_split(pieces) for shard in total.tensor_split(n)]
         sent: list[dist.Work] = []

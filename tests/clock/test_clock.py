@@ -316,8 +316,8 @@ def test_a_long_link_carries_what_fits_into_the_buffers_of_its_connections():
     path, size = topologies.build(3, "path"), 10**8
     fast = clock_of(path, latency_s=0.1, bandwidth=1.25e9)
     assert fast.link_s(0, 1, size) == pytest.approx(0.1 + size / most)
-    # Each of the two others has connections of its own, for a third there and a third back.
-    assert fast.all_reduce_s(size) == pytest.approx(0.1 + 2 * size / 3 / most)
+    # Half of them go to each of the two others, with a third of the message and then of the sum.
+    assert fast.all_reduce_s(size) == pytest.approx(0.1 + 2 * size / 3 / (most / 2))
     # The worker in the middle has enough of its card for both others.
     np.testing.assert_allclose(after(fast, neighbours(size=size)), 0.1 + size / most)
     slow = clock_of(path, latency_s=0.1, bandwidth=most / 2)
