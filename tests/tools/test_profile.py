@@ -79,7 +79,10 @@ def test_ddp_stays_if_little_is_to_gain(changes, why):
 @pytest.mark.parametrize(
     ("changes", "note"),
     [
-        ({"loop": Loop("plain", 100), "ddp_s": 2, "link": Link(0.0, 0.02)}, "still no faster"),
+        (
+            {"loop": Loop("plain", 100), "ddp_s": 2, "link": Link(0.0, 0.02)},
+            "it is the better choice",
+        ),
         ({"averages": 4}, "no_sync"),
         ({"collectives": 3, "link": Link(2.0, 0.2)}, "communicates 3 times in each step"),
         ({"collectives": 1, "ddp_s": 0.13}, "communicates once in each step"),
@@ -110,10 +113,10 @@ def test_the_json_has_the_lines_that_are_printed():
 @pytest.mark.parametrize("workers", [2, 3, 5])
 @pytest.mark.parametrize(("least_s", "is_far"), [(0.002, False), (0.06, True)])
 def test_on_the_measured_link_the_clock_takes_the_measured_time(workers, least_s, is_far):
-    link = link_of(workers, least_s, 4_000_000, 0.25, is_far)
+    link = link_of(workers, least_s, 40_000_000, 2.5, is_far)
     clock = Clock(np.zeros(workers), link.latency_ms * 1e-3, link.bandwidth_gbps * 1e9 / 8)
     assert clock.all_reduce_s(0) == pytest.approx(least_s)
-    assert clock.all_reduce_s(4_000_000) == pytest.approx(0.25)
+    assert clock.all_reduce_s(40_000_000) == pytest.approx(2.5)
     assert link_of(workers, 0.002, 40, 0.0019).bandwidth_gbps > 0
 
 

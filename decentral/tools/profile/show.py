@@ -119,8 +119,11 @@ def _advice(measured: Measurements, advice: Advice, speed_up: float) -> Iterator
     candidate, steps = advice.candidate, measured.loop.steps
     over_one = speed_up * measured.speed_up_over_one
     beside_one = f"and {over_one:.1f} times as fast as one machine"
-    if over_one <= 1:
-        beside_one = "but still no faster than one machine alone, which costs no loss"
+    if over_one < LEAST_SPEED_UP:
+        beside_one = (
+            f"but only {over_one:.1f} times as fast as one machine alone. That costs no loss, so it"
+            " is the better choice if the training fits on it"
+        )
     text = (
         f"Use {candidate.method}: each machine trains by itself, and they average their models"
         f" every {candidate.period} steps. Expect {_time(advice.step_s)} a step: {speed_up:.1f}"
@@ -137,6 +140,12 @@ def _advice(measured: Measurements, advice: Advice, speed_up: float) -> Iterator
     for change in changes(measured, candidate):
         yield _wrapped(f"Add {change.where}:")
         yield "\n".join(f"    {line}" for line in change.lines)
+    if measured.loop.kind in ("plain", "accelerate", "fabric"):
+        yield _wrapped(
+            "If your optimizer has another name, use that on both sides of `=`: the loop must step"
+            " what wrap returns. To evaluate or save the machines' mean inside the loop, let every"
+            f" process enter `with {name_of_wrapped(measured.loop)}.averaged():`."
+        )
 
 
 def _notes(measured: Measurements, verdict: Verdict) -> Iterator[str]:
@@ -160,16 +169,11 @@ def _notes(measured: Measurements, verdict: Verdict) -> Iterator[str]:
     if slowest > UNEQUAL * fastest:
         yield (
             f"worker {measured.local_s.index(slowest)} computes a step in {_time(slowest)}, and the"
-            f" fastest in {_time(fastest)}. The times above are those of the slowest."
+            f" fastest in {_time(fastest)}. The times above are those of the slowest, and one"
+            " machine alone is the fastest."
         )
     if verdict.advice is None:
         return
-    if measured.loop.kind in ("plain", "accelerate", "fabric"):
-        yield (
-            "between two averages, the machines have different models. To evaluate or save their"
-            f" mean inside the loop, use `with {name_of_wrapped(measured.loop)}.averaged():` on"
-            " every process."
-        )
     if measured.loop.steps is None:
         yield (
             "profile cannot see how long this script trains, and the best settings depend on that."
