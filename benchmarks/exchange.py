@@ -52,6 +52,7 @@ from decentral.network.comm import Event
 POUR_S, CONNECTIONS = 3.0, 5
 OVERHEAD = 0.068  # see network.overhead
 IN_A_ROW = 4  # exchanges a timing: whole periods of each sequence, and no pause to save up for
+FAR_IN_A_ROW = 2  # each takes long
 # What is exchanged along; messages that a card sends, and hears, at a step.
 TOPOLOGIES = {
     "pair": ("hyper_hypercube", 1),
@@ -92,6 +93,9 @@ def main(
     near = round_trip is None
     control = congestion or ("reno" if near else "the system's congestion control")
     with hosts.hosts(n, rates[0]) if near else distance.far_hosts(n, round_trip, rates[0]) as made:
+        if not near and n > 2:
+            # Many slow connections send small segments, and the relay cannot carry so many.
+            made.configure("net.ipv4.tcp_min_tso_segs=32")
         if congestion is not None:
             made.control_congestion(congestion)
         if keeps_windows:
@@ -113,7 +117,8 @@ def main(
         result = {
             "benchmark": "exchange",
             "settings": {"hosts": n, "megabytes": megabytes, "rounds": rounds}
-            | {"in_a_row": IN_A_ROW, "network": f"namespaces, tbf, {control}, MTU 1500"},
+            | {"in_a_row": IN_A_ROW if near else FAR_IN_A_ROW}
+            | {"network": f"namespaces, tbf, {control}, MTU 1500"},
             "exchanges": rows,
             "seconds": time.perf_counter() - start,
             "machine": machine.describe(load),
@@ -200,7 +205,7 @@ def measure(rank: int, n: int, floats: int, rounds: int, near: bool) -> dict[str
     exchanges["average of all"] = lambda step: comm.start_mean(x, step)(x)
     zeros = torch.zeros_like(x)  # which stay so when they are added up
     exchanges["all-reduce"] = lambda step: dist.all_reduce(zeros)
-    seconds = ranks.in_turns(exchanges, rounds, IN_A_ROW).seconds
+    seconds = ranks.in_turns(exchanges, rounds, IN_A_ROW if near else FAR_IN_A_ROW).seconds
     for name, spent in local.items():
         slowest = torch.tensor(spent, dtype=torch.float64)
         dist.all_reduce(slowest, dist.ReduceOp.MAX)  # the others wait for it

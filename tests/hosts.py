@@ -122,6 +122,10 @@ class Hosts:
         _do("ip", "-n", self.names[a], "route", "delete", self.addresses[b], "dev", "eth0")
         _do("ip", "-n", self.names[a], "neighbour", "delete", self.addresses[b], "dev", "eth0")
 
+    def unplug(self, host: int, back: bool = False) -> None:
+        """Pull the cable of a host out of the switch, or put it `back`."""
+        _do("ip", "-n", self._switch, "link", "set", f"port{host}", "up" if back else "down")
+
     def run(
         self,
         host: int,
@@ -150,10 +154,10 @@ class Hosts:
         self._started.append(process)
         return process
 
-    def processes(self) -> list[psutil.Process]:
-        """All processes on the hosts."""
+    def processes(self, host: int | None = None) -> list[psutil.Process]:
+        """All processes on the hosts, or on one."""
         found = []
-        for name in self.names:
+        for name in self.names if host is None else [self.names[host]]:
             listed = subprocess.run(
                 ["ip", "netns", "pids", name], capture_output=True, text=True, check=False
             )
@@ -224,32 +228,42 @@ def ray_hosts(
     }
     try:
         with network or hosts(k, rate_mbit) as made:
-            head = f"{made.addresses[0]}:{RAY_PORT}"
-
-            def start(i: int, *where: str) -> None:
-                """Start Ray on host i with its own folder for files. Drivers run on host 0."""
-                own = f"{folder}-{i}" if i else folder
-                mounted = ("sh", "-ec", f'mount --bind {own} {folder}; exec "$@"', "start")
-                made.run(
-                    i,
-                    *(*mounted, sys.executable, "-m", "ray.scripts.scripts", "start", *where),
-                    f"--node-ip-address={made.addresses[i]}",
-                    f"--num-cpus={cpus}",
-                    f"--object-store-memory={100 * 2**20}",
-                    "--disable-usage-stats",
-                    "--include-log-monitor=false",  # each is one more process to start
-                    environment=environment,
-                )
-
-            start(0, "--head", f"--port={RAY_PORT}", "--include-dashboard=false")
-            for i in range(1, k):
-                Path(f"{folder}-{i}").mkdir()
+            _start_ray(made, 0, environment, cpus)
             with ThreadPoolExecutor() as others:
-                list(others.map(lambda i: start(i, f"--address={head}"), range(1, k)))
+                list(others.map(lambda i: _start_ray(made, i, environment, cpus), range(1, k)))
             yield made, environment
     finally:
         for own in (folder, *(f"{folder}-{i}" for i in range(1, k))):
             shutil.rmtree(own, ignore_errors=True)
+
+
+def restart(made: Hosts, host: int, environment: Mapping[str, str], cpus: int) -> None:
+    """Let a host of `ray_hosts` come back after `unplug`, without its processes, as a new node."""
+    for process in made.processes(host):
+        with contextlib.suppress(psutil.NoSuchProcess):
+            process.kill()
+    made.unplug(host, back=True)
+    _start_ray(made, host, environment, cpus)
+
+
+def _start_ray(made: Hosts, i: int, environment: Mapping[str, str], cpus: int) -> None:
+    """Start Ray on host i with its own folder for files. Host 0 is the head, where drivers run."""
+    folder = environment["RAY_TMPDIR"]
+    own = f"{folder}-{i}" if i else folder
+    Path(own).mkdir(exist_ok=True)
+    mounted = ("sh", "-ec", f'mount --bind {own} {folder}; exec "$@"', "start")
+    head = "--head", f"--port={RAY_PORT}", "--include-dashboard=false"
+    made.run(
+        i,
+        *(*mounted, sys.executable, "-m", "ray.scripts.scripts", "start"),
+        *([f"--address={made.addresses[0]}:{RAY_PORT}"] if i else head),
+        f"--node-ip-address={made.addresses[i]}",
+        f"--num-cpus={cpus}",
+        f"--object-store-memory={100 * 2**20}",
+        "--disable-usage-stats",
+        "--include-log-monitor=false",  # each is one more process to start
+        environment=environment,
+    )
 
 
 def _bucket(rate_mbit: float) -> list[str]:
