@@ -33,7 +33,9 @@ same = partial(pytest.approx, abs=1e-9, rel=0)
 
 def network(dtype=torch.float64) -> nn.Module:
     torch.manual_seed(0)
-    layers = nn.Linear(3, 5), nn.BatchNorm1d(5), nn.Tanh(), nn.Dropout(0.2), nn.Linear(5, 1)
+    # A bias before the norm would have a gradient of rounding errors, which Adam makes large.
+    first = nn.Linear(3, 5, bias=False)
+    layers = first, nn.BatchNorm1d(5), nn.Tanh(), nn.Dropout(0.2), nn.Linear(5, 1)
     return nn.Sequential(*layers).to(dtype)
 
 
