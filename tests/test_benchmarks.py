@@ -73,6 +73,7 @@ SMALL = {
     ],
 }
 NEEDS_HOSTS = {
+    "bad_days": ["--command", "launch", "--faults", "1", "--kind", "kill", "--build-s", "0"],
     # Two methods only, because each starts eight workers on Ray.
     "clock_against_reality": [
         *("--rate", "1000", "--records", "2", "--hidden", "8"),
@@ -95,10 +96,12 @@ if hosts.why_not() is None:
     SMALL |= {n: o for n, o in NEEDS_HOSTS.items() if n != "sites" or s3.why_not() is None}
 
 
-AS_A_USER = ("driver_kills", "local_steps", "sites", "sites_lora", "soak")  # with child processes
+# With child processes of their own.
+AS_A_USER = ("bad_days", "driver_kills", "local_steps", "sites", "sites_lora", "soak")
 # Of the same scripts.
 MORE_RESULTS = {
-    "exchange_100ms",
+    "bad_days_launch",
+    *(f"exchange_100ms_{n}_{settings}" for n in (2, 4) for settings in ("default", "advised")),
     "exchange_1ms",
     "language_models_larger",
     "language_models_million",
