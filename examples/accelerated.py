@@ -1,4 +1,4 @@
-"""A training loop with Hugging Face Accelerate, and gossip between the processes.
+"""A training loop with Hugging Face Accelerate, and Local SGD between the processes.
 
     pip install 'transformers[torch]>=5.0'
     torchrun --nproc_per_node 2 examples/accelerated.py
@@ -24,7 +24,7 @@ optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
 
 accelerator = Accelerator(cpu=not torch.cuda.is_available())
 model = accelerator.prepare_model(model, evaluation_mode=True)  # without DDP around it
-averaging = decentral.wrap(model, optimizer, "gossip_pga", topology="ring", period=8)
+averaging = decentral.wrap(model, optimizer, "local_sgd", period=8)
 optimizer, loader = accelerator.prepare(averaging, DataLoader(train, 32, shuffle=True))
 
 if "--resume" in sys.argv:

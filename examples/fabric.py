@@ -1,4 +1,4 @@
-"""A training loop with Lightning Fabric, and gossip between the processes.
+"""A training loop with Lightning Fabric, and Local SGD between the processes.
 
     pip install 'lightning>=2.5'
     python examples/fabric.py
@@ -24,7 +24,7 @@ data = TensorDataset(x.float() / 16, y)
 train, test = torch.utils.data.random_split(data, [1400, 397])
 model = fabric.setup_module(nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10)))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
-optimizer = decentral.wrap(model, optimizer, "gossip_pga", topology="ring", period=8)
+optimizer = decentral.wrap(model, optimizer, "local_sgd", period=8)
 loader = fabric.setup_dataloaders(DataLoader(train, 32, shuffle=True))
 
 if "--resume" in sys.argv:
