@@ -28,6 +28,15 @@ MOST_LEVELS = 32
 
 IPV6 = re.compile(r"\[[0-9a-fA-F:.]+\]:\d+")  # with a port: for YAML it would be a broken list
 
+# Text that is copied from a page has non-breaking spaces. They count as spaces where YAML needs or
+# allows one, but not inside names and quotes.
+_BLANKS = "[ \u00a0\u2007\u202f]+"
+SPACES = re.compile(
+    rf"""(?<![\w'"])(?P<quoted>"[^"\n]*"|'[^'\n]*')|^(?:{_BLANKS})?(?:-{_BLANKS})+|^{_BLANKS}"""
+    rf"|(?<=[:,{{\[]){_BLANKS}|{_BLANKS}(?=[:,#}}\]]|$)",
+    re.MULTILINE,
+)
+
 Source: TypeAlias = str | Path | Mapping[str, Any] | Config
 
 
@@ -120,6 +129,7 @@ def find_files(raw: dict[str, Any], folder: Path) -> None:
         (raw.get("topology"), "file"),
         (network, "file"),
         (task, "file"),
+        (task, "test_file"),
         (data, "path"),  # or a name on Hugging Face
     ):
         if not isinstance(section, dict) or _is_own(section.get("name")):
@@ -129,7 +139,7 @@ def find_files(raw: dict[str, Any], folder: Path) -> None:
             beside = not os.path.exists(name) and os.path.exists(folder / name)
             if section is network and (graph := shipped_graph(name)) is not None:
                 section[key] = str(graph)
-            elif key == "file" or beside or os.path.exists(name):
+            elif key != "path" or beside or os.path.exists(name):
                 section[key] = str((folder / name if beside else Path(name)).absolute())
 
 
@@ -248,6 +258,8 @@ for _kind in (_Loader, _Dumper):
 
 def _parse(text: str) -> Any:
     """The value of a YAML text: plain data only, never Python objects. Raises ValueError."""
+    if not text.isascii():
+        text = SPACES.sub(lambda found: found["quoted"] or re.sub(r"\s", " ", found[0]), text)
     try:
         return yaml.load(text, Loader=_Loader)
     except RecursionError:

@@ -82,7 +82,7 @@ def _from_file(file: str | Path, n: int | None, options: dict[str, Any]) -> nx.G
             f"a topology file takes no options, but got {', '.join(options)}; remove them",
             key=f"topology.{next(iter(options))}",
         )
-    graph = read(file)
+    graph = read(file, workers=n)
     if n not in (None, len(graph)):
         raise UserError(
             f"topology file {Path(file).name} has {len(graph)} nodes, but workers is {n}; "

@@ -3,12 +3,13 @@
 import gzip
 import inspect
 import json
+import logging
 import math
 import os
 import re
 import unicodedata
 from collections.abc import Callable, Collection, Mapping
-from functools import partial
+from functools import cache, partial
 from io import BytesIO
 from pathlib import Path
 from typing import Any
@@ -18,8 +19,10 @@ from networkx.readwrite.graph6 import data_to_n
 
 from decentral.config.decoding import decode
 from decentral.errors import UserError
-from decentral.topology.link_lists import parse_links, whole_number
+from decentral.topology.link_lists import other_spellings, parse_links, whole_number
 from decentral.topology.own import of_workers
+
+log = logging.getLogger(__name__)
 
 EDGE_ATTRIBUTES = ("latency_ms", "bandwidth_gbps", "mixing")  # finite numbers above 0
 NODE_ATTRIBUTES = ("compute_scale",)
@@ -29,13 +32,16 @@ MOST_BYTES = 2**26  # of a file, unpacked: a million links
 MOST_NODES = 100_000
 
 
-def read(path: str | Path, key: str = "topology.file") -> nx.Graph:
+def read(path: str | Path, key: str = "topology.file", workers: int | None = None) -> nx.Graph:
     """The graph in a file, with a node for each worker.
 
     If the nodes are named 0 to n - 1, these are the workers' numbers, as in a graph from Python.
     Otherwise they are numbered from 0 in the order of the file, or of `parse_links`. A node's name
     becomes its attribute `label`. Self-loops are dropped, and parallel links are merged. Lists of
     links and adjacency lists are undirected. `key` is the config key that names the file.
+
+    In a list of links, `Zurich` and `zurich` are one worker, unless only two give the number of
+    `workers`. A warning says so.
 
     Raises UserError for a file that is missing, unreadable or empty, for an unknown suffix, and for
     wrong attributes.
@@ -56,6 +62,8 @@ def read(path: str | Path, key: str = "topology.file") -> nx.Graph:
         _check_size(len(graph))
         if not len(graph):
             raise ValueError("it has no nodes")
+        if parse in (parse_links, PARSE_TABLE):
+            graph = _with_one_spelling(graph, path.name, workers)
         _check_links(graph)
         for name, data in graph.nodes(data=True):
             _check_numbers(data, NODE_ATTRIBUTES, f"node {name}")
@@ -68,7 +76,30 @@ def read(path: str | Path, key: str = "topology.file") -> nx.Graph:
             f"cannot read topology file {path.name} as {suffix}: {reason}; correct the file",
             key=key,
         ) from error
-    return of_workers(graph, [whole_number(name) for name in graph])
+    graph = of_workers(graph, [whole_number(name) for name in graph])
+    if graph.graph.pop("unnamed_column", False) and not nx.get_edge_attributes(graph, "mixing"):
+        _warn(
+            f"the third column of {path.name} has no name, so it is not used; begin the file with a"
+            " line such as source,target,latency_ms"
+        )
+    return graph
+
+
+def _with_one_spelling(graph: nx.Graph, file: str, workers: int | None) -> nx.Graph:
+    spellings = other_spellings(graph)
+    if not spellings:
+        return graph
+    pairs = "; ".join(f"{first} and {other}" for other, first in [*spellings.items()][:5])
+    are_apart = len(graph) == workers
+    taken = f"different workers, because workers is {workers}" if are_apart else "the same worker"
+    _warn(f"in {file}, {pairs} count as {taken}; write each worker's name in one way")
+    return graph if are_apart else nx.relabel_nodes(graph, spellings)
+
+
+@cache
+def _warn(text: str) -> None:
+    """Once, because a sweep has many runs with the same file."""
+    log.warning("warning: %s", text)
 
 
 def _text(path: Path) -> str:
@@ -160,6 +191,7 @@ def _check_ends(graph: nx.Graph, nodes: int) -> None:
         raise ValueError(f"a link ends at {unknown!r}, which is none of the {nodes} nodes")
 
 
+PARSE_TABLE = partial(parse_links, spaces=False)
 PARSERS: dict[str, Callable[[str], nx.Graph]] = {
     ".gml": _parse_gml,
     ".graphml": partial(_parse_xml, nx.read_graphml),
@@ -167,8 +199,8 @@ PARSERS: dict[str, Callable[[str], nx.Graph]] = {
     ".json": _parse_json,
     ".edgelist": parse_links,
     ".txt": parse_links,
-    ".csv": partial(parse_links, spaces=False),
-    ".tsv": partial(parse_links, spaces=False),
+    ".csv": PARSE_TABLE,
+    ".tsv": PARSE_TABLE,
     ".adjlist": _parse_adjlist,
     ".net": _parse_pajek,
     ".graph6": lambda text: nx.read_graph6(BytesIO(text.encode())),

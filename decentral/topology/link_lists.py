@@ -7,12 +7,12 @@ from typing import Any
 
 import networkx as nx
 
+from decentral.config.decoding import NUMBER, check_commas
+
 ENDS = (("source", "target"), ("from", "to"), ("src", "dst"), ("node1", "node2"))
 MEASURES = ("latency_ms", "bandwidth_gbps")
 KNOWN = {*MEASURES, "mixing", "weight"}
 TITLES = 5  # rows among which the names of the columns may be, below titles
-NUMBER = re.compile(r"[+-]?(\d+([.,]\d*)?|[.,]\d+)(e[+-]?\d+)?", re.IGNORECASE)
-MAY_BE_THOUSANDS = re.compile(r"[+-]?[1-9]\d{0,2},\d{3}")
 FAILED_FORMULA = re.compile(r"#(N/A|REF!|NAME\?|VALUE!|DIV/0!|NUM!|NULL!)")
 
 Row = tuple[int, list[str], dict[str, Any]]  # line, columns, and attributes in braces
@@ -25,11 +25,13 @@ def parse_links(text: str, spaces: bool = True) -> nx.MultiGraph:
     Tabs, semicolons or commas separate the columns, or white space, unless `spaces` is false. A
     line such as source,target,latency_ms may name the columns. If all names of nodes are whole
     numbers, the nodes are in the order of these, otherwise in that of the text. If decentral knows
-    none of the other columns, they are the graph's attribute `unknown_columns`. Raises ValueError
-    for a line that is no link.
+    none of the other columns, they are the graph's attribute `unknown_columns`. Without names,
+    a third column is the links' `weight`, and the graph has the attribute `unnamed_column`. Raises
+    ValueError for a line that is no link.
     """
-    columns, rows = _named_columns(_rows(text, spaces))
-    _check_commas([field for _, fields, _ in rows for field in fields])
+    named, rows = _named_columns(_rows(text, spaces))
+    columns = named or ["source", "target", "weight"]
+    check_commas([field for _, fields, _ in rows for field in fields])
     links = []
     for line, fields, attributes in rows:
         link = dict(zip(columns, fields, strict=False))
@@ -46,11 +48,28 @@ def parse_links(text: str, spaces: bool = True) -> nx.MultiGraph:
     graph = nx.MultiGraph()
     if others and KNOWN.isdisjoint({*others}.union(*(data for *_, data in links))):
         graph.graph["unknown_columns"] = others
+    if named is None and any(any(fields[2:]) for _, fields, _ in rows):
+        graph.graph["unnamed_column"] = True
     if None not in numbers.values():
         graph.add_nodes_from(sorted({*numbers.values()}))
         links = [(numbers[u], numbers[v], data) for u, v, data in links]
     graph.add_edges_from(links)
     return graph
+
+
+def other_spellings(graph: nx.Graph) -> dict[str, str]:
+    """For each name that differs from an earlier one only in letter case or spaces, that one.
+
+    Two names with a link between them are two workers.
+    """
+    first: dict[str, str] = {}
+    spellings = {}
+    for name in graph:
+        if isinstance(name, str):
+            earlier = first.setdefault(" ".join(name.casefold().split()), name)
+            if earlier != name and not graph.has_edge(earlier, name):
+                spellings[name] = earlier
+    return spellings
 
 
 def whole_number(name: Any) -> int | None:
@@ -64,18 +83,6 @@ def _value(text: str) -> int | float | str:
     if not NUMBER.fullmatch(text):
         return text
     return int(text) if text.isdecimal() else float(text.replace(",", "."))
-
-
-def _check_commas(fields: list[str]) -> None:
-    """Raise ValueError if a comma may be between thousands, and not a decimal one."""
-    numbers = [field for field in fields if NUMBER.fullmatch(field)]
-    commas = [number for number in numbers if "," in number]
-    points = any("." in number for number in numbers)
-    if commas and (points or all(map(MAY_BE_THOUSANDS.fullmatch, commas))):
-        raise ValueError(
-            f"{commas[0]} may have a decimal comma, or one between thousands; write all numbers"
-            " with a decimal point, such as 1234.5"
-        )
 
 
 def _rows(text: str, spaces: bool) -> list[Row]:
@@ -109,8 +116,8 @@ def _separator(lines: list[str], spaces: bool) -> str:
     return next((mark for mark in "\t;," if 2 * sum(mark in li for li in lines) > len(lines)), " ")
 
 
-def _named_columns(rows: list[Row]) -> tuple[list[str], list[Row]]:
-    """The names of the columns, and the rows below the line that has them."""
+def _named_columns(rows: list[Row]) -> tuple[list[str] | None, list[Row]]:
+    """The names of the columns, if a line has them, and the rows below it."""
     for place, (line, fields, _) in enumerate(rows[:TITLES]):
         names = [re.sub(r"\W+", "_", field.lower()).strip("_") for field in fields]
         pair = next((pair for pair in ENDS if {*pair} <= {*names}), None)
@@ -131,7 +138,7 @@ def _named_columns(rows: list[Row]) -> tuple[list[str], list[Row]]:
                     )
             ends = dict(zip(pair, ("source", "target"), strict=True))
             return [ends.get(name, name) for name in names], rows[place + 1 :]
-    return ["source", "target", "weight"], rows
+    return None, rows
 
 
 def _is_above_numbers(rows: list[Row]) -> bool:

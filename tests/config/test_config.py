@@ -292,3 +292,10 @@ def test_a_name_stands_for_a_section(quick):
     with_option = load(quick | {"topology": "random_regular"}, {"topology.degree": 2}).topology
     assert with_option is not None
     assert with_option.options == {"degree": 2}
+
+
+def test_non_breaking_spaces_count_as_spaces_outside_names_and_quotes(tmp_path):
+    text = "a:~1\nb:\n~~c:~{d:~2,~e:~[3,~4]~}~# note\n~~f:\n~~-~5~\ng:~x~y\nh:~'x,~y'\n"
+    (file := tmp_path / "copied.yaml").write_text(text.replace("~", "\xa0"), encoding="utf-8")
+    expected = {"a": 1, "b": {"c": {"d": 2, "e": [3, 4]}, "f": [5]}, "g": "x\xa0y", "h": "x,\xa0y"}
+    assert read(file) == expected

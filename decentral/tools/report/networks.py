@@ -76,7 +76,7 @@ def network(groups: Sequence[Group], runs_code: bool) -> Network:
     topology = topologies.build(n, chosen.name, chosen.file, **chosen.options)
     classes, counts = run.labels or ((), None)
     has_bars = n <= MOST_HISTOGRAMS and 0 < len(classes) <= MOST_CLASSES
-    cables = None if cluster is None else topologies.read(cluster)
+    cables = None if cluster is None else topologies.read(cluster, workers=n)
     drawn = picture(topology, cables, counts if has_bars else None)
     held = ["worker " + f"{worker.number} {worker.name}".strip() for worker in drawn.workers]
     for i, own in enumerate([] if counts is None else counts):

@@ -1,0 +1,38 @@
+"""Slips in tables of links: names that are written in two ways, and a column without a name."""
+
+import pytest
+
+from decentral import topology as topologies
+
+CITIES = "source,target\nBern,Zurich\nBasel,zurich \nBasel,Bern\n"
+
+
+@pytest.mark.parametrize(
+    ("workers", "nodes", "told"),
+    [(None, 3, "the same worker"), (3, 3, "the same worker"), (4, 4, "different workers")],
+)
+def test_names_that_differ_in_letter_case_are_one_worker(workers, nodes, told, tmp_path, caplog):
+    (file := tmp_path / f"cities_{workers}.csv").write_text(CITIES)
+    (graph,) = topologies.build(workers, file=file).graphs
+    assert (len(graph), len(graph.edges)) == (nodes, 3)
+    assert f"Zurich and zurich count as {told}" in caplog.text
+
+
+def test_such_names_with_a_link_between_them_are_two_workers(tmp_path, caplog):
+    (file := tmp_path / "letters.csv").write_text("a,A\nA,b\n")
+    assert len(topologies.read(file)) == 3
+    assert not caplog.text
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "is_used"),
+    [
+        ("bare.csv", "Bern,Zurich,80\nBasel,Zurich,60\n", False),
+        ("matrix.edgelist", "0 0 0.5\n0 1 0.5\n1 1 0.5\n", True),
+        ("named.csv", "source,target,latency_ms\nBern,Zurich,80\n", True),
+    ],
+)
+def test_a_third_column_is_used_or_named_in_a_warning(name, text, is_used, tmp_path, caplog):
+    (tmp_path / name).write_text(text)
+    topologies.read(tmp_path / name)
+    assert (f"the third column of {name} has no name" in caplog.text) != is_used
