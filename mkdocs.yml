@@ -97,6 +97,7 @@ nav:  # a page's own title is its name here
       - launch/README.md
       - sites.md
       - compare.md
+      - tables.md
       - run_directory.md
       - faults.md
       - own_task.md

@@ -8,7 +8,7 @@ from typing import Any, TypeAlias
 from torch import Tensor, nn
 
 from decentral.errors import UserError
-from decentral.records.run_directory import Record
+from decentral.records.run_directory import OF_TRAINING, Record
 
 OWN_COLUMNS = ("eval_", "validation_")  # the beginnings of columns that only some records have
 AXES = ("bytes", "time", "wall")  # what figures and reports call other columns
@@ -63,7 +63,9 @@ def call_callbacks(
                 f" {metrics!r:.80}. To end the run, call stop()"
             )
         for column, value in (metrics or {}).items():
-            if column in (*record, *AXES) or str(column).startswith(OWN_COLUMNS):
+            # Programs had these names for their own metrics before runs recorded them.
+            is_taken = column in (*record, *AXES) and column not in OF_TRAINING
+            if is_taken or str(column).startswith(OWN_COLUMNS):
                 told = f"the callback {name} returns {column!r}, which is recorded already"
                 raise ValueError(f"{told}; rename it")
             record[column] = _number(value, column, name)

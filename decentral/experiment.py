@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -15,6 +16,7 @@ from decentral.algorithms import Algorithm
 from decentral.algorithms.selection import (
     choose_algorithm,
     choose_topology,
+    participation_of,
     topology_of_members,
 )
 from decentral.clock.options import clock_options
@@ -36,6 +38,7 @@ from decentral.tasks import (
     Task,
     known_labels,
     label_counts,
+    length,
     narrowed,
 )
 from decentral.tasks.build import build_task, split_data
@@ -48,9 +51,10 @@ from decentral.training.interfaces import Gradient
 from decentral.training.keys import common_key, worker_keys
 from decentral.training.recovery import Repair
 from decentral.training.replica import Replica
+from decentral.training.weighting import Weighting
 from decentral.validation import (
     check_learning_rates,
-    check_plain_counts,
+    check_may_skip,
     config_errors,
     engine_errors,
     method_errors,
@@ -58,9 +62,12 @@ from decentral.validation import (
     simulated_site_errors,
     site_errors,
     task_errors,
+    weighting_errors,
 )
 
 DTYPES = {"float32": torch.float32, "float64": torch.float64, "bfloat16": torch.bfloat16}
+LEAST_TRAIN_SAMPLES = 2000
+_TRAIN_SAMPLES = int.from_bytes(b"train", "little")  # apart from other uses of the same seed
 
 
 @dataclass
@@ -148,12 +155,34 @@ class Experiment:
         return with_own_mix(labels, counted[1], counted[0], self.config.seed, most)
 
     @property
+    def knows_optimum(self) -> bool:
+        """Whether the task knows or can find the optimum of the workers' samples."""
+        task = self.task
+        is_known = task.solve is not None or (task.optimum is not None and self.validation is None)
+        return is_known and not isinstance(task.train, Stream)
+
+    @cached_property
+    def train_samples(self) -> Tensor:
+        """The workers' samples that give the training loss of the averaged model, as indices: all,
+        or always the same draw from them. A stream has none."""
+        samples, test = torch.cat(self.shards), self.task.test
+        most = max(LEAST_TRAIN_SAMPLES, 0 if test is None else length(test))
+        most = self.config.record.train_samples or most
+        if len(samples) > most and not self.knows_optimum:
+            drawn = np.random.default_rng([self.config.seed, _TRAIN_SAMPLES])
+            samples = samples[drawn.choice(len(samples), most, replace=False)]
+        return samples.sort().values
+
+    @property
     def watches_drift(self) -> bool:
         """Whether the workers' drift is measured at some steps."""
         return self.config.diagnostics is not None and self.config.diagnostics.drift
 
-    def replica(self, gradient: Gradient, comm: Comm, workers: Tensor) -> Replica:
-        """The replica of `workers`, int64 [n], or of one of them, int64 []."""
+    def replica(
+        self, gradient: Gradient, comm: Comm, workers: Tensor, members: Sequence[int] | None = None
+    ) -> Replica:
+        """The replica of `workers`, int64 [n], or of one of them, int64 [], while only `members`
+        are present."""
         algorithm = self.algorithm
         assert not isinstance(algorithm.rule, AsynchronousRule)
         layout, limit = Layout(trained_parts(self.task.model)), algorithm.clip_changes
@@ -173,7 +202,28 @@ class Experiment:
             watches_drift=self.watches_drift,
             clips=None if limit is None else Clipping(limit, layout),
             repair=Repair(workers.reshape(-1).tolist(), layout.name_at),
+            weighting=self.weighting(workers, members),
         )
+
+    def weighting(self, workers: Tensor, members: Sequence[int] | None = None) -> Weighting | None:
+        """The weights of `workers` in means of the `members`; None if all are equal."""
+        by_samples = self.config.weighting == "samples"
+        participation = participation_of(self.config, self.algorithm)
+        if not by_samples and participation is None:
+            return None
+        shards = self._shards_of(members)
+        samples = [len(shard) for shard in shards.values()] if by_samples else None
+        return Weighting([*shards], workers, samples, participation)
+
+    def _shards_of(self, members: Sequence[int] | None) -> dict[int, Tensor]:
+        """The samples of each member: its own, and its part of those of absent workers."""
+        if members is None or len(members) == len(self.shards):
+            return dict(enumerate(self.shards))
+        own = {worker: [self.shards[worker]] for worker in members}
+        absent = sorted(set(range(len(self.shards))) - set(members))
+        for place, worker in enumerate(absent):
+            own[members[place % len(members)]].append(self.shards[worker])
+        return {worker: torch.cat(parts) for worker, parts in own.items()}
 
     def mixing(
         self, topology: Topology | None = None, members: Sequence[int] | None = None
@@ -196,15 +246,8 @@ class Experiment:
         task = self.config.task
         if isinstance(self.task.train, Stream):
             return StreamSampler(task.batch_size, self.config.seed, workers, local_rank)
-        shards: Sequence[Tensor] | dict[int, Tensor] = self.shards
-        if members is not None and len(members) < len(shards):
-            own = {worker: [self.shards[worker]] for worker in members}
-            absent = sorted(set(range(len(shards))) - set(members))
-            for place, worker in enumerate(absent):
-                own[members[place % len(members)]].append(self.shards[worker])
-            shards = {worker: torch.cat(parts) for worker, parts in own.items()}
         return Sampler(
-            shards=shards,
+            shards=self._shards_of(members),
             workers=workers,
             batch_size=task.batch_size,
             seed=self.config.seed,
@@ -225,6 +268,7 @@ def build(config: Config, topology: Topology | None = None, *, check: bool = Tru
     algorithm = choose_algorithm(config)
     if check:
         refuse(method_errors(config, algorithm))
+        refuse(weighting_errors(config, algorithm))
     if config.over is not None:
         refuse(site_errors(config, algorithm, {"topology": config.topology}))
         refuse(simulated_site_errors(config))
@@ -240,9 +284,9 @@ def build(config: Config, topology: Topology | None = None, *, check: bool = Tru
     clock = {}
     if check:
         refuse(config_errors(config, algorithm, topology))
-        if config.pace == "by_speed":
+        if config.pace == "by_speed" or config.participation < 1:
             for make in optimizers:
-                check_plain_counts(make)
+                check_may_skip(make, from_first_step=config.participation < 1)
         clock = clock_options(config, topology, algorithm)
         if make_scheduler is not None:
             check_learning_rates(make_scheduler, optimizers[0], config.steps, algorithm)

@@ -189,6 +189,11 @@ def _execute(
             f"{config.algorithm.name} does not use the topology; {experiment.topology.name} is only"
             " for the simulated clock"
         )
+    if config.participation < 1 and config.engine == "ray":
+        watcher.say(
+            "idle workers take part in each all-reduce, with the weight 0; bytes_sent and"
+            " sim_time_s count only the drawn workers and a server"
+        )
     if out is None:
         output = Output(config, watcher.say)
     else:
@@ -199,6 +204,8 @@ def _execute(
         try:
             output.start(experiment, coordinator, engine)
             watcher.begin(programs.steps_of(experiment), coordinator.step)
+            if coordinator.step == 0:
+                output.add_initial(coordinator)
             with _completing_checkpoint(output, engine):
                 reached = _take_steps(coordinator, engine, output, watcher, callbacks)
             if reached == "stopped":

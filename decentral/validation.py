@@ -90,6 +90,9 @@ def method_errors(
     if schedule.averages and rule.has_schedule:
         yield f"{no_average} it has a period of its own; remove the schedule"
 
+    if "schedule" in options and rule.keeps_schedule:
+        yield f"algorithm.schedule: {name} works only with its own schedule; remove it"
+
     if algorithm.outer is not None and not rule.plain_average:
         yield f"algorithm.outer: {name} takes no outer optimizer; use gossip_sgd or local_sgd"
     if algorithm.outer is not None and not schedule.averages:
@@ -115,7 +118,7 @@ def method_errors(
         )
     has_momentum = optimizer.options.get("momentum") or optimizer.options.get("nesterov")
     if rule.plain_sgd and (optimizer.name != "sgd" or has_momentum):
-        why = "uses no gradient" if rule.evaluations else "has its own momentum"
+        why = "uses no gradient" if rule.evaluations else "has its own momentum or correction,"
         plain = "set optimizer.name=sgd optimizer.momentum=null"
         if in_wrap:
             plain = "give wrap a torch.optim.SGD without momentum"
@@ -123,6 +126,34 @@ def method_errors(
     if gossips and config.topology is None:
         topology = 'topology="ring" or another' if in_wrap else "topology.name or topology.file"
         yield f"topology: {name} needs a topology; set {topology}"
+
+
+def weighting_errors(config: Config, algorithm: Algorithm) -> Iterator[str]:
+    """Errors where workers count by their samples, or only some take part in a round."""
+    name, by_samples, draws = (
+        algorithm.name,
+        config.weighting == "samples",
+        config.participation < 1,
+    )
+    if by_samples and not algorithm.takes_weights:
+        yield (
+            f"weighting: {name} gives all workers the same weight; set weighting=equal, or use"
+            " parallel_sgd, local_sgd, diloco, scaffold, proxskip or fedprox"
+        )
+    if draws and not algorithm.may_idle:
+        yield (
+            f"participation: {name} needs all workers, or has no rounds of one length; set"
+            " participation=1, or use local_sgd, fedprox, slowmo or diloco with a period"
+        )
+    key = "participation" if draws else "weighting"
+    for is_chosen, what in (
+        (config.over is not None, "over"),
+        (config.norm_test is not None, "norm_test"),
+        (draws and config.pace == "by_speed", "pace"),
+        (draws and algorithm.clip_changes is not None, "algorithm.clip_changes"),
+    ):
+        if is_chosen and (by_samples or draws):
+            yield f"{key}: does not work with {what}, which counts all workers alike; remove one"
 
 
 def config_errors(config: Config, algorithm: Algorithm, topology: Topology | None) -> Iterator[str]:
@@ -296,15 +327,17 @@ def pace_errors(algorithm: Algorithm) -> Iterator[str]:
     """Errors where slow workers skip steps."""
     name, rule = algorithm.name, algorithm.rule
     has_local_steps = algorithm.between is Averaging.NOBODY or algorithm.gossip_period > 1
-    if rule.asynchronous or not (rule.plain_average or rule.has_schedule) or not has_local_steps:
-        yield (
-            f"pace: in {name} workers exchange at every step, so none can skip one; use local_sgd,"
-            " diloco or gossip_sgd with a gossip_period, or remove pace"
-        )
-    if algorithm.schedule.needs_plain_average:
+    only_averages = rule.plain_average or rule.has_schedule
+    has_rounds = algorithm.between is Averaging.NOBODY and algorithm.schedule.averages
+    if algorithm.schedule.needs_plain_average or (has_rounds and not only_averages):
         yield (
             f"pace: {name} needs the gradients of all workers in a step; use another method, or"
             " remove pace"
+        )
+    if rule.asynchronous or not only_averages or not has_local_steps:
+        yield (
+            f"pace: in {name} workers exchange at every step, so none can skip one; use local_sgd,"
+            " diloco or gossip_sgd with a gossip_period, or remove pace"
         )
 
 
@@ -315,6 +348,8 @@ def task_errors(config: Config, task: Task) -> Iterator[str]:
             f"task: the task's metrics ({', '.join(task.metrics)}) need samples to be computed on;"
             " give the Task `test`, or set task.validation"
         )
+    if config.record.train_samples is not None and (task.solve or task.optimum is not None):
+        yield "record.train_samples: the gap to the task's optimum needs all samples; remove it"
     averages = config.over is not None and config.buffers != "local"
     if averages and any(buffer.is_floating_point() for buffer in task.model.buffers()):
         yield "buffers: stay at each worker if workers have a bucket; set buffers=local"
@@ -322,6 +357,10 @@ def task_errors(config: Config, task: Task) -> Iterator[str]:
         in_order = "does not work with a stream, which is read in order"
         if config.task.sampling != "shuffle":
             yield f"task.sampling: {in_order}; let the stream's function draw them"
+        if config.record.train_samples is not None:
+            yield f"record.train_samples: {in_order}; remove it"
+        if config.weighting == "samples":
+            yield "weighting: nobody knows how many samples a stream has; use equal"
         if config.buffers == "recalibrate":
             yield f"buffers: {in_order}; use average"
         if config.diagnostics is not None and config.diagnostics.of_the_model:
@@ -459,14 +498,20 @@ def check_learning_rates(
             )
 
 
-def check_plain_counts(make_optimizer: Callable[[list[Any]], torch.optim.Optimizer]) -> None:
+def check_may_skip(
+    make_optimizer: Callable[[list[Any]], torch.optim.Optimizer], from_first_step: bool
+) -> None:
     """Raise UserError if the optimizer remembers other numbers than a count of steps, which a
-    worker that skips steps could not know."""
+    worker that skips steps could not know. If workers skip the first step too, all else that it
+    remembers must start from 0."""
     x = torch.zeros(1)
-    x.grad = torch.ones(1)
+    x.grad = torch.zeros(1)
     optimizer = make_optimizer([{"params": [x], "shape": (1, 1)}])  # Muon needs a shape
     optimizer.step()
     held = [item for state in optimizer.state.values() for item in state.items()]
     other = [name for name, value in held if torch.is_tensor(value) and not value.dim()]
+    if from_first_step:
+        other += [name for name, value in held if torch.is_tensor(value) and value.any()]
     if set(other) - {"step"}:
-        raise UserError("workers of unequal pace need another one, such as adamw", "optimizer.name")
+        who = "workers that may be idle" if from_first_step else "workers of unequal pace"
+        raise UserError(f"{who} need another one, such as adamw", "optimizer.name")

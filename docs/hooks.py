@@ -46,6 +46,7 @@ from decentral.config.types import Component
 from decentral.optim.lr_schedules import LR_SCHEDULES
 from decentral.tasks import MODELS, PARTITIONS, TASKS
 from decentral.tasks.image_data import IMAGES
+from decentral.tasks.table import TABLE_MODELS
 from decentral.tasks.text import MODELS as TEXT_MODELS
 from decentral.tasks.text import TEXTS
 from decentral.tools.compare.spec import CompareConfig
@@ -72,6 +73,7 @@ CHOICES: dict[str, tuple[str, Mapping[str, Callable[..., Any]], Collection[str]]
     "Images by name": ("task.data.name", IMAGES, ()),
     "Texts by name": ("task.data.name", TEXTS, ()),
     "Models": ("task.model.name", {**MODELS, **TEXT_MODELS}, ("shape", "classes")),
+    "Models of tables": ("task.model.name", TABLE_MODELS, ()),
     "Splits of the data": ("task.partition.kind", PARTITIONS, ("labels", "workers", "seed")),
     "Mixing weights": ("topology.weights", WEIGHTS, ("graph",)),
     "Schedules of global averages": ("algorithm.schedule.name", SCHEDULES, ()),

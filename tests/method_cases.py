@@ -29,6 +29,9 @@ METHODS = {
     "post_local_sgd": ({"period": 4}, {}),
     "qsr": ({"base_period": 2, "alpha": 0.2}, {}),
     "hierarchical_sgd": ({"period": 8, "group_period": 2, "groups": 2}, {}),
+    "scaffold": ({"period": 5}, PLAIN_SGD),
+    "proxskip": ({"probability": 0.3}, PLAIN_SGD),
+    "fedprox": ({"period": 5, "mu": 0.5}, {}),
     "slowmo": ({"period": 5}, {}),
     "diloco": ({"period": 5}, {}),
     "streaming_diloco": (
@@ -48,6 +51,7 @@ METHODS = {
     "gradient_tracking": ({}, {}),
     "gt_pga": ({"period": 5}, {}),
     "d2": ({}, PATH),
+    "extra": ({}, {}),
     "qg_dsgdm": ({}, PLAIN_SGD),
     "momentum_tracking": ({}, PLAIN_SGD),
     "gut": ({}, PLAIN_SGD),
@@ -165,4 +169,14 @@ SPLIT_THE_WORKERS = ("hierarchical_sgd", "gossip_pga", "sgp", "relay_sgd", "nolo
 IRREGULAR = {
     f"{name}, irregular": CASES[name] | IRREGULAR_SHAPES
     for name in (*SPLIT_THE_MODEL, *SPLIT_THE_WORKERS)
+}
+# Workers with different numbers of samples, and a model with buffers. The last round is cut short.
+UNEQUAL = IRREGULAR_SHAPES | {"task": {"name": "small_models:unequal_shards", "batch_size": 3}}
+ADAM = {"optimizer": {"name": "adam", "lr": 0.01}}
+WEIGHTED = {
+    f"{name} by samples": CASES[name] | UNEQUAL | {"weighting": "samples"}
+    for name in ("parallel_sgd", "hierarchical_sgd", "scaffold")
+} | {
+    "drawn workers": CASES["fedprox"] | UNEQUAL | {"weighting": "samples", "participation": 0.6},
+    "one drawn worker": CASES["diloco"] | UNEQUAL | ADAM | {"participation": 0.1},
 }

@@ -146,3 +146,15 @@ def gradient_of(name, workers, dtype=torch.float64, **options) -> tuple[Any, Fla
 def assert_close(one, other):
     """Equal up to rounding: a stacked product adds in another order."""
     torch.testing.assert_close(one, other, rtol=1e-11, atol=1e-12)
+
+
+def unequal_shards(workers, seed):
+    """Worker i has 4 + 7 i samples. The model has float and integer buffers."""
+    sizes = [4 + 7 * worker for worker in range(workers)]
+    x = torch.randn(sum(sizes), 3, dtype=torch.float64)
+    model = nn.Sequential(
+        nn.Linear(3, 4, bias=False), nn.BatchNorm1d(4), nn.Tanh(), nn.Linear(4, 2)
+    )
+    data = x, (x[:, 0] > 0).long()
+    shards = torch.arange(len(x)).split(sizes)
+    return Task(model, nn.functional.cross_entropy, data, data, shards)

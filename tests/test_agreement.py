@@ -12,7 +12,7 @@ import numpy as np
 import pandas
 import pytest
 import torch.distributed as dist
-from method_cases import ASYNCHRONOUS, CASES, IRREGULAR, METHODS
+from method_cases import ASYNCHRONOUS, CASES, IRREGULAR, METHODS, WEIGHTED
 from processes import run_on_ranks
 from rendezvous import hosting, rendezvous
 
@@ -26,7 +26,7 @@ from decentral.training.segment import joined
 
 pytestmark = pytest.mark.slow
 
-ALL_CASES = CASES | IRREGULAR
+ALL_CASES = CASES | IRREGULAR | WEIGHTED
 
 
 class OneProcess:
@@ -47,6 +47,11 @@ class OneProcess:
         dist.all_gather_object(answers, self._worker.evaluate())
         own = [metrics for _, metrics in answers]
         return answers[0][0], {name: [each[name][0] for each in own] for name in own[0]}
+
+    def average_model(self):
+        first = [self._worker.average_model()]
+        dist.broadcast_object_list(first)
+        return first[0]
 
 
 def arrays_of(state):
@@ -95,9 +100,14 @@ def test_processes_give_the_simulated_run(name):
     )
     for column in ("step", "period", "lr", "bytes_sent", "sim_time_s"):
         assert list(ours[column]) == list(theirs[column]), column
-    assert ours.consensus_distance.max() > 1e-6 or name in ("parallel_sgd", "zo_sgd")
+    has_one_model = name.startswith(("parallel_sgd", "zo_sgd", "one drawn"))
+    assert ours.consensus_distance.max() > 1e-6 or has_one_model
     assert [*ours] == [*theirs]
-    for column in ["loss", "consensus_distance", *ours.filter(regex="^(eval|own)_")]:
+    for column in [
+        "loss",
+        "consensus_distance",
+        *ours.filter(regex="^(eval|own|train|optimality)_"),
+    ]:
         np.testing.assert_allclose(ours[column], theirs[column], 1e-9, 1e-11, err_msg=column)
     expected = arrays_of(simulator.average_model())
     assert [*model] == [*expected]

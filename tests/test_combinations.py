@@ -65,6 +65,7 @@ LOSE, DELAY = fault("lose", probability=0.1), fault("delay", probability=0.1, st
 SHARED = {"engine": "ray", "ray.processes_per_worker": 2}
 BY_SPEED = method("diloco", period=8) | {"pace": "by_speed"}
 OVER = method("diloco", period=8) | {"over": {"quorum": 2}}
+BY_SAMPLES, HALF = {"weighting": "samples"}, method("diloco", period=8) | {"participation": 0.5}
 STREAM = task(train=decentral.Stream(lambda *_: [(torch.ones(2), torch.tensor(0))] * 8))
 
 REFUSED = {
@@ -97,6 +98,21 @@ REFUSED = {
     "optimizer: cbo uses no gradient and": method("cbo") | {"optimizer": ADAMW},
     "optimizer: qg_dsgdm has .* set optimizer": gossip("qg_dsgdm") | {"optimizer.momentum": 0.9},
     "topology: gossip_sgd needs a topology; set topology.name": method("gossip_sgd"),
+    "algorithm.schedule: proxskip works only": method("proxskip", probability=0.1, schedule=EVERY),
+    # Weights by samples, and workers that are drawn.
+    "weighting: gossip_pga gives all workers": gossip("gossip_pga", period=4) | BY_SAMPLES,
+    "weighting: streaming_diloco gives all workers": method("streaming_diloco") | BY_SAMPLES,
+    "weighting: does not work with over": OVER | BY_SAMPLES,
+    "weighting: does not work with norm_test": method("parallel_sgd") | BY_SAMPLES | NORM_TEST,
+    "weighting: nobody knows how many samples": method("parallel_sgd") | BY_SAMPLES | STREAM,
+    "participation: scaffold needs all workers": HALF | method("scaffold", period=4),
+    "participation: qsr needs all workers, or": HALF | method("qsr", base_period=2, alpha=0.1),
+    "participation: gossip_pga needs all workers": HALF | gossip("gossip_pga", period=4),
+    "participation: does not work with pace": HALF | {"pace": "by_speed"},
+    "participation: .* algorithm.clip_changes": HALF | {"algorithm.clip_changes": 3.0},
+    "optimizer.name: workers that may be idle": HALF | {"optimizer.name": "rprop"},
+    "record.train_samples: does not work with a stream": STREAM | {"record.train_samples": 5},
+    "record.train_samples: the gap": {"task": "quadratic", "record.train_samples": 5},
     # The optimizer.
     "optimizer.fused: .* dtype: bfloat16": {"optimizer.fused": True, "dtype": "bfloat16"},
     "optimizer.fused: .* weight_decay_exclude": EXCLUDE | {"optimizer.fused": True},
@@ -128,6 +144,7 @@ REFUSED = {
     # Workers that skip steps.
     "pace: in parallel_sgd workers exchange": BY_SPEED | method("parallel_sgd"),
     "pace: in gossip_sgd workers exchange": BY_SPEED | gossip(),
+    "pace: scaffold needs the gradients": BY_SPEED | method("scaffold", period=4),
     "pace: in ad_psgd workers exchange": BY_SPEED | gossip("ad_psgd"),
     "pace: consensus_control": BY_SPEED | gossip("consensus_control", gossip_period=2),
     "norm_test: needs workers that skip no": BY_SPEED | NORM_TEST | {"gradient.accumulate": 2},

@@ -1,5 +1,6 @@
 """The documentation is right: its code runs, and its tables agree with the code."""
 
+import inspect
 import re
 import sys
 from typing import Any, Literal, get_args, get_origin
@@ -15,11 +16,13 @@ import decentral
 from decentral import topology as topologies
 from decentral.algorithms import PRESETS, typical
 from decentral.config.schema import MOST_WORKERS, Config
+from decentral.tasks import table_files
 from decentral.tasks.text import MOST_BYTES as MOST_TEXT
 from decentral.tools.compare.spec import MOST_POINTS, CompareConfig
 from decentral.topology import GENERATORS
 from decentral.topology.files import MOST_BYTES, MOST_NODES
 from decentral.topology.random_graphs import MOST_LINKS
+from decentral.training.replica import Replica
 
 DOCS = ROOT / "docs"
 # launch/README.md is on the site too: test_launch.py runs it, on hosts.
@@ -125,7 +128,8 @@ def schemas(kind):
 
 
 def test_the_page_on_the_config_has_the_limits_of_the_code():
-    limits = [MOST_WORKERS, MOST_LINKS, MOST_NODES, MOST_BYTES, MOST_TEXT, MOST_POINTS]
+    limits = [MOST_WORKERS, MOST_LINKS, MOST_NODES, MOST_BYTES, MOST_TEXT]
+    limits += [table_files.MOST_BYTES, table_files.MOST_NUMBERS, MOST_POINTS]
     _, _, table = (DOCS / "config.md").read_text().partition("| | at most |")
     numbers = re.findall(r"\| ([\d,]+) \|", table.partition("\n\n")[0])
     assert numbers == [f"{limit:,}" for limit in limits]
@@ -179,6 +183,15 @@ def test_the_pages_name_all_methods_that_cannot_do_something():
     text = (DOCS / "simulator.md").read_text().partition("**Computing and sending")[2]
     named = set(re.findall(r"`(\w+)`", text.partition("**Asynchronous methods**")[0]))
     assert named - {"delay"} == hides | {"streaming_diloco", "sparseloco"}
+
+
+def test_the_page_of_own_methods_has_all_that_a_rule_may_use_of_a_replica():
+    for_rules = inspect.getsource(Replica).split("# For step rules.")[1].split("# For the loop")[0]
+    offered = {*re.findall(r"    def ([a-z]\w*)", for_rules)}
+    rules = "".join(file.read_text() for file in (ROOT / "decentral/algorithms").glob("*.py"))
+    used = {*re.findall(r"(?<![.\w])replica\.(\w+)", rules)} - {"run"}  # stability.py runs one
+    listed = re.findall(r"`replica\.(\w+)", (DOCS / "own_method.md").read_text())
+    assert (offered | used) - {*listed} == set()
 
 
 def test_the_config_that_is_shown_is_the_quickstarts():

@@ -15,6 +15,7 @@ from decentral.algorithms.compression import COMPRESSORS
 from decentral.algorithms.outer import OUTER
 from decentral.algorithms.schedules import (
     Adaptive,
+    AtRandom,
     ConsensusControl,
     Every,
     Hierarchical,
@@ -51,6 +52,9 @@ PRESETS: dict[str, Callable[..., Algorithm]] = {
         with_everyone.post_local_sgd,
         with_everyone.qsr,
         with_everyone.hierarchical_sgd,
+        with_everyone.scaffold,
+        with_everyone.proxskip,
+        with_everyone.fedprox,
         with_everyone.slowmo,
         with_everyone.diloco,
         with_everyone.streaming_diloco,
@@ -64,6 +68,7 @@ PRESETS: dict[str, Callable[..., Algorithm]] = {
         with_neighbours.gradient_tracking,
         with_neighbours.gt_pga,
         with_neighbours.d2,
+        with_neighbours.extra,
         with_neighbours.qg_dsgdm,
         with_neighbours.momentum_tracking,
         with_neighbours.gut,
@@ -86,6 +91,7 @@ PRESETS: dict[str, Callable[..., Algorithm]] = {
 SCHEDULES: dict[str, Callable[..., Schedule]] = {
     "never": Never,
     "every": Every,
+    "random": AtRandom,
     "post_local": PostLocal,
     "adaptive": Adaptive,
     "qsr": QuadraticRule,
@@ -96,6 +102,7 @@ SCHEDULES: dict[str, Callable[..., Schedule]] = {
 # What a required option is set to where a method or a part is only described or tried.
 _TYPICAL: dict[str, Any] = {
     "period": 8,
+    "probability": 0.125,
     "group_period": 2,
     "groups": 2,
     "base_period": 4,
@@ -148,7 +155,7 @@ def describe() -> list[dict[str, str]]:
 
 
 def _equation(algorithm: Algorithm) -> str:
-    if algorithm.needs_topology or not algorithm.schedule.averages:
+    if algorithm.needs_topology or not algorithm.rule.plain_average:
         return algorithm.rule.equation
     after = algorithm.outer.equation if algorithm.outer is not None else "x <- xbar"
     return f"x <- x - gamma g(x);  at a global average xbar: {after}"

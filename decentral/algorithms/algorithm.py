@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from decentral.algorithms.adapt_then_combine import AdaptThenCombine
-from decentral.algorithms.schedules import Never, Schedule
+from decentral.algorithms.schedules import Every, Never, Schedule
 from decentral.network.faults import Faults
 from decentral.network.mixing import Mixing
 from decentral.released.programs import make_step_rule
@@ -68,6 +68,18 @@ class Algorithm:
     def evaluations(self) -> int:
         """Losses that a step computes in place of a gradient."""
         return self.rule.evaluations
+
+    @property
+    def takes_weights(self) -> bool:
+        """Whether workers may count by their samples."""
+        rule = self.rule
+        return not self.needs_topology and (rule.plain_average or rule.takes_weights)
+
+    @property
+    def may_idle(self) -> bool:
+        """Whether only some workers may take part in a round. Rounds must have one length."""
+        has_rounds = not self.needs_topology and type(self.schedule) is Every
+        return has_rounds and (self.rule.plain_average or self.rule.may_idle)
 
     @property
     def needs_one_lr(self) -> bool:

@@ -19,6 +19,7 @@ class Parallel(StepRule):
     requires = None
     one_model = True
     averages_gradients = True
+    takes_weights = True
 
     def step(self, replica: Replica) -> None:
         replica.descend(replica.mean_gradient())

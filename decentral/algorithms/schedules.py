@@ -7,7 +7,12 @@ owns it: it asks `next_average`, runs the steps up to there, and tells the sched
 
 import math
 
-from decentral.config.types import Count, Positive, PositiveInt
+import torch
+
+from decentral.config.types import Chance, Count, Positive, PositiveInt
+from decentral.counter_random import hash64, uniform_float
+
+_COINS = int.from_bytes(b"coins", "little")  # apart from other uses of the same seed
 
 
 class Schedule:
@@ -24,6 +29,7 @@ class Schedule:
     uses_lr = False  # whether the learning rate decides when everyone averages
     follows_lr = False  # whether the period comes from the learning rate, for steps ahead
     peak = 0  # the first step with the highest learning rate, if that is known beforehand
+    seed = 0  # of the run
 
     def __init__(self) -> None:
         self.state: dict[str, float] = {}
@@ -69,6 +75,25 @@ class Every(Schedule):
     @property
     def period(self) -> int:
         return self._period
+
+
+class AtRandom(Schedule):
+    """After each step, a global average with this `probability`.
+
+    The coin depends only on the seed and the step, so it is the same for all workers.
+    """
+
+    def __init__(self, probability: Chance):
+        super().__init__()
+        self._probability = probability
+
+    def next_average(self, step: int) -> int:
+        block = math.ceil(2 / self._probability)  # most have an average
+        while True:
+            coins = uniform_float(hash64(_COINS, self.seed, torch.arange(step, step + block)))
+            if len(heads := (coins <= self._probability).nonzero()):
+                return step + int(heads[0])
+            step += block
 
 
 class Hierarchical(Every):

@@ -10,6 +10,7 @@ from typing import Any, get_args
 from decentral import topology as topologies
 from decentral.algorithms import PRESETS, SCHEDULES, Algorithm, Averaging
 from decentral.algorithms.compression import COMPRESSORS, WIRE
+from decentral.algorithms.other_names import refuse_other_name
 from decentral.algorithms.outer import OUTER, choose_outer
 from decentral.algorithms.schedules import Never
 from decentral.algorithms.stability import require_stable
@@ -24,6 +25,7 @@ from decentral.optim.optimizers import OPTIMIZERS
 from decentral.topology import Topology
 from decentral.training.asynchronous import AsynchronousRule
 from decentral.training.rule import Requirement, StepRule
+from decentral.training.weighting import Participation
 
 PARTS: dict[str, Callable[[Any, str], Any]] = {
     "schedule": lambda chosen, key: call_chosen(SCHEDULES, chosen, key, "schedule"),
@@ -44,7 +46,17 @@ def choose_algorithm(config: Config | Choices) -> Algorithm:
     shared = {name: options.pop(name) for name in SHARED if name in options}
     algorithm = _preset(chosen.name, options)
     made = {part: PARTS[part](choice, f"algorithm.{part}") for part, choice in parts.items()}
-    return replace(algorithm, name=chosen.name, **made, **bind(_shared, shared, "algorithm"))
+    algorithm = replace(algorithm, name=chosen.name, **made, **bind(_shared, shared, "algorithm"))
+    algorithm.schedule.seed = config.seed
+    return algorithm
+
+
+def participation_of(config: Config, algorithm: Algorithm) -> Participation | None:
+    """Who trains in which round; None if all workers do."""
+    if config.participation == 1:
+        return None
+    assert algorithm.schedule.period is not None, "checked by weighting_errors"
+    return Participation(config.participation, algorithm.schedule.period, config.seed)
 
 
 def choose_topology(config: Config | Choices, algorithm: Algorithm) -> Topology | None:
@@ -141,6 +153,7 @@ SHARED = tuple(inspect.signature(_shared).parameters)
 def _preset(name: str, options: dict[str, Any]) -> Algorithm:
     """The method `name`, from the table or the user's own code."""
     key, beside = "algorithm.name", ("name", *SHARED, *PARTS)
+    refuse_other_name(name, key)
     # A copy, because schedules have a state, and an object may be used for several runs.
     made = copy.deepcopy(call_named(PRESETS, name, options, "algorithm", beside))
     if not isinstance(made, Algorithm | StepRule | AsynchronousRule):

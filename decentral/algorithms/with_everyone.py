@@ -7,13 +7,31 @@ from typing import Any
 
 from decentral.algorithms.algorithm import Algorithm, local
 from decentral.algorithms.compression import COMPRESSORS, TopKTwoBits
+from decentral.algorithms.fedprox import FedProx
 from decentral.algorithms.outer import IsoLoCo, SlowMo, choose_outer
 from decentral.algorithms.outer import diloco as diloco_step
 from decentral.algorithms.outer_steps import OuterSteps
 from decentral.algorithms.parallel import Parallel
-from decentral.algorithms.schedules import Every, Hierarchical, Never, PostLocal, QuadraticRule
+from decentral.algorithms.proxskip import ProxSkip
+from decentral.algorithms.scaffold import Scaffold
+from decentral.algorithms.schedules import (
+    AtRandom,
+    Every,
+    Hierarchical,
+    Never,
+    PostLocal,
+    QuadraticRule,
+)
 from decentral.config.options import call_chosen
-from decentral.config.types import Count, Fraction, Positive, PositiveInt, Share
+from decentral.config.types import (
+    Chance,
+    Count,
+    Fraction,
+    NonNegative,
+    Positive,
+    PositiveInt,
+    Share,
+)
 from decentral.training.segment import Averaging
 
 
@@ -55,6 +73,27 @@ def qsr(base_period: PositiveInt, alpha: Positive, warmup: Count | None = None) 
     """
     schedule = QuadraticRule(base_period, alpha, warmup)
     return local(schedule, "Gu et al. 2024, arXiv 2310.14423")
+
+
+def scaffold(period: PositiveInt) -> Algorithm:
+    """Local SGD in which each worker corrects its gradients by how they differed from the mean in
+    the last round. Take it when workers have different data and train with plain SGD.
+    """
+    return Algorithm(Scaffold(), Averaging.NOBODY, Every(period))
+
+
+def proxskip(probability: Chance) -> Algorithm:
+    """Like scaffold, but after each step the workers average with this `probability`. Take it for
+    convex problems with exact gradients, where theory proves that it saves averages.
+    """
+    return Algorithm(ProxSkip(probability), Averaging.NOBODY, AtRandom(probability))
+
+
+def fedprox(period: PositiveInt, mu: NonNegative = 0.01) -> Algorithm:
+    """Local SGD in which workers are drawn back to the last global average, with the strength `mu`.
+    Take it when workers with different data drift too far apart in long rounds.
+    """
+    return Algorithm(FedProx(mu), Averaging.NOBODY, Every(period))
 
 
 def slowmo(period: PositiveInt, beta: Fraction = 0.5, alpha: Positive = 1.0) -> Algorithm:

@@ -15,6 +15,7 @@ from decentral.algorithms.compression import COMPRESSORS, WIRE
 from decentral.algorithms.consensus_based import ConsensusBased
 from decentral.algorithms.d2 import D2
 from decentral.algorithms.decentlam import DecentLaM
+from decentral.algorithms.extra import Extra
 from decentral.algorithms.global_update_tracking import (
     GlobalUpdateTracking,
     QuasiGlobalUpdateTracking,
@@ -93,6 +94,13 @@ def d2() -> Algorithm:
     different data and the topology does not change.
     """
     return gossip(D2())
+
+
+def extra() -> Algorithm:
+    """The same correction for gossip_cta, so messages travel while workers compute. Take it instead
+    of d2 when an exchange takes about as long as a gradient.
+    """
+    return gossip(Extra())
 
 
 def qg_dsgdm(beta: Fraction = 0.9, mu: Fraction = 0.9) -> Algorithm:

@@ -20,6 +20,7 @@ from decentral.network.distance import halvings
 from decentral.network.faults import Faults, MessageFaults
 from decentral.topology import Topology
 from decentral.training.pace import trains
+from decentral.training.weighting import Participation
 
 
 class Clock:
@@ -38,6 +39,8 @@ class Clock:
     cluster: the cables between workers, if they are not the topology's edges. A message between two
         workers without a cable takes the path of least latency.
     faults: lost messages are not sent, and slow workers take longer.
+    participation: workers that are not drawn are idle. The drawn ones average with one of these,
+        which stands for the server.
     """
 
     def __init__(
@@ -59,6 +62,7 @@ class Clock:
         turn_steps: int = 1,
         cluster: nx.Graph | None = None,
         faults: Faults | None = None,
+        participation: Participation | None = None,
     ):
         self.now = np.zeros(len(compute_s))
         self._everyone = np.arange(len(compute_s))
@@ -71,7 +75,7 @@ class Clock:
         self._computed: deque[tuple[int, np.ndarray]] = deque(maxlen=delay + 1)
         self._free = 0.0  # when the last exchange between all workers is over
         self._on_wire = 1 + overhead  # bytes on the wire for a byte of a message
-        self._faults = faults
+        self._faults, self._participation = faults, participation
         self._all_reduce = all_reduce
         self._groups, self._turn_steps = groups, turn_steps
         graphs: Sequence[nx.Graph] = topology.graphs if topology else ()
@@ -165,6 +169,9 @@ class Clock:
             takes = np.where(self._is_member, takes, 0.0)
             if self.pace is not None:
                 takes *= trains(self.pace, event.step)
+            if self._participation is not None:
+                members = self._members
+                takes[members] *= self._participation.drawn(event.step, members.tolist())
             self.now = now + takes
             if self._idle_from is None:
                 self._idle_from = now
@@ -228,9 +235,13 @@ class Clock:
     def _mean_s(self, event: Event, members: np.ndarray, pause_s: float) -> float:
         """Seconds of a mean over everyone, or over the members of a group, after a pause."""
         halved = max(0, int(halvings(pause_s, self._links.round_trip_s)))
+        size = event.size * self._on_wire
+        if event.kind == "everyone" and self._participation is not None:
+            drawn = self._participation.drawn(event.step, members.tolist())
+            with_server = np.union1d(members[drawn], members[~drawn][:1]).tolist()
+            return self._links.all_reduce_s(size, self._all_reduce, with_server, halved)
         if event.kind == "everyone":
             return self.all_reduce_s(event.size, halved)
-        size = event.size * self._on_wire
         if event.kind == "direct":
             return self._links.direct_s(size, members.tolist(), halved)
         return self._links.ring_s(size, members.tolist(), self._all_reduce.bandwidth, halved)

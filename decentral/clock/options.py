@@ -7,6 +7,7 @@ import networkx as nx
 import numpy as np
 
 from decentral.algorithms import Algorithm
+from decentral.algorithms.selection import participation_of
 from decentral.clock.jitter import JITTERS, Variation
 from decentral.clock.links import AllReduce, Nodes, bytes_per_second
 from decentral.config.options import call
@@ -51,6 +52,7 @@ def clock_options(
         "nodes": nodes,
         "groups": consecutive_groups(config.workers, algorithm.schedule.groups),
         "faults": Faults(config.faults, config.seed, config.workers) if config.faults else None,
+        "participation": participation_of(config, algorithm),
         "turn_steps": algorithm.gossip_period,
         "cluster": cluster if network.file is not None else None,
         "compute_scale": _compute_scale(cluster, config.workers),
@@ -108,7 +110,7 @@ def _cluster(config: Config, topology: Topology | None) -> nx.Graph | None:
             return None
         warn_of_unknown_columns(topology)
         return topology.graphs[0]
-    graph = read(file, "network.file")
+    graph = read(file, "network.file", config.workers)
     if columns := graph.graph.get("unknown_columns"):
         raise UserError(
             f"{Path(file).name} must have a column latency_ms or bandwidth_gbps, but has"

@@ -77,7 +77,8 @@ class ClusterWorker:
         averaged = ModulePass(self._model, experiment.task).tensors
         self._as_new = Snapshot(averaged, model=self._model.module, loss=experiment.task.loss)
         self._diagnostics = diagnostics_of(experiment, device)
-        self._timeout = AdaptiveTimeout(config.patience, config.timeout_s)
+        idles = experiment.config.participation < 1
+        self._timeout = AdaptiveTimeout(config.patience, config.timeout_s, idles=idles)
         self._replica: Replica | PeerReplica | None = None
         self._elastic = ElasticGroup(rendezvous, self)
         self.steps = 0  # finished steps
@@ -327,8 +328,10 @@ class ClusterWorker:
             if replica.comm is not comm:  # it was built for other workers
                 store = self._rendezvous.store_of(assignment)
                 self._replica = self._parts.replica(self._gradient, comm, store)
+            self._weigh(members)
             return
         assert isinstance(replica, Replica), "asynchronous workers stay"
+        self._weigh(members)
         new = None
         if assignment.new:
             is_new = self._number in assignment.new
@@ -351,6 +354,11 @@ class ClusterWorker:
             if ended is not None and records:
                 changed = dict.fromkeys(CUT_SHORT) | {"deviation": report.deviation}
                 self._reports[ended] = replace(self._reports[ended], **changed)
+
+    def _weigh(self, members: Sequence[int]) -> None:
+        if isinstance(self._replica, Replica):
+            number = torch.tensor(self._number, device=self._model.device)
+            self._replica.weighting = self._experiment.weighting(number, members)
 
     @property
     def _joined(self) -> PeerComm:

@@ -148,10 +148,12 @@ def methods(
     from rich.markdown import Markdown
 
     from decentral.algorithms import PRESETS, describe
+    from decentral.algorithms.other_names import refuse_other_name
     from decentral.config.options import choose
     from decentral.tools.methods import markdown, page
 
     for name in names or []:
+        refuse_other_name(name, "NAME")
         choose(PRESETS, name, "NAME", "method")
     rows = [row for row in describe() if not names or row["name"] in names]
     if as_markdown:

@@ -25,6 +25,7 @@ from decentral.config.types import (
     PositiveInt,
     Probability,
     Section,
+    Share,
     default,
 )
 from decentral.errors import UserError
@@ -226,6 +227,9 @@ class RecordConfig(Keys):
     worker_test_samples: PositiveInt | None = None
     """Test samples for the model of each worker; by default 10,000 / `workers`, but at least 100.
     If the test set is larger, workers get different ones."""
+    train_samples: PositiveInt | None = None
+    """Training samples on which the averaged model is evaluated; by default as many as the test set
+    has, but at least 2,000. It takes all of them if the task knows its optimum."""
     timeline: PositiveInt | None = None
     """The number of first steps for which `timeline.json` shows who waits for whom."""
 
@@ -324,7 +328,8 @@ class RayConfig(Keys):
     placement: Literal["neighbours", "rank"] = "neighbours"
     """`neighbours` puts neighbours on one machine where it can; `rank` keeps Ray's order."""
     timeout_s: Positive = 300.0
-    """How long a worker waits for others before the first exchange."""
+    """How long a worker waits for others before the first exchange; with `participation`, the
+    least that it waits later."""
     patience: Annotated[float, Field(ge=1, allow_inf_nan=False)] = 10.0
     """How long a worker waits for others later, as a multiple of its own working time."""
     ahead_s: NonNegative = 3.0
@@ -370,6 +375,10 @@ class Config(Keys):
     """How many steps each worker takes."""
     pace: Literal["equal", "by_speed"] = "equal"
     """`by_speed` lets slow workers skip steps between two exchanges, so that nobody waits."""
+    weighting: Literal["equal", "samples"] = "equal"
+    """`samples` weighs each worker by its number of training samples in averages of all."""
+    participation: Share = 1.0
+    """The share of the workers that is drawn to train in each round, as in FedAvg."""
     engine: Literal["sim", "ray", "launch"] = "sim"
     """`sim` simulates all workers in one process; `ray` starts a process for each worker. `launch`
     stands in the config that `decentral launch` writes."""

@@ -15,6 +15,7 @@ Positive = Annotated[float, Field(gt=0, allow_inf_nan=False)]
 AtLeastOne = Annotated[float, Field(ge=1, allow_inf_nan=False)]
 Fraction = Annotated[float, Field(ge=0, lt=1)]
 Share = Annotated[float, Field(gt=0, le=1)]
+Chance = Annotated[float, Field(ge=1e-4, le=1)]  # of something that must happen now and then
 # A name, or in Python an object in its place.
 Name = Annotated[str, WrapValidator(validate_name), PlainSerializer(str, return_type=str)]
 

@@ -13,11 +13,13 @@ from torch.optim.swa_utils import update_bn
 from decentral.counter_random import hash64, shuffled
 from decentral.errors import UserError, first_line
 from decentral.experiment import Experiment
+from decentral.records.run_directory import TRAIN_LOSS
 from decentral.tasks import Data, Task, fetch, length
 from decentral.tasks.generators import seed_generators
 from decentral.training.asynchronous import AsynchronousReplica
 from decentral.training.flat_model import FlatModel
 from decentral.training.replica import Replica
+from decentral.training.weighting import start_weighted_mean
 
 log = logging.getLogger(__name__)
 
@@ -33,10 +35,17 @@ MOST = 2**18
 def mean_of_workers(replica: Replica | AsynchronousReplica, step: int) -> tuple[Tensor, Tensor]:
     """The mean of the workers' parameters and float buffers, without those that are not finite.
 
-    Both broadcast against the replica's own. All workers call this, and it is not counted.
+    Workers have the weights of a global average. Both broadcast against the replica's own. All
+    workers call this, and it is not counted.
     """
-    comm = replica.comm
-    mean = partial(comm.mean, step=step, counted=False)
+    comm, weighting = replica.comm, replica.weighting if isinstance(replica, Replica) else None
+
+    def mean(v: Tensor) -> Tensor:
+        if weighting is None:
+            return comm.mean(v, step, counted=False)
+        weights = weighting.weights(replica.step)  # of the round that was trained last
+        return start_weighted_mean(comm, v, weights, step, counted=False)()
+
     return mean(replica.x), replica.buffer_averages.mean(replica.buffers, mean, comm.n)
 
 
@@ -46,7 +55,8 @@ def averaged_metrics(
     """The columns of a record for the averaged model, x [D] and buffers [B].
 
     On the test set `eval_loss`, and `eval_accuracy` and so on for the task's `metrics`. On the
-    held-out samples `validation_loss` and so on. Columns are missing if the task has no such set.
+    held-out samples `validation_loss` and so on. On the training samples of all workers TRAIN_LOSS.
+    Columns are missing if the task has no such samples.
     """
     task, held_out, columns = experiment.task, experiment.validation, {}
     if task.test is not None:
@@ -55,18 +65,26 @@ def averaged_metrics(
     if held_out is not None:
         found = evaluate(model, task, x, buffers, held_out)
         columns |= {f"validation_{name}": value for name, value in found.items()}
+    if len(samples := experiment.train_samples):
+        seed_generators(0, model.device)  # the training data may be augmented
+        columns[TRAIN_LOSS] = evaluate(model, task, x, buffers, samples, ())["loss"]
     return columns
 
 
 def evaluate(
-    model: FlatModel, task: Task, x: Tensor, buffers: Tensor, held_out: Tensor | None = None
+    model: FlatModel,
+    task: Task,
+    x: Tensor,
+    buffers: Tensor,
+    of_train: Tensor | None = None,
+    metrics: Sequence[str] | None = None,
 ) -> dict[str, float]:
-    """The mean `loss` and the task's `metrics` of a model, x [D] and buffers [B], on the test set,
-    or on the training samples `held_out` [v]."""
-    data = task.test if held_out is None else task.train
-    assert data is not None, "without a test set, there are samples `held_out`"
-    samples = torch.arange(length(data)) if held_out is None else held_out
-    names = ["loss", *task.all_metrics]
+    """The mean `loss` and some `metrics` of a model, x [D] and buffers [B], by default all of the
+    task's. On the test set, or on the training samples `of_train` [v]."""
+    data = task.test if of_train is None else task.train
+    assert data is not None, "without a test set, there are samples `of_train`"
+    samples = torch.arange(length(data)) if of_train is None else of_train
+    names = ["loss", *(task.all_metrics if metrics is None else metrics)]
     found = means(model, task, names, data, samples, x.unsqueeze(0), buffers.unsqueeze(0))
     return dict(zip(names, found[:, 0].tolist(), strict=True))
 

@@ -16,7 +16,7 @@ from torch import Tensor
 
 from decentral.config.schema import DiagnosticsConfig
 from decentral.counter_random import hash64, normal, signs
-from decentral.evaluation.objective import Objective, fixed_sample, split
+from decentral.evaluation.objective import Objective, fixed_sample, of_workers
 from decentral.experiment import Experiment
 from decentral.network.comm import accumulation_dtype
 from decentral.tasks import Sampler
@@ -58,7 +58,9 @@ class Diagnostics:
         )
         # Batches this far apart are in different epochs, so they are independent.
         self._stride = max(len(shard) for shard in experiment.shards) // batch + 2
-        self._sample = fixed_sample(experiment.shards, self._config.samples_per_worker, config.seed)
+        shards, most = experiment.shards, self._config.samples_per_worker
+        self._weights = [*map(len, shards)] if config.weighting == "samples" else None
+        self._sample = fixed_sample(shards, most, config.seed, self._weights)
 
     def measure(self, step: int, x: Tensor, buffers: Tensor) -> dict[str, float]:
         """The columns for the model x [D] with buffers [B], after `step` steps."""
@@ -89,8 +91,8 @@ class Diagnostics:
     def _gradients(self, step: int, x: Tensor, buffers: Tensor, m: int) -> Iterator[Tensor]:
         """m stochastic gradients [D] at x, each the mean over one batch of every worker."""
         for number in range(step * m, (step + 1) * m):
-            samples = self._sampler.indices(number * self._stride).flatten()
-            yield Objective(self._model, self._task, buffers, split(samples)).gradient(x)
+            parts = of_workers(self._sampler.indices(number * self._stride).unbind(), self._weights)
+            yield Objective(self._model, self._task, buffers, parts).gradient(x)
 
 
 def diagnostics_of(experiment: Experiment, device: str) -> Diagnostics | None:

@@ -80,19 +80,32 @@ class Objective:
                 view += part
 
 
-def fixed_sample(shards: Sequence[Tensor], per_worker: int, seed: int) -> list[WeightedSamples]:
+def fixed_sample(
+    shards: Sequence[Tensor], per_worker: int, seed: int, weights: Sequence[int] | None = None
+) -> list[WeightedSamples]:
     """At most `per_worker` samples of each worker, drawn without replacement; always the same.
-    Every worker has the weight 1/n, so F is the mean of the workers' losses."""
-    by_count: dict[int, list[Tensor]] = {}
+    F is the mean of the workers' losses: see `of_workers`."""
+    drawn = []
     for worker, shard in enumerate(shards):
         if len(shard) > per_worker:
             order = shuffled(hash64(_STREAM, seed, worker).reshape(1), len(shard))[0]
             shard = shard[order[:per_worker]]
-        by_count.setdefault(len(shard), []).append(shard)
+        drawn.append(shard)
+    return of_workers(drawn, weights)
+
+
+def of_workers(samples: Sequence[Tensor], weights: Sequence[int] | None) -> list[WeightedSamples]:
+    """The parts of the mean of the workers' losses on their `samples`, [m_i] each, with equal
+    `weights` by default."""
+    weights = weights or [1] * len(samples)
+    alike: dict[tuple[int, int], list[Tensor]] = {}
+    for own, weight in zip(samples, weights, strict=True):
+        alike.setdefault((len(own), weight), []).append(own)
+    total = sum(weights)
     return [
         part
-        for count, alike in by_count.items()
-        for part in split(torch.cat(alike), len(alike) / len(shards))
+        for (count, weight), each in alike.items()
+        for part in split(torch.cat(each), weight * len(each) / total)
         if count
     ]
 

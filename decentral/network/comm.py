@@ -212,9 +212,15 @@ class Comm(ABC):
 
     @abstractmethod
     def start_mean(
-        self, x: Tensor, step: int, counted: bool = True, of_group: bool = False
+        self,
+        x: Tensor,
+        step: int,
+        counted: bool = True,
+        of_group: bool = False,
+        among: int | None = None,
     ) -> PendingMean:
-        """of_group: over the worker's own group. The mean is then a tensor like x."""
+        """of_group: over the worker's own group. The mean is then a tensor like x.
+        among: count the bytes of an all-reduce of so many workers, because the others are idle."""
 
     @abstractmethod
     def mean_of_others(self, x: Tensor, new: Tensor) -> Tensor:

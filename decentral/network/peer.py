@@ -222,10 +222,15 @@ class PeerComm(Comm):
         return super().mean(x, step, counted)
 
     def start_mean(
-        self, x: Tensor, step: int, counted: bool = True, of_group: bool = False
+        self,
+        x: Tensor,
+        step: int,
+        counted: bool = True,
+        of_group: bool = False,
+        among: int | None = None,
     ) -> PendingMean:
         group = self._own_group if of_group else None
-        wait = self._start_sum(x, step, group=group, counted=counted)
+        wait = self._start_sum(x, step, group=group, counted=counted, among=among)
         size = self.n if group is None else group.size()
 
         def finish(into: Tensor | None = None) -> Tensor:
@@ -305,6 +310,7 @@ class PeerComm(Comm):
         takes_part: bool = True,
         group: dist.ProcessGroup | None = None,
         counted: bool = True,
+        among: int | None = None,
     ) -> Callable[[], Tensor | None]:
         """Returns a function that waits for what `start_sum` receives, on the device of x, or None
         if that fails.
@@ -322,15 +328,17 @@ class PeerComm(Comm):
             if received is None:
                 return None
             if counted:
-                self._count_all_reduce(x, step, group)
+                self._count_all_reduce(x, step, group, among)
             return received[0].to(x.device, non_blocking=x.is_cuda)
 
         return finish
 
-    def _count_all_reduce(self, x: Tensor, step: int, group: dist.ProcessGroup | None) -> None:
+    def _count_all_reduce(
+        self, x: Tensor, step: int, group: dist.ProcessGroup | None, among: int | None = None
+    ) -> None:
         size, rank = (self.n, self.rank) if group is None else (group.size(), group.rank())
         # This worker's share, rounded so that the shares of all workers add up exactly.
-        whole = all_reduce_bytes(summed_bytes(x), size)
+        whole = all_reduce_bytes(summed_bytes(x), among or size)
         share = whole * (rank + 1) // size - whole * rank // size
         self._count("everyone" if group is None else "group", step, summed_bytes(x), share)
 

@@ -160,13 +160,18 @@ class StackedComm(Comm):
         return mixed
 
     def start_mean(
-        self, x: Tensor, step: int, counted: bool = True, of_group: bool = False
+        self,
+        x: Tensor,
+        step: int,
+        counted: bool = True,
+        of_group: bool = False,
+        among: int | None = None,
     ) -> PendingMean:
         def finish(into: Tensor | None = None) -> Tensor:
             if of_group:
                 mean = self._mean_of_group(x, step)
             else:
-                self._count_all_reduce(x, step, counted)
+                self._count_all_reduce(x, step, counted, among)
                 mean = self._mean_of(x, self._everyone if counted else None)
             return mean if into is None else into.copy_(mean)
 
@@ -201,10 +206,12 @@ class StackedComm(Comm):
         self._count_all_reduce(x, step, counted)
         return x.amin(dim=0, keepdim=True)
 
-    def _count_all_reduce(self, x: Tensor, step: int, counted: bool) -> None:
+    def _count_all_reduce(
+        self, x: Tensor, step: int, counted: bool, among: int | None = None
+    ) -> None:
         if counted:
             size = summed_bytes(x[0])
-            self._count("everyone", step, size, all_reduce_bytes(size, self.n))
+            self._count("everyone", step, size, all_reduce_bytes(size, among or self.n))
 
     def _mean_of_group(self, x: Tensor, step: int) -> Tensor:
         size, mean = summed_bytes(x[0]), torch.empty_like(x)

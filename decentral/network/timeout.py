@@ -12,12 +12,17 @@ class AdaptiveTimeout:
     exchange started, and its longest wait for an exchange so far. So a long local phase does not
     look like a failure. It is never less than FLOOR_S. The first exchange has `first_s`, because
     other workers may still be loading.
+
+    idles: whether the worker is idle in some rounds. Its own work then says nothing about that of
+        the others, so the timeout is never less than `first_s`.
     """
 
     FLOOR_S = 10.0
 
-    def __init__(self, factor: float, first_s: float, clock: WallClock = REAL_TIME):
-        self._factor, self._first_s, self._clock = factor, first_s, clock
+    def __init__(
+        self, factor: float, first_s: float, clock: WallClock = REAL_TIME, idles: bool = False
+    ):
+        self._factor, self._first_s, self._clock, self._idles = factor, first_s, clock, idles
         self._longest_wait_s: float | None = None
         self._since = clock.now()  # start of the current phase: computing, or waiting
         self._computed_s = 0.0  # in earlier phases, since the last exchange started
@@ -63,14 +68,15 @@ class AdaptiveTimeout:
 
     def for_new_group(self) -> "AdaptiveTimeout":
         """A timeout for the same worker in another process group."""
-        other = AdaptiveTimeout(self._factor, self._first_s, self._clock)
+        other = AdaptiveTimeout(self._factor, self._first_s, self._clock, self._idles)
         other._longest_wait_s = self._longest_wait_s
         return other
 
     def _next_s(self, computed_s: float) -> float:
         if self._longest_wait_s is None:
             return self._first_s
-        return max(self.FLOOR_S, self._factor * max(computed_s, self._longest_wait_s))
+        floor_s = self._first_s if self._idles else self.FLOOR_S
+        return max(floor_s, self._factor * max(computed_s, self._longest_wait_s))
 
 
 class FixedTimeout(AdaptiveTimeout):

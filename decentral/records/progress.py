@@ -303,6 +303,7 @@ def summary_rows(summary: Mapping[str, Any]) -> list[tuple[str, str]]:
         "steps": (final.get("step"), "{}"),
         "loss": (final.get("loss"), "{:.4f}"),
         "consensus distance": (final.get("consensus_distance"), "{:.4f}"),
+        "optimality gap": (final.get("optimality_gap"), "{:.3g}"),
         "eval loss": (final.get("eval_loss"), "{:.4f}"),
         "accuracy, averaged model": (final.get("eval_accuracy"), "{:.4f}"),
         "accuracy, workers' own": (final.get("eval_accuracy_workers"), "{:.4f}"),

@@ -7,6 +7,7 @@
 | `split.npz` | which training samples each worker has | at the start |
 | `code/` | the user's own code that the config names | at the start |
 | `metrics.jsonl` | a record on each line | during the run, line by line |
+| `initial.json` | step 0, which metrics.jsonl and workers.jsonl do not have | at the start |
 | `workers.jsonl` | the metrics of each worker, a line for each evaluation | during the run |
 | `model.pt` | state_dict of the averaged model | at the end |
 | `timeline.json` | what each worker did when, if the config asks for it | at the end |
@@ -49,6 +50,10 @@ if TYPE_CHECKING:
 Record = dict[str, float | int | None]
 
 NUMBERS = ("step", "time_s", "workers")  # in every record; other columns may be null
+# Columns of the averaged model on the training samples. They follow all others of an evaluation.
+TRAIN_LOSS, GAP, DISTANCE = "train_loss_of_mean", "optimality_gap", "distance_to_optimum"
+OF_TRAINING = (TRAIN_LOSS, GAP, DISTANCE)
+INITIAL = "initial.json"
 
 # Increase this when the files change so that released/data.py must convert older ones. The releases
 # 5bfc166 and da9c37b wrote no number.
@@ -289,6 +294,13 @@ class RunDirectory:
     def save_config(self, config: Config) -> None:
         write_atomically(self.path / "config.yaml", dump(config).encode())
 
+    def save_initial(self, record: Record, own: Mapping[str, Any] | None) -> None:
+        """Write for step 0 what `append` writes for later ones."""
+        short = own and {name: _short(values) for name, values in own.items()}
+        text = json.dumps(_finite({"record": record, "workers": short})) + "\n"
+        with self._writing():
+            write_atomically(self.path / INITIAL, text.encode())
+
     def _save_split(
         self, shards: "Sequence[Tensor]", labels: "tuple[Tensor, Tensor] | None"
     ) -> None:
@@ -393,6 +405,20 @@ def read(metrics: Path) -> list[dict[str, Any]]:
     """The records in a metrics.jsonl. Raises OSError if it cannot be read or is too long."""
     with open_file(metrics, MOST_METRICS) as file:
         return list(parse(file))
+
+
+def read_initial(run: Path) -> tuple[list[dict[str, Any]], list[dict[str, Any]]]:
+    """What `read` and `read_workers` lack: the rows of step 0, if the run has valid ones. Raises
+    OSError if the file cannot be read."""
+    try:
+        with open_file(run / INITIAL, LONGEST_EVALUATION) as file:
+            initial = json.loads(file.read())
+        record, own = initial["record"], initial["workers"]
+    except (FileNotFoundError, ValueError, RecursionError, KeyError, TypeError):
+        return [], []
+    if not _is_record(record) or record["step"] != 0:
+        return [], []
+    return [record], [own] if _is_of_workers(own) and own["step"] == 0 else []
 
 
 def read_workers(run: Path) -> list[dict[str, Any]]:

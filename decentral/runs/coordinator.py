@@ -24,9 +24,10 @@ from decentral.clock.site_queue_1 import SiteQueue1
 from decentral.clock.timeline import Timeline
 from decentral.config.schema import Config, DiagnosticsConfig
 from decentral.evaluation import own_models
+from decentral.evaluation.optimality import optimality_of
 from decentral.experiment import Experiment
 from decentral.network.wall_clock import REAL_TIME, WallClock
-from decentral.records.run_directory import Record
+from decentral.records.run_directory import OF_TRAINING, TRAIN_LOSS, Record
 from decentral.records.writer import bytes_of_absent
 from decentral.runs.engine import Engine
 from decentral.runs.membership import Membership
@@ -67,6 +68,7 @@ class Coordinator:
         self.not_finite: str | None = None
         self._experiment, self._engine, self._say = experiment, engine, say
         self._clock = clock_of(experiment, _compute_s(experiment, engine))
+        self._optimality = optimality_of(experiment, say)
         self._queue = _queue(experiment, self._clock, engine)
         self._planner = Planner(
             experiment.config, experiment.algorithm, experiment.faults, experiment.initial_lr
@@ -192,11 +194,26 @@ class Coordinator:
                 record.update(self._diagnose(diagnostics, report))
         return record
 
+    def initial_record(self) -> tuple[Record, dict[str, Any] | None]:
+        """The record of step 0, when all workers have the same model, and the metrics of each. It
+        has an evaluation if the run has some before its end."""
+        record: Record = {"step": 0, "consensus_distance": 0.0, "bytes_sent": 0}
+        record |= {"time_s": 0.0, "sim_time_s": 0.0, "workers": len(self._engine.members)}
+        if self.config.record.evaluate_every is not None:
+            self.evaluate(record)
+            record |= {"loss": record[TRAIN_LOSS]} if TRAIN_LOSS in record else {}
+        own, self.own = self.own, None
+        return record, own
+
     def evaluate(self, record: Record) -> None:
         """Evaluate the workers' models, and add the results to the record of this step."""
         with self.evaluation():
             columns, own = self._engine.evaluate()
+            if self._optimality is not None:
+                columns |= self._optimality.columns(self._engine.average_model(), columns)
+        last = {name: columns.pop(name) for name in OF_TRAINING if name in columns}
         record.update(columns | own_models.columns(own) | columns)  # a metric of the user's wins
+        record.update({name: value for name, value in last.items() if name not in record})
         self.own = {"step": self.step, **own} if own else None
 
     @contextmanager

@@ -30,6 +30,9 @@ class Output:
     def start(self, experiment: Experiment, coordinator: Coordinator, engine: Engine) -> None:
         """Before the first step. A resumed run goes back to its checkpoint here."""
 
+    def add_initial(self, coordinator: Coordinator) -> None:
+        """Make the record of step 0. Only a run directory has a place for it."""
+
     def add(self, record: Record, own: dict[str, Any] | None) -> None:
         """own: the metrics of each worker, if this record has an evaluation."""
         self.of_workers += [] if own is None else [own]
@@ -88,6 +91,9 @@ class WrittenOutput(Output):
             self._files,
         )
         self.of_workers += run_directory.read_workers(self._directory.path)
+
+    def add_initial(self, coordinator: Coordinator) -> None:
+        self._directory.save_initial(*coordinator.initial_record())
 
     def save_checkpoint(self, coordinator: Coordinator, engine: Engine) -> None:
         self._forget_outputs()

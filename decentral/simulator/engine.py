@@ -96,7 +96,7 @@ class Simulator(Engine):
                 return SiteReplicas(*parts, *makers, **options, over=experiment.bucket)
             return StackedReplicas(*parts, *makers, **options)
         workers = torch.tensor(self.members, device=config.sim.device)
-        return experiment.replica(gradient, comm, workers)
+        return experiment.replica(gradient, comm, workers, self.members)
 
     @contextmanager
     def _using_threads(self, threads: int | None = None) -> Iterator[None]:

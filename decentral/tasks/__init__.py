@@ -13,6 +13,7 @@ from decentral.tasks.partition import PARTITIONS, by_class, dirichlet, hold_out,
 from decentral.tasks.quadratic import quadratic
 from decentral.tasks.sampler import Reader, Sampler, StreamSampler, read
 from decentral.tasks.stream import Stream
+from decentral.tasks.table import table
 from decentral.tasks.task import (
     Data,
     Task,
@@ -30,4 +31,5 @@ TASKS: dict[str, Callable[..., Task]] = {
     "digits": digits,
     "text": text,
     "images": images,
+    "table": table,
 }

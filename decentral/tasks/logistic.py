@@ -1,11 +1,14 @@
 """The task `logistic`: logistic regression on random data."""
 
+from functools import partial
+
 import numpy as np
 import torch
 from pydantic import PositiveInt
 from torch import Tensor, nn
 from torch.nn import functional
 
+from decentral.tasks import convex
 from decentral.tasks.task import Task
 
 
@@ -56,6 +59,7 @@ def logistic(
         test=data,
         shards=torch.arange(workers * samples_per_worker).split(samples_per_worker),
         accuracy=sign_accuracy,
+        solve=partial(convex.optimum, loss="logistic", outputs=1, l2=0.0, bias=False),
     )
 
 

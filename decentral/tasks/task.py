@@ -44,10 +44,13 @@ class Task:
         It leaves out negative targets, and those that the loss's cross entropy ignores.
     metrics: what else to evaluate, by name: functions like `loss`. `{"error": f}` gives the columns
         `eval_error` and so on, as for accuracy.
-    optimum: the parameters with the smallest mean loss of all workers, flat [D], if known.
+    optimum: the parameters with the smallest mean loss on `train`, flat [D], if known. A run then
+        records how far it is from them, unless it holds samples out.
     test_shards: test samples of each worker, as indices into `test` [m_i]. Its own model is
         evaluated on them too. By default they have the mix of classes of its training data, if the
         workers' data differ.
+    solve: in place of `optimum`, a function that returns it, or None if there is none. It gets the
+        samples of all workers, a tensor for each part of a sample, and is called once.
 
     Raises UserError if the data is not as described.
     """
@@ -61,6 +64,7 @@ class Task:
     optimum: Tensor | None = None
     metrics: Mapping[str, Metric] = field(default_factory=dict)
     test_shards: Sequence[Tensor] | None = None
+    solve: Callable[..., Tensor | None] | None = None
     take_model: frozenset[str] = field(init=False, repr=False)
     """Which of `loss`, `accuracy` and the metrics take the model itself."""
 
@@ -178,7 +182,7 @@ def _is_labelled(target: Tensor, ignore_index: int) -> Tensor:
 def fetch(data: Data, indices: Tensor) -> tuple[Tensor, ...]:
     """The samples at `indices` (any shape S): one tensor of shape [S, ...] per part of a sample."""
     flat = indices.reshape(-1)
-    tensors = _tensors(data)
+    tensors = tensors_of(data)
     if tensors is not None:
         parts = [t.index_select(0, flat.to(t.device)) for t in tensors]
     else:
@@ -202,7 +206,7 @@ def narrowed(task: Task, dtype: torch.dtype) -> Task:
     made: dict[int, Tensor] = {}  # by id: training and test data may be the same
 
     def narrow(data: Data | None) -> Data | None:
-        tensors = None if data is None else _tensors(data)
+        tensors = None if data is None else tensors_of(data)
         if tensors is None:
             return data
         for tensor in tensors:
@@ -216,12 +220,12 @@ def narrowed(task: Task, dtype: torch.dtype) -> Task:
 
 
 def in_memory(data: Data) -> bool:
-    return _tensors(data) is not None
+    return tensors_of(data) is not None
 
 
 def targets(data: Data) -> Tensor | None:
     """The targets of data in memory, if they are classes."""
-    tensors = _tensors(data)
+    tensors = tensors_of(data)
     return tensors[-1] if tensors and tensors[-1].dtype == torch.int64 else None
 
 
@@ -232,7 +236,7 @@ def least_target(data: Data) -> float:
 
 
 def length(data: Data) -> int:
-    tensors = _tensors(data)
+    tensors = tensors_of(data)
     return len(tensors[0]) if tensors is not None else len(cast(Sized, data))
 
 
@@ -252,7 +256,7 @@ def labels(data: Data) -> Tensor:
 def known_labels(data: Data) -> Tensor | None:
     """The class of each sample, int64 [samples], from an integer target or the Dataset's `targets`.
     None if it has neither."""
-    tensors = _tensors(data)
+    tensors = tensors_of(data)
     found = tensors[-1] if tensors is not None else getattr(data, "targets", None)
     if found is None:
         return None
@@ -291,7 +295,7 @@ def _as_dataset(data: Data, name: str) -> Dataset[Any]:
     return data
 
 
-def _tensors(data: Data) -> tuple[Tensor, ...] | None:
+def tensors_of(data: Data) -> tuple[Tensor, ...] | None:
     """The data as tensors, if it is in memory."""
     if isinstance(data, tuple):
         return data

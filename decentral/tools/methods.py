@@ -6,6 +6,8 @@
 import re
 from textwrap import fill
 
+from decentral.algorithms.other_names import OTHER_NAMES
+
 LABELS = {
     "options": "options",
     "equation": "equation",
@@ -22,7 +24,9 @@ training time on your network, and `decentral methods NAME` prints what this pag
 
 - x is a worker's model with D parameters, g its stochastic gradient, gamma the learning rate, and W
   the [mixing matrix](theory.md#one-equation-for-all-methods). H is the period, and Q compresses.
-- At a *global average*, all workers average with equal weights, by all-reduce.
+- At a *global average*, all workers average by all-reduce. They have equal weights, unless you
+  [weigh them by their samples, or draw some of them](config.md#weights-and-partial-participation).
+- If you miss FedAvg, D-PSGD or DIGing, see [the names in other papers](#names-in-other-papers).
 - *Sends* and *extra memory* count floats of a worker. Extra memory stays from step to step, besides
   the parameters, the gradient and the state of the local optimizer.
 - [Five more options](config.md#methods-optimizers-and-learning-rates), such as smaller messages,
@@ -40,6 +44,13 @@ These methods need a doubly stochastic W, unless their section says otherwise.
 
 | method | take it | sends to each neighbour | extra memory |
 |---|---|---|---|"""
+
+IN_OTHER_PAPERS = """## Names in other papers
+
+The numbers are examples.
+
+| in papers | write here | |
+|---|---|---|"""
 
 _ADVICE = re.compile(r"\s*\bTake\s+it\s+(.*?)\.(?=\s|$)", re.DOTALL)
 
@@ -70,7 +81,11 @@ def page(rows: list[dict[str, str]]) -> str:
             lines += ["", f"### {row['name']}", "", about, ""]
             lines += [_wrapped(f"- {fact}", "  ") for fact in _facts(row, shown)]
         lines.append("")
-    return "\n".join(lines).rstrip()
+    lines.append(IN_OTHER_PAPERS)
+    for other in OTHER_NAMES:
+        names, keys = (", ".join(f"`{word}`" for word in part) for part in other[:2])
+        lines.append(f"| {names} | {keys} | {other.note} |")
+    return "\n".join(lines)
 
 
 def _choice(row: dict[str, str]) -> str:

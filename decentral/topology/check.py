@@ -1,6 +1,7 @@
 """Checks of a topology: what holds for every one, and what a method requires of it."""
 
 import math
+from fractions import Fraction
 
 import networkx as nx
 import numpy as np
@@ -81,15 +82,15 @@ def require(topology: Topology, requirement: str, method: str) -> None:
         links = "directed links" if directed else links
         remedy = "use path, star or tree, or a graph file with a spanning tree of your network"
         refuse("a tree, with n - 1 undirected links", f"topology {name} has {links}", remedy)
-    if requirement == "symmetric, eigenvalues above -1/3":
+    if requirement.startswith("symmetric, eigenvalues above"):
         if not _is_symmetric(W):
             remedy = "choose an undirected graph with weights: metropolis"
             refuse("a symmetric W", f"that of topology {name} is not", remedy)
-        smallest = smallest_eigenvalue(W)
-        if smallest <= -1 / 3 + ROUND_OFF:
+        smallest, bound = smallest_eigenvalue(W), requirement.rpartition(" ")[2]
+        if smallest <= Fraction(bound) + ROUND_OFF:
             found = f"the smallest of topology {name} is {smallest:.4g}"
             remedy = "use weights: lazy, which is (I + W) / 2"
-            refuse("all eigenvalues of W above -1/3", found, remedy, "topology.weights")
+            refuse(f"all eigenvalues of W above {bound}", found, remedy, "topology.weights")
 
 
 def require_damped(

@@ -60,9 +60,16 @@ class Measurements:
         if not loss.isfinite():
             self._not_finite_at[worker] = min(self._not_finite_at[worker], step)
 
-    def add_distances(self, x: Tensor, mean: Tensor, anchor: Tensor | None) -> None:
-        """Measure how far x is from its mean over all workers, and from `anchor`."""
+    def add_distances(
+        self, x: Tensor, mean: Tensor, anchor: Tensor | None, activity: Tensor | None = None
+    ) -> None:
+        """Measure how far x is from its mean over all workers, and from `anchor`.
+
+        activity: see `Weighting.activity`. Idle workers do not count in the consensus distance.
+        """
         self.deviation = squared_distance(x, mean)
+        if activity is not None:
+            self.deviation *= activity
         if self.wants_drift and anchor is not None:
             self.drift = squared_distance(x, anchor)
 

@@ -42,14 +42,19 @@ def undoing(
 ) -> Callable[[], None]:
     """A function that undoes a step for the stacked workers that skip it, bool [n].
 
-    It restores their rows of `tensors`, and of the `state` of their optimizer.
+    It restores their rows of `tensors`, and of the `state` of their optimizer. Their rows of a
+    state that the step has made become 0.
     """
-    every = [*tensors, *(value for held in state.values() for value in held.values())]
-    own = [tensor for tensor in every if isinstance(tensor, Tensor) and tensor.dim()]
-    before = [tensor[skips] for tensor in own]
+
+    def of_workers() -> dict[Any, Tensor]:
+        every = {(id(p), name): value for p, held in state.items() for name, value in held.items()}
+        named = [*enumerate(tensors), *every.items()]
+        return {key: value for key, value in named if isinstance(value, Tensor) and value.dim()}
+
+    before = {key: tensor[skips] for key, tensor in of_workers().items()}
 
     def undo() -> None:
-        for tensor, old in zip(own, before, strict=True):
-            tensor[skips] = old
+        for key, tensor in of_workers().items():
+            tensor[skips] = before.get(key, 0)
 
     return undo

@@ -28,10 +28,13 @@ class Passes:
         self.weights: Tensor | None = None
         self.has_loss = False  # whether the present step has one
 
-    def prepare(self, segment: Segment, step: int) -> None:
-        """Choose what to measure in a step of `segment`, and who skips it."""
+    def prepare(self, segment: Segment, step: int, activity: Tensor | None) -> None:
+        """Choose what to measure in a step of `segment`, and who skips it.
+
+        activity: see `Weighting.activity`.
+        """
         self.measured.choose(segment, step == segment.stop - 1)
-        self.weights, x = None, self.gradient.parameters
+        self.weights, x = activity, self.gradient.parameters
         if segment.pace is not None:
             pace = np.maximum(segment.pace, LEAST_PACE)
             weights = torch.from_numpy(trains(segment.pace, step) / pace)

@@ -6,6 +6,7 @@ and that of every step rule, works on the last axis, so it is the same for both.
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 import torch
@@ -13,7 +14,7 @@ from torch import Tensor
 
 from decentral.counter_random import hash64
 from decentral.errors import UserError
-from decentral.network.comm import Comm, Finish, Pending
+from decentral.network.comm import Comm, Finish, Pending, PendingMean
 from decentral.released import data
 from decentral.training.buffer_averages import BufferAverages, with_change
 from decentral.training.clipping import Clipping
@@ -25,6 +26,7 @@ from decentral.training.recovery import Repair
 from decentral.training.rule import StepRule
 from decentral.training.segment import Averaging, Report, Segment
 from decentral.training.steps import REBOUND, Periods, run_segment
+from decentral.training.weighting import Weighting
 
 
 class Replica:
@@ -47,6 +49,7 @@ class Replica:
             after the last global average, or the initial one.
         clips: for `clip_`. It needs `anchor` too.
         repair: lets workers whose model is not finite train on.
+        weighting: of the workers in means of all; None for equal weights.
     """
 
     def __init__(
@@ -70,6 +73,7 @@ class Replica:
         clips: Clipping | None = None,
         repair: Repair | None = None,
         outer_threads: int | None = None,
+        weighting: Weighting | None = None,
     ):
         self._x = gradient.parameters
         self.buffers = gradient.buffers
@@ -89,6 +93,7 @@ class Replica:
         self.passes = Passes(gradient, counted)
         self.periods = Periods(gossip_period, group_period)
         self.repair = repair or Repair()
+        self.weighting = weighting
         self._key, self._shared_key = key, shared_key
         self._outer, self._wire = outer, wire
         self.outer_device = outer_device or self.x.device
@@ -129,17 +134,16 @@ class Replica:
         self.x.grad = direction.contiguous()
         self.optimizer.step()
 
-    def local_step(self) -> None:
-        """x <- x - gamma g(x), by the local optimizer."""
-        self.start_local_step()()
+    def local_step(self, correction: Tensor | None = None) -> None:
+        """x <- x - gamma (g(x) + correction), by the local optimizer."""
+        self.start_local_step(correction)()
 
-    def start_local_step(self) -> Callable[[], None]:
+    def start_local_step(self, correction: Tensor | None = None) -> Callable[[], None]:
         """Compute the gradient at x now, and return a function that takes the step later."""
         weights = self.passes.weights
         if weights is not None and not weights.all():
-            return self._start_step_of_some(weights == 0)
-        self.passes.compute_gradient(self.step, self.comm)
-        return self.optimizer.step
+            return self._start_step_of_some(weights == 0, correction)
+        return self._start_step(correction)
 
     def average(self) -> None:
         """x_i <- sum_j W(k)_ij x_j, and the same for buffers.
@@ -167,7 +171,7 @@ class Replica:
     def mean_(self, v: Tensor) -> None:
         """v_i <- (1/n) sum_j v_j, whatever the schedule says."""
         if v.numel():
-            self.comm.start_mean(v, self.step)(v)
+            self._start_mean(v)(v)
 
     def average_buffers(self, average_: Callable[[Tensor], object] | None = None) -> None:
         """Average the float buffers alone: as `mix_` does, or by a function such as `mean_`.
@@ -224,8 +228,8 @@ class Replica:
         """
         if self.passes.measured.wants_distances:
             if mean is None:
-                mean = self.comm.mean(x, self.step, counted=False)
-            self.passes.measured.add_distances(x, mean, self.anchor)
+                mean = self._mean_for_records(x)
+            self.passes.measured.add_distances(x, mean, self.anchor, self.activity())
 
     @property
     def shared_buffers(self) -> Tensor:
@@ -255,6 +259,10 @@ class Replica:
     def run(self, segment: Segment) -> Report:
         """Run the steps of `segment`, as an asynchronous replica does."""
         return run_segment(self, segment)
+
+    def activity(self) -> Tensor | None:
+        """Which workers train in the present step, if not all do: see `Weighting.activity`."""
+        return None if self.weighting is None else self.weighting.activity(self.step)
 
     def remember_start(self) -> None:
         """Take the present x as the model that all workers start from."""
@@ -296,6 +304,7 @@ class Replica:
             "scheduler": self.scheduler.state_dict() if self.scheduler else None,
             "bytes_sent": self.comm.bytes_sent,
             "history": self.comm.history,
+            "step": self.step,
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -307,6 +316,7 @@ class Replica:
         for name, counter in self.counters.items():
             counter.copy_(state["counters"][name])
         self.in_flight.clear()
+        self.step = state.get("step", 0)  # only `weighting` needs it, which older states lack
         device = self.x.device
         remembered = data.method_state(state["state"], state["x"], self)
         self.state = {name: t.to(device, copy=True) for name, t in remembered.items()}
@@ -321,19 +331,39 @@ class Replica:
 
     # Private.
 
-    def _start_step_of_some(self, skips: Tensor) -> Callable[[], None]:
+    def _start_step(self, correction: Tensor | None) -> Callable[[], None]:
+        self.passes.compute_gradient(self.step, self.comm)
+        if correction is None:
+            return self.optimizer.step
+        return partial(self.descend, self.passes.gradient.value + correction)
+
+    def _start_step_of_some(self, skips: Tensor, correction: Tensor | None) -> Callable[[], None]:
         """Like `start_local_step`, where some workers, bool [...], skip the step."""
         if skips.all():
             self.count(torch.zeros_like(skips, dtype=self.x.dtype))
-            return lambda: count_step(self.optimizer.state)
+            if self.step > 0:
+                return lambda: count_step(self.optimizer.state)
         undo = undoing(skips, [self.x, self.buffers, *self.counters.values()], self.optimizer.state)
-        self.passes.compute_gradient(self.step, self.comm)
+        if skips.all():  # an optimizer makes its state in the first step, and all must have one
+            step = partial(self.descend, torch.zeros_like(self.x))
+        else:
+            step = self._start_step(correction)
 
         def finish() -> None:
-            self.optimizer.step()
+            step()
             undo()
 
         return finish
+
+    def _start_mean(self, v: Tensor, of_group: bool = False) -> PendingMean:
+        if self.weighting is None:
+            return self.comm.start_mean(v, self.step, of_group=of_group)
+        return self.weighting.start_mean(self.comm, v, self.step, of_group=of_group)
+
+    def _mean_for_records(self, v: Tensor) -> Tensor:
+        if self.weighting is None:
+            return self.comm.mean(v, self.step, counted=False)
+        return self.weighting.start_mean(self.comm, v, self.step, counted=False)()
 
     def _start_average(self, x: Tensor) -> Callable[[], None]:
         """Start to average the buffers and `x`, which is the replica's own or a copy of it."""
@@ -386,7 +416,7 @@ class Replica:
             wire = None if exact else self._wire
             return self.comm.start_mix_(v, self.step) if wire is None else self._rounded(v, wire)
         everyone = self.averaging is Averaging.EVERYONE
-        averaged = self.comm.start_mean(v, self.step, of_group=not everyone)
+        averaged = self._start_mean(v, of_group=not everyone)
 
         def finish(own: Tensor) -> None:
             records = everyone and own is self.x and self.passes.measured.wants_distances

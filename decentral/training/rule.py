@@ -14,6 +14,7 @@ Requirement = Literal[
     "doubly stochastic",
     "doubly stochastic, static",
     "symmetric, eigenvalues above -1/3",
+    "symmetric, eigenvalues above -1",
     "column-stochastic",
     "tree",
     "undirected, static",
@@ -54,6 +55,12 @@ class Rule:
     plain_average = False
     """Whether a step is a local step and then an average of the models, and nothing more. An outer
     optimizer and consensus control need this."""
+    takes_weights = False
+    """Whether a rule without neighbours is right if `average` and `mean_` weigh workers by their
+    samples. A `plain_average` is."""
+    may_idle = False
+    """Whether such a rule is right if only some workers take part in a round: `local_step` then
+    does nothing on the others. A `plain_average` is."""
     overlaps = False
     """Whether the exchange of a step needs nothing that the step computes, so both can run at the
     same time: see `Replica.start_average`."""
@@ -68,6 +75,8 @@ class Rule:
     """Which messages between neighbours may fail: lost ones, late ones, both or none."""
     has_schedule = False
     """Whether the rule itself says when workers exchange, so that it takes no schedule."""
+    keeps_schedule = False
+    """Whether the rule is made for the schedule of its method, so that no other may replace it."""
     period: int | None = None
     """Steps between two exchanges of the same parameters, if the rule has a schedule."""
     delay = 0

@@ -102,7 +102,7 @@ def start_average_early(replica: "Replica", segment: Segment) -> None:
 
 def _prepare_step(replica: "Replica", segment: Segment, step: int) -> None:
     replica.step, replica.averaging = step, replica.periods.averaging_at(step, segment)
-    replica.passes.prepare(segment, step)
+    replica.passes.prepare(segment, step, replica.activity())
 
 
 def _complete_step(replica: "Replica", segment: Segment) -> None:

@@ -33,6 +33,9 @@ BARE = {
     "post_local_sgd": {"period": 3, "start": 2},
     "qsr": {"base_period": 3, "alpha": 0.1},
     "hierarchical_sgd": {"period": 6, "group_period": 2, "groups": 2},
+    "scaffold": {"period": 3},
+    "proxskip": {"probability": 0.4},
+    "fedprox": {"period": 3, "mu": 0.0},
     "slowmo": {"period": 3, "beta": 0.0, "alpha": 1.0},
     "diloco": {"period": 3, "lr": 1.0, "momentum": 0.0},
     "streaming_diloco": {
@@ -51,6 +54,7 @@ BARE = {
     "gradient_tracking": {},
     "gt_pga": {"period": 3},
     "d2": {},
+    "extra": {},
     "qg_dsgdm": {"beta": 0.0},
     "momentum_tracking": {"beta": 0.0},
     "gut": {"mu": 0.8},  # its correction has the mean 0
@@ -78,6 +82,9 @@ LOCAL = (
     "post_local_sgd",
     "qsr",
     "hierarchical_sgd",
+    "scaffold",
+    "proxskip",
+    "fedprox",
     "slowmo",
     "diloco",
     "streaming_diloco",
@@ -86,7 +93,7 @@ LOCAL = (
 )
 DELAYED = ("relay_sgd",)  # news comes late, so the mean moves late; and it takes trees alone
 # These average before the local step, so their replicas differ even under J.
-AVERAGED_LAST = [name for name in BARE if name not in ("gossip_cta", "momentum_tracking")]
+AVERAGED_LAST = [name for name in BARE if name not in ("gossip_cta", "extra", "momentum_tracking")]
 
 
 def bare(name):
@@ -181,6 +188,7 @@ def test_a_method_holds_as_much_memory_as_its_row_says(name):
         "nothing": 0,
         "1": N,
         "D": N * D,
+        "D + 1": N * (D + 1),
         "2 D": 2 * N * D,
         "3 D": 3 * N * D,
         "2 D + 1": N * (2 * D + 1),

@@ -37,6 +37,9 @@ METHODS: dict[str, dict[str, Any]] = {
     "post_local_sgd": {"period": 4, "start": 5},
     "qsr": {"base_period": 2, "alpha": 0.07, "warmup": 3},
     "hierarchical_sgd": {"period": 4, "group_period": 2, "groups": 2},
+    "scaffold": {"period": 4},
+    "proxskip": {"probability": 0.3},
+    "fedprox": {"period": 4, "mu": 0.5},
     "slowmo": {"period": 4, "beta": 0.4, "alpha": 0.9},
     "diloco": {"period": 4, "lr": 0.6, "momentum": 0.8},
     "streaming_diloco": OUTER_STEPS
@@ -51,6 +54,7 @@ METHODS: dict[str, dict[str, Any]] = {
     "gradient_tracking": {},
     "gt_pga": {"period": 4},
     "d2": {},
+    "extra": {},
     "qg_dsgdm": {"beta": 0.5, "mu": 0.5},
     "momentum_tracking": {"beta": 0.5},
     "gut": {"mu": 0.1},
@@ -65,6 +69,7 @@ METHODS: dict[str, dict[str, Any]] = {
 SCHEDULE_OPTIONS: dict[str, dict[str, Any]] = {
     "never": {},
     "every": METHODS["local_sgd"],
+    "random": METHODS["proxskip"],
     "post_local": {"period": 4, "start": None},  # at the first decay of the learning rate
     "adaptive": METHODS["gossip_aga"],
     "qsr": METHODS["qsr"] | {"warmup": None},

@@ -33,6 +33,7 @@ METHODS = (
     *("streaming_diloco", "sparseloco", "isoloco", "consensus_control", "gossip_cta", "qg_dsgdm"),
     *("decentlam", "sgp", "relay_sgd", "noloco", "gasloc", "choco_sgd", "zo_sgd", "cbo"),
     *("ad_psgd", "a2cid2", "momentum_tracking", "gut", "qg_gutm", "dpa", "dpa_1g"),
+    *("fedprox", "scaffold", "proxskip", "extra"),
 )
 
 

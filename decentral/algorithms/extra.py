@@ -1,0 +1,44 @@
+"""EXTRA: combine-then-adapt gossip with a correction that removes its bias."""
+
+import torch
+
+from decentral.training.replica import Replica
+from decentral.training.rule import StepRule
+from decentral.training.segment import Averaging
+
+
+class Extra(StepRule):
+    """Each worker adds up how far its neighbours have pulled it. This sum c cancels the part of its
+    gradient that the others do not share.
+
+        x_new = W x - gamma g(x) + c
+        c     <- c + (W x - x) / 2,    c = 0 at first
+
+    With plain SGD this is x^{k+1} = (I + W) x^k - (I + W) / 2 x^{k-1} - gamma (g^k - g^{k-1}). It
+    converges for gamma < (1 + lambda_min(W)) / L. As in combine-then-adapt, the exchange and the
+    gradient run at the same time. At a global average c is used, and does not change.
+
+    Source: Shi et al. 2015 (arXiv 1404.6264), with W~ = (I + W) / 2.
+    """
+
+    equation = "x <- W x - gamma g(x) + c;  c <- c + (W x - x) / 2"
+    source = "Shi et al. 2015, arXiv 1404.6264"
+    sends = "D to each neighbour"
+    requires = "symmetric, eigenvalues above -1"
+    remembers = ("correction",)
+    overlaps = every_step = starts_anew = True
+    survives = frozenset()  # the corrections add up to 0 only if every W is the same
+
+    def step(self, replica: Replica) -> None:
+        x = replica.x
+        if not replica.state:
+            replica.state["correction"] = torch.zeros_like(x)
+        correction, before = replica.state["correction"], x.clone()
+        finish_average = replica.start_average()
+        local_step = replica.start_local_step()
+        finish_average()
+        pull = x - before
+        local_step()
+        x += correction
+        if replica.averaging is Averaging.NEIGHBOURS:
+            correction.add_(pull, alpha=0.5)

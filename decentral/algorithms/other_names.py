@@ -1,0 +1,64 @@
+"""What papers call methods that have another name here. Errors and docs/methods.md show it."""
+
+import re
+from typing import NamedTuple
+
+from decentral.errors import UserError
+
+
+class OtherName(NamedTuple):
+    """names: in papers. keys: what to write in a config. note: what differs, or what to know."""
+
+    names: tuple[str, ...]
+    keys: tuple[str, ...]
+    note: str = ""
+
+
+_LOCAL = "algorithm.name=local_sgd", "algorithm.period=8"
+_FEDAVG = *_LOCAL, "weighting=samples", "participation=0.1"
+OTHER_NAMES = (
+    OtherName(("fedavg",), _FEDAVG, "The period counts steps, not epochs."),
+    OtherName(("fedavgm",), (*_FEDAVG, "algorithm.outer={name: sgd, lr: 1.0, momentum: 0.9}")),
+    OtherName(
+        ("fedadam", "fedopt"),
+        (*_FEDAVG, "algorithm.outer={name: adam, lr: 0.01, eps: 0.001}"),
+        "torch's Adam corrects the bias of its moments.",
+    ),
+    OtherName(("local_gd",), _LOCAL, "For exact gradients, a batch must be a worker's whole data."),
+    OtherName(("scaffnew",), ("algorithm.name=proxskip", "algorithm.probability=0.1")),
+    OtherName(("minibatch_sgd", "fedsgd", "ddp", "all_reduce"), ("algorithm.name=parallel_sgd",)),
+    OtherName(
+        ("dgd", "d_psgd", "cta"),
+        ("algorithm.name=gossip_cta",),
+        "It averages before the local step; gossip_sgd averages after it.",
+    ),
+    OtherName(
+        ("dsgd", "decentralized_sgd", "diffusion", "atc"),
+        ("algorithm.name=gossip_sgd",),
+        "It averages after the local step; gossip_cta averages before it.",
+    ),
+    OtherName(
+        ("exact_diffusion", "nids"),
+        ("algorithm.name=d2", "topology.weights=lazy"),
+        "These mix with (I + W) / 2.",
+    ),
+    OtherName(
+        ("diging", "dsgt", "gt"),
+        ("algorithm.name=gradient_tracking",),
+        "It has x <- W (x - gamma y), where DIGing has x <- W x - gamma y.",
+    ),
+    OtherName(("push_sum",), ("algorithm.name=sgp",)),
+)
+
+
+def refuse_other_name(name: str, key: str) -> None:
+    """Raise UserError, with what to write, if `name` is one of OTHER_NAMES, such as `D-PSGD`."""
+    for other in OTHER_NAMES:
+        if _letters(name) in map(_letters, other.names):
+            keys = " ".join(f"'{word}'" if " " in word else word for word in other.keys)
+            told = f"{name} has another name here; in a config, write {keys}"
+            raise UserError(f"{told}. {other.note}" if other.note else told, key)
+
+
+def _letters(name: str) -> str:
+    return re.sub(r"[-_ ]", "", name.lower())

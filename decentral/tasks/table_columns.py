@@ -1,0 +1,202 @@
+"""Turns the columns of a table into features, labels and the workers that own its rows.
+
+Nothing is guessed or filled in: a value that is missing, or no number, is an error with its line.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Any, NamedTuple
+
+import numpy as np
+import pandas as pd
+
+from decentral.config.decoding import NUMBER
+from decentral.config.options import allowed
+from decentral.errors import UserError
+from decentral.tasks import table_files
+from decentral.tasks.table_files import Table
+from decentral.tasks.table_text import MISSING
+
+LABELS = ("label", "target", "class", "y")  # names that say that a column has the labels
+
+
+class Choice(NamedTuple):
+    """The options of the task `table` that say what the columns are."""
+
+    label: str | int | None
+    worker: str | int | None
+    ignore: Sequence[str | int]
+    header: bool | None
+
+
+class Values(NamedTuple):
+    """A column of numbers, float64 [rows], or of words in small letters."""
+
+    name: str
+    values: np.ndarray
+
+    def places(self, known: np.ndarray, source: str) -> np.ndarray:
+        """Where each value is among the sorted ones of the training rows, int64 [rows]."""
+        places = pd.Index(known).get_indexer(pd.Index(self.values))
+        if (places < 0).any():
+            raise UserError(
+                f"{self.name} of {source} has {self.values[places < 0][0].item()!r}, and the"
+                f" training rows have only {known[:10].tolist()}; write both files alike",
+                "task.test_file",
+            )
+        return places.astype(np.int64)
+
+
+@dataclass(frozen=True)
+class Samples:
+    """The rows of the file `source`. features: float64 [rows, D]."""
+
+    source: str
+    features: np.ndarray
+    labels: Values
+    owners: Values | None
+
+    def take(self, rows: np.ndarray) -> "Samples":
+        labels, owners = (
+            column and column._replace(values=column.values[rows])
+            for column in (self.labels, self.owners)
+        )
+        return replace(self, features=self.features[rows], labels=labels, owners=owners)
+
+    def numbers(self) -> np.ndarray:
+        """The labels, for regression."""
+        values = self.labels.values
+        if values.dtype.kind == "U":
+            word = next((value for value in values if not NUMBER.fullmatch(value)), values[0])
+            raise UserError(
+                f"regression needs numbers as labels, but {self.labels.name} of {self.source} has"
+                f" {str(word)!r}; correct it, or learn classes with task.model=logistic",
+                "task.model",
+            )
+        return values
+
+
+def read_samples(
+    file: str | None, test_file: str | None, sklearn: str | None, choice: Choice
+) -> tuple[Samples, Samples | None]:
+    """The training rows, and the test rows if there is a file of them. Raises UserError."""
+    if (file is None) == (sklearn is None):
+        raise UserError(
+            "a table needs a file or the name of one of scikit-learn's, but not both; set"
+            " task.file=PATH, or task.sklearn=breast_cancer",
+            "task.file",
+        )
+    train = table_files.bundled(sklearn) if sklearn else _read(file, "task.file", choice)
+    test = None if test_file is None else _read(test_file, "task.test_file", choice)
+    if test is not None:
+        train, test = table_files.with_same_features(train, test)
+    owner = None if choice.worker is None else _find(train, choice.worker, "task.worker")
+    ignored = {_find(train, column, "task.ignore") for column in choice.ignore}
+    others = [name for name in train.frame if name != owner and name not in ignored]
+    label = _label(train, others) if choice.label is None else _find(train, choice.label)
+    names = [name for name in others if name != label and name not in train.no_features]
+    if not names or label == owner:
+        raise UserError(
+            f"{train.source} needs a column of labels and one of features at least, but has only"
+            f" {', '.join(train.frame)}; separate the columns by commas, semicolons or tabs",
+            train.key,
+        )
+    samples = _samples(train, names, label, owner)
+    if test is None:
+        return samples, None
+    if missing := [name for name in (label, *names) if name not in test.frame]:
+        raise UserError(
+            f"{test.source} needs the columns of {train.source}, but lacks"
+            f" {', '.join(missing):.200}",
+            test.key,
+        )
+    return samples, _samples(test, names, label, owner if owner in test.frame else None)
+
+
+def _read(path: str | None, key: str, choice: Choice) -> Table:
+    assert path is not None
+    return table_files.read(path, key, choice.header)
+
+
+def _label(table: Table, names: Sequence[str]) -> str:
+    """The column with one of the names in LABELS, or else the last one."""
+    named = [name for name in names if name in LABELS]
+    if len(named) > 1:
+        raise UserError(
+            f"{' or '.join(named)} of {table.source} may be the label; name one", "task.label"
+        )
+    return (named or names or [""])[-1]
+
+
+def _find(table: Table, column: str | int, key: str = "task.label") -> str:
+    """The name of a column that the user has given by its name or its place."""
+    names = [*table.frame]
+    if isinstance(column, int) and not table.is_sparse:
+        places = table.places or range(1, len(names) + 1)
+        if column in places:
+            return names[places.index(column)]
+        raise UserError(f"{table.source} has no column {column} with a name and values", key)
+    name = table_files.plain_name(str(column))
+    if name not in names:
+        raise UserError(
+            f"{table.source} has no column {column!r}; {allowed(name, names):.300}", key
+        )
+    return name
+
+
+def _samples(table: Table, names: Sequence[str], label: str, owner: str | None) -> Samples:
+    features = np.empty((len(table.frame), len(names)))
+    for place, name in enumerate(names):
+        features[:, place] = _numbers(table, name)
+    owners = None if owner is None else _values(table, owner)
+    return Samples(table.source, features, _values(table, label), owners)
+
+
+def _numbers(table: Table, name: str) -> np.ndarray:
+    column = table.frame[name]
+    numbers = _as_numbers(column, table)
+    if not (is_finite := np.isfinite(numbers)).all():
+        _refuse(table, name, int(is_finite.argmin()))
+    return numbers
+
+
+def _as_numbers(column: Any, table: Table) -> np.ndarray:
+    """float64 [rows], with NaN for what is no number."""
+    if not pd.api.types.is_numeric_dtype(column):
+        texts = column.astype(str).str.strip().str.lower().replace({"true": "1", "false": "0"})
+        texts = texts.str.replace("\N{MINUS SIGN}", "-")
+        if table.decimal == ",":  # then a point may be one between thousands
+            texts = texts.str.replace(".", "?").str.replace(",", ".")
+        column = pd.to_numeric(texts, errors="coerce")
+    return column.to_numpy(dtype=np.float64, na_value=np.nan)
+
+
+def _values(table: Table, name: str) -> Values:
+    """A column of numbers or words. Words that differ only in letter case or spaces are equal."""
+    codes, distinct = pd.factorize(table.frame[name])
+    if (codes < 0).any():
+        _refuse(table, name, int(codes.argmin()))
+    distinct = pd.Series(distinct)
+    numbers = _as_numbers(distinct, table)
+    is_number = np.isfinite(numbers)
+    if is_number.all():
+        return Values(f"the column {name}", numbers[codes])
+    words = [table_files.plain_name(str(value)) for value in distinct]
+    # A few words among numbers, such as NA, are no class of their own.
+    is_wrong = ~is_number if is_number[codes].mean() > 0.5 else np.isin(words, MISSING)
+    if is_wrong.any():
+        _refuse(table, name, int(is_wrong[codes].argmax()))
+    return Values(f"the column {name}", np.array(words)[codes])
+
+
+def _refuse(table: Table, name: str, row: int) -> None:
+    value, where = table.frame[name].iloc[row], f"{table.row_word} {table.frame.index[row]}"
+    if pd.isna(value) or str(value).strip().lower() in MISSING:
+        wrong = "has no value; fill it in, remove the row,"
+    else:
+        wrong = f"has {str(value)!r:.60}, which is no finite number; write one,"
+    raise UserError(
+        f"{where} of {table.source}: the column {name} {wrong} or leave the column out with"
+        " task.ignore",
+        table.key,
+    )

@@ -1,0 +1,111 @@
+"""Finds out from its first lines how a CSV file is written: separator, decimal mark, and header."""
+
+import csv
+import re
+from collections import Counter
+from collections.abc import Sequence
+from itertools import compress
+from typing import NamedTuple
+
+from decentral.config.decoding import NUMBER, check_commas
+
+SAMPLE = 2**18  # characters that decide
+SPACES = r"\s+"  # as a separator
+COMMENT = re.compile(r"#(?!N/A|[A-Z/0]+[!?])")  # and no failed formula, such as #DIV/0!
+MISSING = ("", "?", "na", "n/a", "#n/a", "nan", "null")
+
+
+class Layout(NamedTuple):
+    """skipped: lines above the first row of data. names: of the columns; without a header, these
+    are 1, 2, and so on."""
+
+    separator: str
+    decimal: str
+    skipped: int
+    names: list[str]
+
+
+def layout_of(sample: str, header: bool | None) -> Layout:
+    """Raises ValueError if the text has no rows of numbers, or numbers with two readings.
+
+    header: whether a line names the columns; None finds that out.
+    """
+    lines = sample.split("\n")
+    separator = _separator(lines)
+    rows = [_fields(line, separator) for line in lines]
+    has_numbers = [
+        _numbers(row) > 0 and not COMMENT.match(line) for row, line in zip(rows, lines, strict=True)
+    ]
+    data = [*compress(rows, has_numbers)]
+    if not data:
+        raise ValueError("it has no line with numbers; name a LIBSVM, CSV or Parquet file")
+    later = data[len(data) // 2 :]  # these are no titles
+    width, numbers = (
+        Counter(map(count, later)).most_common(1)[0][0] for count in (_width, _numbers)
+    )
+
+    def is_data(row: Sequence[str]) -> bool:
+        """A row that lacks most of its values is one too, and must not pass for a title."""
+        begins_like = NUMBER.fullmatch(row[0]) or row[0].lower() in MISSING
+        is_full = 2 * min(_numbers(row) / numbers, _width(row) / width) > 1
+        return is_full or bool(begins_like and len(row) >= width)
+
+    first = next(place for place, row in enumerate(rows) if has_numbers[place] and is_data(row))
+    if header or (header is None and _names_columns(rows[first], later)):
+        first += not _header_above(rows[:first], width)
+    above = None if header is False else _header_above(rows[:first], width)
+    first = next((place for place in range(first, len(rows)) if any(rows[place])), first)
+    names = [str(place + 1) for place in range(width)] if above is None else above[: _width(above)]
+    if len(names) == width - 1:  # R writes no name above the names of the rows
+        names = ["", *names]
+    fields = [field for row in rows[first:] for field in row]
+    has_commas = any("," in field and NUMBER.fullmatch(field) for field in fields)
+    if has_commas:
+        check_commas(fields)
+    return Layout(separator, "," if has_commas else ".", first, names)
+
+
+def _separator(lines: Sequence[str]) -> str:
+    """The first one that most lines have. Numbers may have commas, and words spaces."""
+    filled = [re.sub(r'"[^"]*"', "text", line) for line in lines if line.strip()]
+    for mark in "\t;|":
+        if 2 * sum(mark in line for line in filled) > len(filled):
+            return mark
+    words = [line.split() for line in filled]
+    has_decimal_commas = all(len(w) > 1 and all(map(NUMBER.fullmatch, w)) for w in words[-3:])
+    has_commas = 2 * sum("," in line for line in filled) > len(filled)
+    return "," if has_commas and not has_decimal_commas else SPACES
+
+
+def _fields(line: str, separator: str) -> list[str]:
+    line = line[bool(COMMENT.match(line)) :].strip(" ")  # NumPy writes the header as a comment
+    if separator == SPACES:
+        line, separator = " ".join(line.split()), " "
+    try:
+        (fields,) = csv.reader([line], delimiter=separator, skipinitialspace=True)
+    except csv.Error as error:
+        raise ValueError(f"it is no table: {error}") from None
+    return [field.strip() for field in fields]
+
+
+def _width(row: Sequence[str]) -> int:
+    """Columns, without the empty ones at the end."""
+    return max((place + 1 for place, field in enumerate(row) if field), default=0)
+
+
+def _numbers(row: Sequence[str]) -> int:
+    return sum(NUMBER.fullmatch(field) is not None for field in row)
+
+
+def _names_columns(row: Sequence[str], data: Sequence[Sequence[str]]) -> bool:
+    """Whether a row with numbers is a header: pandas writes 0, 1, 2, ... for unnamed columns. A
+    row of data with so many numbers in this order is unlikely, unless there are more of them."""
+    numbers = [field for field in row if NUMBER.fullmatch(field)]
+    counts = numbers == [str(place) for place in range(len(numbers))]
+    return counts and len(numbers) >= 3 and data.count(row) <= (data[0] is row)
+
+
+def _header_above(rows: Sequence[list[str]], width: int) -> list[str] | None:
+    """Of the lines above the data, the last that has a name for most columns. Others are titles."""
+    wide = [row for row in rows if _width(row) >= width - 1 and 2 * sum(map(bool, row)) > width]
+    return wide[-1] if wide else None

@@ -1,0 +1,306 @@
+"""The task `table`: files as people save them, and the optimum of its convex models."""
+
+import bz2
+import gzip
+import io
+import lzma
+import zipfile
+
+import numpy as np
+import pandas as pd
+import pytest
+import torch
+from sklearn.linear_model import LogisticRegression
+
+import decentral
+from decentral import UserError
+from decentral.records.progress import Watcher
+from decentral.tasks import convex, table_files
+from decentral.tasks.table import table
+
+FEATURES = [[34, 1250.5, 0], [51, 0, -1.8], [29, 980.25, 1.5], [44, 0.125, 0]]
+CLASSES = [1, 0, 1, 0]
+CSV = "age,income,größe,label\n34,1250.5,0,1\n51,0,-1.8,-1\n29,980.25,1.5,1\n44,0.125,0,-1\n"
+LIBSVM = "+1 1:34 2:1250.5\n-1 1:51 3:-1.8\n+1 1:29 2:980.25 3:1.5\n-1 1:44 2:0.125\n"
+GERMAN = CSV.replace(",", ";").replace(".", ",")
+FRAME = pd.read_csv(io.StringIO(CSV))
+
+
+def zipped(**files):
+    with zipfile.ZipFile(content := io.BytesIO(), "w") as archive:
+        for name, text in files.items():
+            archive.writestr(name, text)
+    return content.getvalue()
+
+
+def labelled(positive, negative):
+    return FRAME.assign(label=[positive, negative] * 2).to_csv(index=False)
+
+
+SAME = {
+    "csv": CSV,
+    "libsvm": LIBSVM,
+    "libsvm from 0, with comments": "# a table\n"
+    + LIBSVM.replace("1:", "0:").replace("2:", "1:").replace("3:", "2:"),
+    "libsvm of Windows": LIBSVM.replace("\n", " \r\n").encode("utf-16"),
+    "gzip": gzip.compress(CSV.encode()),
+    "bzip2": bz2.compress(LIBSVM.encode()),
+    "xz": lzma.compress(LIBSVM.encode()),
+    "zip": zipped(table=CSV),
+    "labels 2 and 1": labelled(2, 1),
+    "words": labelled("yes", "no").replace("yes", " Yes ", 1),
+    "true and false": labelled(True, False),
+    "no header": CSV.partition("\n")[2],
+    "no header, and words": labelled("yes", "no").partition("\n")[2],
+    "label first": FRAME[["label", "age", "income", "größe"]].to_csv(index=False).title(),
+    "semicolons and decimal commas": GERMAN,
+    "of Excel": ("sep=;\n" + GERMAN).replace("\n", "\r\n").encode("cp1252"),
+    "decimal commas in quotes": FRAME.to_csv(index=False, decimal=","),
+    "titles": "Saved 12:30\nSurvey of 2024;;;\nExported;12;;\n\n" + GERMAN + ";;;\n\n",
+    "tabs in UTF-16": CSV.replace(",", "\t").encode("utf-16"),
+    "spaces, and the header of NumPy": "# " + CSV.replace(",", "  "),
+    "a mark, and spaces after commas": CSV.replace(",", ", ").encode("utf-8-sig"),
+    "a separator at the end": CSV.replace("\n", ",\n"),
+    "with the index of pandas": FRAME.to_csv(),
+    "with the row names of R": FRAME.to_csv(index_label=False),
+    "columns that pandas has numbered": pd.DataFrame(FRAME.to_numpy()).to_csv(index=False),
+}
+REFUSED = {
+    "line 3 of data: the column income has no value": CSV.replace("51,0,", "51,,"),
+    "line 4 of data: the column größe has no value": CSV.replace("1.5", "NA"),
+    "line 2 of data: the column age has '34 years'": CSV.replace("34", "34 years"),
+    "line 5 of data: the column label has no value": CSV[:-3] + "\n",
+    "line 6 of data: the column age has 'Total'": CSV + "Total,2230,0,0\n",
+    "line 3 of data: the column label has 'x'": CSV.replace("-1\n", "x\n", 1),
+    "line 1 of data: the column 1 has '#REF!'": CSV.partition("\n")[2].replace("34", "#REF!"),
+    "line 1 of data: the column 2 has no value": "7,,,\n" + CSV.partition("\n")[2],
+    "Expected 4 fields in line 4, saw 5": CSV.replace("1.5,", "1.5,7,"),
+    "1,250 may have a decimal comma, or one between": "a;label\n1,250;1\n12,000;0\n",
+    "line 3 of data: the column a has '1.250,5'": "a;b;label\n0,5;1;1\n1.250,5;2;0\n",
+    "two columns have the name 'age'": CSV.replace("income", "Age"),
+    "label or class of data may be the label": CSV.replace("label", "class").replace(
+        "age", "label"
+    ),
+    "line 3 must be a number and features in rising order": LIBSVM.replace("1:29", "4:29"),
+    "line 1 must be a number and features": LIBSVM.replace("+1", "yes"),
+    "classes need 2 to 1000 labels.* 4: 0.5, 1.5": "a,b\n1,0.5\n2,1.5\n3,2.5\n4,3.5\n",
+    "classes need 2 to 1000 labels.* 1: 1": labelled(1, 1),
+    "no line with numbers": "",
+    "needs a column of labels and one of features": "1\n2\n",
+    "ended before the end-of-stream": gzip.compress(CSV.encode())[:-12],
+    "it has 2 files": zipped(train=CSV, test=CSV),
+    "it is a spreadsheet": zipped(**{"[Content_Types].xml": ""}),
+    "neither Parquet nor text": bytes(range(256)),
+    "at most 268,435,456 numbers.* 2 rows or more": "1 1:1\n0 900000000:1\n",
+}
+
+
+@pytest.fixture
+def saved(tmp_path):
+    def save(content, name="data"):
+        (tmp_path / name).write_bytes(content.encode() if isinstance(content, str) else content)
+        return str(tmp_path / name)
+
+    return save
+
+
+def lists(data):
+    return [part.tolist() for part in data.tensors]
+
+
+@pytest.mark.parametrize("form", SAME)
+def test_a_file_as_people_save_it_gives_the_clean_table(form, saved):
+    assert lists(table(2, 0, file=saved(SAME[form])).train) == [FEATURES, CLASSES]
+
+
+@pytest.mark.parametrize("index", [None, "age"])
+def test_parquet_gives_the_clean_table(index, saved):
+    pytest.importorskip("pyarrow")
+    frame = FRAME.assign(label=pd.Categorical(["yes", "no"] * 2))
+    content = (frame.set_index(index) if index else frame).to_parquet()
+    assert lists(table(2, 0, file=saved(content)).train) == [FEATURES, CLASSES]
+
+
+@pytest.mark.parametrize("message", REFUSED)
+def test_a_file_that_is_wrong_or_unclear_is_refused_with_its_cause(message, saved):
+    with pytest.raises(UserError, match=message):
+        table(2, 0, file=saved(REFUSED[message]))
+
+
+@pytest.mark.parametrize("pack", [bytes, gzip.compress])
+def test_a_file_beyond_the_limit_is_refused_before_it_is_parsed(pack, saved, monkeypatch):
+    monkeypatch.setattr(table_files, "MOST_BYTES", 1000)
+    monkeypatch.delattr(table_files, "_text")
+    with pytest.raises(UserError, match="at most 1,000 bytes, unpacked"):
+        table(2, 0, file=saved(pack(LIBSVM.encode() * 100)))
+
+
+def test_too_many_numbers_are_refused_before_they_are_parsed(saved, monkeypatch):
+    monkeypatch.setattr(table_files, "MOST_NUMBERS", 10)
+    monkeypatch.delattr(pd, "read_csv")
+    with pytest.raises(UserError, match="at most 10 numbers"):
+        table(2, 0, file=saved(CSV))
+
+
+def test_libsvm_files_get_the_features_of_both(saved):
+    train, fewer, more = saved(LIBSVM), saved("-1 2:7\n", "fewer"), saved("1 4:7\n", "more")
+    assert lists(table(2, 0, file=train, test_file=fewer).test) == [[[0, 7, 0]], [0]]
+    task = table(2, 0, file=train, test_file=more)
+    assert lists(task.test) == [[[0, 0, 0, 7]], [1]]
+    assert lists(task.train)[0] == [[*row, 0] for row in FEATURES]
+
+
+def test_a_test_file_has_the_columns_labels_and_scale_of_the_training_file(saved):
+    train, test = saved(CSV), saved("Label;Größe;Age;Income\n-1;-1,8;51;0\n", "test")
+    task = table(2, 0, file=train, test_file=test, standardize=True)
+    scaled = (FEATURES - np.mean(FEATURES, axis=0)) / np.std(FEATURES, axis=0)
+    np.testing.assert_allclose(task.train.tensors[0], scaled, rtol=1e-13)
+    np.testing.assert_allclose(task.test.tensors[0], scaled[1:2], rtol=1e-13)
+    assert lists(task.test)[1] == [0]
+    with pytest.raises(UserError, match="test needs the columns of data, but lacks größe"):
+        table(2, 0, file=train, test_file=saved("age,income,label\n1,2,1\n", "test"))
+    with pytest.raises(UserError, match=r"has 0.0, and the training rows have only \[-1.0, 1.0\]"):
+        table(2, 0, file=train, test_file=saved(labelled(1, 0), "test"))
+
+
+def test_columns_are_chosen_by_name_or_place(saved):
+    file = saved(FRAME.assign(site=["Zurich", "Bern", "zurich ", "Zurich"]).to_csv())
+    task = table(
+        2, 0, file=file, test_file=file, worker="Site", label=2, ignore=[3], model="linear"
+    )
+    assert lists(task.train) == [[[0, 1], [-1.8, -1], [1.5, 1], [0, -1]], [34, 51, 29, 44]]
+    for shards in task.shards, task.test_shards:
+        assert [shard.tolist() for shard in shards] == [[1], [0, 2, 3]]
+    with pytest.raises(UserError, match=r"names 2 workers \(bern, zurich\).*set workers=2"):
+        table(3, 0, file=file, worker="site")
+    with pytest.raises(UserError, match=r"task.worker: .* did you mean 'site'"):
+        table(2, 0, file=file, worker="sites")
+    with pytest.raises(UserError, match=r"regression needs numbers .* 'zurich'"):
+        table(2, 0, file=file, label="site", model="linear")
+    gap = saved("a,,b,c\n1,,0,3\n2,,1,4\n")
+    assert lists(table(2, 0, file=gap, label=3).train) == [[[1, 3], [2, 4]], [0, 1]]
+    queries = saved("1 qid:7 1:2\n0 qid:3 2:1\n1 qid:7 1:4\n")
+    task = table(2, 0, file=queries, worker="qid")
+    assert [shard.tolist() for shard in task.shards] == [[1], [0, 2]]
+    assert lists(task.train)[0] == [[2, 0], [0, 1], [4, 0]]
+
+
+def test_the_option_header_decides_where_names_are_numbers(saved):
+    file = saved("2019,2020,2021\n5,6,1\n7,8,0\n")
+    assert lists(table(2, 0, file=file, header=True, label="2021").train)[0] == [[5, 6], [7, 8]]
+    file = saved("0,1,2\n5,6,1\n")
+    assert lists(table(2, 0, file=file, header=False).train)[0] == [[0, 1], [5, 6]]
+
+
+def autograd_gradient(task, x):
+    torch.nn.utils.vector_to_parameters(x, (model := task.model.double()).parameters())
+    loss = task.compute(model, task.train.tensors)[0]
+    return torch.cat([g.flatten() for g in torch.autograd.grad(loss, [*model.parameters()])])
+
+
+@pytest.mark.parametrize("dense", [convex.MOST_DENSE, 0])
+@pytest.mark.parametrize(
+    ("name", "model", "l2"),
+    [
+        ("breast_cancer", {"name": "logistic"}, 1e-3),
+        ("wine", {"name": "logistic"}, 1e-2),
+        ("iris", {"name": "logistic", "bias": False}, 1e-4),
+        ("diabetes", {"name": "linear"}, 0.0),
+    ],
+)
+def test_the_gradient_of_the_task_is_zero_at_the_optimum(name, model, l2, dense, monkeypatch):
+    monkeypatch.setattr(convex, "MOST_DENSE", dense)
+    task = table(2, 0, sklearn=name, model=model, l2=l2, standardize=True)
+    assert autograd_gradient(task, task.solve(*task.train.tensors)).norm() < 1e-11
+
+
+def test_the_optimum_is_that_of_scikit_learn_also_with_features_of_very_different_size():
+    task = table(2, 0, sklearn="breast_cancer", model={"name": "logistic", "bias": False}, l2=0.01)
+    x, y = task.train.tensors
+    theirs = LogisticRegression(
+        C=1 / (0.01 * len(x)), fit_intercept=False, solver="newton-cholesky", tol=1e-12
+    ).fit(x.numpy(), y.numpy())
+    np.testing.assert_allclose(task.solve(x, y), theirs.coef_[0], atol=1e-7)
+
+
+def test_of_many_optima_it_is_the_shortest_and_separable_classes_have_none():
+    generator = torch.Generator().manual_seed(0)
+    x = torch.randn(60, 3, generator=generator, dtype=torch.float64)
+    x, y = torch.cat([x, 1000 * x[:, :1]], dim=1), torch.randn(60, generator=generator).double()
+    options = {"outputs": 1, "l2": 0.0, "bias": False}
+    found = convex.optimum(x, y, loss="squares", **options)
+    np.testing.assert_allclose(found, torch.linalg.pinv(x, rtol=1e-12) @ y, rtol=1e-7)
+    assert convex.optimum(x, y, loss="logistic", **options) is not None
+    assert convex.optimum(x, x[:, 1], loss="logistic", **options) is None
+    rare = (torch.arange(60) == y.argmax()).double().unsqueeze(1)  # a feature of one class only
+    assert convex.optimum(torch.cat([x, rare], dim=1), y, loss="logistic", **options) is None
+
+
+IRIS = {
+    "workers": 5,
+    "steps": 400,
+    "dtype": "float64",
+    "task": {"name": "table", "sklearn": "iris", "standardize": True, "l2": 0.1, "batch_size": 30},
+    "optimizer": {"name": "sgd", "lr": 0.6},
+    "algorithm": {"name": "scaffold", "period": 4},
+    "network": {"compute_ms": 1},
+    "record": {"every": 400},
+}
+
+
+class Listener(Watcher):
+    def __init__(self):
+        self.lines = []
+
+    def say(self, line):
+        self.lines.append(line)
+
+
+@pytest.mark.parametrize("changes", [{}, {"task.validation": 0.2, "task.batch_size": 24}])
+def test_a_run_reaches_the_optimum_of_the_samples_that_its_workers_have(changes):
+    last = decentral.run(IRIS, **changes).metrics.iloc[-1]
+    assert last.distance_to_optimum < 1e-10
+    assert 0 <= last.optimality_gap < 1e-15
+
+
+@pytest.mark.parametrize("dtype", ["float64", "float32"])
+def test_the_gap_is_the_pooled_loss_above_its_least(dtype, saved):
+    file = saved("x,site,y\n" + "1,a,0\n" * 9 + "1,b,1\n")
+    task = {
+        "name": "table",
+        "file": file,
+        "worker": "site",
+        "model": {"name": "linear", "bias": False},
+    }
+    keys, listener = IRIS | {"workers": 2, "task": task, "dtype": dtype}, Listener()
+    last = decentral.run(keys, watcher=listener).metrics.iloc[-1]
+    found = last[["train_loss_of_mean", "optimality_gap", "distance_to_optimum"]]
+    np.testing.assert_allclose([*found], [0.5**2 / 2, 0.4**2 / 2, 0.4], rtol=1e-5)
+    assert "workers have 1 to 9 samples, but equal weights" in listener.lines[0]
+    assert decentral.run(keys, weighting="samples").metrics.optimality_gap.iloc[-1] < 1e-12
+
+
+def test_without_an_optimum_a_run_says_so_and_records_no_gap():
+    listener = Listener()
+    metrics = decentral.run(IRIS, steps=1, watcher=listener, **{"task.l2": 0.0}).metrics
+    assert "optimality_gap" not in metrics
+    assert "add an L2 term" in listener.lines[0]
+
+
+@pytest.mark.parametrize("regression", [False, True])
+def test_an_mlp_learns_a_table(regression):
+    model = {"name": "mlp", "hidden": [8], "regression": regression}
+    changes = {"task.model": model, "task.l2": 1e-4, "optimizer.lr": 0.1, "steps": 200}
+    metrics = decentral.run(IRIS, **changes).metrics
+    assert metrics.train_loss_of_mean.iloc[-1] < (0.05 if regression else 0.2)
+    assert "optimality_gap" not in metrics
+
+
+def test_files_beside_the_config_are_found_from_another_folder(saved):
+    saved(LIBSVM), saved(LIBSVM, "data.t")
+    config = saved(
+        "workers: 2\nsteps: 1\nalgorithm: parallel_sgd\noptimizer: {name: sgd, lr: 1.0e-6}\n"
+        "task: {name: table, file: data, test_file: data.t, l2: 0.1}",
+        "config.yaml",
+    )
+    assert decentral.run(config).metrics.eval_accuracy.iloc[-1] == 1

@@ -1,0 +1,147 @@
+"""Averages that weigh workers by their samples, and rounds in which only drawn workers train."""
+
+import numpy as np
+import pytest
+import torch
+from manual_clock import ManualClock
+from torch import nn
+
+import decentral
+from decentral.config.reading import load
+from decentral.evaluation.diagnostics import diagnostics_of
+from decentral.experiment import build
+from decentral.network.stacked import StackedComm
+from decentral.network.timeout import AdaptiveTimeout
+from decentral.training.weighting import Participation, start_weighted_mean
+
+SIZES, TARGETS = np.array([3, 9, 1, 6, 4]), np.array([1.0, -2.0, 5.0, 0.5, 3.0])
+LR, PERIOD = 0.2, 3
+
+
+def constants(sizes=SIZES, targets=TARGETS):
+    """f_i(x) = (x - target_i)^2 / 2, with exact gradients."""
+    model = nn.Linear(1, 1, bias=False)
+    nn.init.zeros_(model.weight)
+    y = torch.tensor(np.repeat(targets, sizes)).unsqueeze(1)
+    shards = torch.arange(len(y)).split([*map(int, sizes)])
+    train = torch.ones_like(y), y
+    return decentral.Task(model, lambda out, y: (out - y).square().mean() / 2, train, shards=shards)
+
+
+def config(task=None, **keys):
+    task = task or constants()
+    return {
+        "workers": len(task.shards),
+        "steps": 11,
+        "dtype": "float64",
+        "task": task,
+        "optimizer": {"name": "sgd", "lr": LR},
+        "algorithm": {"name": "local_sgd", "period": PERIOD},
+        "network": {"compute_ms": 1},
+        "record": {"every": 1},
+    } | keys
+
+
+@pytest.mark.parametrize(
+    "algorithm",
+    [
+        {"name": "parallel_sgd"},
+        {"name": "local_sgd", "period": 4},
+        {"name": "hierarchical_sgd", "period": 4, "group_period": 2, "groups": 2},
+        {"name": "diloco", "period": 4, "momentum": 0.3},
+        {"name": "fedprox", "period": 4},
+        {"name": "scaffold", "period": 4},
+        {"name": "proxskip", "probability": 0.3},
+    ],
+    ids=lambda algorithm: algorithm["name"],
+)
+def test_weights_by_samples_find_the_pooled_optimum(algorithm):
+    keys = config(constants([90, 10], [0.0, 1.0]), algorithm=algorithm, steps=203, record={})
+    for weighting, optimum in ("equal", 0.5), ("samples", 0.1):
+        found = decentral.run(keys, weighting=weighting).model.weight.item()
+        assert found == pytest.approx(optimum, abs=1e-9)
+
+
+@pytest.mark.parametrize("weighting", ["equal", "samples"])
+@pytest.mark.parametrize("mu", [0.0, 0.5])
+def test_fedavg_by_hand(weighting, mu):
+    """With momentum, which an idle worker keeps. The run ends within a round."""
+    x, momentum, rows = np.zeros(5), np.zeros(5), []
+    for step in range(11):
+        drawn = Participation(0.4, PERIOD, seed=3).drawn(step, range(5))
+        weights = drawn * (SIZES if weighting == "samples" else 1)
+        server = x.copy() if step % PERIOD == 0 else server  # noqa: F821
+        loss = ((x - TARGETS) ** 2 / 2)[drawn].mean()
+        momentum = np.where(drawn, 0.5 * momentum + x - TARGETS + mu * (x - server), momentum)
+        x = x - LR * momentum * drawn
+        mean = np.average(x, weights=weights)
+        rows.append([loss, np.sqrt(((x - mean)[drawn] ** 2).mean())])
+        x = np.full(5, mean) if (step + 1) % PERIOD == 0 else x
+    keys = config(seed=3, participation=0.4, weighting=weighting)
+    keys["algorithm"] |= {"name": "fedprox", "mu": mu} if mu else {}
+    result = decentral.run(keys, **{"optimizer.momentum": 0.5})
+    assert result.model.weight.item() == pytest.approx(mean, rel=1e-12)
+    np.testing.assert_allclose(result.metrics[["loss", "consensus_distance"]], rows, rtol=1e-12)
+
+
+def test_each_round_draws_its_share_and_each_worker_as_often():
+    participation, members = Participation(0.3, 2, seed=0), [0, 1, 2, 4, 5, 7, 8, 9, 10, 12]
+    drawn = np.array([participation.drawn(step, members) for step in range(2000)])
+    assert (drawn.sum(axis=1) == 3).all()
+    assert (drawn[::2] == drawn[1::2]).all()
+    np.testing.assert_allclose(drawn.mean(axis=0), 0.3, atol=0.05)  # 3.4 standard deviations
+    assert Participation(0.001, 2, seed=0).drawn(0, members).sum() == 1
+
+
+def test_bytes_and_time_are_those_of_the_drawn_workers_and_a_server():
+    slow = [{"kind": "slow", "worker": 4, "factor": 10.0}]
+    network = {"compute_ms": 1, "latency_ms": 2.0, "bandwidth_gbps": 1e-3}
+    keys = config(steps=30, participation=0.4, faults=slow, network=network)
+    metrics = decentral.run(keys, **{"record.every": PERIOD}).metrics
+    size = 2 * 8  # the model and its weight
+    assert [*metrics.bytes_sent] == [rounds * 2 * 2 * size for rounds in range(1, 11)]
+    has_slow = [Participation(0.4, PERIOD, 0).drawn(step, range(5))[4] for step in range(0, 30, 3)]
+    assert 0 < sum(has_slow) < 10
+    ring_of_three_s = 2 * 2 * (2e-3 + size / 3 / 125e3)
+    expected = np.cumsum(PERIOD * np.where(has_slow, 10e-3, 1e-3) + ring_of_three_s)
+    np.testing.assert_allclose(metrics.sim_time_s, expected, rtol=1e-12)
+
+
+def test_a_run_that_is_resumed_within_a_round_has_the_same_result(tmp_path):
+    keys = config(participation=0.4, weighting="samples", checkpoint={"every": 1})
+    whole = decentral.run(keys).model.weight
+    decentral.run(keys, steps=7, out=tmp_path)
+    for _ in range(2):  # the second time it takes no step
+        again = decentral.resume(tmp_path, steps=11, **{"task.name": keys["task"]})
+        assert torch.equal(again.model.weight, whole)
+
+
+def test_the_samples_of_a_worker_that_has_left_count_for_the_one_that_gets_them():
+    faults = [{"kind": "kill", "worker": 1, "step": 4}]
+    task = constants([2, 6, 8], [0.0, 0.0, 1.0])
+    keys = config(task, steps=150, faults=faults, on_worker_failure="shrink", weighting="samples")
+    assert decentral.run(keys).model.weight.item() == pytest.approx(0.5, abs=1e-9)
+
+
+def test_a_worker_that_is_not_finite_loses_its_weight():
+    x, weights = torch.tensor([[1.0], [torch.nan], [4.0]]), torch.tensor([1.0, 5.0, 2.0])
+    comm = StackedComm(3, None, torch.float32)
+    assert start_weighted_mean(comm, x, weights, 0)().item() == pytest.approx(3.0)
+    assert comm.left_out.tolist() == [False, True, False]
+    alone = start_weighted_mean(comm, x, torch.tensor([0.0, 1.0, 0.0]), 0)()
+    torch.testing.assert_close(alone, x, equal_nan=True)
+
+
+def test_diagnostics_are_of_the_weighted_loss():
+    keys = config(weighting="samples", diagnostics={"every": 1, "gradient_norms": {}})
+    x = torch.zeros(1, dtype=torch.float64)
+    found = diagnostics_of(build(load(keys)), "cpu").measure(1, x, x[:0])
+    assert found["gradient_square_full"] == pytest.approx(np.average(TARGETS, weights=SIZES) ** 2)
+
+
+def test_an_idle_worker_does_not_judge_the_others_by_its_own_work():
+    for idles, seconds in (False, 10), (True, 300):
+        timeout = AdaptiveTimeout(10.0, 300.0, ManualClock(), idles)
+        timeout.start_exchange()
+        timeout.end_exchange()
+        assert timeout.for_new_group().next().total_seconds() == seconds
