@@ -80,8 +80,8 @@ def report(
         str | None,
         Option(
             help="Group to compare the others with: its label, a unique part of the label, or"
-            " the directory of one of its runs; by default the first with Parallel SGD, or"
-            " the first."
+            " the directory of one of its runs; by default the sweep's, or the first with Parallel"
+            " SGD, or the first."
         ),
     ] = None,
     x: Annotated[

@@ -39,6 +39,8 @@ GONE = (
     "decentral.training.lr_schedules",
     "decentral.training.optimizers",
 )
+# The texts of figures by which `--label` knew them.
+OLD_TITLES = {"workers' loss on their own batches": "training loss"}
 
 
 def add_old_modules() -> None:

@@ -376,10 +376,34 @@ def test_a_legend_shows_all_labels_within_the_width(labels):
     figure = plot.StyledFigure(layout="constrained")
     renderer = FigureCanvasAgg(figure).get_renderer()
     handles = [Line2D([], [], label=plot.plain(label)) for label in labels]
-    height = plot._add_legend(figure, handles, plot.COLUMN)
+    height = plot._add_legend(figure, [handles], plot.COLUMN)
     (legend,) = figure.legends
     box = legend.get_window_extent(renderer)
     assert box.width <= plot.COLUMN * figure.dpi
     assert box.height == height * figure.dpi
     shown = ["".join(text.get_text().split()) for text in legend.get_texts()]
     assert shown == ["".join(plot.plain(label).split()) for label in labels]
+
+
+def test_panels_have_the_same_ranges(quick, tmp_path):
+    for topology, factor in ("complete", 1), ("ring", 7):
+        rows = [record(step, factor / step, bytes_sent=factor * step) for step in (10, 20)]
+        write_run(tmp_path / topology, quick, rows, topology={"name": topology})
+    left, right = decentral.figure(tmp_path, x="bytes", y="loss", panels="topology").axes
+    assert left.get_xlim() == right.get_xlim() == (0, 140)
+    assert left.get_ylim() == right.get_ylim()
+
+
+def test_a_legend_has_the_curves_of_a_method_in_one_column(quick, tmp_path):
+    periods = {"gossip_pga": (2, 4), "gt_pga": (2,), "local_sgd": (2, 4, 8), "slowmo": (2, 4)}
+    for name, own in periods.items():
+        for period in own:
+            algorithm = {"name": name, "period": period}
+            write_run(tmp_path / f"{name}{period}", quick, [record(10, 1.0)], algorithm=algorithm)
+    figure = decentral.figure(tmp_path, y="loss", size="page", labels={"training loss": "f"})
+    figure.draw_without_rendering()
+    assert figure.axes[0].get_ylabel() == "f"  # by the title of earlier releases
+    for name, own in periods.items():
+        texts = [text for text in figure.legends[0].get_texts() if name in text.get_text()]
+        assert len(texts) == len(own)
+        assert len({round(text.get_window_extent().x0) for text in texts}) == 1

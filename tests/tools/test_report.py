@@ -245,9 +245,11 @@ def test_targets_are_reached_or_not(fake, tmp_path):
     assert tables.first_at(a, "loss", 2.0, "step") == 10
     assert tables.first_at(b, "loss", 2.0, "sim_time_s") == math.inf
     assert tables.first_at(b, "eval_accuracy", 0.9, "bytes_sent") == 5000
-    found = tables.finals(tables.final_results(made, made[0], {"loss": 3.0, "eval_accuracy": 0.9}))
+    found = tables.finals(
+        tables.final_results(made, made[0], [("loss", 3.0), ("eval_accuracy", 0.9)])
+    )
     shown = dict(zip(found.head, found.rows[0], strict=True))
-    assert shown["steps to training loss ≤ 3"] == "7.5 ± 3.5"
+    assert shown["steps to workers' loss on their own batches ≤ 3"] == "7.5 ± 3.5"
     assert shown["steps to test accuracy ≥ 0.9"] == "1 of 2 reach it"
 
 
@@ -283,7 +285,7 @@ def test_a_run_that_diverged_is_said_to_have(fake, tmp_path):
     fake("a", [record(5, 4.0), record(10, None)])
     fake("b", [record(5, 4.0), record(10, 1.0)], seed=1)
     made = grouped(tmp_path)
-    assert tables.finals(tables.final_results(made, made[0], {})).rows[0][2] == "1 of 2 finite"
+    assert tables.finals(tables.final_results(made, made[0], [])).rows[0][2] == "1 of 2 finite"
 
 
 def test_a_label_names_the_users_graph_and_not_its_code(fake, tmp_path):
@@ -477,3 +479,51 @@ def test_bad_arguments(fake, tmp_path, monkeypatch, capsys, arguments, said):
         main(["report", *arguments])
     assert ended.value.code == 2
     assert said in " ".join(capsys.readouterr().err.split())
+
+
+# What could be misread.
+
+
+def written_tables(tmp_path, **options):
+    write([tmp_path / "runs"], tmp_path / "out", figures=False, say=lambda line: None, **options)
+    return (tmp_path / "out/table.md").read_text()
+
+
+@pytest.mark.parametrize(("seeds", "why"), [(3, "the same in each seed"), (1, "one seed")])
+def test_a_difference_is_shown_where_it_cannot_be_tested(fake, tmp_path, seeds, why):
+    for period in (2, 4):
+        for seed in range(seeds):
+            rows = [record(10, 1.0, eval_loss=seed + period / 8)]
+            fake(f"{period}-{seed}", rows, seed=seed, algorithm__period=period)
+    assert f"| H=4 | +0.25 | {why} | – |" in written_tables(tmp_path)
+    rows = csv.DictReader(io.StringIO((tmp_path / "out/table.csv").read_text()))
+    assert [row["difference"] for row in rows if row["figure"] == "eval_loss"] == ["", "0.25"]
+
+
+def test_the_loss_of_the_mean_model_ranks_and_that_of_the_workers_is_not_bold(fake, tmp_path):
+    for period, own, of_mean in (2, 0.077, 0.3), (4, 0.112, 0.2):
+        rows = [record(10, own, train_loss_of_mean=of_mean, eval_accuracy_workers=0.5)]
+        fake(str(period), rows, algorithm__period=period)
+    text = written_tables(tmp_path)
+    assert "| **0.2** | 0.112 |" in text
+    assert "| 0.3 | 0.077 |" in text
+    assert "Training loss of the mean model: difference from" in text
+    assert "The consensus distance is measured before the step's average." in text
+    assert "Each worker's own model is measured after the step's average." in text
+    fake("of an earlier release", [record(10, 0.5)], algorithm__period=8)
+    assert "Workers' loss on their own batches: difference from" in written_tables(tmp_path)
+
+
+def test_a_report_has_the_baseline_of_its_sweep(fake, tmp_path):
+    fake("points/a", [record(10, 1.0)], name="A", algorithm={"name": "parallel_sgd"})
+    fake("points/b", [record(10, 2.0)], name="B")
+    (tmp_path / "runs/compare.yaml").write_text("compare: {baseline: B}")
+    assert "difference from B." in written_tables(tmp_path)
+    assert "difference from A." in written_tables(tmp_path, baseline="A")
+    assert "difference from A." in written_tables(tmp_path, only=["A"])
+
+
+def test_one_column_may_have_several_targets(fake, tmp_path):
+    fake("a", [record(10, 1.0, eval_loss=2.0), record(20, 1.0, eval_loss=1.0)])
+    text = written_tables(tmp_path, targets=["eval_loss=2", "eval_loss=1"])
+    assert "| 10 | 10 kB | 100 ms | 20 | 20 kB | 200 ms |" in text

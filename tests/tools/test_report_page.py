@@ -6,6 +6,7 @@ import re
 import shutil
 
 import pytest
+from fake_runs import record, write_run
 
 from decentral.config.reading import dump, load
 from decentral.tools.report import write
@@ -107,7 +108,8 @@ def test_the_page_in_a_browser(browser, sweep, tmp_path):
     browser.get(page.as_uri())
 
     titles = ask("[...document.querySelectorAll('.chart h2')].map(title => title.textContent)")
-    assert titles == ["training loss", "test accuracy", "consensus distance", HOSTILE, "period H"]
+    own_loss = "workers' loss on their own batches"
+    assert titles == [own_loss, "test accuracy", "consensus distance", HOSTILE, "period H"]
     drawn = lines()
     assert [len(chart) for chart in drawn] == [3, 3, 2, 3, 1]  # zero has no place on a log axis
     assert "not above zero: parallel_sgd" in text("[data-chart='2'] svg")
@@ -164,3 +166,36 @@ def test_the_page_in_a_browser(browser, sweep, tmp_path):
         if m["method"] == "Network.requestWillBeSent"
     ]
     assert set(asked) == {page.as_uri()}
+
+
+@pytest.mark.slow
+def test_costs_are_in_sight_and_alike_charts_have_one_range(browser, quick, tmp_path):
+    methods = [("local_sgd", 2, 0.9), ("gossip_pga", 2, 0.8), ("local_sgd", 4, 0.7)]
+    for name, period, accuracy in methods:
+        for seed in (0, 1):
+            values = {"eval_accuracy": accuracy + seed / 77, "eval_accuracy_worst": 0.1 + seed / 77}
+            others = ("eval_loss", "validation_loss", "validation_accuracy", "train_loss_of_mean")
+            of_workers = ("eval_accuracy_workers", "own_accuracy_workers", "own_accuracy_worst")
+            values |= dict.fromkeys([*others, *of_workers], 0.5 + seed / 77)
+            rows = [record(step, 1.0 + seed / 77, **values) for step in (10, 20)]
+            folder, algorithm = f"{name}-{period}-{seed}", {"name": name, "period": period}
+            write_run(tmp_path / "runs" / folder, quick, rows, seed=seed, algorithm=algorithm)
+    browser.set_window_size(1300, 900)
+    browser.get(
+        write(
+            [tmp_path / "runs"], tmp_path / "out", baseline="local_sgd H=2", figures=False
+        ).as_uri()
+    )
+
+    def of_all(selector, what):
+        script = f"return [...document.querySelectorAll(arguments[0])].map(e => {what})"
+        return browser.execute_script(script, selector)
+
+    assert of_all(".scroll", "e.scrollWidth <= e.clientWidth")[:2] == [True, True]
+    heads = of_all("thead th", "e.textContent")
+    assert heads[2:5] == ["test accuracy", "bytes sent", "simulated time"]
+    assert of_all(".key", "e.textContent") == ["local_sgd H=2", "local_sgd H=4", "gossip_pga"]
+    labels = "[...e.querySelectorAll('[text-anchor=end]')].map(tick => tick.textContent)"
+    ticks = dict(zip(of_all(".chart h2", "e.textContent"), of_all(".chart", labels), strict=True))
+    assert ticks["test accuracy"] == ticks["test accuracy, worst worker"] != ticks["test loss"]
+    assert "before the step's average" in of_all(".chart small", "e.textContent")

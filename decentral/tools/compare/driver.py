@@ -20,7 +20,7 @@ from decentral.config.reading import Source, to_yaml
 from decentral.errors import UserError
 from decentral.records import data_files
 from decentral.records.notebook import is_notebook
-from decentral.records.run_directory import locked, read_code, write_atomically
+from decentral.records.run_directory import GAP, TRAIN_LOSS, locked, read_code, write_atomically
 from decentral.runs.preflight import prepare
 from decentral.tools.compare.job import Job, run_jobs, summary_of
 from decentral.tools.compare.observer import Observer
@@ -28,7 +28,7 @@ from decentral.tools.compare.pick import Picked, pick, results
 from decentral.tools.compare.places import find, remove_outdated, update
 from decentral.tools.compare.processes import Processes
 from decentral.tools.compare.show_sweep import Notebook, results_table
-from decentral.tools.compare.spec import Point, Sweep, identify, read_sweep
+from decentral.tools.compare.spec import PickConfig, Point, Sweep, identify, read_sweep
 
 if TYPE_CHECKING:
     from decentral.tools.compare.on_ray import Cluster
@@ -74,10 +74,8 @@ class Comparison:
         from decentral.tools.report import write  # slow to import
 
         done = self.best[self.best.status == "done"]
-        baseline = done.directory[done.method == self.sweep.compare.baseline]
-        first, out = next(iter(baseline), None), self.directory / "report"
-        options = {"baseline": first, "figures": figures, "say": say, "runs_code": True}
-        return write(list(done.directory), out, **options)
+        out = self.directory / "report"
+        return write(list(done.directory), out, figures=figures, say=say, runs_code=True)
 
 
 def compare(
@@ -103,7 +101,7 @@ def conduct(sweep: Sweep, directory: Path, observer: Observer) -> Comparison:
     places, outdated = find(sweep, directory)
     jobs = [Job(point, places[point.identity]) for point in sweep.points]
 
-    _check(job.point for job in _unfinished(jobs))
+    _check((job.point for job in _unfinished(jobs)), sweep.compare.pick)
     with locked(directory):
         write_atomically(directory / "compare.yaml", sweep.dump().encode())
         update(sweep.points, places, log.warning)
@@ -173,11 +171,17 @@ def _unfinished(jobs: Sequence[Job], say: Callable[[str], None] = lambda line: N
     return waiting
 
 
-def _check(points: Iterable[Point]) -> None:
+def _check(points: Iterable[Point], chosen: PickConfig | None) -> None:
     """Build every point once, whatever its seed. Raises UserError if one is wrong."""
     for point in {repr(p.config.model_copy(update={"seed": 0})): p for p in points}.values():
         try:
-            prepare(point.config)
+            experiment = prepare(point.config)
+            by = None if chosen is None else chosen.by
+            if by == GAP and not experiment.knows_optimum:
+                told = f"the task does not know its optimum; use {TRAIN_LOSS} or validation_loss"
+                raise UserError(told, "compare.pick.by")
+            if by == TRAIN_LOSS and not len(experiment.train_samples):
+                raise UserError(f"a stream has no {TRAIN_LOSS}; use loss", "compare.pick.by")
         except UserError as error:
             raise UserError(f"{error.message}; at the point {point.label}", error.key) from None
 

@@ -10,6 +10,7 @@ from rich.table import Table
 
 from decentral.records.notebook import Picture, bar_of
 from decentral.records.progress import PLAIN_LINES, say
+from decentral.records.run_directory import GAP, TRAIN_LOSS
 from decentral.tools.compare.observer import Observer
 from decentral.tools.compare.spec import Point
 from decentral.tools.units import without_folders, written
@@ -17,7 +18,7 @@ from decentral.tools.units import without_folders, written
 if TYPE_CHECKING:
     from decentral.tools.compare.driver import Comparison
 
-COLUMNS = {"eval_loss": "test\nloss", "eval_accuracy": "test\naccuracy"}
+COLUMNS = {"eval_loss": "test\nloss", "eval_accuracy": "test\naccuracy", GAP: "optimality\ngap"}
 MOST_ROWS = 60
 
 
@@ -100,7 +101,8 @@ def results_table(comparison: "Comparison") -> Table:
         table.add_column(best + key.removesuffix(".name").rpartition(".")[2])
     table.add_column("seeds", justify="right")
     done = comparison.best.loc[comparison.best.status == "done"]
-    columns = [column for column in COLUMNS if column in done] or ["loss"]
+    training = TRAIN_LOSS if TRAIN_LOSS in done else "loss"
+    columns = [column for column in COLUMNS if column in done] or [training]
     for column in columns:
         table.add_column(COLUMNS.get(column, column), justify="right", no_wrap=True)
     cells = done.loc[:, keys].astype(object).map(_text)
@@ -128,4 +130,8 @@ def _text(value: Any) -> str:
 
 def _spread(values: pd.Series) -> str:
     mean, deviation = values.mean(skipna=False), values.std()
+    if values.name == GAP:
+        return (
+            f"{mean:.1e}" if pd.isna(mean) or len(values) == 1 else f"{mean:.1e} ±{deviation:.0e}"
+        )
     return f"{mean:.4f}" if pd.isna(mean) or len(values) == 1 else f"{mean:.3f} ±{deviation:.3f}"

@@ -46,7 +46,9 @@ class PickConfig(Keys):
 
     keys: Annotated[list[str], Field(min_length=1)]
     """Keys of `grid` whose best value is chosen."""
-    by: Literal["validation_loss", "validation_accuracy", "loss"] = "validation_loss"
+    by: Literal[
+        "validation_loss", "validation_accuracy", "train_loss_of_mean", "optimality_gap", "loss"
+    ] = "validation_loss"
     """The column of the last record that decides."""
 
 
@@ -309,7 +311,7 @@ def _check_points(points: Sequence[Point], compare: CompareConfig) -> None:
     if compare.pick.by.startswith("validation") and not validated:
         raise UserError(
             "needs samples that are held out; set task.validation=0.1, or choose by the training"
-            " loss: compare.pick.by=loss",
+            " loss: compare.pick.by=train_loss_of_mean",
             "compare.pick.by",
         )
 

@@ -10,6 +10,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
+from itertools import groupby
 from pathlib import Path
 from typing import Any, Literal, NamedTuple, get_args
 
@@ -256,6 +257,7 @@ def figure(
         kind=kind,
         size=inches,
         style=styles,
+        together=[[*own] for _, own in groupby(range(len(names)), lambda at: variants[at][0])],
     )
     texts.check()
     return figure

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from decentral.errors import UserError
 from decentral.records.run_directory import higher_is_better
+from decentral.released.programs import OLD_TITLES
 from decentral.tools.report import choice, columns, curves, groups, runs, sweeps, tables
 from decentral.tools.report.columns import Axis
 from decentral.tools.report.groups import Group
@@ -60,7 +61,7 @@ class Texts:
     def replaced(self, text: str) -> str | None:
         """What the user wants in the place of a text, if anything."""
         self._seen[text] = None
-        for known in (text, self._names.get(text, text)):
+        for known in (text, self._names.get(text, text), OLD_TITLES.get(text, text)):
             for label in self._labels:
                 if label.startswith(f"{known}="):
                     self._used.add(label)
@@ -90,7 +91,7 @@ def result_of(axis: Axis, target: str | None, made: Sequence[Group]) -> Column:
         return Column(axis.column, axis.title, value, axis.unit, higher)
     if axis not in columns.AXES:
         raise UserError("needs step, bytes, time or wall as --y", "--target")
-    return tables.cost(axis, *columns.parse_targets([target], made).popitem())
+    return tables.cost(axis, *columns.parse_targets([target], made)[0])
 
 
 def known_columns(made: Sequence[Group]) -> dict[str, Axis]:

@@ -51,7 +51,8 @@ def write(
     where     leave out all runs but those with this `KEY=VALUE` in their config, such as
               `algorithm.name=gossip*`; of several values of a key, one must fit
     baseline  group to compare the others with: its label, a unique part of the label, or the
-              directory of one of its runs; by default the first with Parallel SGD, or the first
+              directory of one of its runs; by default the sweep's `compare.baseline`, or else the
+              first with Parallel SGD, or else the first
     x         the first horizontal axis: step, bytes, time (simulated), or wall
     targets   `COLUMN=NUMBER`, such as `eval_accuracy=0.95`: also report steps, bytes and simulated
               time to this value

@@ -10,11 +10,15 @@ from dataclasses import dataclass
 import numpy as np
 
 from decentral.errors import UserError
+from decentral.records.run_directory import DISTANCE, GAP, TRAIN_LOSS
 from decentral.tools.report.groups import Group
 from decentral.tools.report.runs import Run
 
 TITLES = {
-    "loss": "training loss",
+    GAP: "optimality gap",
+    DISTANCE: "distance to the optimum",
+    TRAIN_LOSS: "training loss of the mean model",
+    "loss": "workers' loss on their own batches",
     "eval_loss": "test loss",
     "eval_accuracy": "test accuracy",
     "eval_accuracy_workers": "test accuracy, workers' own",
@@ -79,6 +83,27 @@ def is_of_own_models(column: str) -> bool:
     return end == "workers" or (end in ENDS and f"{of}_workers" in TITLES)
 
 
+def is_of_workers(column: str) -> bool:
+    """Whether a column is about the workers, and neither about the mean model nor about costs."""
+    return column in ("loss", "consensus_distance") or is_of_own_models(column)
+
+
+def moment(column: str) -> str:
+    """When a column of a run is measured, relative to the averaging of its step; or nothing."""
+    if column == "loss":
+        return "over the steps since the last record"
+    if column == "consensus_distance" or column.startswith("drift_"):
+        return "before the step's average"
+    return "after the step's average" if is_of_own_models(column) else ""
+
+
+def quantity(column: str) -> str:
+    """What a column measures. Charts of the same quantity have the same range."""
+    if column in TITLES or is_of_own_models(column):
+        return next((word for word in ("accuracy", "loss") if word in column), column)
+    return column
+
+
 def warn_of_own_models(
     groups: Sequence[Group], shown: Collection[str], say: Callable[[str], None]
 ) -> None:
@@ -107,12 +132,13 @@ def warn_of_own_models(
 def _just_averaged(run: Run) -> list[bool]:
     """For each evaluation, whether it follows a global average. Empty unless the run has one period
     of several steps."""
-    periods = {*run.columns.get("period", ())}
+    periods = {*run.columns.get("period", run.columns["step"] * math.nan)[run.columns["step"] > 0]}
     period = periods.pop() if len(periods) == 1 else math.nan
     own = [values for name, values in run.columns.items() if is_of_own_models(name)]
     if not (own and 1 < period < math.inf):
         return []
-    return (run.columns["step"][~np.isnan(own[0])] % period == 0).tolist()
+    steps = run.columns["step"][~np.isnan(own[0])]
+    return (steps[steps > 0] % period == 0).tolist()
 
 
 def measured(groups: Sequence[Group], asked: Collection[str] = ()) -> list[str]:
@@ -135,19 +161,20 @@ def changing(groups: Sequence[Group]) -> list[str]:
     return [name for name in SETTINGS if name in changing]
 
 
-def parse_targets(words: Sequence[str], groups: Sequence[Group]) -> dict[str, float]:
-    """`["eval_accuracy=0.95"]` to `{"eval_accuracy": 0.95}`. Raises UserError for other columns."""
-    targets, known = {}, measured(groups, [word.partition("=")[0] for word in words])
+def parse_targets(words: Sequence[str], groups: Sequence[Group]) -> list[tuple[str, float]]:
+    """`["eval_loss=0.1"]` to `[("eval_loss", 0.1)]`. Raises UserError for other columns."""
+    targets, known = [], measured(groups, [word.partition("=")[0] for word in words])
     for word in words:
         column, _, number = word.partition("=")
         try:
-            targets[column] = float(number)
+            value = float(number)
         except ValueError:
-            targets[column] = math.nan
-        if column not in known or not math.isfinite(targets[column]):
+            value = math.nan
+        targets.append((column, value))
+        if column not in known or not math.isfinite(value):
             raise UserError(
                 f"must be COLUMN=NUMBER, such as {known[0]}=0.9, with one of the columns"
                 f" {', '.join(known)}; got {word!r}",
                 "--target",
             )
-    return targets
+    return [*dict.fromkeys(targets)]

@@ -1,7 +1,7 @@
 """Curves: the mean of a column over the seeds of a group, and its range."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 
@@ -32,13 +32,18 @@ class Curve:
 
 @dataclass(frozen=True)
 class Chart:
-    """A figure with the curves of one column. `steps`: the value holds until the next record."""
+    """A figure with the curves of one column. `steps`: the value holds until the next record.
+
+    moment, quantity: see columns.py.
+    """
 
     column: str
     title: str
     log: bool
     steps: bool
     curves: list[Curve]
+    moment: str = ""
+    quantity: str = ""
 
 
 def charts(groups: Sequence[Group]) -> list[Chart]:
@@ -49,8 +54,10 @@ def charts(groups: Sequence[Group]) -> list[Chart]:
         curves = [one for one in found if one is not None]
         if curves:
             log = is_log(column, [one.mean for one in curves])
-            made.append(Chart(column, names.title(column), log, column in settings, curves))
-    return made
+            about = names.moment(column), names.quantity(column)
+            made.append(Chart(column, names.title(column), log, column in settings, curves, *about))
+    logs = {chart.quantity for chart in made if chart.log}
+    return [replace(chart, log=chart.quantity in logs) for chart in made]
 
 
 def is_log(column: str, curves: Sequence[np.ndarray]) -> bool:

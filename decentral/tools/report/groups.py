@@ -234,16 +234,26 @@ def short(value: Any) -> str:
     return text if len(text) <= LONGEST else "…" + text[1 - LONGEST :]
 
 
+def by_method(groups: Sequence[Group]) -> list[list[int]]:
+    """The places of the groups of each method, in the order of the methods' first groups."""
+    places: dict[str, list[int]] = defaultdict(list)
+    for place, group in enumerate(groups):
+        places[group.method].append(place)
+    return [*places.values()]
+
+
 def choose_baseline(groups: Sequence[Group], wanted: str | None) -> Group:
     """The group that the others are compared with.
 
     `wanted` is its label, a part that only this label has, or the directory of one of its runs. By
-    default the first group with parallel SGD, or the first of all. Raises UserError if `wanted`
-    fits no group, or several.
+    default it is the first group with the method in the sweep's `compare.baseline`, or else with
+    parallel SGD, or else the first of all. Raises UserError if `wanted` fits no group, or several.
     """
     if wanted is None:
-        parallel = (g for g in groups if g.config.get("algorithm.name") == "parallel_sgd")
-        return next(parallel, groups[0])
+        method = sweeps.baseline([group.runs[0] for group in groups])
+        named = [g for g in groups if g.method == method]
+        parallel = [g for g in groups if g.config.get("algorithm.name") == "parallel_sgd"]
+        return (named or parallel or groups)[0]
     exact = [g for g in groups if g.label == wanted or Path(wanted) in [run.path for run in g.runs]]
     fitting = exact or [g for g in groups if wanted in g.label]
     if len(fitting) != 1:

@@ -91,7 +91,7 @@
       for (const button of [this.logY, this.logX]) {
         button.addEventListener("click", () => {
           button.setAttribute("aria-pressed", String(button.ariaPressed !== "true"));
-          this.draw();
+          drawAll(); // other charts may share its range
         });
       }
       this.plot.addEventListener("pointermove", (event) => {
@@ -110,6 +110,10 @@
       });
     }
 
+    shownCurves() {
+      return this.content.curves.filter((c) => shown.has(c.group) && c.x[axis.name]);
+    }
+
     draw() {
       this.leave();
       const width = (this.width = Math.max(260, this.plot.clientWidth));
@@ -119,11 +123,19 @@
       this.plot.replaceChildren();
       const svg = (this.svg = make("svg", { viewBox: `0 0 ${width} ${height}` }, this.plot));
       const [logX, logY] = [this.logX.ariaPressed === "true", this.logY.ariaPressed === "true"];
-      const curves = this.content.curves.filter((c) => shown.has(c.group) && c.x[axis.name]);
-      const [xLow, xHigh] = range(curves.map((c) => c.x[axis.name]), logX);
-      let [yLow, yHigh] = range(curves.flatMap((c) => [c.mean, c.low, c.high]), logY);
+      const curves = this.shownCurves();
+      // All charts have one horizontal range, and those of one quantity have one vertical range.
+      const alike = charts.filter(
+        (chart) =>
+          chart.content.quantity === this.content.quantity &&
+          chart.logY.ariaPressed === this.logY.ariaPressed,
+      );
+      const values = (some) => some.flatMap((c) => [c.mean, c.low, c.high]);
+      const all = charts.flatMap((chart) => chart.shownCurves());
+      const [xLow, xHigh] = range(all.map((c) => c.x[axis.name]), logX);
+      let [yLow, yHigh] = range(values(alike.flatMap((chart) => chart.shownCurves())), logY);
       this.curves = [];
-      if (!(xHigh > -Infinity && yHigh > -Infinity)) {
+      if (!(xHigh > -Infinity && range(values(curves), logY)[1] > -Infinity)) {
         const why = curves.length ? "no value above zero" : "no curve chosen";
         write(why, { x: width / 2, y: height / 2, "text-anchor": "middle" }, svg);
         return;
@@ -275,7 +287,7 @@
   );
   const drawAll = () => charts.forEach((chart) => chart.draw());
 
-  const keys = [...document.querySelectorAll(".key")];
+  const keys = data.groups.map((_, i) => document.querySelector(`.key[data-group="${i}"]`));
   const choose = () => {
     keys.forEach((key, i) => key.setAttribute("aria-pressed", String(shown.has(i))));
     drawAll();

@@ -18,10 +18,10 @@ from markupsafe import Markup
 
 from decentral.tools.report.columns import Axis
 from decentral.tools.report.curves import Chart
-from decentral.tools.report.groups import differing, short
+from decentral.tools.report.groups import by_method, differing, short
 from decentral.tools.report.looks import DASHES
 from decentral.tools.report.networks import Network
-from decentral.tools.report.tables import Results, Table, attendance, differences, finals
+from decentral.tools.report.tables import Results, Table, attendance, differences, for_page
 from decentral.topology.draw import FRAME
 
 
@@ -69,7 +69,8 @@ def html(
         attendance=[
             each for run in runs if run.sites for each in (Table(*run.sites), attendance(run))
         ],
-        finals=finals(results),
+        finals=for_page(results),
+        methods=by_method(groups),
         differences=[differences(results, column) for column in (results.main, *others)],
         networks=networks,
         frame=FRAME,

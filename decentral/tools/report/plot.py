@@ -5,7 +5,7 @@ import textwrap
 from bisect import bisect_right
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import product
+from itertools import chain, product
 from pathlib import Path
 from typing import Any, Literal
 
@@ -24,7 +24,7 @@ from decentral.errors import UserError
 from decentral.records.run_directory import atomic
 from decentral.tools.report.columns import Axis
 from decentral.tools.report.curves import Chart, Curve
-from decentral.tools.report.groups import Group
+from decentral.tools.report.groups import Group, by_method
 from decentral.tools.report.looks import COLOURS, DASHES, Look
 from decentral.tools.report.networks import Network
 from decentral.tools.report.tables import LATEX
@@ -36,6 +36,7 @@ COLUMN, PAGE = 3.25, 6.75  # inches: a column of a paper, and two with the gap b
 LOWEST = 0.5  # inches of a panel with its axis
 PANEL = 0.72  # height of a panel, as a part of its width
 SIDE = 0.07  # between points at the same name, as a part of the distance to the next
+LONGEST_BLOCK = 6  # curves of one method that a legend keeps in one column
 MARKERS = "osD^vP"  # instead of the dashes, where there are no lines
 EDGE, LINK = "#8a92a0", "#9aa3b2"
 WITHOUT_DATE = {"pdf": {"CreationDate": None}, "svg": {"Date": None}}  # always the same file
@@ -102,8 +103,9 @@ def draw(
     kind: Kind = "line",
     size: tuple[float, float | None] = (COLUMN, None),
     style: Style = (STYLE,),
+    together: Sequence[Sequence[int]] | None = None,
 ) -> StyledFigure:
-    """A figure with curves in one panel or more, which share the vertical axis.
+    """A figure with curves in one panel or more, which share both axes.
 
     titles         of the panels
     labels, looks  of the curves, by `Curve.group`
@@ -111,6 +113,7 @@ def draw(
                    and no line between them if the horizontal axis has `names`
     text           makes what matplotlib reads from each text in the figure
     size           inches; without a height, it fits the panels and the legend
+    together       the curves of each method, which stand together in the legend
     """
     width, height = size
     across = min(len(panels), 4 if width > 1.5 * COLUMN else 2)
@@ -122,7 +125,7 @@ def draw(
         figure = StyledFigure(layout="constrained")
         figure.style = style
         x_title, y_title = text(x.axis.title) + x_unit, text(y.axis.title) + y_unit
-        areas = figure.subplots(down, across, sharey=True, squeeze=False).flat
+        areas = figure.subplots(down, across, sharex=True, sharey=True, squeeze=False).flat
         for title, curves, area in zip(titles, panels, areas, strict=False):
             area.set_title(text(title) if title else "")
             for number, curve in enumerate(curves):
@@ -130,7 +133,9 @@ def draw(
                 if kind == "names":  # side by side
                     along = along + SIDE * (number - (len(curves) - 1) / 2)
                 _add(area, curve, along, y_factor, _line_style(looks[curve.group], kind), kind)
+        for area in areas[: len(panels)]:  # after all curves, because a limit ends the scaling
             _set_axes(area, x, y, x_factor, y_factor, text)
+            area.tick_params(labelbottom=True)
         for area in areas[len(panels) :]:
             area.remove()
         if len(panels) == 1:
@@ -139,13 +144,14 @@ def draw(
             size = matplotlib.rcParams["axes.labelsize"]
             figure.supxlabel(x_title, fontsize=size)
             figure.supylabel(y_title, fontsize=size)
-        handles = []
-        for group in dict.fromkeys(sorted(curve.group for curve in every)):
+        handles = {}
+        for group in sorted({curve.group for curve in every}):
             means = [curve.mean for curve in every if curve.group == group]
             is_zero = y.log and not any((mean > 0).any() for mean in means)
             label = text(labels[group]) + (" (0)" if is_zero else "")
-            handles.append(Line2D([], [], label=label, **_line_style(looks[group], kind)))
-        legend = _add_legend(figure, handles, width)
+            handles[group] = Line2D([], [], label=label, **_line_style(looks[group], kind))
+        blocks = [[handles[g] for g in own if g in handles] for own in together or [[*handles]]]
+        legend = _add_legend(figure, [block for block in blocks if block], width)
         if height is not None and height < legend + LOWEST * down:
             raise UserError(
                 f"leaves no room for the curves, because the legend has {legend:.1f} inches; choose"
@@ -200,20 +206,41 @@ def _set_axes(
         area.set_ylim(y.limits[0] / y_factor, y.limits[1] / y_factor)
 
 
-def _add_legend(figure: Figure, handles: Sequence[Line2D], width: float) -> float:
-    """Put a legend above the panels, in as few rows as fit the width. Returns its height."""
-    renderer, room, count = FigureCanvasAgg(figure).get_renderer(), width * figure.dpi, len(handles)
+def _columns(blocks: Sequence[Sequence[Line2D]], rows: int) -> list[list[Line2D]]:
+    """The columns of a legend with so many rows. A block that fits into one is not divided."""
+    columns: list[list[Line2D]] = [[]]
+    for block in blocks:
+        for place, handle in enumerate(block):
+            is_pushed_out = place == 0 and len(columns[-1]) + len(block) > rows >= len(block)
+            if is_pushed_out or len(columns[-1]) == rows:
+                columns.append([])
+            columns[-1].append(handle)
+    return columns
 
-    def add(columns: int) -> Legend:
-        return figure.legend(handles=handles, loc="outside upper center", ncols=columns)
 
-    def width_of(columns: int) -> float:
+def _add_legend(figure: Figure, blocks: Sequence[Sequence[Line2D]], width: float) -> float:
+    """Put a legend above the panels, in as few rows as fit the width. Returns its height.
+
+    blocks: the curves of each method. With several methods, a column has room for all of one.
+    """
+    renderer, room = FigureCanvasAgg(figure).get_renderer(), width * figure.dpi
+    least = min(max(map(len, blocks)), LONGEST_BLOCK) if len(blocks) > 1 else 1
+
+    def add(columns: list[list[Line2D]]) -> Legend:
+        rows, empty = max(map(len, columns)), Line2D([], [], label=" ", linestyle="none")
+        handles = [*chain(*([*column, *[empty] * (rows - len(column))] for column in columns))]
+        if least == 1:  # any division will do, so matplotlib may choose it
+            handles = [*chain(*columns)]
+        return figure.legend(handles=handles, loc="outside upper center", ncols=len(columns))
+
+    def width_of(columns: list[list[Line2D]]) -> float:
         legend = add(columns)
         legend.remove()
         return legend.get_window_extent(renderer).width
 
-    # The fewest columns for each number of rows: with more, some places would be empty.
-    columns = sorted({-(-count // rows) for rows in range(1, count + 1)})
+    # The fewest rows for each number of columns: with more, some places would be empty.
+    every = [_columns(blocks, rows) for rows in range(sum(map(len, blocks)), least - 1, -1)]
+    columns = [*{len(each): each for each in every}.values()]
     fitting = bisect_right(columns, room, key=width_of)
     legend = add(columns[max(0, fitting - 1)])
     if not fitting:
@@ -259,13 +286,16 @@ def write(
             figure.set_layout_engine("none")  # the layout takes half the time: do it once
 
     labels, looks = [group.label for group in groups], [group.look for group in groups]
+    methods = by_method(groups)
     for chart, axis in product(charts, axes):
         known = [curve for curve in chart.curves if curve.group < len(groups)]
         curves = [curve for curve in known if axis.name in curve.x]
         if curves:
             y = Scale(Axis(chart.column, chart.column, chart.title, "number"), chart.log)
             kind = "steps" if chart.steps else "line"
-            figure = draw([""], [curves], labels, looks, Scale(axis), y, kind=kind)
+            figure = draw(
+                [""], [curves], labels, looks, Scale(axis), y, kind=kind, together=methods
+            )
             column = re.sub(r"[^\w]", "-", chart.column)[:80]
             save(figure, f"{column}-{axis.name}")
     for number, network in enumerate(networks, 1):

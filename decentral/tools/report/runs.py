@@ -34,8 +34,8 @@ ROUNDING = {"float64": 1e-13, "float32": 1e-5, "bfloat16": 1e-3}
 class Run:
     """One run directory.
 
-    columns  the numbers of metrics.jsonl by name, float64 [records]: nan if a record has no such
-             number, inf if it is not finite (null in the file) or beyond LARGEST
+    columns  the numbers of initial.json and metrics.jsonl by name, float64 [records]: nan if a
+             record has no such number, inf if it is not finite (null in the file) or beyond LARGEST
     status   done, stopped or failed, as in summary.json; unfinished without this file
     labels   the classes [classes], and each worker's samples of them [workers, classes], if known
     code     eight letters for the user's own code, if the run has a copy of it: other code, others
@@ -118,7 +118,9 @@ def read(path: Path) -> Run:
     records.check_format(path)
     config = records.read_config(path)
     try:
-        columns = _columns(records.read(path / "metrics.jsonl"))
+        rows = records.read(path / "metrics.jsonl")
+        first, own_first = records.read_initial(path) if rows and rows[0]["step"] else ([], [])
+        columns = _columns([*first, *rows])
         own = records.read_workers(path)
         distance = columns.get("consensus_distance", np.empty(0))
         if (distance <= ROUNDING[config.dtype]).all():
@@ -128,7 +130,7 @@ def read(path: Path) -> Run:
     except OSError as error:
         reason = error.strerror or str(error)
         raise UserError(f"cannot read {Path(error.filename or path).name}: {reason}") from None
-    more = workers.columns(own, columns["step"])
+    more = workers.columns([*own_first, *own], columns["step"])
     run = Run(
         path,
         config,

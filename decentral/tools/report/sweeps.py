@@ -39,6 +39,14 @@ def order(runs: Sequence[Run]) -> list[str]:
     return list(found)
 
 
+def baseline(runs: Sequence[Run]) -> str | None:
+    """The method that `compare.baseline` names, in the first sweep of these runs that has one."""
+    for sweep in dict.fromkeys(filter(None, map(_sweep, runs))):
+        with suppress(UserError, KeyError, TypeError):
+            return str(read(sweep / "compare.yaml")["compare"]["baseline"])
+    return None
+
+
 def in_order(runs: Sequence[Run]) -> list[Run]:
     """The runs, with those of a sweep in the order of its table."""
     places = cache(lambda sweep: {name: place for place, name in enumerate(_names(sweep))})

@@ -4,7 +4,7 @@ import html
 import math
 import re
 import textwrap
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import groupby
@@ -13,14 +13,14 @@ import numpy as np
 import pandas as pd
 
 from decentral.config.options import choose
-from decentral.records.run_directory import higher_is_better
+from decentral.records.run_directory import GAP, OF_TRAINING, TRAIN_LOSS, higher_is_better
 from decentral.tools.report import columns as names
 from decentral.tools.report.comparison import MOST_SEEDS, Comparison, compare, holm
 from decentral.tools.report.groups import Group
 from decentral.tools.report.runs import Run
 from decentral.tools.units import scale, written_with_spread
 
-MAIN = ("eval_accuracy", "eval_loss", "loss")  # the first that the runs have ranks the groups
+MAIN = ("eval_accuracy", "eval_loss", GAP, TRAIN_LOSS, "loss")  # see `main_column`
 LONGEST_HEAD = 16  # characters in a line of a column's title in LaTeX
 MOST_ROWS = 500  # of the table of sites
 MAIN_WEIGHT = 0.8  # of the main column in the correction of p-values; the others share the rest
@@ -48,11 +48,13 @@ class Cell:
     """A result of a group: the values of its finished runs by seed, compared with the baseline's.
 
     holm: the p-value, corrected for all comparisons of the report.
+    difference: of the means, also where nothing can be tested; None if one is not finite.
     """
 
     values: dict[int, float]
     comparison: Comparison | None = None
     holm: float | None = None
+    difference: float | None = None
 
     @property
     def mean(self) -> float:
@@ -81,10 +83,18 @@ class Results:
     main: Column
 
 
+def main_column(groups: Sequence[Group]) -> str | None:
+    """The first of MAIN that the runs have, which ranks the groups. Runs of earlier releases have
+    none of OF_TRAINING, so these count only if all runs have them."""
+    known = names.measured(groups)
+    runs = [run for group in groups for run in group.finished]
+    of_all = {name for name in OF_TRAINING if all(name in run.columns for run in runs)}
+    return next((n for n in MAIN if n in known and (n in of_all or n not in OF_TRAINING)), None)
+
+
 def ranked(groups: Sequence[Group]) -> list[Group]:
     """By their mean of the main column, the best first. Groups without a finite mean come last."""
-    known = names.measured(groups)
-    main = next((name for name in MAIN if name in known), "loss")
+    main = main_column(groups) or "loss"
     sign = -1 if higher_is_better(main) else 1
 
     def place(group: Group) -> tuple[float, str]:
@@ -97,7 +107,7 @@ def ranked(groups: Sequence[Group]) -> list[Group]:
 def final_results(
     groups: Sequence[Group],
     baseline: Group,
-    targets: Mapping[str, float],
+    targets: Sequence[tuple[str, float]],
     asked: Collection[str] = (),
 ) -> Results:
     """All final results, and the steps, bytes and simulated time to each target. `asked`: see
@@ -108,9 +118,9 @@ def final_results(
         return Column(column, title, partial(Run.final, column=column), unit, higher)
 
     columns = [final(column, names.title(column)) for column in names.measured(groups, asked)]
-    main = next((c for name in MAIN for c in columns if c.name == name), None)
+    main = next((column for column in columns if column.name == main_column(groups)), None)
     columns += [final(axis.column, axis.title, axis.unit) for axis in names.AXES[1:3]]
-    for goal in targets.items():
+    for goal in targets:
         columns += [cost(axis, *goal) for axis in names.AXES[:3]]
     main = main or columns[0]
     cells = _corrected([_compared(column, groups, baseline) for column in columns], columns, main)
@@ -138,7 +148,14 @@ def _compared(column: Column, groups: Sequence[Group], baseline: Group) -> list[
     values = [{run.config.seed: column.value(run) for run in group.finished} for group in groups]
     values = [{s: value for s, value in own.items() if not math.isnan(value)} for own in values]
     against = next(own for group, own in zip(groups, values, strict=True) if group is baseline)
-    return [Cell(own, None if own is against else compare(own, against)) for own in values]
+    cells = []
+    for own in values:
+        difference = Cell(own).mean - Cell(against).mean
+        if own is against or not math.isfinite(difference):
+            cells.append(Cell(own))
+        else:
+            cells.append(Cell(own, compare(own, against), difference=difference))
+    return cells
 
 
 def _corrected(
@@ -183,11 +200,14 @@ def finals(results: Results, columns: Sequence[Column] | None = None) -> Table:
     best = set()
     for number, (column, cells) in enumerate(shown):
         means = [cell.mean for cell in cells if math.isfinite(cell.mean)]
-        if len(means) > 1 and min(means) < max(means):
+        # Workers that agree less fit their own data better, so the lowest `loss` is not the best.
+        is_ranked = column.name != "loss" or column is results.main
+        if is_ranked and len(means) > 1 and min(means) < max(means):
             top = max(means) if column.higher else min(means)
             best |= {(row, number + 2) for row, cell in enumerate(cells) if cell.mean == top}
+    caption = "Final results: mean ± standard deviation over seeds. The best mean is bold."
     return Table(
-        "Final results: mean ± standard deviation over seeds. The best mean is bold.",
+        " ".join([caption, *_moments([column for column, _ in shown], results)]),
         ["", "runs", *(column.title for column, _ in shown)],
         [
             [group.label, group.status, *(_cell(column, cells[row]) for column, cells in shown)]
@@ -195,6 +215,35 @@ def finals(results: Results, columns: Sequence[Column] | None = None) -> Table:
         ],
         frozenset(best),
     )
+
+
+def _moments(columns: Sequence[Column], results: Results) -> list[str]:
+    """Sentences that say when these columns were measured."""
+    if any(group.config["engine"] == "launch" for group in results.groups):  # the loop decides it
+        return []
+    subjects = {"loss": "The workers' loss", "consensus_distance": "The consensus distance"}
+    sentences = {}
+    for column in columns:
+        if not column.is_target and (moment := names.moment(column.name)):
+            subject = subjects.get(column.name, column.title.capitalize())
+            subject = "Each worker's own model" if names.is_of_own_models(column.name) else subject
+            sentences[f"{subject} is measured {moment}."] = None
+    return [*sentences]
+
+
+def for_page(results: Results) -> list[Table]:
+    """Final results in tables that fit a window: the main result, its costs and all else of the
+    mean model; the costs of the targets; and what is about the workers."""
+    targets = [column for column in results.columns if column.is_target]
+    others = [c for c in results.columns if not c.is_target and c is not results.main]
+    of_workers = [column for column in others if names.is_of_workers(column.name)]
+    rest = sorted((c for c in others if c not in of_workers), key=lambda c: c.unit == "number")
+    made = [finals(results, [results.main, *rest])]
+    for about, columns in ("What targets cost.", targets), ("The workers at the end.", of_workers):
+        if columns:
+            caption = " ".join([about, *_moments(columns, results)])
+            made.append(replace(_without(finals(results, columns), ["runs"]), caption=caption))
+    return made
 
 
 def _cell(column: Column, cell: Cell) -> str:
@@ -213,6 +262,7 @@ def cell_of(column: Column, values: Sequence[float], typical: float = 0.0) -> st
 def differences(results: Results, column: Column) -> Table:
     """A row for each group except the baseline: its difference, and whether it is chance."""
     cells = results.cells[results.columns.index(column)]
+    against = next(c for g, c in zip(results.groups, cells, strict=True) if g is results.baseline)
     rows = []
     for group, cell in zip(results.groups, cells, strict=True):
         if group is results.baseline:
@@ -226,6 +276,11 @@ def differences(results: Results, column: Column) -> Table:
             row += ["< 0.001" if p < 0.001 else f"{p:.3f}" for p in (found.p, cell.holm)]
             row.append("paired" if found.paired else "Welch")
             row.append(f"> {MOST_SEEDS}" if found.needed is None else str(found.needed))
+        elif cell.difference is not None:
+            factor, unit = scale(abs(cell.difference), column.unit)
+            row[0] = f"{cell.difference / factor:+.3g} {unit}".strip() if cell.difference else "0"
+            seeds = min(len(cell.values), len(against.values))
+            row[1] = "the same in each seed" if seeds > 1 else "one seed"
         rows.append([group.label, *row])
     title = f"{column.title[0].upper()}{column.title[1:]}"
     head = ["", "difference", "95% interval", "p", "p (Holm)", "test", "seeds needed"]
@@ -354,9 +409,10 @@ def comma_separated(results: Results) -> str:
                 "mean": np.mean(values) if values else None,
                 "sd": np.std(values, ddof=1) if len(values) > 1 else None,
                 "baseline": results.baseline.label,
+                "difference": cell.difference,
             }
             if (found := cell.comparison) is not None:
-                row |= {name: getattr(found, name) for name in ("difference", "low", "high", "p")}
+                row |= {name: getattr(found, name) for name in ("low", "high", "p")}
                 row |= {"p_holm": cell.holm, "test": "paired" if found.paired else "welch"}
                 row["seeds_needed"] = found.needed or f">{MOST_SEEDS}"
             rows.append(row)
