@@ -18,6 +18,7 @@ from decentral.errors import UserError
 from decentral.tasks import convex
 from decentral.tasks.logistic import logistic_loss
 from decentral.tasks.models import mlp as mlp_layers
+from decentral.tasks.models import seeded
 from decentral.tasks.task import Task, top1
 
 if TYPE_CHECKING:
@@ -98,7 +99,8 @@ def table(
         for part, own in zip(parts, targets, strict=True)
     ]
     classes = 0 if chosen.regression else int(targets[0].max()) + 1
-    module, loss, accuracy, solve = _problem(chosen, train.features.shape[1], classes, l2)
+    with seeded(seed):
+        module, loss, accuracy, solve = _problem(chosen, train.features.shape[1], classes, l2)
     shards, test_shards = _shards(train, test, workers)
     return Task(
         model=module,

@@ -304,8 +304,7 @@ class Replica:
             "scheduler": self.scheduler.state_dict() if self.scheduler else None,
             "bytes_sent": self.comm.bytes_sent,
             "history": self.comm.history,
-            "step": self.step,
-        }
+        } | ({} if self.weighting is None else {"step": self.step})  # it says who is drawn
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Continue from a state. Parameters, buffers and counters change in place."""
@@ -316,7 +315,7 @@ class Replica:
         for name, counter in self.counters.items():
             counter.copy_(state["counters"][name])
         self.in_flight.clear()
-        self.step = state.get("step", 0)  # only `weighting` needs it, which older states lack
+        self.step = state.get("step", self.step)
         device = self.x.device
         remembered = data.method_state(state["state"], state["x"], self)
         self.state = {name: t.to(device, copy=True) for name, t in remembered.items()}

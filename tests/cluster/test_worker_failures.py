@@ -420,12 +420,13 @@ def test_a_sample_that_kills_its_process_is_named(cluster, quick, tmp_path, monk
 
 @pytest.mark.slow
 def test_a_run_stops_below_the_minimum_of_workers(cluster, quick, monkeypatch, tmp_path, capsys):
-    """The last worker is killed after each evaluation, too soon for another one to come."""
+    """The last worker is killed after steps 4 and 8, too soon for another one to come."""
     evaluate = RayEngine.evaluate
 
     def killing(engine):
         values = evaluate(engine)
-        os.kill(engine._worker_group.workers[engine.members[-1]].pid, signal.SIGKILL)
+        if engine._step:
+            os.kill(engine._worker_group.workers[engine.members[-1]].pid, signal.SIGKILL)
         return values
 
     monkeypatch.setattr(RayEngine, "evaluate", killing)

@@ -97,8 +97,8 @@ def newest(folder):
 
 @pytest.mark.slow
 def test_a_run_directory_holds_these_files(whole):
-    files = ["config.yaml", "format.json", "metrics.jsonl", "model.pt", "split.npz"]
-    files += ["summary.json", "workers.jsonl"]
+    files = ["config.yaml", "format.json", "initial.json", "metrics.jsonl", "model.pt"]
+    files += ["split.npz", "summary.json", "workers.jsonl"]
     there = sorted(path.name for path in whole.directory.iterdir())
     assert there == ["checkpoints", *files]
 
@@ -139,6 +139,7 @@ def test_records_have_these_keys_and_evaluations_more(quick, tmp_path):
     assert [row["step"] for row in rows] == [3, 6, 9, 12, 14]
     evaluation = ["eval_loss", "eval_accuracy", "eval_accuracy_workers", "eval_accuracy_worst"]
     evaluation += ["own_accuracy_workers", "own_accuracy_worst"]  # the data are unequal
+    evaluation += ["train_loss_of_mean"]
     for row in rows:
         assert list(row) == RECORD + (evaluation if row["step"] in (12, 14) else [])
 
@@ -146,7 +147,8 @@ def test_records_have_these_keys_and_evaluations_more(quick, tmp_path):
 @pytest.mark.slow
 def test_a_task_without_accuracy_or_test_set_records_none(small, tmp_path, monkeypatch):
     decentral.run(small, out=tmp_path / "no-accuracy")
-    losses = ["eval_loss", "eval_loss_workers", "eval_loss_worst"]
+    losses = ["eval_loss", "eval_loss_workers", "eval_loss_worst", "train_loss_of_mean"]
+    losses += ["optimality_gap", "distance_to_optimum"]
     assert list(rows_of(tmp_path / "no-accuracy")[-1]) == [*RECORD, *losses]
 
     def make(workers, seed):
@@ -157,7 +159,7 @@ def test_a_task_without_accuracy_or_test_set_records_none(small, tmp_path, monke
     monkeypatch.setattr("decentral.tasks.build.TASKS", {"mine": make})
     small["task"] = {"name": "mine", "batch_size": 2}
     decentral.run(small, out=tmp_path / "no-test")
-    assert list(rows_of(tmp_path / "no-test")[-1]) == RECORD
+    assert list(rows_of(tmp_path / "no-test")[-1]) == [*RECORD, "train_loss_of_mean"]
 
 
 @pytest.mark.slow
@@ -729,6 +731,8 @@ EDITS = {
     "seed": 1,
     "engine": "ray",
     "pace": "by_speed",
+    "weighting": "samples",
+    "participation": 0.5,
     "task": {"batch_size": 5},
     "optimizer": {"lr": 0.01},
     "lr_schedule": {"name": "step", "milestones": [12]},

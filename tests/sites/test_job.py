@@ -284,7 +284,7 @@ def test_watch_and_report_show_each_site_and_who_does_not_count(tmp_path, capsys
     call(capsys, "report", "run", "--no-figures")
     page = (tmp_path / "report" / "report.html").read_text()
     assert all(words in page for words in ("10 of 100 steps", "2 of 3", "does not count", "264 B"))
-    assert decentral.figure("run").axes[0].get_ylabel().endswith("loss")
+    assert decentral.figure("run").axes[0].get_ylabel().startswith("workers' loss")
 
 
 FAILS = """

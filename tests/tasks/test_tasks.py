@@ -378,6 +378,7 @@ def small(tmp_path_factory: pytest.TempPathFactory) -> dict[str, dict[str, Any]]
         "digits": {},
         "text": {"file": __file__, "context": 8, "model": {"name": "gpt", "width": 8, "heads": 2}},
         "images": {"file": str(file)},
+        "table": {"sklearn": "iris", "model": {"name": "mlp", "hidden": [4]}},
     }
     assert options.keys() == TASKS.keys()
     return options
