@@ -79,7 +79,7 @@ def measured_gaps():
 
 def test_the_rule_is_within_a_point_of_the_best_measurement_and_beats_the_defaults():
     gaps = measured_gaps()
-    assert len(gaps) >= 11
+    assert len(gaps) == 20
     for (task, rounds, workers), row in gaps.items():
         own = row[outer_settings(rounds, workers)]
         assert own < min(row.values()) + 0.01, (task, rounds, workers)
@@ -93,6 +93,12 @@ def test_the_cost_that_plan_names_is_the_measured_one(workers, nearest):
     assert f"With {nearest} workers" in cost_in_words(workers)
     assert f"was {min(own):.1%} to {max(own):.1%} above" in cost_in_words(workers)
     assert ("Expect more" in cost_in_words(workers)) == (workers > nearest)
+
+
+def test_the_cost_includes_the_worst_program_of_the_benchmark_of_profile():
+    runs = json.loads((ROOT / "benchmarks/results/two_machines.json").read_text())["runs"]
+    worst = max(run["advised"]["loss"] / run["ddp"]["loss"] - 1 for run in runs)
+    assert f"and {worst:.1%} for one" in cost_in_words(2)
 
 
 def test_the_page_has_the_rule():

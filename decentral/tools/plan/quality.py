@@ -61,7 +61,8 @@ DELAY_COSTS = "0.2%, with 500M parameters (arXiv 2501.18512)"
 
 # By workers: the lowest and the highest increase of the loss with the settings of `outer_settings`,
 # over all tasks and lengths of benchmarks/outer_settings.py.
-MEASURED = {2: (0.008, 0.043), 8: (0.024, 0.126)}
+MEASURED = {2: (-0.003, 0.043), 8: (0.004, 0.126)}
+LLAMA = 0.086  # the same for the Llama of benchmarks/two_machines.py, with 2 workers
 
 
 class Reported(NamedTuple):
@@ -105,9 +106,10 @@ def cost_in_words(workers: int) -> str:
     (lowest, highest), size = MEASURED[few], min(REPORTS["diloco"].losses)
     paper = reported("diloco", size, few, 30)
     assert paper is not None
+    llama = f", and {LLAMA:.1%} for one with only ten averages" * (few == 2)
     return (
         f"With {few} workers and such settings, the held-out loss of tiny language models was"
-        f" {lowest:.1%} to {highest:.1%} above that with DDP (benchmarks/README.md). A paper"
+        f" {lowest:.1%} to {highest:.1%} above that with DDP{llama} (benchmarks/README.md). A paper"
         f" reports {paper.increase:.1%} for {size / 1e6:.0f}M parameters, an average every"
         f" {paper.period} steps and tuned learning rates ({paper.source})."
         + " Expect more with more workers."
