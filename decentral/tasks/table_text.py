@@ -17,7 +17,7 @@ MISSING = ("", "?", "na", "n/a", "#n/a", "nan", "null")
 
 class Layout(NamedTuple):
     """skipped: lines above the first row of data. names: of the columns; without a header, these
-    are 1, 2, and so on."""
+    are 1, 2, and so on. If the first is empty, that column names the rows."""
 
     separator: str
     decimal: str
@@ -56,13 +56,25 @@ def layout_of(sample: str, header: bool | None) -> Layout:
     above = None if header is False else _header_above(rows[:first], width)
     first = next((place for place in range(first, len(rows)) if any(rows[place])), first)
     names = [str(place + 1) for place in range(width)] if above is None else above[: _width(above)]
-    if len(names) == width - 1:  # R writes no name above the names of the rows
-        names = ["", *names]
+    if above is not None:
+        names = _with_index(names, len(above) == width - 1, [r[0] for r in rows[first:] if any(r)])
     fields = [field for row in rows[first:] for field in row]
     has_commas = any("," in field and NUMBER.fullmatch(field) for field in fields)
     if has_commas:
         check_commas(fields)
     return Layout(separator, "," if has_commas else ".", first, names)
+
+
+def _with_index(names: list[str], is_short: bool, column: Sequence[str]) -> list[str]:
+    """The names, of which the first is empty only if this `column` names the rows.
+
+    pandas writes an empty name above these, and R none, so that its header `is_short`.
+    """
+    numbers = [field for field in column if NUMBER.fullmatch(field)]
+    are_whole = all(number.isdecimal() for number in numbers)
+    if is_short and are_whole and numbers == sorted({*numbers}, key=int):
+        return ["", *names]
+    return names if names[0] or are_whole else ["1", *names[1:]]
 
 
 def _separator(lines: Sequence[str]) -> str:

@@ -63,6 +63,8 @@ SAME = {
     "a separator at the end": CSV.replace("\n", ",\n"),
     "with the index of pandas": FRAME.to_csv(),
     "with the row names of R": FRAME.to_csv(index_label=False),
+    "no name for the last column": CSV.replace(",label", ""),
+    "no name for a first column of features": CSV.replace("age", "").replace("\n34,", "\n34.0,"),
     "columns that pandas has numbered": pd.DataFrame(FRAME.to_numpy()).to_csv(index=False),
 }
 REFUSED = {
