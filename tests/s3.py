@@ -30,48 +30,52 @@ def why_not() -> str | None:
 @contextlib.contextmanager
 def server(folder: Path, address: str = "127.0.0.1") -> Iterator[dict[str, str]]:
     """An empty bucket. Yields the environment in which s3fs finds it."""
-    port, actions = _low_port(), ["Admin", "Read", "Write", "List", "Tagging"]
+    actions = ["Admin", "Read", "Write", "List", "Tagging"]
     credentials = [{"accessKey": KEY, "secretKey": SECRET}]
     identity = {"name": "tests", "credentials": credentials, "actions": actions}
     (folder / "s3.json").write_text(json.dumps({"identities": [identity]}))
-    ports = [f"-{name}.port={_low_port()}" for name in ("master", "volume", "filer")]
+    ports = dict(zip(("master", "volume", "filer", "s3"), _free_ports(), strict=False))
     where = [
         f"-dir={folder}",
         f"-ip={address}",
         f"-ip.bind={address}",
         "-master.volumeSizeLimitMB=1000",
     ]
-    serves = ["-filer", "-s3", f"-s3.port={port}", f"-s3.config={folder / 's3.json'}"]
+    serves = ["-filer", "-s3", f"-s3.config={folder / 's3.json'}"]
     serves.append("-s3.port.iceberg=0")  # it has a fixed port, and nobody uses it
+    serves += [f"-{name}.port={port}" for name, port in ports.items()]
     with (folder / "log").open("w") as log:
-        process = subprocess.Popen(
-            [WEED, "server", *where, *serves, *ports], stdout=log, stderr=log
-        )
+        process = subprocess.Popen([WEED, "server", *where, *serves], stdout=log, stderr=log)
     environment = {
         "AWS_ACCESS_KEY_ID": KEY,
         "AWS_SECRET_ACCESS_KEY": SECRET,
-        "AWS_ENDPOINT_URL": f"http://{address}:{port}",
+        "AWS_ENDPOINT_URL": f"http://{address}:{ports['s3']}",
         "AWS_DEFAULT_REGION": "us-east-1",
     }
     try:
-        _make_bucket(environment)
+        _make_bucket(environment, process, folder / "log")
         yield environment
     finally:
         process.kill()
         process.wait()
 
 
-def _low_port() -> int:
-    """One that is free, as is the one 10,000 above it, which the server takes too."""
-    while True:
-        port = random.randrange(15_000, 30_000)
-        with contextlib.suppress(OSError):
+def _free_ports() -> Iterator[int]:
+    """Ports that are free, as are those 10,000 above them, which the server takes too.
+
+    No two of all these are the same, and Linux gives none of them to a client: it begins at 32,768.
+    """
+    for port in random.SystemRandom().sample(range(12_768, 22_768), 10_000):
+        try:
             for each in (port, port + 10_000):
                 socket.create_server(("127.0.0.1", each)).close()
-            return port
+        except OSError:
+            continue
+        yield port
 
 
-def _make_bucket(environment: dict[str, str]) -> None:
+def _make_bucket(environment: dict[str, str], process: subprocess.Popen[bytes], log: Path) -> None:
+    """Wait until the server takes files. It may have made the bucket well before that."""
     import s3fs
 
     files = s3fs.S3FileSystem(
@@ -79,15 +83,19 @@ def _make_bucket(environment: dict[str, str]) -> None:
         secret=SECRET,
         endpoint_url=environment["AWS_ENDPOINT_URL"],
         skip_instance_cache=True,
+        config_kwargs={"retries": {"total_max_attempts": 1}},  # the loop below tries again
     )
-    deadline = time.monotonic() + 60
+    deadline = time.monotonic() + 120
     while True:
         try:
-            files.mkdir(BUCKET)
+            files.makedirs(BUCKET, exist_ok=True)
             for name in ("ready", "set"):  # the second file takes 13 s, and later ones do not
                 files.pipe_file(f"{BUCKET}/{name}", b"yes")
             return
-        except Exception:  # it has not started yet
-            if time.monotonic() > deadline:
-                raise
+        except Exception as error:  # it has not started yet
+            if process.poll() is not None or time.monotonic() > deadline:
+                said = log.read_text()[-4000:]
+                raise RuntimeError(
+                    f"the S3 server takes no files; its log ends:\n{said}"
+                ) from error
             time.sleep(0.5)
