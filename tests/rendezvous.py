@@ -39,13 +39,19 @@ def hosting(workers, runs=1, address=LOCAL):
                 server.complete_rendezvous()
             time.sleep(0.002)
 
-    thread = threading.Thread(target=serve)
+    earlier, thread = set(threading.enumerate()), threading.Thread(target=serve)
     thread.start()
     try:
         yield [port for _, port in stores]
     finally:
         has_ended.set()
         thread.join()
+        # As a driver does. Torch prints a stack trace for a thread that waits in a store that ends.
+        for server in servers:
+            server.disconnect()
+        for other in set(threading.enumerate()) - earlier:
+            if other.name == "decentral-alerts":
+                other.join()
 
 
 def rendezvous(port, worker, address=LOCAL):
