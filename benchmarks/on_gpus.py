@@ -29,6 +29,7 @@ import typer
 from torch import Tensor, nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
+from torch.nn.parallel import DistributedDataParallel
 
 import decentral
 
@@ -83,6 +84,40 @@ def same_as_gloo(n: int) -> Seen:
         largest = torch.maximum(largest, (ends[0] - ends[1]).abs().max().float())
     dist.all_reduce(largest, dist.ReduceOp.MAX)
     return Seen(float(largest) < 1e-6, f"largest difference {float(largest):.0e}")
+
+
+def quantized_gradients(n: int) -> Seen:
+    """Check `compress_gradients` against the exact mean, and time it beside DDP.
+
+    Each process is a machine of its own, and then pairs of processes are one.
+    """
+    size, batch, width = (224, 64, 64) if DEVICE == "cuda" else (32, 2, 8)
+    x, y = torch.randn(batch, 3, size, size, device=DEVICE), torch.arange(batch, device=DEVICE)
+    rank, gradients, times = dist.get_rank(), [], []
+    for label in (None, rank, rank // 2 if n > 2 else rank):
+        torch.manual_seed(0)
+        model = DistributedDataParallel(resnet50(width).to(DEVICE))
+        if label is not None:
+            decentral.compress_gradients(model, bits=2, machine=label)
+        optimizer, taken = torch.optim.SGD(model.parameters(), lr=0), []
+        for _ in range(20 if DEVICE == "cuda" else 3):
+            began = time.perf_counter()
+            take_step(model, optimizer, x, y)
+            synchronize()
+            taken.append(time.perf_counter() - began)
+        times.append(statistics.median(taken) * 1000)
+        gradients.append(torch.cat([p.grad.flatten() for p in model.parameters()]))
+    exact, *quantized = gradients
+    error = max(float((each - exact).square().sum() / exact.square().sum()) for each in quantized)
+    highest, lowest = torch.stack(quantized), torch.stack(quantized)
+    dist.all_reduce(highest, dist.ReduceOp.MAX)
+    dist.all_reduce(lowest, dist.ReduceOp.MIN)
+    are_equal = torch.equal(highest, lowest)
+    text = (
+        f"{'equal' if are_equal else 'different'} on all processes, relative squared error"
+        f" {error:.2f}; a step of ResNet-50 takes {times[1]:.1f} ms, with DDP {times[0]:.1f} ms"
+    )
+    return Seen(are_equal and 0 < error < 0.5, text)
 
 
 def outer_models_on_the_host(n: int) -> Seen:
@@ -274,6 +309,7 @@ def resnet50(width: int) -> nn.Module:
 
 CHECKS = {
     "gloo": Check("`wrap` trains the same over NCCL and gloo", same_as_gloo),
+    "hook": Check("`compress_gradients` gives all the same mean", quantized_gradients),
     "step": Check("A step of ResNet-50", time_of_a_step),
     "pace": Check('`pace="by_speed"`', slow_worker_rests),
     "memory": Check('`state_dict` and `save` with `outer_device="cpu"`', outer_models_on_the_host),

@@ -11,6 +11,7 @@ from decentral.released.programs import add_old_modules
 
 if TYPE_CHECKING:
     from decentral.callbacks import Progress
+    from decentral.comm_hook import compress_gradients
     from decentral.config.schema import Config
     from decentral.launcher import launch
     from decentral.runner import Result, resume, run
@@ -36,6 +37,7 @@ __all__ = [
     "UserError",
     "WorkerError",
     "compare",
+    "compress_gradients",
     "figure",
     "launch",
     "load",
@@ -56,6 +58,7 @@ _MODULES = {
     "Stream": "tasks",
     "Task": "tasks",
     "compare": "tools.compare.driver",
+    "compress_gradients": "comm_hook",
     "figure": "tools.figure",
     "launch": "launcher",
     "load": "wrapper.checkpoint",

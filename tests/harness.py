@@ -27,6 +27,7 @@ class Quadratic:
         self.a = 0.5 + torch.rand(n, D, generator=generator, dtype=torch.float64)
         self.c = torch.randn(n, D, generator=generator, dtype=torch.float64)
         self.parameters = torch.zeros(n, D, dtype=torch.float64)
+        self.layout = Layout({"x": self.parameters[0]})
         self.buffers = torch.zeros(n, 0, dtype=torch.float64)
         self.counters = {}
         self.value = torch.zeros_like(self.parameters)

@@ -95,12 +95,16 @@ class Hosts:
         for name in self.names:
             _do("ip", "netns", "exec", name, "sysctl", "-qw", setting)
 
-    def set_rate(self, rate_mbit: float) -> None:
-        """Limit every card to `rate_mbit` in each direction."""
+    def set_rate(self, rate_mbit: float, burst: int | None = None) -> None:
+        """Limit every card to `rate_mbit` in each direction.
+
+        burst: bytes that an idle card sends at once. Set it to time messages smaller than BURST.
+        """
+        bucket = _bucket(rate_mbit, burst)
         for i, name in enumerate(self.names):
             for namespace, device in ((name, "eth0"), (self._switch, f"port{i}")):
                 where = ("dev", device, "root")
-                _do("tc", "-n", namespace, "qdisc", "replace", *where, *_bucket(rate_mbit))
+                _do("tc", "-n", namespace, "qdisc", "replace", *where, *bucket)
 
     def control_congestion(self, algorithm: str) -> None:
         """Choose TCP's congestion control for connections that open from now on.
@@ -266,14 +270,14 @@ def _start_ray(made: Hosts, i: int, environment: Mapping[str, str], cpus: int) -
     )
 
 
-def _bucket(rate_mbit: float) -> list[str]:
+def _bucket(rate_mbit: float, burst: int | None = None) -> list[str]:
     """The options of a token bucket.
 
     It passes the kernel's segments of 64 kB whole: cutting them into packets of 1500 bytes is too
     slow above 200 Mbit/s on busy cores. So an idle card may send BURST bytes at once. The queue
     holds 100 ms, because with less TCP loses packets when several hosts send to one.
     """
-    burst = max(BURST, round(rate_mbit * 1e6 / 8 * 1e-3))
+    burst = burst or max(BURST, round(rate_mbit * 1e6 / 8 * 1e-3))
     return ["tbf", "rate", f"{rate_mbit}mbit", "burst", str(burst), "latency", "100ms"]
 
 

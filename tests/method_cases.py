@@ -170,6 +170,8 @@ IRREGULAR = {
     f"{name}, irregular": CASES[name] | IRREGULAR_SHAPES
     for name in (*SPLIT_THE_MODEL, *SPLIT_THE_WORKERS)
 }
+QUANTIZED = CASES["parallel_sgd"] | {"algorithm": {"name": "parallel_sgd", "bits": 2}}
+IRREGULAR["parallel_sgd with 2 bits"] = QUANTIZED | IRREGULAR_SHAPES
 # Workers with different numbers of samples, and a model with buffers. The last round is cut short.
 UNEQUAL = IRREGULAR_SHAPES | {"task": {"name": "small_models:unequal_shards", "batch_size": 3}}
 ADAM = {"optimizer": {"name": "adam", "lr": 0.01}}
@@ -177,6 +179,7 @@ WEIGHTED = {
     f"{name} by samples": CASES[name] | UNEQUAL | {"weighting": "samples"}
     for name in ("parallel_sgd", "hierarchical_sgd", "scaffold")
 } | {
+    "parallel_sgd with 2 bits by samples": QUANTIZED | UNEQUAL | {"weighting": "samples"},
     "drawn workers": CASES["fedprox"] | UNEQUAL | {"weighting": "samples", "participation": 0.6},
     "one drawn worker": CASES["diloco"] | UNEQUAL | ADAM | {"participation": 0.1},
 }

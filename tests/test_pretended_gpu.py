@@ -21,6 +21,8 @@ import decentral
 from decentral import UserError
 from decentral import topology as topologies
 from decentral.algorithms.outer import TorchOptimizer
+from decentral.algorithms.quantized_mean import average_in_stages, split_into_chunks
+from decentral.comm_hook.exchanges import MachineExchanges
 from decentral.config.reading import load
 from decentral.network.comm import PeerError
 from decentral.network.groups import open_group
@@ -84,6 +86,25 @@ def test_wrapped_loops_train_on_gpus_as_on_cpus(backend):
     for ours, theirs in zip(on_gpus, run_on_ranks(3, trained, "cpu", cases), strict=True):
         for case, (own, _), (expected, _) in zip(cases, ours, theirs, strict=True):
             np.testing.assert_allclose(own, expected, 1e-9, 1e-12, err_msg=str(case))
+
+
+def quantized(rank, device):
+    """Return quantized means of a gradient, and how often the host waited for the GPU in each."""
+    shapes, seen = ((40, 96), (7,), (3, 27)), []
+    exchanges = MachineExchanges(dist.group.WORLD, [0, 1, 2], torch.device(device))
+    for bits in (1, 2, 4, 8) * 2:  # the first call with each copies its tables to the GPU
+        flat = torch.randn(3928, generator=torch.Generator().manual_seed(rank)).to(device)
+        chunks = split_into_chunks(shapes, bits, device == "cpu")
+        if device == "cuda":
+            waits()
+        for _ in average_in_stages(flat, chunks, exchanges):
+            pass
+        seen.append((waits() if device == "cuda" else 0, flat.cpu().tolist()))
+    return seen[4:]
+
+
+def test_the_quantized_mean_never_waits_for_the_gpu():
+    assert run_on_gpus(3, quantized, "cuda") == run_on_ranks(3, quantized, "cpu")
 
 
 def test_the_host_waits_for_the_gpu_only_in_an_average():

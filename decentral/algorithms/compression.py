@@ -11,6 +11,7 @@ from collections.abc import Callable
 import torch
 from torch import Tensor
 
+from decentral.algorithms.quantization import Bits, Quantizer
 from decentral.config.types import Share
 from decentral.counter_random import hash64
 from decentral.training.interfaces import Compressor
@@ -99,6 +100,25 @@ class Int4(_Levels):
         two = pairs.to(torch.int16)
         quantized = ((two | two << 4) & 0x0F0F).view(torch.uint8)[..., :size]
         return self._dequantize(quantized, _floats(scale, torch.float32), like)
+
+
+class Rotated(Compressor):
+    """Rotate groups of 128 numbers at random, and send each number with `bits` bits.
+
+    This is the codec of `compress_gradients`. It sends 3 more bytes for each group.
+    """
+
+    def __init__(self, bits: Bits = 2):
+        self.quantizer = Quantizer(bits, size=128, block_size=32, unbiased=False)
+
+    def encode(self, x: Tensor, key: Tensor) -> Tensor:
+        size = self.quantizer.size
+        groups = torch.nn.functional.pad(x.float(), (0, -x.shape[-1] % size))
+        return self.quantizer.encode(groups.unflatten(-1, (-1, size))).flatten(-2)
+
+    def decode(self, message: Tensor, like: Tensor) -> Tensor:
+        groups = self.quantizer.decode(message.unflatten(-1, (-1, self.quantizer.record_bytes)))
+        return groups.flatten(-2)[..., : like.shape[-1]].to(like.dtype)
 
 
 class Sign(Compressor):
@@ -203,6 +223,7 @@ COMPRESSORS: dict[str, Callable[..., Compressor]] = {
     "bfloat16": BFloat16,
     "int8": Int8,
     "int4": Int4,
+    "rotated": Rotated,
     "sign": Sign,
     "top_k": TopK,
     "top_k_2_bits": TopKTwoBits,

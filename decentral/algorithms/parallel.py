@@ -1,5 +1,12 @@
 """Parallel SGD: the gradient averaged over all workers at every step, as DDP does."""
 
+import math
+
+from torch import Tensor
+
+from decentral.algorithms.quantization import Bits
+from decentral.algorithms.quantized_mean import average_in_stages, ordered_mean, split_into_chunks
+from decentral.network.comm import all_finite, is_finite
 from decentral.training.replica import Replica
 from decentral.training.rule import StepRule
 
@@ -25,3 +32,38 @@ class Parallel(StepRule):
         replica.descend(replica.mean_gradient())
         replica.average_buffers(replica.mean_)
         replica.average()
+
+
+class QuantizedParallel(Parallel):
+    """Parallel SGD with gradients of `bits` bits a number, as `compress_gradients` gives DDP.
+
+        x^{k+1} = x^k - gamma * (1/n) sum_j Q(g_j(x^k))
+
+    With more than two workers, the mean is quantized again before it is sent back. Q is nearly
+    unbiased (quantization.py), so there is no error feedback, and the rule has no state.
+    """
+
+    equation = "x <- x - gamma (1/n) sum_j Q(g_j(x))"
+    source = "Vargaftik et al. 2022, arXiv 2108.08842"
+    sends = "all-reduce of Q(D)"
+
+    def __init__(self, bits: Bits):
+        self.bits: Bits = bits
+
+    def average_gradient_(self, replica: Replica, gradient: Tensor) -> None:
+        comm = replica.comm
+        if comm.n == 1 or not gradient.numel():
+            return
+        if replica.weighting is not None:  # the mean of the weights is 1
+            gradient *= replica.weighting.weights(replica.step).to(gradient).unsqueeze(-1)
+        # All workers must leave out a gradient that is not finite, whichever piece they average.
+        gradient.masked_fill_(~is_finite(gradient).unsqueeze(-1), math.nan)
+
+        def mean_of_finite(values: Tensor) -> Tensor:
+            mean = ordered_mean(values)
+            return mean if all_finite(mean) else comm.mean_of(values)
+
+        shapes = tuple(replica.passes.gradient.layout.shapes.values())
+        chunks = split_into_chunks(shapes, self.bits, gradient.is_cpu)
+        for _ in average_in_stages(gradient, chunks, comm, replica.step, mean_of_finite):
+            pass

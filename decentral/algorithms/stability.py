@@ -13,6 +13,7 @@ from decentral.errors import UserError
 from decentral.network.mixing import Mixing
 from decentral.network.stacked import StackedComm
 from decentral.topology import Topology
+from decentral.training.flat_model import Layout
 from decentral.training.replica import Replica
 from decentral.training.rule import StepRule
 from decentral.training.segment import Averaging, Batches, Segment
@@ -80,6 +81,7 @@ class NoGradient:
         generator = torch.Generator().manual_seed(0)
         x = torch.randn(n, 4, dtype=torch.float64, generator=generator)
         self.parameters = x - x.mean(dim=0)
+        self.layout = Layout({"x": x[0]})
         self.buffers = x.new_zeros(n, 0)
         self.counters: dict[str, Tensor] = {}
         self.value = torch.zeros_like(x)

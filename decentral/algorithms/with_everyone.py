@@ -11,8 +11,9 @@ from decentral.algorithms.fedprox import FedProx
 from decentral.algorithms.outer import IsoLoCo, SlowMo, choose_outer
 from decentral.algorithms.outer import diloco as diloco_step
 from decentral.algorithms.outer_steps import OuterSteps
-from decentral.algorithms.parallel import Parallel
+from decentral.algorithms.parallel import Parallel, QuantizedParallel
 from decentral.algorithms.proxskip import ProxSkip
+from decentral.algorithms.quantization import Bits
 from decentral.algorithms.scaffold import Scaffold
 from decentral.algorithms.schedules import (
     AtRandom,
@@ -35,12 +36,14 @@ from decentral.config.types import (
 from decentral.training.segment import Averaging
 
 
-def parallel_sgd() -> Algorithm:
+def parallel_sgd(bits: Bits | None = None) -> Algorithm:
     """All workers average their gradients at every step, as DDP does. Take it when the network is
-    fast, and as the baseline. Gradients are clipped before the average, unless a loop of your own
-    calls `optimizer.average_gradients()` first.
+    fast, and as the baseline. If bandwidth is short, quantize the gradients to 8, 4, 2 or 1 `bits`.
+    Gradients are clipped before the average, unless a loop of your own calls
+    `optimizer.average_gradients()` first.
     """
-    return Algorithm(Parallel(), Averaging.NOBODY, Never())
+    rule = Parallel() if bits is None else QuantizedParallel(bits)
+    return Algorithm(rule, Averaging.NOBODY, Never())
 
 
 def local_sgd(period: PositiveInt) -> Algorithm:

@@ -69,6 +69,7 @@ class StackedGradient:
         self.variance: Tensor | None = None
         self._square = torch.zeros(n, dtype=torch.float64, device=model.device)
         self.parameters = model.x.repeat(n, 1)
+        self.layout = model.parameters
         self.buffers = model.b.repeat(n, 1)
         self.value = torch.zeros_like(self.parameters)
         self._parameters = model.parameters.views(self.parameters)

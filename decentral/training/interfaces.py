@@ -6,6 +6,7 @@ from typing import Protocol
 import torch
 from torch import Tensor, nn
 
+from decentral.training.flat_model import Layout
 from decentral.training.host_threads import host_threads
 from decentral.training.segment import Batches
 
@@ -17,6 +18,7 @@ class Gradient(Protocol):
     """
 
     parameters: Tensor  # [..., D], trained in place
+    layout: Layout  # of the model's tensors in `parameters`
     buffers: Tensor  # [..., B], float buffers such as BatchNorm statistics; B may be 0
     counters: dict[str, Tensor]  # integer buffers, [..., *shape]
     batches: Batches  # which batches a step takes

@@ -53,6 +53,7 @@ class ModuleGradient:
         self.variance: Tensor | None = None
         self.stopwatch = Stopwatch(model.device)
         self.parameters = model.x.clone()
+        self.layout = model.parameters
         self.buffers = model.b.clone()
         self.value = torch.zeros_like(self.parameters)
         # Where the module's tensors are in the flat ones.

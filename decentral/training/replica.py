@@ -125,7 +125,7 @@ class Replica:
         gradient = self.gradient()
         if not self.has_mean_gradient:
             self.clip_(gradient)
-            self.mean_(gradient)
+            self.rule.average_gradient_(self, gradient)
         self.has_mean_gradient = False
         return gradient
 

@@ -8,6 +8,8 @@ rule can do all that a built-in one can.
 from typing import TYPE_CHECKING, Literal
 
 if TYPE_CHECKING:
+    from torch import Tensor
+
     from decentral.training.replica import Replica
 
 Requirement = Literal[
@@ -115,3 +117,7 @@ class StepRule(Rule):
     def step(self, replica: "Replica") -> None:
         """Take one step on `replica`: a gradient, a local step, and the exchange."""
         raise NotImplementedError
+
+    def average_gradient_(self, replica: "Replica", gradient: "Tensor") -> None:
+        """Replace `gradient`, [..., D], by its mean over all workers, for `mean_gradient`."""
+        replica.mean_(gradient)

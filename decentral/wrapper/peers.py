@@ -274,7 +274,9 @@ class Peers(Strategy):
             check_first_step(self.model, self.comm)
         with self.comm.doing("gradients"):
             self.replica.clip_(self.model.value)
-            self.model.set_gradient(self.comm.mean(self.model.value, self.steps))
+            self.replica.step, mean = self.steps, self.model.value.clone()
+            self.replica.rule.average_gradient_(self.replica, mean)
+            self.model.set_gradient(mean)
         self.replica.has_mean_gradient = True
         for parameter in self.model.named.values():
             hook = parameter.register_post_accumulate_grad_hook(self._notice_backward)

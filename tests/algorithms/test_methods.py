@@ -793,6 +793,7 @@ BYTES = {
     "bfloat16": 200,
     "int8": 104,
     "int4": 54,
+    "rotated": 35,  # one group of 128 numbers
     "sign": 17,
     "top_k": 120,
     "top_k_2_bits": 26,  # 10 numbers of 14 bits, and two scales
@@ -804,6 +805,7 @@ CONTRACTION = {
     "bfloat16": 1 - 2.0**-16,  # each number is off by 2^-8 of itself at most
     "int8": 1 - 100 / (2 * 127) ** 2,  # each is off by half a level at most
     "int4": 1 - 100 / (2 * 7) ** 2,
+    "rotated": 0.7,  # 0.88 on average
     "sign": 1 / 100,
     "top_k": 0.1,
     "top_k_2_bits": 1 / 4096,

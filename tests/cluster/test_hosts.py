@@ -138,3 +138,42 @@ def test_workers_that_are_far_apart_have_several_connections():
             made.start(1, sys.executable, "-c", LOOP, "1")
             done = made.run(0, sys.executable, "-c", LOOP, "0")
         assert done.stdout.strip() == f"{connections} [-1.5]"
+
+
+HOOK = """
+import os, pathlib, sys
+os.environ["GLOO_SOCKET_IFNAME"] = "eth0"
+import torch, torch.distributed as dist
+import decentral
+
+rank, n, os.environ["GROUP_RANK"] = int(sys.argv[1]), int(sys.argv[2]), sys.argv[3]
+dist.init_process_group("gloo", "tcp://10.77.0.1:5555", rank=rank, world_size=n)
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1024, 1024))
+compression = decentral.compress_gradients(model)
+card = pathlib.Path("/sys/class/net/eth0/statistics/tx_bytes")
+dist.barrier()
+before = int(card.read_text())
+for step in range(10):
+    model(torch.randn(4, 1024)).square().mean().backward()
+dist.barrier()  # the last message may still be in the socket, where the card has not counted it
+print(compression.bytes_sent, int(card.read_text()) - before)
+dist.barrier()
+"""
+
+
+@pytest.mark.parametrize("places", ["01", "012", "0123", "0011"])
+def test_the_bytes_of_quantized_gradients_are_those_on_the_wire(places):
+    """`places` has the host of each process."""
+    count = len({*places})
+    with hosts.hosts(count) as made:
+        started = [
+            made.start(int(host), sys.executable, "-c", HOOK, str(rank), str(len(places)), host)
+            for rank, host in enumerate(places)
+        ]
+        printed = [process.communicate(timeout=200)[0] for process in started]
+    all_reduce = 10 * 2 * (count - 1) / count * 4 * 1025 * 1024
+    for host in {*places}:
+        counted, sent = map(int, printed[places.index(host)].split())
+        assert 14 < all_reduce / counted < 15
+        # Headers take up to 5%. Acknowledgements of what a host receives count as sent, too.
+        assert counted < sent < 1.12 * counted

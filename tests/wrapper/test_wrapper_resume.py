@@ -84,6 +84,7 @@ OUTER_OPTIONS: dict[str, dict[str, Any]] = {
 }
 WIRE_OPTIONS: dict[str, dict[str, Any]] = {
     **{name: {} for name in ("none", "bfloat16", "int8", "int4", "sign")},
+    "rotated": {"bits": 4},
     **{name: {"fraction": 0.3} for name in ("top_k", "top_k_2_bits", "random_k")},
 }
 
@@ -117,6 +118,7 @@ ROWS: dict[str, dict[str, Any]] = {
         f"pace in {method}": row(method, pace="by_speed")
         for method in ("diloco", "streaming_diloco", "qsr")
     },
+    "bits": row("parallel_sgd", bits=2),
     "wire between neighbours": row("gossip_cta", wire={"name": "int8"}, seed=7),
     "gossip_period": row("gossip_pga", gossip_period=3, topology="one_peer_exponential"),
     "buffers": row("gossip_pga", buffers="local", timeout_s=60),

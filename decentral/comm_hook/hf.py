@@ -1,0 +1,20 @@
+"""Registers the hook in the Trainer of transformers, which builds its DDP inside `train`."""
+
+from typing import Any
+
+from transformers import Trainer, TrainerCallback
+
+from decentral.comm_hook.hook import GradientCompression
+
+
+class CompressGradients(TrainerCallback):
+    def __init__(self, trainer: Trainer, compression: GradientCompression):
+        self._trainer = trainer
+        self._compression = compression
+
+    def on_train_begin(self, args: Any, state: Any, control: Any, **others: Any) -> None:
+        self._compression.register(self._trainer.model_wrapped)
+
+
+def add_callback(trainer: Trainer, compression: GradientCompression) -> None:
+    trainer.add_callback(CompressGradients(trainer, compression))

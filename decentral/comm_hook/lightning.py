@@ -1,0 +1,19 @@
+"""Registers the hook in the Trainer of Lightning, which builds its DDP inside `fit`."""
+
+from typing import Any
+
+from decentral.comm_hook.hook import GradientCompression
+from decentral.lightning.callback import Callback
+
+
+class CompressGradients(Callback):
+    def __init__(self, compression: GradientCompression):
+        self._compression = compression
+
+    def on_train_start(self, trainer: Any, pl_module: Any) -> None:
+        self._compression.register(trainer.strategy.model)
+
+
+def add_callback(trainer: Any, compression: GradientCompression) -> None:
+    # Not at the end: the callbacks that save checkpoints must stay the last.
+    trainer.callbacks.insert(0, CompressGradients(compression))
