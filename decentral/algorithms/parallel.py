@@ -54,8 +54,7 @@ class QuantizedParallel(Parallel):
         comm = replica.comm
         if comm.n == 1 or not gradient.numel():
             return
-        if replica.weighting is not None:  # the mean of the weights is 1
-            gradient *= replica.weighting.weights(replica.step).to(gradient).unsqueeze(-1)
+        replica.weigh_(gradient)
         # All workers must leave out a gradient that is not finite, whichever piece they average.
         gradient.masked_fill_(~is_finite(gradient).unsqueeze(-1), math.nan)
 
@@ -63,7 +62,6 @@ class QuantizedParallel(Parallel):
             mean = ordered_mean(values)
             return mean if all_finite(mean) else comm.mean_of(values)
 
-        shapes = tuple(replica.passes.gradient.layout.shapes.values())
-        chunks = split_into_chunks(shapes, self.bits, gradient.is_cpu)
+        chunks = split_into_chunks(replica.shapes, self.bits, gradient.is_cpu)
         for _ in average_in_stages(gradient, chunks, comm, replica.step, mean_of_finite):
             pass

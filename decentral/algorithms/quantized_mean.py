@@ -55,14 +55,14 @@ class _BFloat16(NamedTuple):
 
 
 class _Rows(NamedTuple):
-    """`count` rows of `width` numbers each, from position `start` of the flat gradient."""
+    """`height` rows of `width` numbers each, from position `start` of the flat gradient."""
 
     start: int
-    count: int
+    height: int
     width: int
 
     def of(self, flat: Tensor) -> Tensor:
-        return flat.narrow(-1, self.start, self.count * self.width)
+        return flat.narrow(-1, self.start, self.height * self.width)
 
 
 class Chunk:
@@ -79,7 +79,7 @@ class Chunk:
         self._sizes: list[int] = []  # of each entry of `_rows`, with its padding
 
     def add(self, rows: _Rows) -> None:
-        size = rows.count * round_up(rows.width, self.codec.size)
+        size = rows.height * round_up(rows.width, self.codec.size)
         self._rows.append(rows)
         self._sizes.append(size)
         self.groups += size // self.codec.size
@@ -94,7 +94,7 @@ class Chunk:
         for rows in self._rows:
             part = rows.of(flat)
             if rows.width % size:
-                part = pad(part.unflatten(-1, (rows.count, -1)), (0, -rows.width % size))
+                part = pad(part.unflatten(-1, (rows.height, -1)), (0, -rows.width % size))
                 part = part.flatten(-2)
             parts.append(part)
         if missing := -self.groups % pieces:
@@ -107,7 +107,7 @@ class Chunk:
         parts = values[..., : sum(self._sizes)].split(self._sizes, dim=-1)
         for rows, part in zip(self._rows, parts, strict=True):
             if rows.width % self.codec.size:
-                part = part.unflatten(-1, (rows.count, -1))[..., : rows.width].flatten(-2)
+                part = part.unflatten(-1, (rows.height, -1))[..., : rows.width].flatten(-2)
             rows.of(flat).copy_(part)
 
     def encode(self, groups: Tensor) -> Tensor:
@@ -141,18 +141,22 @@ def split_into_chunks(
         for first in range(0, count, max_rows):
             rows = _Rows(start + first * width, min(max_rows, count - first), width)
             used = same_codec[-1].groups * codec.size
-            if used and used + rows.count * width > chunk_size:
+            if used and used + rows.height * width > chunk_size:
                 same_codec.append(Chunk(codec))
             same_codec[-1].add(rows)
         start += size
     return tuple(chunk for same_codec in chunks.values() for chunk in same_codec)
 
 
-def message_sizes(chunks: Sequence[Chunk], workers: int) -> list[int]:
-    """Return the bytes that a worker sends to each other worker, for each exchange of a mean."""
-    if workers <= 2:
-        return [sum(chunk.piece_bytes(1) for chunk in chunks)]
-    return 2 * [sum(chunk.piece_bytes(workers) for chunk in chunks)]
+def count_pieces(workers: int) -> int:
+    """Return into how many pieces a gradient is cut. With one piece, a mean is one exchange."""
+    return 1 if workers <= 2 else workers
+
+
+def encoded_size(chunks: Sequence[Chunk], workers: int) -> int:
+    """Return the bytes of a quantized gradient, with the padding that makes its pieces equal."""
+    pieces = count_pieces(workers)
+    return pieces * sum(chunk.piece_bytes(pieces) for chunk in chunks)
 
 
 def ordered_mean(values: Tensor) -> Tensor:
@@ -180,7 +184,7 @@ def average_in_stages(
         step: The step under which `comm` counts the exchanges.
         mean: Averages decoded messages, [..., n, M], over the workers.
     """
-    pieces = 1 if comm.n == 2 else comm.n
+    pieces = count_pieces(comm.n)
     sizes = [chunk.piece_bytes(pieces) for chunk in chunks]
 
     def decode(messages: Tensor) -> Iterator[tuple[Chunk, Tensor]]:

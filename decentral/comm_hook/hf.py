@@ -13,7 +13,8 @@ class CompressGradients(TrainerCallback):
         self._compression = compression
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **others: Any) -> None:
-        self._compression.register(self._trainer.model_wrapped)
+        model: Any = self._trainer.model_wrapped
+        self._compression.register(model)
 
 
 def add_callback(trainer: Trainer, compression: GradientCompression) -> None:

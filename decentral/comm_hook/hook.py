@@ -110,7 +110,10 @@ class _Reducer:
         for rank, label in labels.items():
             machines.setdefault(label, []).append(rank)
         local = machines[labels[dist.get_rank()]]
-        self._group, self._leader, self._machines = ddp.process_group, local[0], len(machines)
+        group: Any = ddp.process_group
+        self._group = group
+        self._leader = local[0]
+        self._machines = len(machines)
         if len(machines) == 1:
             if len(local) > 1 and dist.get_rank() == self._leader:
                 log.warning(
@@ -126,7 +129,7 @@ class _Reducer:
             self._local_group = opened if len(local) > 1 else None
         if dist.get_rank() == self._leader:
             leaders = [ranks[0] for ranks in machines.values()]
-            self._exchanges = MachineExchanges(ddp.process_group, leaders, ddp.device)
+            self._exchanges = MachineExchanges(group, leaders, ddp.device)
         return self._exchanges
 
     def reduce(self, bucket: dist.GradBucket) -> Future[Tensor]:

@@ -56,6 +56,13 @@ def plan(
     compute_ms: Annotated[
         float | None, Option(help="Time that a worker computes for one step.")
     ] = None,
+    codec_ms: Annotated[
+        float,
+        Option(
+            help="Time that a worker needs in a step to quantize gradients. decentral profile"
+            " measures it."
+        ),
+    ] = 0,
     hosts: Annotated[
         int | None,
         Option(help="Machines that train a language model. The GPUs of each share one model."),

@@ -1,5 +1,6 @@
 """The settings of Lightning's Trainer with which workers would train wrongly."""
 
+from collections.abc import Sequence
 from typing import Any
 
 import torch.distributed as dist
@@ -63,17 +64,21 @@ def check_optimizers(trainer: Any, module: Any) -> None:
 
 def check_wrapped(optimizer: AveragingOptimizer, module: nn.Module, optimizers: int) -> None:
     """Raise UserError for what depends on the method and on the processes of a worker."""
-    own = optimizer.strategy.replica_groups.own
-    for layer in module.modules():
-        if isinstance(layer, nn.SyncBatchNorm):
-            ranks = dist.get_process_group_ranks(layer.process_group or dist.group.WORLD)
-            if not {*ranks} <= {*own}:
-                raise UserError(
-                    f"SyncBatchNorm would connect the ranks {ranks} in every step, which are"
-                    " several workers; remove sync_batchnorm. The method averages the statistics"
-                )
+    check_batch_norms(module, optimizer.strategy.replica_groups.own)
     if optimizers > 1 and not optimizer.strategy.only_averages_models:
         raise UserError(
             "with several optimizers, workers can only average models after the steps of a batch,"
             " but this method needs their gradients; use diloco, local_sgd or gossip_pga"
         )
+
+
+def check_batch_norms(module: nn.Module, worker_ranks: Sequence[int]) -> None:
+    """Raise UserError if a SyncBatchNorm communicates beyond the ranks of this worker."""
+    for layer in module.modules():
+        if isinstance(layer, nn.SyncBatchNorm):
+            ranks = dist.get_process_group_ranks(layer.process_group or dist.group.WORLD)
+            if not {*ranks} <= {*worker_ranks}:
+                raise UserError(
+                    f"SyncBatchNorm would connect the ranks {ranks} in every step, which are"
+                    " several workers; remove sync_batchnorm. The method averages the statistics"
+                )

@@ -173,6 +173,11 @@ class Replica:
         if v.numel():
             self._start_mean(v)(v)
 
+    def weigh_(self, v: Tensor) -> None:
+        """Multiply v, [..., M], by each worker's weight in global means. The weights' mean is 1."""
+        if self.weighting is not None:
+            v *= self.weighting.weights(self.step).to(v).unsqueeze(-1)
+
     def average_buffers(self, average_: Callable[[Tensor], object] | None = None) -> None:
         """Average the float buffers alone: as `mix_` does, or by a function such as `mean_`.
 
@@ -230,6 +235,11 @@ class Replica:
             if mean is None:
                 mean = self._mean_for_records(x)
             self.passes.measured.add_distances(x, mean, self.anchor, self.activity())
+
+    @property
+    def shapes(self) -> tuple[torch.Size, ...]:
+        """The shapes of the model's tensors, in their order in x."""
+        return tuple(self.passes.gradient.layout.shapes.values())
 
     @property
     def shared_buffers(self) -> Tensor:

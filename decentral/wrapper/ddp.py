@@ -72,7 +72,7 @@ class DataParallel:
                     " delay_all_reduce_named_params it would go on doing so; remove that argument"
                 )
             if hook := ddp._get_ddp_logging_data().get("comm_hook"):  # built-in ones too
-                remedy = "remove it. To send fewer bits, use a method with a wire format"
+                remedy = "remove it. To send fewer bits, use a method with bits or a wire format"
                 if len(own) > 1:
                     remedy = "remove it, or give DDP and the hook the processes of one worker"
                 raise UserError(

@@ -95,12 +95,6 @@ def test_the_cost_that_plan_names_is_the_measured_one(workers, nearest):
     assert ("Expect more" in cost_in_words(workers)) == (workers > nearest)
 
 
-def test_the_cost_includes_the_worst_program_of_the_benchmark_of_profile():
-    runs = json.loads((ROOT / "benchmarks/results/two_machines.json").read_text())["runs"]
-    worst = max(run["advised"]["loss"] / run["ddp"]["loss"] - 1 for run in runs)
-    assert f"and {worst:.1%} for one" in cost_in_words(2)
-
-
 def test_the_page_has_the_rule():
     page = (ROOT / "docs/plan.md").read_text()
     for label, workers in (("up to 4 workers", 4), ("more workers", 5)):

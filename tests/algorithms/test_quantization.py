@@ -11,7 +11,7 @@ from processes import run_on_ranks
 import decentral
 from decentral.algorithms import COMPRESSORS
 from decentral.algorithms.quantization import BITS, Quantizer
-from decentral.algorithms.quantized_mean import average_in_stages, message_sizes, split_into_chunks
+from decentral.algorithms.quantized_mean import average_in_stages, encoded_size, split_into_chunks
 from decentral.counter_random import hash64, signs
 from decentral.network.stacked import StackedComm
 
@@ -120,6 +120,14 @@ def test_tensors_of_any_size_get_their_mean_and_never_cost_more_than_bfloat16(wo
         assert sent <= 2 * (workers - 1) / workers * 2 * math.prod(shape)
 
 
+def test_a_worker_whose_exchange_fails_keeps_its_own_gradient():
+    comm, gradients = StackedComm(3, None, torch.float32), normal(3, 640)
+    flat = gradients.clone()
+    for _ in average_in_stages(flat, split_into_chunks(((10, 64),), 2), comm):
+        comm.failure = decentral.PeerError(0, 0, None, "the connection is closed")
+    assert torch.equal(flat, gradients)
+
+
 @pytest.mark.parametrize("width", [2, 8, 27, 96, 200])
 def test_rows_without_a_gradient_stay_zero(width):
     gradients = normal(3, 10, width)
@@ -134,7 +142,9 @@ def test_traffic_is_a_fourteenth_of_an_all_reduce_for_any_number_of_workers():
     shapes = (512, 256), (512,)
     for workers in (2, 3, 4, 16):
         _, sent = mean_of(normal(workers, 512 * 257), shapes, 2)
-        assert sent == (workers - 1) * sum(message_sizes(split_into_chunks(shapes, 2), workers))
+        assert sent == 2 * (workers - 1) / workers * encoded_size(
+            split_into_chunks(shapes, 2), workers
+        )
         assert 14 < 2 * (workers - 1) / workers * 4 * 512 * 257 / sent < 15
 
 

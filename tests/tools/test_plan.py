@@ -33,7 +33,7 @@ from decentral.clock.links import AllReduce
 from decentral.config.reading import load
 from decentral.errors import RunError
 from decentral.tools.plan import search
-from decentral.tools.plan.advice import advise
+from decentral.tools.plan.advice import advise_diloco
 from decentral.tools.plan.candidates import HOST_METHODS, Candidate, candidates
 from decentral.tools.plan.cluster import Cluster
 from decentral.tools.plan.estimate import Estimate, estimate, rank
@@ -42,6 +42,7 @@ from decentral.tools.plan.options import ClusterOptions, PlanOptions, Work
 from decentral.tools.plan.planning import plan
 from decentral.tools.plan.quality import reported
 from decentral.tools.plan.search import ArmProgress, Search, Target, race, undominated
+from decentral.tools.plan.worth import extra_steps
 from decentral.topology import build as topology
 from decentral.topology import read
 from decentral.topology.theory import Transient
@@ -478,7 +479,7 @@ def test_json_has_everything(capsys):
     assert said["network"] == {"compute_ms": 2.0, "latency_ms": 0.5, "bandwidth_gbps": 1.0}
     assert said["search"] is said["best"] is None
     keys = {
-        "method", "topology", "period", "step_s", "bytes_per_worker_and_step", "terms_s",
+        "method", "topology", "period", "bits", "step_s", "bytes_per_worker_and_step", "terms_s",
         "dominated_by", "beta", "transient_steps", "seconds", "too_short",
     }  # fmt: skip
     assert all(set(row) == keys for row in said["estimates"])
@@ -755,7 +756,7 @@ def test_a_data_parallel_step_by_hand():
     After it, a window of 14,480 bytes, or 0.116 ms, grows until it fills a round trip of 20 ms.
     """
     made = for_hosts(hosts=2, parameters=1e9, gpu_tflops=100, utilization=0.5, tokens=2**30)
-    (data_parallel,) = [e for e in made.estimates if e.candidate.method == "parallel_sgd"]
+    (data_parallel,) = [e for e in made.estimates if e.candidate.is_ddp]
     compute_s = 6e9 * 2**20 / (16 * 50e12)
     slow_start_s = 8 * 0.02 - (2**8 - 1) * 14480 * 8e-9
     assert made.cluster.compute_s == pytest.approx(compute_s)
@@ -768,7 +769,77 @@ def test_a_data_parallel_step_by_hand():
 def test_slow_links_need_streaming_and_fast_links_do_not():
     assert for_hosts().estimates[0].candidate.method == "streaming_diloco"
     fast = for_hosts(wan_gbps=400.0, latency_ms=0.01)
-    assert fast.estimates[0].candidate.method == "parallel_sgd"
+    assert fast.estimates[0].candidate.is_ddp
+
+
+@pytest.mark.slow
+def test_between_them_hosts_get_the_mildest_quantization_that_hardly_waits(capsys, monkeypatch):
+    def first(wan_gbps, **options):
+        return for_hosts(wan_gbps=wan_gbps, latency_ms=0.1, **options).estimates[0].candidate
+
+    assert [first(gbps).bits for gbps in (100.0, 25.0)] == [4, 2]
+    assert first(100.0, compute_ms=1000.0, dtype="bfloat16").bits is None, "DDP hides this link"
+    assert first(25.0, compute_ms=4000.0, parameters=2.6e9).bits == 2
+    assert first(25.0, codec_ms=500.0).method == "streaming_diloco"
+    monkeypatch.setenv("COLUMNS", "80")
+    said = call(capsys, "plan", *HOSTS, "--wan-gbps", "25", "--latency-ms", "0.1")
+    assert max(len(line.rstrip()) for line in said.splitlines()) <= 80
+    assert '"parallel_sgd", mesh=mesh["worker"],\n        bits=2,' in said
+    assert "decentral.compress_gradients(model, bits=2)" in " ".join(said.split())
+    assert "baseline" in said
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("gbps", "bits"), [(100, None), (10, 8), (3, 4), (1, 2)])
+def test_a_plan_adds_the_mildest_quantization_that_removes_most_of_the_waiting(gbps, bits):
+    """Two workers compute for 100 ms. Their 50 MB take 400 ms at 1 Gbit/s."""
+    link = {"bandwidth_gbps": gbps, "latency_ms": 0, "compute_ms": 100}
+    made = plan(
+        PlanOptions(workers=2, parameters=12.5e6, method=["parallel_sgd"], steps=10, **link)
+    )
+    best, *others = made.estimates
+    assert (best.candidate.bits, len(others)) == (bits, bits is not None)
+    share = 1 if bits is None else (bits + 24 / 128) / 32
+    assert best.step_s == pytest.approx(0.1 + 0.4 / gbps * share)
+    assert best.seconds == pytest.approx(10 * best.step_s * extra_steps(best.candidate, 2).typical)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("workers", ["2", "5"])
+def test_a_run_with_quantized_gradients_takes_the_time_of_its_plan(workers, capsys, place):
+    link = (
+        "--workers",
+        workers,
+        "--bandwidth-gbps",
+        "0.1",
+        "--latency-ms",
+        "0.1",
+        "--compute-ms",
+        "2",
+    )
+    task = (
+        "--task",
+        "digits",
+        "--max-steps",
+        "4",
+        "--method",
+        "parallel_sgd",
+        "--write",
+        "best.yaml",
+    )
+    best = json.loads(call(capsys, "plan", *link, *task, "--json"))["estimates"][0]
+    assert load("best.yaml").algorithm.options == {"bits": best["bits"]}
+    final = decentral.run("best.yaml").summary["final"]
+    assert final["sim_time_s"] == pytest.approx(4 * best["step_s"], rel=1e-9)
+    assert final["bytes_sent"] == 4 * int(workers) * best["bytes_per_worker_and_step"]
+
+
+@pytest.mark.slow
+def test_a_plan_says_first_if_one_machine_is_likely_to_be_as_good(capsys):
+    two = "plan", "--workers", "2", "--latency-ms", "0", "--compute-ms", "9", "--parameters", "1e7"
+    assert call(capsys, *two, "--bandwidth-gbps", "0.01").startswith("One machine alone is likely")
+    assert "One machine alone" not in call(capsys, *two, "--bandwidth-gbps", "1000")
+    assert call(capsys, "plan", *HOSTS, "--wan-gbps", "0.001").startswith("One machine alone")
 
 
 @pytest.mark.parametrize(
@@ -839,7 +910,7 @@ def test_the_advice_is_the_shortest_period_that_hardly_waits_and_leaves_ten_roun
 ):
     """Two hosts that average 10 MB send 80 Mbit each. At 0.2 Gbit/s, that takes four steps."""
     cluster = Cluster(2, 0.1, {"latency_ms": 0.0, "bandwidth_gbps": gbps})
-    found = advise(cluster, 1e7, steps)
+    found = advise_diloco(cluster, 1e7, steps)
     outer = outer_settings(steps and steps / period, 2)
     assert found.candidate.config == {
         "algorithm": {"name": "diloco", "period": period, **outer._asdict()}

@@ -19,6 +19,7 @@ from processes import run_on_ranks
 from runs import TORCHRUN, python
 
 from decentral.errors import RunError, UserError
+from decentral.tools.plan.advice import Codec
 from decentral.tools.profile.loops import changes
 from decentral.tools.profile.measurements import Link, Loop, Measurements
 from decentral.tools.profile.script import WORLD_SIZES, profile
@@ -208,11 +209,15 @@ def train():
     return names["net"][0].weight.tolist(), "decentral" in names
 
 
-def train_as_advised(folder, source, measured):
-    """Paste in the lines for a slow link, and check that all ranks end with one model."""
-    slow = replace(measured, ddp_s=1.0, local_s=(0.1, 0.1), link=Link(100.0, 1.0))
-    advice = decide(slow).advice
-    assert advice is not None
+def train_as_advised(folder, source, measured, bits=None):
+    """Paste in the lines for DiLoCo or for `bits`, and check that all ranks end with one model."""
+    codecs = tuple(Codec(c.bits, c.size, 0.0) for c in measured.codecs if c.bits == bits)
+    link = (
+        Link(100.0, 1.0) if bits is None else Link(0.0, measured.size * 8e-9 / measured.processes)
+    )
+    slow = replace(measured, ddp_s=2.0, local_s=(0.1, 0.1), link=link, codecs=codecs)
+    advice = decide(slow if bits is None else replace(slow, diloco_refusal="")).advice
+    assert advice.candidate.bits == bits
     for place, change in zip(("FIRST", "SECOND"), changes(slow, advice.candidate), strict=False):
         source = source.replace(f"# {place}", "\n".join(change.lines))
     (folder / "faster.py").write_text(source)
@@ -235,6 +240,8 @@ def test_a_loop_trains_with_ddp_and_then_without(name, tmp_path):
     assert isinstance(measured, Measurements), measured
     assert measured.loop == Loop("plain", STEPS, has_scaler=name == "scaler")
     assert (measured.machines, measured.processes, measured.size) == (2, 1, SIZE)
+    assert [codec.bits for codec in measured.codecs if codec.seconds > 0] == [8, 4, 2, 1]
+    assert measured.diloco_refusal is None
     assert measured.averages == (3 if name == "accumulation" else 1)
     assert measured.collectives == (name == "scaler")
     timed, local = map(int, re.findall(r"timing (\d+)", said))  # fewer on a very busy machine
@@ -252,6 +259,29 @@ def test_ddp_stays_inside_a_machine_also_with_the_printed_lines(processes, tmp_p
         assert not any(steps_apart(tmp_path, 0, processes - 1))
         assert steps_apart(tmp_path, 0, processes)[-1]
         train_as_advised(tmp_path, PLAIN, measured)
+    train_as_advised(tmp_path, PLAIN, measured, bits=2)
+    assert not any(steps_apart(tmp_path, 0, processes))
+
+
+def test_a_script_with_zero_is_advised_to_quantize_but_never_to_use_diloco(tmp_path):
+    zero = (
+        "from torch.distributed.optim import ZeroRedundancyOptimizer\n"
+        "optimizer = ZeroRedundancyOptimizer(net.parameters(), torch.optim.SGD, lr=0.1)"
+    )
+    measured, _ = profiled(tmp_path, plain(SGD, zero))
+    assert "ZeroRedundancyOptimizer communicates" in measured.diloco_refusal
+    assert measured.collectives >= 1
+    assert [option.candidate.bits for option in decide(measured).remedies] == [8, 4, 2, 1]
+    train_as_advised(tmp_path, plain(SGD, zero), measured, bits=2)
+
+
+@pytest.mark.system
+def test_diloco_is_not_advised_if_lightnings_callback_would_refuse_it(tmp_path):
+    # An unused layer, because on CPUs a SyncBatchNorm can neither train nor be wrapped in DDP.
+    added = "def on_train_start(self):\n        self.norm = nn.SyncBatchNorm(3, affine=False)\n    "
+    source = TRAINERS["lightning"].replace("def training_step", f"{added}def training_step")
+    measured, _ = profiled(tmp_path, source, steps=None)
+    assert "SyncBatchNorm would connect the ranks [0, 1]" in measured.diloco_refusal
 
 
 def test_two_optimizers_of_one_model_take_one_step(tmp_path):
@@ -280,6 +310,7 @@ def test_a_trainer_is_recognised_and_trains_with_the_printed_lines(kind, process
     assert measured.averages == 1
     assert ("checkpoint" in said) == knows_steps
     train_as_advised(tmp_path, TRAINERS[kind], measured)
+    train_as_advised(tmp_path, TRAINERS[kind], measured, bits=2)
 
 
 SCALED = {  # with a GradScaler as on a GPU; and the model set up without the optimizer
@@ -344,7 +375,7 @@ REFUSED = {
             "from torch.distributed.algorithms.ddp_comm_hooks import default_hooks\n"
             "model.register_comm_hook(None, default_hooks.fp16_compress_hook)",
         ),
-        "cannot train this script as it is: .* communication hook",
+        "must turn DDP off .* communication hook",
     ),
     "a part of the ranks": (
         plain("DDP(net)", "DDP(net, process_group=dist.new_subgroups(1)[0])"),

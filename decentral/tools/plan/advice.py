@@ -1,40 +1,80 @@
-"""One method with all its options for a training with DDP whose step and link were measured."""
+"""The remedies for a training with DDP whose step and link were measured, with their step times."""
 
 from typing import NamedTuple
 
+from decentral.algorithms.quantization import Bits
 from decentral.tools.plan.candidates import Candidate
 from decentral.tools.plan.cluster import Cluster
-from decentral.tools.plan.estimate import NEARLY
 from decentral.tools.plan.language_models import clock_of_hosts, seconds_of_step
-from decentral.tools.plan.quality import cost_in_words
+from decentral.tools.plan.worth import NEARLY
 
 PERIODS = (10, 20, 30, 50, 100, 200, 500)
-FEWEST_ROUNDS = 10  # the outer settings were not measured for fewer
+MIN_ROUNDS = 10  # the outer settings were not measured for fewer
+DDP_BUCKET_BYTES = 25 * 2**20  # DDP's default
 
 
 class Advice(NamedTuple):
-    """What to train with.
+    """A way to train.
 
-    candidate  its `method` and `options` are the arguments of `decentral.wrap`
-    step_s     mean seconds of a step with it, on the simulated clock
-    cost       sentences on what such settings have cost in loss, with its source
+    Attributes:
+        candidate: Its `method` and `options` are arguments of `decentral.wrap`.
+        step_s: The mean seconds of a step.
     """
 
     candidate: Candidate
     step_s: float
-    cost: str
 
 
-def advise(cluster: Cluster, size: float, steps: float | None) -> Advice:
-    """DiLoCo with the shortest period whose step takes at most 10% longer than computing alone. If
-    there is none, with the longest period that leaves the training ten rounds.
+class Codec(NamedTuple):
+    """What it costs to quantize a model's gradient.
 
-    cluster: its `network` has `latency_ms` and `bandwidth_gbps`. size: bytes of an average.
-    steps: of the whole training; None if they are not known.
+    Attributes:
+        size: The bytes of the quantized gradient.
+        seconds: The time that one machine spends on encoding and decoding, for one mean.
     """
-    periods = [p for p in PERIODS if steps is None or p * FEWEST_ROUNDS <= steps] or PERIODS[:1]
+
+    bits: Bits
+    size: int
+    seconds: float
+
+
+def advise_bits(
+    cluster: Cluster, size: float, codec: Codec, hidden_s: float, averages: float = 1
+) -> Advice:
+    """Estimate a step with `compress_gradients`.
+
+    Args:
+        cluster: Its `network` has `latency_ms` and `bandwidth_gbps`.
+        size: The bytes of the exact gradient.
+        codec: The cost of quantizing it.
+        hidden_s: How long the backward passes of a step can overlap sending.
+        averages: The number of averages in a step.
+    """
+    candidate = Candidate("parallel_sgd", bits=codec.bits)
+
+    def sending_s(size: float) -> float:
+        step_s = seconds_of_step(candidate, clock_of_hosts(cluster), size)
+        return averages * (step_s - cluster.compute_s)
+
+    # The last bucket is complete only when the backward pass has ended.
+    last_bucket_s = sending_s(codec.size * min(1.0, DDP_BUCKET_BYTES / size))
+    waiting_s = max(sending_s(codec.size) - hidden_s, last_bucket_s)
+    return Advice(candidate, cluster.compute_s + averages * codec.seconds + waiting_s)
+
+
+def advise_diloco(cluster: Cluster, size: float, steps: float | None) -> Advice:
+    """Choose the shortest period of DiLoCo whose step takes at most 10% longer than computing.
+
+    If there is none, choose the longest period that leaves the training ten rounds.
+
+    Args:
+        cluster: Its `network` has `latency_ms` and `bandwidth_gbps`.
+        size: The bytes of an average.
+        steps: The length of the whole training, or None if it is not known.
+    """
+    periods = [p for p in PERIODS if steps is None or p * MIN_ROUNDS <= steps] or PERIODS[:1]
     these = [Candidate("diloco", None, p).tuned(steps, cluster.workers) for p in periods]
     step_s = {each: seconds_of_step(each, clock_of_hosts(cluster), size) for each in these}
     limit_s = (1 + NEARLY) * cluster.compute_s
     best = next((each for each in these if step_s[each] <= limit_s), these[-1])
-    return Advice(best, step_s[best], cost_in_words(cluster.workers))
+    return Advice(best, step_s[best])

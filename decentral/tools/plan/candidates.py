@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from decentral.algorithms.outer_advice import OuterSettings, outer_settings
+from decentral.algorithms.quantization import BITS, Bits
 from decentral.config.options import choose
 from decentral.errors import UserError
 from decentral.tools.plan.options import METHODS
@@ -35,6 +36,7 @@ class Candidate:
     delay      steps that the workers train on while an average is on its way
     code       the codec that quantizes what is sent; None: as they are
     outer      the settings of DiLoCo's outer optimizer; None: the method's defaults
+    bits       to which parallel_sgd quantizes gradients; None: it sends them exactly
     """
 
     method: str
@@ -44,6 +46,7 @@ class Candidate:
     delay: int = 0
     code: str | None = None
     outer: OuterSettings | None = None
+    bits: Bits | None = None
 
     def tuned(self, steps: float | None, workers: int) -> "Candidate":
         """With the outer settings that suit a training of so many steps, if this is diloco."""
@@ -62,6 +65,8 @@ class Candidate:
             options |= {"fragments": self.fragments, "delay": self.delay}
         if self.outer is not None:
             options |= self.outer._asdict()
+        if self.bits is not None:
+            options["bits"] = self.bits
         return options if self.code is None else {**options, "wire": {"name": self.code}}
 
     @property
@@ -84,9 +89,25 @@ class Candidate:
         """The name to show: a file without its folder."""
         return "" if self.topology is None else Path(self.topology).name
 
+    @property
+    def is_ddp(self) -> bool:
+        """Whether it averages exact gradients at every step."""
+        return self.method == "parallel_sgd" and self.bits is None
+
+    @property
+    def precision(self) -> str:
+        """Its bits in words, such as "2 bits"; empty if gradients are not quantized."""
+        return "" if self.bits is None else f"{self.bits} bit{'s' * (self.bits > 1)}"
+
     def __str__(self) -> str:
         period = "" if self.period is None else f"H={self.period}"
-        return " ".join(part for part in (self.method, self.topology_name, period) if part)
+        parts = self.method, self.topology_name, self.precision, period
+        return " ".join(part for part in parts if part)
+
+
+def quantized(exact: Candidate) -> list[Candidate]:
+    """Return the variants of a parallel_sgd with quantized gradients, the most bits first."""
+    return [replace(exact, bits=bits) for bits in sorted(BITS, reverse=True)]
 
 
 def candidates(
@@ -139,7 +160,7 @@ def candidates_for_hosts(
     made = []
     for method in methods or HOST_METHODS:
         if method == "parallel_sgd":
-            made.append(Candidate(method, None, 1))
+            made += [Candidate(method, None, 1), *quantized(Candidate(method, None, 1))]
         elif method != "streaming_diloco":
             made += [Candidate(method, None, period) for period in periods or HOST_PERIODS]
         else:

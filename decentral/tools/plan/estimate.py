@@ -12,6 +12,7 @@ from functools import cache
 import numpy as np
 
 from decentral import topology as topologies
+from decentral.algorithms.quantized_mean import count_pieces
 from decentral.clock.clock import Clock
 from decentral.clock.event_queue import EventQueue
 from decentral.config.reading import load
@@ -22,6 +23,7 @@ from decentral.runs.coordinator import clock_of
 from decentral.tools.plan.candidates import Candidate
 from decentral.tools.plan.cluster import Cluster
 from decentral.tools.plan.options import Work
+from decentral.tools.plan.worth import NEARLY, extra_steps
 from decentral.topology import Topology
 from decentral.topology.theory import Transient
 from decentral.training.asynchronous import AsynchronousRule
@@ -31,7 +33,6 @@ SETTLED = 64  # steps after which the clock has settled to its pace, or n if tha
 # The time of random pairs is a mean over so many gradients, and at least so many steps.
 PAIR_GRADIENTS, PAIR_STEPS = 1000, 16
 OF_UNKNOWN_LENGTH = Work()
-NEARLY = 0.1  # a step that is longer by this share is as good, if it saves steps
 
 StepTime = Callable[..., float]  # the parts that count -> mean seconds of a step
 
@@ -47,6 +48,7 @@ class Estimate:
     beta: of the topology; None if the method does not gossip.
     transient_steps: order of the steps before linear speed-up; None if there is no theory for it.
     work: the training, as far as it is known.
+    extra_steps: how many times as many steps it needs because its gradients are quantized.
     """
 
     candidate: Candidate
@@ -56,6 +58,12 @@ class Estimate:
     beta: float | None
     transient_steps: Transient | None
     work: Work
+    extra_steps: float = 1.0
+
+    @property
+    def discounted_step_s(self) -> float:
+        """The seconds in which it makes the progress of one step with exact gradients."""
+        return self.step_s * self.extra_steps
 
     @property
     def dominated_by(self) -> str:
@@ -72,7 +80,7 @@ class Estimate:
             assert work.batch is not None
             epochs = work.epochs.get(self.candidate.method)
             steps = None if epochs is None else epochs * work.samples / work.batch
-        return None if steps is None else steps * self.step_s
+        return None if steps is None else steps * self.discounted_step_s
 
     @property
     def transient_stage(self) -> float:
@@ -94,25 +102,33 @@ def rank(estimates: Sequence[Estimate]) -> list[Estimate]:
     whose step is at most 10% longer than the shortest, by their transient stage; then the others by
     the time of a step; then methods without a theory.
     """
-    fastest = min((e.step_s for e in estimates if e.transient_steps is not None), default=0.0)
+    fastest = min(
+        (e.discounted_step_s for e in estimates if e.transient_steps is not None), default=0.0
+    )
 
     def key(estimate: Estimate) -> tuple[float, ...]:
         seconds, stage = estimate.seconds, estimate.transient_stage
         if seconds is not None:
             return float(estimate.too_short), seconds, stage
         if estimate.transient_steps is None:
-            return 2, 2, estimate.step_s
-        if estimate.step_s <= (1 + NEARLY) * fastest:
-            return 2, 0, stage, estimate.step_s
-        return 2, 1, estimate.step_s, stage
+            return 2, 2, estimate.discounted_step_s
+        if estimate.discounted_step_s <= (1 + NEARLY) * fastest:
+            return 2, 0, stage, estimate.discounted_step_s
+        return 2, 1, estimate.discounted_step_s, stage
 
     return sorted(estimates, key=key)
 
 
 def estimate(
-    candidate: Candidate, cluster: Cluster, size: int, work: Work = OF_UNKNOWN_LENGTH
+    candidate: Candidate,
+    cluster: Cluster,
+    size: int,
+    work: Work = OF_UNKNOWN_LENGTH,
+    codec_s: float = 0.0,
 ) -> Estimate:
-    """What a candidate costs on a cluster, with a model of `size` bytes.
+    """What a candidate costs on a cluster, with a model that it sends as `size` bytes.
+
+    `codec_s` is the time of the codec in a step, if the candidate quantizes gradients.
 
     The period of gossip_aga depends on the loss; this assumes AGA_MEAN_PERIOD. Raises UserError if
     the method cannot use the topology.
@@ -127,7 +143,7 @@ def estimate(
         **candidate.config,
     }
     experiment = build(load(config), topology)
-    clock = clock_of(experiment, np.full(n, cluster.compute_s))
+    clock = clock_of(experiment, np.full(n, cluster.compute_s + codec_s * bool(candidate.bits)))
     period = AGA_MEAN_PERIOD if candidate.method == "gossip_aga" else candidate.period
     if isinstance(experiment.algorithm.rule, AsynchronousRule):
         step_s, sent = _asynchronous(experiment, clock, size)
@@ -137,7 +153,7 @@ def estimate(
     terms = {
         "compute": step_s("compute"),
         "neighbours": step_s("latency", "neighbours") - latency_s,
-        "all_reduce": step_s("latency", "everyone") - latency_s,
+        "all_reduce": step_s("latency", "everyone", "direct") - latency_s,
         "latency": latency_s,
     }
     beta, norm, graphs = (None, 0.0, 1) if topology is None else _mixing(topology)
@@ -146,8 +162,9 @@ def estimate(
     else:
         name = "gossip_pga" if candidate.method == "gossip_aga" else candidate.method
         transient = topologies.transient_steps(norm, n, period, graphs).get(name)
-    total_s = step_s("compute", "latency", "neighbours", "everyone")
-    return Estimate(candidate, total_s, sent, terms, beta, transient, work)
+    total_s = step_s("compute", "latency", "neighbours", "everyone", "direct")
+    extra = extra_steps(candidate, n).typical if candidate.bits else 1.0
+    return Estimate(candidate, total_s, sent, terms, beta, transient, work, extra)
 
 
 def events_of(candidate: Candidate, step: int, workers: int, size: float) -> Iterator[Event]:
@@ -162,7 +179,10 @@ def events_of(candidate: Candidate, step: int, workers: int, size: float) -> Ite
         """Whether an exchange ends now that belongs to a fragment sent `lag` steps ago."""
         return every > 0 and step + 1 - lag >= every and (step + 1 - lag) % every == 0
 
-    if candidate.code is not None:
+    if candidate.bits is not None:
+        pieces = count_pieces(workers)
+        yield from [Event("direct", step, round(size / pieces))] * min(pieces, 2)
+    elif candidate.code is not None:
         # Each worker adds up a piece of all messages, and then sends the sum to the others.
         piece, half = round(size / candidate.fragments / workers), (delay + 1) // 2
         if ends(half):
@@ -211,6 +231,8 @@ def _synchronous(
     for event in (event for step in range(lap) for event in events_of(candidate, step, n, size)):
         if event.kind == "everyone":
             sent += all_reduce_bytes(size, n)
+        elif event.kind == "direct":
+            sent += n * (n - 1) * event.size
         elif event.kind == "neighbours":
             assert topology is not None
             W = topology.matrix(event.step)
@@ -249,7 +271,9 @@ def _asynchronous(experiment: Experiment, clock: Clock, size: int) -> tuple[Step
         return (ends[-1] - ends[steps - 1]) / steps
 
     def step_s(*parts: str) -> float:
-        return seconds(*(part for part in parts if part != "everyone"))  # they never average
+        return seconds(
+            *(part for part in parts if part not in ("everyone", "direct"))
+        )  # they never average
 
     turns = range(rounds(n * steps, n, rule.exchanges))
     paired = sum(np.count_nonzero(matchings.partners(turn) != np.arange(n)) for turn in turns)

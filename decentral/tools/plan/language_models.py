@@ -14,14 +14,16 @@ import numpy as np
 import torch
 
 from decentral.algorithms import COMPRESSORS, PRESETS
+from decentral.algorithms.quantization import Bits, Quantizer
 from decentral.clock.clock import Clock
 from decentral.clock.links import bytes_per_second
 from decentral.experiment import DTYPES
 from decentral.tools.plan.candidates import CODECS, Candidate
 from decentral.tools.plan.cluster import Cluster
-from decentral.tools.plan.estimate import NEARLY, events_of, mean_step_s
+from decentral.tools.plan.estimate import events_of, mean_step_s
 from decentral.tools.plan.options import PlanOptions
 from decentral.tools.plan.quality import Reported, reported
+from decentral.tools.plan.worth import NEARLY, Range, extra_steps
 
 # Data parallel training sends gradients during the backward pass, which takes two thirds of a step.
 BACKWARD = 2 / 3
@@ -36,6 +38,7 @@ class HostEstimate:
     computing      share of the time in which the GPUs compute
     bytes_per_gpu  memory for the copies of the model on each GPU, without activations
     reported       what is known about the loss; None if nothing is
+    seconds_to_loss  until it has the loss with which data parallel training ends
     """
 
     candidate: Candidate
@@ -44,6 +47,7 @@ class HostEstimate:
     computing: float
     bytes_per_gpu: float
     reported: Reported | None
+    seconds_to_loss: Range
 
 
 def estimate_for_hosts(
@@ -52,13 +56,13 @@ def estimate_for_hosts(
     """What a candidate costs for a number of steps. The links between all hosts are equal."""
     parameters, dtype = options.parameters, options.dtype
     assert parameters is not None
-    clock = clock_of_hosts(
-        cluster,
-        overlap=BACKWARD if candidate.method == "parallel_sgd" else 0.0,
-        delay=candidate.delay,
-    )
-    size = round(parameters) * bytes_of_number(sent_as(candidate, dtype))
-    step_s = seconds_of_step(candidate, clock, size)
+    # `wrap`, which connects hosts that shard their model, sends after the backward pass.
+    clock = clock_of_hosts(cluster, overlap=BACKWARD * candidate.is_ddp, delay=candidate.delay)
+    if candidate.bits is None:
+        size, codec_s = round(parameters) * bytes_of_number(sent_as(candidate, dtype)), 0.0
+    else:
+        size, codec_s = parameters * quantized_bytes(candidate.bits), options.codec_ms * 1e-3
+    step_s = seconds_of_step(candidate, clock, size) + codec_s
     model_bytes = model_copies(candidate) * parameters * DTYPES[dtype].itemsize
     return HostEstimate(
         candidate,
@@ -67,6 +71,7 @@ def estimate_for_hosts(
         cluster.compute_s / step_s,
         model_bytes / options.gpus_per_host,
         reported(candidate.method, parameters, cluster.workers, candidate.period or 1),
+        extra_steps(candidate, cluster.workers).times(steps * step_s),
     )
 
 
@@ -83,16 +88,18 @@ def clock_of_hosts(cluster: Cluster, **options: Any) -> Clock:
 def rank_for_hosts(estimates: Sequence[HostEstimate]) -> list[HostEstimate]:
     """Sort the estimates, the best first.
 
-    Of those that take at most 10% longer than the fastest, the first is the one that is most like
-    data parallel training: it averages most often, then with the least delay and the most bits. The
-    others follow by their time. A method comes later if nothing is known about its loss.
+    Of those that take at most 10% longer to the same loss than the fastest, the first is the one
+    that is most like data parallel training: it averages most often, then with the least delay and
+    the most bits. The others follow by their time. A method comes later if nothing is known about
+    its loss.
     """
-    limit = (1 + NEARLY) * min(e.seconds for e in estimates)
+    limit = (1 + NEARLY) * min(e.seconds_to_loss.typical for e in estimates)
 
     def key(estimate: HostEstimate) -> tuple[float, ...]:
-        candidate, seconds = estimate.candidate, estimate.seconds
+        candidate, seconds = estimate.candidate, estimate.seconds_to_loss.typical
         is_unknown = candidate.method != "parallel_sgd" and estimate.reported is None
-        likeness = candidate.period or 1, candidate.delay, CODECS.index(candidate.code)
+        coarseness = CODECS.index(candidate.code), -(candidate.bits or math.inf)
+        likeness = candidate.period or 1, candidate.delay, *coarseness
         if seconds <= limit:
             return 0, is_unknown, *likeness, seconds
         return 1, seconds, is_unknown, *likeness
@@ -115,7 +122,7 @@ def sent_as(candidate: Candidate, dtype: str) -> str:
     """The type or codec of the numbers that are sent, if the parameters have this type."""
     if candidate.method != "parallel_sgd" and dtype == "bfloat16":
         dtype = "float32"  # decentral adds up models in float32
-    return candidate.code or dtype
+    return candidate.precision or candidate.code or dtype
 
 
 @cache
@@ -127,10 +134,15 @@ def bytes_of_number(sent: str) -> float:
     return COMPRESSORS[sent]().size(numbers) / 1024
 
 
+def quantized_bytes(bits: Bits) -> float:
+    """Return the bytes of one number of a quantized gradient, for matrices with long rows."""
+    return Quantizer.for_rows(bits, 1024).row_bytes(1024) / 1024
+
+
 def model_copies(candidate: Candidate) -> float:
     """Copies of the model in memory: the parameters, gradients and AdamW's two moments, and what
     the method needs. Data parallel training is that of torch, which needs no more."""
-    if candidate.method == "parallel_sgd":
+    if candidate.is_ddp:
         return 4
     algorithm = PRESETS[candidate.method](**candidate.options)
     remembered = len(algorithm.rule.remembers) + 2 * (algorithm.outer is not None)

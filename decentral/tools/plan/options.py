@@ -66,6 +66,7 @@ class PlanOptions(Work, HostOptions, ClusterOptions):
 
     parameters: float | None = Field(default=None, ge=1)
     dtype: Literal["float32", "float64", "bfloat16"] = "float32"
+    codec_ms: float = Field(default=0, ge=0)
     method: list[str] = []
     topology: list[str] = []
     period: list[int] = []

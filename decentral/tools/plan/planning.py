@@ -7,6 +7,8 @@ from pathlib import Path
 from typing import Any
 
 from decentral.algorithms.outer_advice import MOST_ROUNDS
+from decentral.algorithms.quantization import BITS
+from decentral.algorithms.quantized_mean import encoded_size, split_into_chunks
 from decentral.config.reading import dump, override
 from decentral.config.schema import Config
 from decentral.errors import UserError
@@ -17,7 +19,7 @@ from decentral.tools.plan.buckets import (
     estimate_for_bucket,
     for_buckets,
 )
-from decentral.tools.plan.candidates import Candidate, candidates, candidates_for_hosts
+from decentral.tools.plan.candidates import Candidate, candidates, candidates_for_hosts, quantized
 from decentral.tools.plan.cluster import Cluster, count_workers, option_of
 from decentral.tools.plan.estimate import Estimate, estimate, rank
 from decentral.tools.plan.language_models import (
@@ -25,11 +27,14 @@ from decentral.tools.plan.language_models import (
     bytes_of_number,
     clock_of_hosts,
     estimate_for_hosts,
+    quantized_bytes,
     rank_for_hosts,
     sent_as,
 )
 from decentral.tools.plan.options import METHODS, HostOptions, PlanOptions, Work
 from decentral.tools.plan.search import Found, Search, Target, config_of
+from decentral.tools.plan.worth import mildest
+from decentral.training.flat_model import trained_parts
 
 # Keys of a config that a plan sets itself, and the options that change them.
 RESERVED = {
@@ -44,7 +49,16 @@ RESERVED = {
     "dtype": "--dtype",
 }
 # Options of other plans that count with --hosts too.
-SHARED = {"hosts", "parameters", "dtype", "method", "period", "compute_ms", "latency_ms"}
+SHARED = {
+    "hosts",
+    "parameters",
+    "dtype",
+    "method",
+    "period",
+    "compute_ms",
+    "codec_ms",
+    "latency_ms",
+}
 LATENCY_MS = 10.0  # between hosts
 TOKENS_PER_PARAMETER = 20  # Hoffmann et al. 2022, arXiv 2203.15556
 
@@ -54,6 +68,7 @@ class Plan:
     """The result of a plan.
 
     size          bytes of the model
+    codec_s       seconds of a step in which a worker quantizes gradients
     estimates     of all candidates, the best first
     best          the config of the best candidate, if there is a task
     found         the results of the search, the best first, if there is a target
@@ -62,6 +77,7 @@ class Plan:
 
     cluster: Cluster
     size: int
+    codec_s: float
     work: Work
     estimates: list[Estimate]
     best: Config | None = None
@@ -81,7 +97,7 @@ class Plan:
 
     def json(self) -> dict[str, Any]:
         """Everything in plain types."""
-        candidate, search = ("method", "topology", "period"), None
+        candidate, search = ("method", "topology", "period", "bits"), None
         if self.found is not None and self.target is not None:
             names = "lr", "time_s", "spread_s", "times_s", "steps", "dropped"
             found = [_pick(row.candidate, *candidate) | _pick(row, *names) for row in self.found]
@@ -116,8 +132,9 @@ class HostPlan:
 
     def json(self) -> dict[str, Any]:
         """Everything in plain types."""
-        candidate = "method", "period", "fragments", "delay", "code", "outer"
+        candidate = "method", "period", "fragments", "delay", "code", "outer", "bits"
         names = "step_s", "seconds", "computing", "bytes_per_gpu", "reported"
+        names += ("seconds_to_loss",)
         return {
             **_pick(self.options, "hosts", "gpus_per_host", "wan_gbps", "dtype"),
             "latency_ms": self.cluster.network["latency_ms"],
@@ -161,22 +178,35 @@ def _plan(options: PlanOptions, say: Callable[[str], None]) -> Plan:
     lr, steps = options.lr[0], options.steps or options.max_steps
     if options.parameters is not None:
         size = round(options.parameters * DTYPES[options.dtype].itemsize)
+        encoded = {bits: round(options.parameters * quantized_bytes(bits)) for bits in BITS}
     else:
-        size = build(config(Candidate("parallel_sgd"), lr, steps)).message_size
-    cluster = Cluster.build(options, size)
+        experiment = build(config(Candidate("parallel_sgd"), lr, steps))
+        size = experiment.message_size
+        shapes = tuple(part.shape for part in trained_parts(experiment.task.model).values())
+        encoded = {bits: encoded_size(split_into_chunks(shapes, bits), workers) for bits in BITS}
+    cluster, codec_s = Cluster.build(options, size), options.codec_ms * 1e-3
     these = candidates(workers, cluster.file, options.method, options.topology, options.period)
-    ranked = rank([estimate(candidate, cluster, size, options) for candidate in these])
+    estimates = [estimate(candidate, cluster, size, options) for candidate in these]
+    for exact in [each for each in estimates if each.candidate.is_ddp]:
+        variants = [exact] + [
+            estimate(each, cluster, encoded[each.bits], options, codec_s)
+            for each in quantized(exact.candidate)
+            if each.bits is not None
+        ]
+        if chosen := mildest({n: each.discounted_step_s for n, each in enumerate(variants)}):
+            estimates.append(variants[chosen])
+    ranked = rank(estimates)
     if options.task is None:
-        return Plan(cluster, size, options, ranked)
+        return Plan(cluster, size, codec_s, options, ranked)
     base["network"] = cluster.section
     if target is None:
         best = config(ranked[0].candidate, lr, steps)
-        return Plan(cluster, size, options, ranked, best)
+        return Plan(cluster, size, codec_s, options, ranked, best)
     found, run_steps = Search(base, target, options).fastest(ranked, say)
     best = None
     if found[0].time_s is not None:
         best = config(found[0].candidate, found[0].lr, options.max_steps)
-    return Plan(cluster, size, options, ranked, best, target, found, run_steps * workers)
+    return Plan(cluster, size, codec_s, options, ranked, best, target, found, run_steps * workers)
 
 
 def _plan_for_hosts(options: PlanOptions) -> HostPlan:

@@ -8,6 +8,8 @@ estimated: `reported` looks up the experiment that is most like a given one.
 import math
 from typing import NamedTuple
 
+from decentral.tools.plan.worth import WORTH_OF_TWO, nearest_measured
+
 
 class Reports(NamedTuple):
     """The experiments of a paper.
@@ -62,7 +64,6 @@ DELAY_COSTS = "0.2%, with 500M parameters (arXiv 2501.18512)"
 # By workers: the lowest and the highest increase of the loss with the settings of `outer_settings`,
 # over all tasks and lengths of benchmarks/outer_settings.py.
 MEASURED = {2: (-0.003, 0.043), 8: (0.004, 0.126)}
-LLAMA = 0.086  # the same for the Llama of benchmarks/two_machines.py, with 2 workers
 
 
 class Reported(NamedTuple):
@@ -102,16 +103,26 @@ def reported(method: str, parameters: float, workers: int, period: int) -> Repor
 
 def cost_in_words(workers: int) -> str:
     """Two sentences on what DiLoCo has cost in loss with about so many workers."""
-    few = min(MEASURED, key=lambda tried: abs(math.log2(tried) - math.log2(workers)))
+    few = nearest_measured(workers)
     (lowest, highest), size = MEASURED[few], min(REPORTS["diloco"].losses)
     paper = reported("diloco", size, few, 30)
     assert paper is not None
-    llama = f", and {LLAMA:.1%} for one with only ten averages" * (few == 2)
     return (
         f"With {few} workers and such settings, the held-out loss of tiny language models was"
-        f" {lowest:.1%} to {highest:.1%} above that with DDP{llama} (benchmarks/README.md). A paper"
+        f" {lowest:.1%} to {highest:.1%} above that with DDP (benchmarks/README.md). A paper"
         f" reports {paper.increase:.1%} for {size / 1e6:.0f}M parameters, an average every"
         f" {paper.period} steps and tuned learning rates ({paper.source})."
         + " Expect more with more workers."
         * (workers > few)
+    )
+
+
+def evidence_in_words(workers: int) -> str:
+    """Describe the measurements from which times to the same loss are estimated."""
+    low, high = WORTH_OF_TWO
+    return (
+        "These estimates come from small models (benchmarks/README.md). There, one machine needed"
+        f" {low} to {high} times as many steps as two with DDP. Each method is discounted by the"
+        f" share of DDP's gain that it kept with {nearest_measured(workers)} machines. Papers find"
+        " that DiLoCo keeps more with billions of parameters."
     )

@@ -271,7 +271,7 @@ def undominated(estimates: Sequence[Estimate]) -> list[Estimate]:
     """The estimates without those that another beats in everything: the time of a step, and the
     transient stage for both kinds of data. Estimates without a theory stay."""
     costs = {
-        i: (e.step_s, *e.transient_steps)
+        i: (e.discounted_step_s, *e.transient_steps)
         for i, e in enumerate(estimates)
         if e.transient_steps is not None
     }

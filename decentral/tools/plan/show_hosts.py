@@ -1,6 +1,5 @@
 """What `decentral plan --hosts` prints: a table, where its numbers come from, and how to start."""
 
-import textwrap
 from collections.abc import Iterator
 
 from rich.console import RenderableType
@@ -10,11 +9,11 @@ from rich.text import Text
 from decentral.tools.plan.language_models import HostEstimate, sent_as
 from decentral.tools.plan.options import HostOptions
 from decentral.tools.plan.planning import HostPlan
-from decentral.tools.plan.quality import DELAY_COSTS
-from decentral.tools.plan.show_plan import empty_table
+from decentral.tools.plan.quality import DELAY_COSTS, evidence_in_words
+from decentral.tools.plan.show_plan import CODEC_IS_FREE, empty_table, one_machine_first, wrapped
+from decentral.tools.plan.worth import Range, kept, steps_over_one_machine
 from decentral.tools.units import written
 
-WIDTH = 80
 COLUMNS = (
     "method",
     "average\nevery",
@@ -31,16 +30,25 @@ def tables(plan: HostPlan, top: int) -> list[RenderableType]:
     """The `top` best candidates, and the best one of each other method."""
     rows = _rows(plan.estimates, top)
     text = "\n".join(["", *_notes(plan, rows), "", *_how_to_start(plan)])
-    shown: list[RenderableType] = [_table(plan, rows), Text(text)]
+    shown: list[RenderableType] = [*one_machine_first(_time_over_one(plan))]
+    shown += [_table(plan, rows), Text(text)]
     if plan.buckets:
         shown += [Text(""), _buckets(plan), Text("\n".join(_about_buckets(plan)))]
     return shown
 
 
+def _time_over_one(plan: HostPlan) -> Range:
+    """Return the best choice's time to a loss, divided by that of one host with its batch."""
+    best = plan.estimates[0]
+    return steps_over_one_machine(best.candidate, plan.cluster.workers).times(1 / best.computing)
+
+
 def _rows(estimates: list[HostEstimate], top: int) -> list[HostEstimate]:
     best_of_each: dict[str, HostEstimate] = {}
     for estimate in estimates:
-        best_of_each.setdefault(estimate.candidate.method, estimate)
+        best_of_each.setdefault(
+            "DDP" if estimate.candidate.is_ddp else estimate.candidate.method, estimate
+        )
     others = [e for e in estimates if e not in best_of_each.values()]
     kept = [*best_of_each.values(), *others[: max(0, top - len(best_of_each))]]
     return [e for e in estimates if e in kept]
@@ -110,7 +118,7 @@ def _about_buckets(plan: HostPlan) -> Iterator[str]:
 
 def _loss(estimate: HostEstimate) -> str:
     if estimate.candidate.method == "parallel_sgd":
-        return "baseline"
+        return "baseline" if estimate.candidate.is_ddp else "see below"
     if estimate.reported is None:
         return "unknown"
     return f"{estimate.reported.increase:+.1%}" + "*" * estimate.reported.is_milder
@@ -119,9 +127,15 @@ def _loss(estimate: HostEstimate) -> str:
 def _notes(plan: HostPlan, rows: list[HostEstimate]) -> Iterator[str]:
     """Where the numbers come from."""
     options = plan.options
+    low, high = (written(each, "seconds", 2) for each in plan.estimates[0].seconds_to_loss)
     yield from _wrapped(
-        "order: of the choices within 10% of the shortest time, those that average most often come"
-        " first."
+        f"The first choice reaches the final loss of data parallel training in"
+        f" {low if low == high else f'{low} to {high}'}, which is {_time_over_one(plan)} of the"
+        f" time that one host needs. {evidence_in_words(plan.cluster.workers)}"
+    )
+    yield from _wrapped(
+        "order: by the time to the same loss. Of the choices within 10% of the shortest time, the"
+        " one closest to data parallel training comes first."
     )
     length = f"{_short(plan.tokens)} tokens in {plan.steps:,.0f} steps"
     step = f"a step computes for {written(plan.cluster.compute_s, 'seconds', 3)}"
@@ -136,6 +150,13 @@ def _notes(plan: HostPlan, rows: list[HostEstimate]) -> Iterator[str]:
     yield from _wrapped(
         "memory: parameters, gradients, AdamW's state and the method's copies, without activations."
     )
+    quantized = [e.candidate for e in rows if e.candidate.bits is not None]
+    if quantized:
+        shares = ", ".join(f"{c.precision} {kept(c, plan.cluster.workers)}" for c in quantized)
+        yield from _wrapped(
+            f"bits: share of data parallel training's gain over one host that was kept: {shares}."
+            + f" {CODEC_IS_FREE}" * (not options.codec_ms)
+        )
     known = [e for e in rows if e.reported is not None]
     if known:
         yield "loss: reported increase over data parallel training (parallel_sgd), for"
@@ -169,7 +190,7 @@ def _how_to_start(plan: HostPlan) -> Iterator[str]:
     yield ""
     yield f'    mesh = init_device_mesh("cuda", ({options.hosts}, {options.gpus_per_host}),'
     yield '                            mesh_dim_names=("worker", "shard"))'
-    if candidate.method == "parallel_sgd":
+    if candidate.is_ddp:
         yield "    fully_shard(model, mesh=mesh)  # averages gradients over the hosts"
         yield "    optimizer = torch.optim.AdamW(model.parameters())"
     else:
@@ -184,6 +205,21 @@ def _how_to_start(plan: HostPlan) -> Iterator[str]:
     yield ""
     yield f"    torchrun --nnodes {options.hosts} --nproc_per_node {options.gpus_per_host} \\"
     yield "        --rdzv_backend c10d --rdzv_endpoint FIRST_HOST:29500 train.py"
+    if candidate.bits is not None:
+        yield ""
+        yield from wrapped(
+            "Call optimizer.average_gradients() before you clip gradients. If the model fits on one"
+            " GPU, keep DistributedDataParallel instead, and add"
+            f" decentral.compress_gradients(model, bits={candidate.bits}). That also overlaps"
+            " sending with the backward pass."
+        )
+    elif not candidate.is_ddp:
+        yield ""
+        yield from wrapped(
+            "Hosts have different models between averages. Evaluate inside `with"
+            " optimizer.averaged():`, pass a moving average (EMA) to that call too, and save with"
+            " decentral.save."
+        )
 
 
 def _code(value: object) -> str:
@@ -191,15 +227,7 @@ def _code(value: object) -> str:
 
 
 def _wrapped(text: str, indent: str = "") -> list[str]:
-    text = text.replace("arXiv ", "arXiv\xa0")  # keep the number on the same line
-    lines = textwrap.wrap(
-        text,
-        WIDTH,
-        initial_indent=indent,
-        subsequent_indent=f"{indent}  ",
-        break_on_hyphens=False,
-    )
-    return [line.replace("\xa0", " ") for line in lines]
+    return wrapped(text, indent, hanging="  ")
 
 
 def _short(count: float) -> str:

@@ -1,29 +1,84 @@
 """The tables that `decentral plan` prints, without --hosts."""
 
 import math
-from collections.abc import Sequence
+import textwrap
+from collections.abc import Iterator, Sequence
 
 from rich import box
+from rich.console import RenderableType
 from rich.table import Table
+from rich.text import Text
 
 from decentral.tools.plan.candidates import Candidate
 from decentral.tools.plan.planning import Plan
+from decentral.tools.plan.quality import evidence_in_words
+from decentral.tools.plan.worth import Range, one_machine_is_as_good, steps_over_one_machine
 from decentral.tools.units import written
 
+WIDTH = 80
+CODEC_IS_FREE = "Quantizing is assumed to take no time; if you know better, add --codec-ms."
 SPENT_ON = {
     "compute": "computing",
     "neighbours": "gossip",
     "all_reduce": "averaging",
     "latency": "latency",
 }
-NAMES = ("method", "topology", "average\nevery")
-TEXTS = ("method", "topology", "mostly\nspent on", "sent as")  # columns that are not numbers
+NAMES = ("method", "topology,\nor bits", "average\nevery")
+TEXTS = (*NAMES[:2], "mostly\nspent on", "sent as")  # columns that are not numbers
 
 
-def tables(plan: Plan, top: int) -> list[Table]:
+def tables(plan: Plan, top: int) -> list[RenderableType]:
     """The `top` best candidates by their estimates, and by the search if there was one."""
-    estimates = _estimates_table(plan, top)
-    return [estimates] if plan.found is None else [estimates, _found_table(plan, top)]
+    shown: list[RenderableType] = [_estimates_table(plan, top)]
+    if plan.found is not None:  # the search has measured what the paragraphs would estimate
+        return [*shown, _found_table(plan, top)]
+    if not plan.cluster.compute_s:
+        return shown
+    # No method learns more in a step than exact gradients do.
+    best_s = min(e.discounted_step_s for e in plan.estimates)
+    at_best = _time_over_one(plan, Candidate("parallel_sgd"), best_s)
+    return [*one_machine_first(at_best), *shown, *_parallel_sgd(plan)]
+
+
+def one_machine_first(time_over_one: Range) -> Iterator[Text]:
+    """Yield the first paragraph, if the best choice is unlikely to beat one machine."""
+    if one_machine_is_as_good(time_over_one):
+        text = (
+            "One machine alone is likely to be as good or better, if the training fits on it. The"
+            f" best choice needs {time_over_one} of its time to reach the same loss."
+        )
+        yield Text("\n".join([*wrapped(text), ""]))
+
+
+def _parallel_sgd(plan: Plan) -> Iterator[Text]:
+    """Yield a paragraph that compares Parallel SGD with one machine, if it is a candidate."""
+    for e in [e for e in plan.estimates if e.candidate.method == "parallel_sgd"][:1]:
+        gradients = e.candidate.precision or "exact gradients"
+        text = (
+            f"parallel_sgd with {gradients} needs {_time_over_one(plan, e.candidate, e.step_s)} of"
+            f" one machine's time to reach the same loss. {evidence_in_words(plan.cluster.workers)}"
+        )
+        if e.candidate.bits is not None and not plan.codec_s:
+            text += f" {CODEC_IS_FREE}"
+        yield Text("\n".join(["", *wrapped(text)]))
+
+
+def _time_over_one(plan: Plan, candidate: Candidate, step_s: float) -> Range:
+    steps = steps_over_one_machine(candidate, plan.cluster.workers)
+    return steps.times(step_s / plan.cluster.compute_s)
+
+
+def wrapped(text: str, indent: str = "", hanging: str = "") -> list[str]:
+    """Break a paragraph into lines. All but the first are indented by `hanging` more."""
+    text = text.replace("arXiv ", "arXiv\xa0")  # keep the number on the same line
+    lines = textwrap.wrap(
+        text,
+        WIDTH,
+        initial_indent=indent,
+        subsequent_indent=indent + hanging,
+        break_on_hyphens=False,
+    )
+    return [line.replace("\xa0", " ") for line in lines]
 
 
 def _estimates_table(plan: Plan, top: int) -> Table:
@@ -88,7 +143,7 @@ def _names(candidate: Candidate) -> tuple[str, str, str]:
     every = {"gossip_aga": "varies", "parallel_sgd": "step"}.get(candidate.method)
     if every is None:
         every = "never" if candidate.period is None else f"{candidate.period} steps"
-    return candidate.method, candidate.topology_name, every
+    return candidate.method, candidate.topology_name or candidate.precision, every
 
 
 def _order(value: float) -> str:

@@ -3,6 +3,7 @@
 import inspect
 import math
 import sys
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from decentral.tools.plan.candidates import Candidate
@@ -17,6 +18,14 @@ CALLERS: dict[tuple[str, str], Kind] = {
     ("pytorch_lightning", "Trainer"): "lightning",
     ("lightning", "_FabricModule"): "fabric",
     ("lightning_fabric", "_FabricModule"): "fabric",
+}
+# The argument of `compress_gradients` in each kind of loop, and the place of the call.
+HOOK_PLACES: dict[Kind, tuple[str, str]] = {
+    "plain": ("model", "after model = DistributedDataParallel(...)"),
+    "transformers": ("trainer", "before trainer.train()"),
+    "accelerate": ("model", "after accelerator.prepare"),
+    "lightning": ("trainer", "before trainer.fit()"),
+    "fabric": ("model", "after fabric.setup"),
 }
 
 
@@ -57,12 +66,14 @@ def loop_of(trainer: Trainer, steps: int | None, optimizers: int, has_scaler: bo
     return Loop(trainer.kind, steps or known, optimizers, has_scaler)
 
 
-def check_trainer(trainer: Trainer) -> None:
+def check_trainer(trainer: Trainer, worker_ranks: Sequence[int]) -> None:
     """Raise UserError if decentral's callback would refuse the trainer's settings."""
     if trainer.kind == "lightning":
         from decentral.lightning import checks  # which imports Lightning
 
         checks.check_trainer(trainer.itself, is_site=False)
+        checks.check_optimizers(trainer.itself, trainer.itself.lightning_module)
+        checks.check_batch_norms(trainer.itself.lightning_module, worker_ranks)
 
 
 def stop_messages(trainer: Trainer) -> None:
@@ -82,6 +93,10 @@ def name_of_wrapped(loop: Loop) -> str:
 
 def changes(measured: Measurements, candidate: Candidate) -> list[Change]:
     """What to add to the script, so that it trains with the candidate."""
+    if candidate.bits is not None:
+        target, where = HOOK_PLACES[measured.loop.kind]
+        call = f"decentral.compress_gradients({target}, bits={candidate.bits})"
+        return [Change(where, ["import decentral", call])]
     loop, options, before = measured.loop, candidate.options, []
     arguments = ", ".join([f'"{candidate.method}"', *(f"{k}={v!r}" for k, v in options.items())])
     if measured.processes > 1:  # DDP stays inside each machine

@@ -3,6 +3,8 @@
 from dataclasses import dataclass
 from typing import Literal
 
+from decentral.tools.plan.advice import Codec
+
 Kind = Literal["plain", "transformers", "accelerate", "lightning", "fabric"]
 
 
@@ -43,6 +45,8 @@ class Measurements:
     averages     of gradients, that DDP takes in such a step
     local_s      for each worker, seconds of a step without DDP between the workers
     collectives  that the script itself runs between the workers in such a step
+    codecs       the cost of quantizing its gradients; empty if `compress_gradients` would refuse
+    diloco_refusal  why `wrap` or a trainer's callback would refuse the script; None if they do not
     """
 
     loop: Loop
@@ -55,6 +59,8 @@ class Measurements:
     local_s: tuple[float, ...]
     collectives: float
     link: Link
+    codecs: tuple[Codec, ...] = ()
+    diloco_refusal: str | None = None
 
     @property
     def workers(self) -> int:
@@ -64,8 +70,3 @@ class Measurements:
     def waiting_s(self) -> float:
         """Of a step with DDP: the seconds in which not even the slowest worker computes."""
         return max(0.0, self.ddp_s - max(self.local_s))
-
-    @property
-    def speed_up_over_one(self) -> float:
-        """Samples a second of all workers with DDP, over those of the fastest one alone."""
-        return self.workers * min(self.local_s) / self.ddp_s

@@ -7,11 +7,13 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from decentral.tools.plan.advice import Advice
+from decentral.tools.plan.candidates import Candidate
 from decentral.tools.plan.language_models import model_copies
+from decentral.tools.plan.quality import cost_in_words, evidence_in_words
+from decentral.tools.plan.worth import one_machine_is_as_good
 from decentral.tools.profile.loops import changes, name_of_wrapped
-from decentral.tools.profile.measurements import Measurements
-from decentral.tools.profile.verdict import LEAST_SPEED_UP, Verdict
+from decentral.tools.profile.measurements import Loop, Measurements
+from decentral.tools.profile.verdict import MIN_WAITING_SHARE, Option, Verdict
 from decentral.tools.units import written
 
 WIDTH = 80
@@ -23,28 +25,39 @@ UNEQUAL = 1.2  # a worker whose step takes so many times as long as another's is
 
 def report(measured: Measurements, verdict: Verdict) -> str:
     """The whole text."""
-    parts = [_table(measured), _wrapped(_one_alone(measured))]
+    parts = [*map(_wrapped, _one_alone(measured, verdict)), _table(measured)]
+    if verdict.network_is_slow:
+        parts += [_options(verdict), _wrapped(evidence_in_words(measured.workers))]
     if verdict.advice is None:
         parts.append(_wrapped(_why_ddp_stays(measured, verdict)))
     else:
-        parts += _advice(measured, verdict.advice, verdict.speed_up)
+        parts += _advice(measured, verdict.advice)
     parts += [_wrapped(f"Note: {note}") for note in _notes(measured, verdict)]
     return "\n\n".join(parts)
 
 
 def as_json(measured: Measurements, verdict: Verdict) -> dict[str, Any]:
     """The same in plain types. `advice` is None if DDP should stay."""
+
+    def described(option: Option) -> dict[str, Any]:
+        return {
+            "method": option.candidate.method,
+            "options": option.candidate.options,
+            "step_s": option.step_s,
+            "speed_up": measured.ddp_s / option.step_s,  # of a step
+            "time_over_ddp": option.time_over_ddp._asdict(),
+            "time_over_one_machine": option.time_over_one._asdict(),
+        }
+
     advice = None
     if verdict.advice is not None:
-        candidate = verdict.advice.candidate
-        advice = {
-            "method": candidate.method,
-            "options": candidate.options,
-            "step_s": verdict.advice.step_s,
-            "speed_up": verdict.speed_up,
-            "changes": [change._asdict() for change in changes(measured, candidate)],
-        }
-    return {**asdict(measured), "advice": advice}
+        lines = changes(measured, verdict.advice.candidate)
+        advice = described(verdict.advice) | {"changes": [change._asdict() for change in lines]}
+    return asdict(measured) | {
+        "codecs": [codec._asdict() for codec in measured.codecs],
+        "compared": [described(option) for option in (verdict.ddp, *verdict.remedies)],
+        "advice": advice,
+    }
 
 
 def left_behind(
@@ -82,15 +95,31 @@ def _table(measured: Measurements) -> str:
     return "\n".join([f"{title}, {size} to average", "", *lines])
 
 
-def _one_alone(measured: Measurements) -> str:
-    one, several = ("machine", "machines") if measured.machines > 1 else ("process", "processes")
-    ratio, all_ = measured.speed_up_over_one, f"{measured.workers} {several} with DDP"
-    if ratio < 1:
-        return (
-            f"One {one} alone would be faster: it trains on {1 / ratio:.2f} times as many samples a"
-            f" second as {all_}."
+def _one_alone(measured: Measurements, verdict: Verdict) -> Iterator[str]:
+    """Yield the first paragraph, if one machine is likely to be as good as the advice."""
+    best = verdict.advice or verdict.ddp
+    if one_machine_is_as_good(best.time_over_one):
+        one, many = ("machine", "machines") if measured.machines > 1 else ("process", "processes")
+        yield (
+            f"One {one} alone is likely to be as good or better, if the training fits on it. With"
+            f" {_name(best.candidate)}, {measured.workers} {many} need {best.time_over_one} of"
+            f" its time to reach the same loss."
         )
-    return f"{all_} train on {ratio:.2f} times as many samples a second as one alone."
+
+
+def _options(verdict: Verdict) -> str:
+    rows = [
+        ("", "", "time to the same loss, as a share of", ""),
+        ("", "a step", "DDP's", "one machine's"),
+    ]
+    for option in (verdict.ddp, *verdict.remedies):
+        times = _time(option.step_s), str(option.time_over_ddp), str(option.time_over_one)
+        rows.append((_name(option.candidate), *times))
+    return "\n".join(f"  {a:<10}{b:<12}{c:<16}{d}".rstrip() for a, b, c, d in rows)
+
+
+def _name(candidate: Candidate) -> str:
+    return "DDP" if candidate.is_ddp else candidate.precision or "DiLoCo"
 
 
 def _why_ddp_stays(measured: Measurements, verdict: Verdict) -> str:
@@ -101,51 +130,75 @@ def _why_ddp_stays(measured: Measurements, verdict: Verdict) -> str:
         )
     if verdict.network_is_slow:
         return (
-            "Keep DDP, although it waits: the method that suits a training of this length would be"
-            f" only {verdict.speed_up:.2f} times as fast, and cost some loss. `decentral plan"
-            " --hosts` compares further ones, which send fewer bytes."
+            "Keep DDP, although it waits: no remedy is likely to reach the same loss 10% sooner."
+            " `decentral plan --hosts` compares further methods, which send fewer bytes."
         )
     which = " for the gradients" if measured.collectives >= 1 else ""
     text = f"Keep DDP: the network is no problem{which}."
-    if measured.ddp_s < LEAST_SPEED_UP * max(measured.local_s):
-        return f"{text} Fewer averages would gain little time, and cost some loss."
+    if measured.ddp_s < (1 + MIN_WAITING_SHARE) * max(measured.local_s):
+        return f"{text} Sending less would gain little time."
     return (
         f"{text} The link is faster than this waiting, which comes from DDP's own work or from"
         " steps of unequal length."
     )
 
 
-def _advice(measured: Measurements, advice: Advice, speed_up: float) -> Iterator[str]:
+def _advice(measured: Measurements, advice: Option) -> Iterator[str]:
     candidate, steps = advice.candidate, measured.loop.steps
-    over_one = speed_up * measured.speed_up_over_one
-    beside_one = f"and {over_one:.1f} times as fast as one machine"
-    if over_one < LEAST_SPEED_UP:
-        beside_one = (
-            f"but only {over_one:.1f} times as fast as one machine alone. That costs no loss, so it"
-            " is the better choice if the training fits on it"
+    if candidate.bits is not None:
+        text = (
+            f"Quantize the gradients to {candidate.precision}. All machines keep the same model,"
+            " so the rest of the script stays as it is."
         )
-    text = (
-        f"Use {candidate.method}: each machine trains by itself, and they average their models"
-        f" every {candidate.period} steps. Expect {_time(advice.step_s)} a step: {speed_up:.1f}"
-        f" times as fast as now, {beside_one}."
-    )
+    else:
+        text = (
+            f"Use {candidate.method}: each machine trains by itself, and they average their models"
+            f" every {candidate.period} steps."
+        )
     if steps is not None:
         text += (
             f" {steps:,} steps take {_time(steps * advice.step_s)} instead of"
             f" {_time(steps * measured.ddp_s)}, without evaluations and checkpoints."
         )
     yield _wrapped(text)
-    memory = written((model_copies(candidate) - DDP_COPIES) * measured.size, "bytes", 2)
-    yield _wrapped(f"The price: {advice.cost} Each process needs about {memory} more memory.")
+    if candidate.bits is None:
+        memory = written((model_copies(candidate) - DDP_COPIES) * measured.size, "bytes", 2)
+        cost = cost_in_words(measured.workers)
+        yield _wrapped(f"The price: {cost} Each process needs about {memory} more memory.")
     for change in changes(measured, candidate):
         yield _wrapped(f"Add {change.where}:")
         yield "\n".join(f"    {line}" for line in change.lines)
-    if measured.loop.kind in ("plain", "accelerate", "fabric"):
-        yield _wrapped(
-            "If your optimizer has another name, use that on both sides of `=`: the loop must step"
-            " what wrap returns. To evaluate or save the machines' mean inside the loop, let every"
-            f" process enter `with {name_of_wrapped(measured.loop)}.averaged():`."
-        )
+    if candidate.bits is None:
+        yield from _what_diloco_needs(measured.loop)
+
+
+def _what_diloco_needs(loop: Loop) -> Iterator[str]:
+    """Yield the changes that a script needs because the machines' models differ."""
+    yield "Between two averages, each machine has a different model:"
+    if loop.kind in ("transformers", "lightning"):
+        handled = "Evaluations and checkpoints"
+        if loop.kind == "lightning":
+            handled = "Validation, checkpoints and the callback WeightAveraging"
+        items = [
+            f"{handled} get the mean of all machines.",
+            "A moving average (EMA) or an export in your own callback sees only one machine's"
+            " model. Use quantized gradients if you need them.",
+        ]
+    else:
+        name = name_of_wrapped(loop)
+        resume = "decentral.save and decentral.load"
+        if loop.kind == "accelerate":
+            resume = "accelerator.save_state and load_state"
+        items = [
+            "The loop must step the optimizer that wrap returns. If yours has another name, use"
+            " that name on both sides of `=`.",
+            f"To evaluate or save the mean inside the loop, let every process enter `with"
+            f" {name}.averaged():`.",
+            f"A moving average (EMA) is that of one machine. Pass it to both calls, as in"
+            f" `{name}.average(ema)`, or `{name}.average(ema.shadow_params)` for diffusers.",
+            f"To resume exactly, call {resume} on every process.",
+        ]
+    yield "\n".join(_wrapped(f"- {item}", indent="  ") for item in items)
 
 
 def _notes(measured: Measurements, verdict: Verdict) -> Iterator[str]:
@@ -156,8 +209,8 @@ def _notes(measured: Measurements, verdict: Verdict) -> Iterator[str]:
         times = "once" if measured.collectives < 1.5 else f"{measured.collectives:.0f} times"
         yield (
             f"beside DDP, the script or its trainer communicates {times} in each step, as"
-            " SyncBatchNorm or a logged mean of the loss does. That counts as computing here, so"
-            " one machine alone is faster than it seems."
+            " SyncBatchNorm, ZeRO or a logged mean of the loss does. That counts as computing here,"
+            " so one machine alone is faster than it seems."
         )
     if measured.averages >= 2:
         yield (
@@ -172,9 +225,9 @@ def _notes(measured: Measurements, verdict: Verdict) -> Iterator[str]:
             f" fastest in {_time(fastest)}. The times above are those of the slowest, and one"
             " machine alone is the fastest."
         )
-    if verdict.advice is None:
-        return
-    if measured.loop.steps is None:
+    if verdict.network_is_slow and measured.diloco_refusal is not None:
+        yield f"DiLoCo is left out, because it cannot train this script: {measured.diloco_refusal}."
+    if verdict.advice is not None and verdict.advice.candidate.period and not measured.loop.steps:
         yield (
             "profile cannot see how long this script trains, and the best settings depend on that."
             " Give the number of steps before the script's name: profile --steps 5000"
@@ -198,5 +251,7 @@ def _time(seconds: float) -> str:
     return written(seconds, "seconds", 3)
 
 
-def _wrapped(text: str) -> str:
-    return textwrap.fill(text, WIDTH, break_on_hyphens=False, break_long_words=False)
+def _wrapped(text: str, indent: str = "") -> str:
+    return textwrap.fill(
+        text, WIDTH, subsequent_indent=indent, break_on_hyphens=False, break_long_words=False
+    )

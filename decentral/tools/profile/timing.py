@@ -1,7 +1,5 @@
 """Times a script's steps: first as they are, then with DDP kept inside each machine."""
 
-import os
-import socket
 import statistics
 from collections.abc import Callable, Generator, Sequence
 from itertools import groupby, pairwise
@@ -10,11 +8,16 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import nn
-from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
+from torch.nn.parallel import DistributedDataParallel
 
+from decentral.comm_hook.hook import check_ddp
 from decentral.errors import UserError
 from decentral.network.agreement import gather
 from decentral.network.comm import accumulation_dtype
+from decentral.network.machines import machine_name
+from decentral.tools.plan.advice import Codec
+from decentral.tools.profile.codec import measure_codecs
 from decentral.tools.profile.hooks import Hooks
 from decentral.tools.profile.link import measure_link, now
 from decentral.tools.profile.loops import (
@@ -25,8 +28,11 @@ from decentral.tools.profile.loops import (
     stop_messages,
 )
 from decentral.tools.profile.measurements import Measurements
-from decentral.wrapper.arguments import Checked, check
+from decentral.wrapper.arguments import check
+from decentral.wrapper.collectives import Collectives
+from decentral.wrapper.ddp import DataParallel
 from decentral.wrapper.model import averaged_buffers
+from decentral.wrapper.replica_groups import ReplicaGroups, find_replica_groups
 
 WARM_UP = 4  # steps; DDP sorts its buckets in the second
 FEWEST, MOST = 3, 30  # steps that are timed, with DDP and without
@@ -65,10 +71,14 @@ class Timing:
         assert hooks.ddp is not None, "a step begins with its forward pass"
         model, trainer = hooks.ddp.module, find_trainer()
         device = next(p for p in model.parameters() if p.requires_grad).device
-        machines, processes = machines_of(gather([_machine()], TIMEOUT_S))
+        machines, processes = machines_of(gather([machine_name()], TIMEOUT_S))
         _check_group(hooks.ddp.process_group)
         warm_up = yield from _time(WARM_UP - 1, device)
-        checked = _check(model, hooks, trainer, device, machines, processes)
+        mesh = _mesh(device, machines, processes)
+        replica_groups = find_replica_groups(mesh, model, TIMEOUT_S)
+        ddp = _data_parallel(model, replica_groups)
+        watcher = Collectives(replica_groups.own, device)
+        refusal = _diloco_refusal(model, hooks, trainer, mesh, replica_groups)
         loop = loop_of(trainer, self._steps, len(hooks.optimizers), hooks.has_scaler)
 
         count = min(_of_all(steps_to_time(min(warm_up), loop.steps)))
@@ -78,19 +88,20 @@ class Timing:
         averages = (hooks.averages - before) / count
 
         self.apart_from = hooks.steps
-        checked.ddp.confine()
+        ddp.confine()
         stop_messages(trainer)
         first = yield from _time(2, device)
         count = min(_of_all(local_steps_to_time(min(first), loop.steps, count)))
         self._say(f"timing {count} steps without averages")
-        before = checked.collectives.between_workers()
+        before = watcher.between_workers()
         own_s = typical((yield from _time(count, device)))
-        collectives = (checked.collectives.between_workers() - before) / count
-        of_ranks = _of_all((checked.replica_groups.number, own_s, collectives))
-        workers = range(len(checked.replica_groups.workers))
+        collectives = (watcher.between_workers() - before) / count
+        of_ranks = _of_all((replica_groups.number, own_s, collectives))
+        workers = range(len(replica_groups.workers))
 
-        self._say("measuring the network")
-        size = _size(model, checked)
+        self._say("measuring the codec and the network")
+        codecs = _codecs(hooks.ddp, machines, device)
+        size = _size(model)
         self.measured = Measurements(
             loop,
             machines,
@@ -101,7 +112,9 @@ class Timing:
             averages,
             tuple(max(s for number, s, _ in of_ranks if number == worker) for worker in workers),
             max(own for *_, own in of_ranks),
-            measure_link(checked.replica_groups, device, size, TIMEOUT_S),
+            measure_link(replica_groups, device, size, TIMEOUT_S),
+            codecs,
+            refusal,
         )
 
 
@@ -136,11 +149,6 @@ def machines_of(names: Sequence[Any]) -> tuple[int, int]:
     return len(sizes), sizes[0]
 
 
-def _machine() -> str:
-    """Containers on different machines may have the same name, so the launcher is asked first."""
-    return os.environ.get("GROUP_RANK") or os.environ.get("SLURM_NODEID") or socket.gethostname()
-
-
 def _check_group(group: Any) -> None:
     if dist.get_world_size() == 1:
         raise UserError(
@@ -155,22 +163,34 @@ def _check_group(group: Any) -> None:
         )
 
 
-def _check(
+def _mesh(device: torch.device, machines: int, processes: int) -> DeviceMesh | None:
+    """Return the mesh that makes each machine one worker, or None if each process is a worker."""
+    if machines == 1 or processes == 1:
+        return None
+    names = "worker", "shard"
+    return init_device_mesh(device.type, (machines, processes), mesh_dim_names=names)["worker"]
+
+
+def _data_parallel(model: nn.Module, replica_groups: ReplicaGroups) -> DataParallel:
+    try:
+        return DataParallel(model, replica_groups)
+    except UserError as error:
+        raise UserError(
+            f"profile must turn DDP off between the machines for some steps, but cannot: {error}"
+        ) from None
+
+
+def _diloco_refusal(
     model: nn.Module,
     hooks: Hooks,
     trainer: Trainer,
-    device: torch.device,
-    machines: int,
-    processes: int,
-) -> Checked:
-    """Check model and optimizers as `wrap` does, so that no advice is given that it refuses."""
-    mesh = None
-    if machines > 1 and processes > 1:
-        names = "worker", "shard"
-        mesh = init_device_mesh(device.type, (machines, processes), mesh_dim_names=names)["worker"]
+    mesh: DeviceMesh | None,
+    replica_groups: ReplicaGroups,
+) -> str | None:
+    """Return the error that `wrap` or the trainer's callback would raise with DiLoCo, if any."""
     try:
-        check_trainer(trainer)
-        return check(
+        check_trainer(trainer, replica_groups.own)
+        check(
             model,
             hooks.optimizers,
             "diloco",
@@ -184,7 +204,19 @@ def _check(
             pace="equal",
         )
     except UserError as error:
-        raise UserError(f"decentral cannot train this script as it is: {error}") from None
+        return str(error)
+    return None
+
+
+def _codecs(ddp: DistributedDataParallel, machines: int, device: torch.device) -> tuple[Codec, ...]:
+    """Measure the codec on all processes, and return the times of the slowest."""
+    try:
+        check_ddp(ddp)
+    except UserError:
+        return ()
+    shapes = [tuple(p.shape) for p in ddp.parameters() if p.requires_grad]
+    of_ranks = _of_all(measure_codecs(shapes, machines, device) if machines > 1 else [])
+    return tuple(max(same_bits) for same_bits in zip(*of_ranks, strict=True))
 
 
 def _time(count: int, device: torch.device) -> Generator[None, None, list[float]]:
@@ -203,8 +235,8 @@ def _of_all(own: Any) -> list[Any]:
     return values
 
 
-def _size(model: nn.Module, checked: Checked) -> int:
+def _size(model: nn.Module) -> int:
     """Bytes that a global average adds up."""
     buffers = [getattr(module, name) for module, name in averaged_buffers(model)]
-    tensors = [*checked.parameters.values(), *buffers]
+    tensors = [*(p for p in model.parameters() if p.requires_grad), *buffers]
     return sum(t.numel() * accumulation_dtype(t.dtype).itemsize for t in tensors)

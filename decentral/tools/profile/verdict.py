@@ -1,40 +1,96 @@
-"""Whether DDP should stay, or which method is faster: a pure function of the measurements."""
+"""Whether DDP should stay, or which remedy to use: a pure function of the measurements."""
 
+from collections.abc import Iterator
 from typing import NamedTuple
 
-from decentral.tools.plan.advice import Advice, advise
+from decentral.network.distance import carried, is_far
+from decentral.tools.plan.advice import Advice, advise_bits, advise_diloco
+from decentral.tools.plan.candidates import Candidate
 from decentral.tools.plan.cluster import Cluster
-from decentral.tools.plan.language_models import clock_of_hosts
+from decentral.tools.plan.language_models import BACKWARD, clock_of_hosts
+from decentral.tools.plan.worth import Range, extra_steps, mildest, steps_over_one_machine
 from decentral.tools.profile.measurements import Measurements
 
-# Fewer averages cost some percent of loss, which a smaller gain in time does not make up for.
-LEAST_SPEED_UP = 1.2
+# The network matters if a step waits for it for this share of its computing time.
+MIN_WAITING_SHARE = 0.2
 # DDP's own work and the system's scheduler take about so long, also if the network takes no time.
-LEAST_WAITING_S = 0.005
+MIN_WAITING_S = 0.005
+
+
+class Option(NamedTuple):
+    """A way to train, and its time to the same loss.
+
+    Attributes:
+        time_over_ddp: That time, divided by the time of the unchanged script.
+        time_over_one: That time, divided by the time of the fastest machine alone.
+    """
+
+    candidate: Candidate
+    step_s: float
+    time_over_ddp: Range
+    time_over_one: Range
 
 
 class Verdict(NamedTuple):
     """What to do.
 
-    advice           None if DDP should stay
-    speed_up         of the best method, over DDP
-    network_is_slow  whether a step waits for it long enough to matter
+    Attributes:
+        ddp: The unchanged script.
+        remedies: The alternatives, the mildest first.
+        advice: The remedy to use, or None if DDP should stay.
+        network_is_slow: Whether a step waits for the network long enough to matter.
     """
 
-    advice: Advice | None
-    speed_up: float
+    ddp: Option
+    remedies: list[Option]
+    advice: Option | None
     network_is_slow: bool
 
 
 def decide(measured: Measurements) -> Verdict:
-    """The advice of `plan` for the measured step and link, if it is worth following."""
-    link, local_s = measured.link, max(measured.local_s)
-    network = {"latency_ms": link.latency_ms, "bandwidth_gbps": link.bandwidth_gbps}
-    cluster = Cluster(measured.workers, local_s, network)
+    """Choose the mildest way to train that is within 10% of the shortest time to the same loss."""
+    local_s = max(measured.local_s)
     # Workers also wait for each other on a fast link, because their steps vary.
-    sending_s = measured.averages * clock_of_hosts(cluster).all_reduce_s(measured.size)
-    matters_s = max(LEAST_WAITING_S, (LEAST_SPEED_UP - 1) * local_s)
+    sending_s = measured.averages * clock_of_hosts(_cluster(measured)).all_reduce_s(measured.size)
+    matters_s = max(MIN_WAITING_S, MIN_WAITING_SHARE * local_s)
     is_slow = measured.machines > 1 and min(measured.waiting_s, sending_s) >= matters_s
-    advice = advise(cluster, measured.size, measured.loop.steps)
-    speed_up = measured.ddp_s / advice.step_s
-    return Verdict(advice if is_slow and speed_up >= LEAST_SPEED_UP else None, speed_up, is_slow)
+    unchanged = Advice(Candidate("parallel_sgd"), measured.ddp_s)
+    ddp, *remedies = (_option(measured, each) for each in (unchanged, *_remedies(measured)))
+    best = mildest({option: option.time_over_ddp.typical for option in (ddp, *remedies)})
+    return Verdict(ddp, remedies, best if is_slow and best is not ddp else None, is_slow)
+
+
+def _remedies(measured: Measurements) -> Iterator[Advice]:
+    # Only one process of a machine sends quantized gradients, and it has the whole link.
+    latency_ms, gbps = measured.link.latency_ms, measured.link.bandwidth_gbps * measured.processes
+    exact_s = clock_of_hosts(_cluster(measured, latency_ms, gbps)).all_reduce_s(measured.size)
+    hidden_by_ddp_s = max(0.0, measured.averages * exact_s - measured.waiting_s)
+    hidden_s = min(hidden_by_ddp_s, BACKWARD * max(measured.local_s))
+    if is_far(round_trip_s := 2e-3 * latency_ms):
+        # The hook has one connection to each machine, and a message waits for a round trip.
+        connections_gbps = (measured.workers - 1) * carried(round_trip_s) * 8e-9
+        latency_ms, gbps = 2 * latency_ms, min(gbps, connections_gbps)
+    cluster = _cluster(measured, latency_ms, gbps)
+    for codec in measured.codecs:
+        yield advise_bits(cluster, measured.size, codec, hidden_s, measured.averages)
+    if measured.diloco_refusal is None:
+        yield advise_diloco(_cluster(measured), measured.size, measured.loop.steps)
+
+
+def _cluster(
+    measured: Measurements, latency_ms: float | None = None, gbps: float | None = None
+) -> Cluster:
+    """Describe the workers, by default with the measured link."""
+    link = measured.link
+    network = {
+        "latency_ms": link.latency_ms if latency_ms is None else latency_ms,
+        "bandwidth_gbps": link.bandwidth_gbps if gbps is None else gbps,
+    }
+    return Cluster(measured.workers, max(measured.local_s), network)
+
+
+def _option(measured: Measurements, advice: Advice) -> Option:
+    candidate, step_s = advice
+    over_ddp = extra_steps(candidate, measured.workers).times(step_s / measured.ddp_s)
+    steps = steps_over_one_machine(candidate, measured.workers)
+    return Option(candidate, step_s, over_ddp, steps.times(step_s / min(measured.local_s)))

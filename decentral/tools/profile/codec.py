@@ -1,0 +1,65 @@
+"""Measures how long the codec of `compress_gradients` takes on the script's own device."""
+
+import math
+import statistics
+from collections.abc import Iterator, Sequence
+
+import torch
+from torch import Tensor
+
+from decentral.algorithms.quantization import BITS
+from decentral.algorithms.quantized_mean import average_in_stages, encoded_size, split_into_chunks
+from decentral.errors import PeerError
+from decentral.network.comm import Pending
+from decentral.tools.plan.advice import Codec
+from decentral.tools.profile.link import now
+
+MAX_SAMPLE_SIZE = 2**23  # numbers to time; the script may leave little memory free
+TRIES = 5
+
+Shape = tuple[int, ...]
+
+
+class _Echo:
+    """Stands in for the other machines: each of them sends what this machine has sent."""
+
+    failure: PeerError | None = None
+
+    def __init__(self, n: int):
+        self.n = n
+
+    def start_scatter(self, messages: Tensor, step: int) -> Pending:
+        return messages.clone
+
+    def start_gather(self, message: Tensor, step: int) -> Pending:
+        return self.start_scatter(message.expand(self.n, -1), step)
+
+
+def measure_codecs(shapes: Sequence[Shape], machines: int, device: torch.device) -> list[Codec]:
+    """Measure the mean of gradients of these shapes with each number of bits, the most first."""
+    sample, is_cpu, codecs = tuple(_sample(shapes)), device.type == "cpu", []
+    gradient = torch.empty(sum(map(math.prod, sample)), device=device)
+    scale = sum(map(math.prod, shapes)) / len(gradient)
+    for bits in sorted(BITS, reverse=True):
+        seconds = []
+        for _ in range(TRIES):
+            gradient.fill_(1.0)
+            began = now(device)
+            for chunk in split_into_chunks(sample, bits, is_cpu):
+                for _ in average_in_stages(gradient, [chunk], _Echo(machines)):
+                    pass
+            seconds.append(now(device) - began)
+        size = encoded_size(split_into_chunks(tuple(shapes), bits, is_cpu), machines)
+        codecs.append(Codec(bits, size, statistics.median(seconds) * scale))
+    return codecs
+
+
+def _sample(shapes: Sequence[Shape]) -> Iterator[Shape]:
+    """Yield the first shapes up to MAX_SAMPLE_SIZE numbers. The last may have fewer rows."""
+    remaining = MAX_SAMPLE_SIZE
+    for shape in shapes:
+        if math.prod(shape) >= remaining > 0 and shape:
+            yield math.ceil(remaining / math.prod(shape[1:])), *shape[1:]
+            return
+        yield shape
+        remaining -= math.prod(shape)
