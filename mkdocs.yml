@@ -90,6 +90,7 @@ nav:  # a page's own title is its name here
   - tutorial.md
   - How to:
       - profile.md
+      - quantized.md
       - plan.md
       - wrapper.md
       - trainers.md

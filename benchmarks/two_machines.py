@@ -1,21 +1,27 @@
-"""Does `decentral profile` keep its promise?
+"""How much sooner than one machine do two machines on a slow network reach the same loss?
 
-Two hosts with 200 Mbit/s and one core each train a language model of about a million parameters on
-the bytes of a text. two_machines/ has three programs that know nothing of decentral: a plain loop,
-the Trainer of transformers, and Lightning. Each is profiled, and then trains three times: as it is,
-with the printed lines pasted in, and on one host, which takes twice the steps for as many samples.
-Hosts are network namespaces on this machine. Needs root and iproute2.
+Two hosts with 200 Mbit/s and one core each train a small GPT on the bytes of a text, in the three
+programs of two_machines/: a plain loop, the Trainer of transformers, and Lightning. Hosts are
+network namespaces on this machine. Needs root and iproute2.
 
-    python benchmarks/two_machines.py --text novel.txt --out benchmarks/results/two_machines.json
+    python benchmarks/two_machines.py --text novels.txt --out benchmarks/results/two_machines.json
 
-The text is Anthony Trollope's "Barchester Towers". Minutes are those of the whole loop, `train()`
-or `fit()`, with the start and the last average. The promise is one for steps, so it is compared
-with the time after the first step, and with the whole. The same command runs what is missing.
+1. tune: On a fast link, each method gets its best learning rate for the samples of `--steps` steps.
+   So does one machine, for several lengths. The target is the held-out loss of DDP.
+2. race: On the slow link, each method trains for the steps that it should need for the target, with
+   a whole schedule. Its speed-up is the time that one machine needs for the loss that the method
+   has reached, over the method's own time. The two Trainers run only the variant of each method
+   that was fastest in the plain loop.
+3. profile: `decentral profile` measures each program with DDP, for a comparison with its advice.
+
+Only the last two parts need an idle machine. The same command runs what is missing.
 """
 
 import json
+import math
 import os
 import shutil
+import statistics
 import subprocess
 import sys
 import tempfile
@@ -31,113 +37,192 @@ from ranks import hosts
 from rich import box
 from rich.console import Console
 from rich.table import Table
+from worth import best_rate, length_for
 
 FOLDER = Path(__file__).with_suffix("")
-# For each place that `profile` names, the start of the line before which a user pastes.
-PLACES = {
-    "plain_loop": ["for batch in", "seconds ="],
-    "with_trainer": ["trainer.train("],
-    "with_lightning": ["trainer.fit("],
+PROGRAMS = ("plain_loop", "with_trainer", "with_lightning")
+ALONE = "one machine"
+# For each method, the option of the programs for each of its variants.
+METHODS = {
+    "DDP": [""],
+    "accumulation": ["--accumulate=2", "--accumulate=4"],
+    "fp16 hook": ["--fp16"],
+    "PowerSGD hook": ["--powersgd=4", "--powersgd=16"],
+    "DiLoCo": ["--diloco=30"],
+    "compress_gradients": ["--bits=2", "--bits=4"],
 }
+PAIRED = ("compress_gradients", ALONE)  # they run several times, in turns
+LENGTHS = (1, 1.5, 2.25)  # of one machine, in multiples of the steps
+FIRST_RATE = 0.016
+FAST_MBIT = 10_000
+BURST = 3100  # bytes: two packets. The default would let a whole quantized gradient pass at once.
 PORTS = count(29500)
+
+
+class Race:
+    """Runs the programs on the hosts, unless `finished` already has the result."""
+
+    def __init__(self, finished: machine.FinishedRuns, made: hosts.Hosts, folder: Path, text: Path):
+        self._finished = finished
+        self._hosts = made
+        self._folder = folder
+        self._text = text
+        self._steps: int = finished.settings["steps"]
+
+    def tuned(self, variant: str, length: float = 1) -> dict[str, Any]:
+        """Return the run of the plain loop with the best learning rate, on a fast link."""
+        steps = round(length * self._steps / batches_in_step(variant))
+
+        def run(rate: float) -> dict[str, Any]:
+            return self._train("tune", PROGRAMS[0], variant, steps, rate)
+
+        return run(best_rate(lambda rate: run(rate)["loss"], FIRST_RATE))
+
+    def worth(self, loss: float) -> float | None:
+        """Return the steps that one machine needs for `loss`, in multiples of `--steps`."""
+        return length_for(loss, {length: self.tuned(ALONE, length)["loss"] for length in LENGTHS})
+
+    def timed(self, program: str, variant: str, repeat: int = 0) -> dict[str, Any]:
+        """Train on the slow link for the steps that the target should need."""
+        target = self.worth(self.tuned("")["loss"]) or 1
+        if variant == ALONE:
+            tuned = self.tuned(ALONE, min(LENGTHS, key=lambda length: abs(length - target)))
+            steps = target * self._steps
+        else:
+            tuned = self.tuned(variant)
+            steps = tuned["steps"] * target / (self.worth(tuned["loss"]) or 1)
+        return self._train("race", program, variant, round(steps), tuned["rate"], repeat)
+
+    def progress(self, run: dict[str, Any]) -> float:
+        """Return the steps that one machine needs for a run's loss, per second of that run."""
+        if run["variant"] == ALONE:
+            return run["steps"] / run["seconds"]
+        return (self.worth(run["loss"]) or math.nan) * self._steps / run["seconds"]
+
+    def profile(self, program: str) -> dict[str, Any]:
+        def measure() -> dict[str, Any]:
+            command = "-m", "decentral", "profile", "--out=profile.json", f"--steps={self._steps}"
+            print(self._torchrun(2, *command, *self._script(program, self._steps, FIRST_RATE)))
+            return {"profile": json.loads((self._folder / "profile.json").read_text())}
+
+        return self._result({"part": "profile", "program": program}, measure)["profile"]
+
+    def _train(
+        self, part: str, program: str, variant: str, steps: int, rate: float, repeat: int = 0
+    ) -> dict[str, Any]:
+        def measure() -> dict[str, Any]:
+            machines, option = (1, []) if variant == ALONE else (2, variant.split())
+            printed = self._torchrun(machines, *self._script(program, steps, rate), *option)
+            return json.loads(printed.splitlines()[-1])
+
+        key = {"part": part, "program": program, "variant": variant, "repeat": repeat}
+        settings = {"steps": steps, "rate": rate}
+        # The steps of a race follow from losses, which the file rounds.
+        return self._result(key | settings if part == "tune" else key, lambda: settings | measure())
+
+    def _result(self, key: dict[str, Any], measure: Any) -> dict[str, Any]:
+        runs = self._finished.runs
+        if not any(key.items() <= run.items() for run in runs):
+            slow = self._finished.settings["mbit"], BURST
+            self._hosts.set_rate(*((FAST_MBIT,) if key["part"] == "tune" else slow))
+            self._finished.add(key | measure())
+            print(runs[-1], flush=True)
+        return next(run for run in runs if key.items() <= run.items())
+
+    def _script(self, program: str, steps: int, rate: float) -> list[object]:
+        width = self._finished.settings["width"]
+        return [f"{program}.py", self._text, f"--steps={steps}", f"--lr={rate}", f"--width={width}"]
+
+    def _torchrun(self, machines: int, *words: object) -> str:
+        """Run a command on the first hosts, each on its own core. Return the first one's output."""
+        cores, port, made = sorted(os.sched_getaffinity(0)), next(PORTS), self._hosts
+
+        def on(host: int) -> subprocess.CompletedProcess[str]:
+            return made.run(
+                host,
+                *("env", "-C", str(self._folder), "taskset", "-c", str(cores[host % len(cores)])),
+                *(sys.executable, "-m", "torch.distributed.run", f"--nnodes={machines}"),
+                *(f"--node_rank={host}", f"--master_addr={made.addresses[0]}"),
+                f"--master_port={port}",
+                *map(str, words),
+                timeout_s=1800,
+                environment={"GLOO_SOCKET_IFNAME": "eth0", "OMP_NUM_THREADS": "1"},
+            )
+
+        with ThreadPoolExecutor() as threads:
+            first, *_ = threads.map(on, range(machines))
+        return first.stdout
+
+
+def batches_in_step(variant: str) -> int:
+    return int(variant.partition("=")[2]) if variant.startswith("--accumulate") else 1
+
+
+def fastest_variant(race: Race, method: str) -> str:
+    """Race the variants of a method in the plain loop, and return the fastest."""
+    # A variant that learns less in a step than one machine does cannot win.
+    useful = [each for each in METHODS[method] if race.worth(race.tuned(each)["loss"])]
+    runs = [race.timed(PROGRAMS[0], each) for each in useful or METHODS[method]]
+    return max(runs, key=race.progress)["variant"]
+
+
+def table(race: Race, program: str, methods: list[str], pairs: int) -> Table:
+    """Race one program, and return its results."""
+    variants = {method: fastest_variant(race, method) for method in methods} | {ALONE: ALONE}
+    runs = {method: [race.timed(program, variant)] for method, variant in variants.items()}
+    for repeat in range(1, pairs):
+        for method in [each for each in runs if each in PAIRED]:
+            runs[method].append(race.timed(program, variants[method], repeat))
+    alone = [race.progress(run) for run in runs[ALONE]]
+    grid = Table(title=program, box=box.SIMPLE_HEAD)
+    for column in ("method", "option", "rate", "steps", "minutes", "loss", "speed-up", "in pairs"):
+        grid.add_column(column, justify="left" if column in ("method", "option") else "right")
+    for method, repeats in runs.items():
+        beside = alone if method in PAIRED else [statistics.median(alone)]
+        ratios = [race.progress(run) / one for run, one in zip(repeats, beside, strict=True)]
+        grid.add_row(
+            method,
+            variants[method].removeprefix(ALONE),
+            f"{repeats[0]['rate']:g}",
+            str(repeats[0]["steps"]),
+            f"{statistics.median(run['seconds'] for run in repeats) / 60:.2f}",
+            f"{repeats[0]['loss']:.3f}",
+            f"{statistics.median(ratios):.2f}",
+            " ".join(f"{ratio:.2f}" for ratio in ratios) * (method == PAIRED[0]),
+        )
+    return grid
 
 
 def main(
     text: Annotated[Path, typer.Option(exists=True, dir_okay=False, help="To train on.")],
     program: Annotated[list[str] | None, typer.Option(help="Only this one.")] = None,
+    method: Annotated[list[str] | None, typer.Option(help="Only this one.")] = None,
+    part: Annotated[str, typer.Option(help="Stop after this part.")] = "profile",
     rate: Annotated[float, typer.Option(min=1, help="Mbit/s of each host.")] = 200,
-    steps: Annotated[int, typer.Option(min=20, help="Of a training on two hosts.")] = 300,
-    width: Annotated[int, typer.Option(min=8, help="Of the models.")] = 160,
-    out: Annotated[Path | None, typer.Option(help="Write the figures there, as JSON.")] = None,
+    steps: Annotated[int, typer.Option(min=20, help="Of DDP on two hosts.")] = 1500,
+    width: Annotated[int, typer.Option(min=8, help="Of the model.")] = 64,
+    pairs: Annotated[int, typer.Option(min=1, help="Of one machine and compress_gradients.")] = 3,
+    out: Annotated[Path | None, typer.Option(help="Keep the runs here, as JSON.")] = None,
 ) -> None:
-    """Profile three programs, paste in what profile prints, and compare promise and result."""
-    if unknown := {*(program or ())} - {*PLACES}:
-        raise typer.BadParameter(f"--program is one of {', '.join(PLACES)}; got {unknown}")
+    """Tune the methods, race them in each program, and profile the programs."""
+    parts = ("tune", "race", "profile")
+    choices = ("program", program, PROGRAMS), ("method", method, METHODS), ("part", [part], parts)
+    for name, given, known in choices:
+        if unknown := {*(given or ())} - {*known}:
+            raise typer.BadParameter(f"--{name} is one of {', '.join(known)}; got {unknown}")
     ranks.check_hosts()
     settings = {"mbit": rate, "steps": steps, "width": width, "text_bytes": text.stat().st_size}
-    finished, console = machine.FinishedRuns("two_machines", settings, out), Console()
-    for name in program or PLACES:
-        if name not in [run["program"] for run in finished.runs]:
-            with hosts.hosts(2, rate) as made, tempfile.TemporaryDirectory() as folder:
-                shutil.copytree(FOLDER, folder, dirs_exist_ok=True)
-                script = Path(folder, f"{name}.py")
-                finished.add(measure(made, script, text.absolute(), steps, width))
-    console.print(table(finished.runs))
-
-
-def measure(made: hosts.Hosts, script: Path, text: Path, steps: int, width: int) -> dict[str, Any]:
-    """Profile one program, and train with it in three ways."""
-
-    def train(machines: int, script: Path) -> dict[str, float]:
-        own = f"--steps={2 * steps // machines}", f"--width={width}"
-        printed = torchrun(made, machines, script.parent, script, text, *own)
-        return json.loads(printed.splitlines()[-1])
-
-    length = [f"--steps={steps}"] if script.stem == "plain_loop" else []  # trainers know it
-    command = "-m", "decentral", "profile", "--out=profile.json", *length, script, text
-    printed = torchrun(made, 2, script.parent, *command, f"--steps={steps}", f"--width={width}")
-    print(printed, flush=True)
-    profile = json.loads(script.with_name("profile.json").read_text())
-    if profile["advice"] is None:
-        raise SystemExit("profile says that DDP should stay; choose a lower --rate")
-    faster = script.with_name("faster.py")
-    faster.write_text(pasted(script.read_text(), PLACES[script.stem], printed))
-    return {
-        "program": script.stem,
-        "profile": profile,
-        "ddp": train(2, script),
-        "advised": train(2, faster),
-        "one_machine": train(1, script),
-    }
-
-
-def pasted(source: str, places: list[str], printed: str) -> str:
-    """The program with each block of code that `profile` has printed in its place, and the
-    imports at the top."""
-    paragraphs = printed.strip().split("\n\n")
-    blocks = [paragraphs[n + 1] for n, text in enumerate(paragraphs) if text.startswith("Add ")]
-    for place, block in zip(places, blocks, strict=True):
-        lines = [line.removeprefix("    ") for line in block.splitlines()]
-        imports = "".join(f"{line}\n" for line in lines if line.startswith("import "))
-        rest = "".join(f"{line}\n" for line in lines if not line.startswith("import "))
-        assert source.count(f"\n{place}") == 1, place
-        source = imports + source.replace(f"\n{place}", f"\n{rest}{place}")
-    return source
-
-
-def torchrun(made: hosts.Hosts, machines: int, folder: Path, *words: object) -> str:
-    """Run a command on the first hosts, each on a core of its own. What the first one prints."""
-    cores, port = sorted(os.sched_getaffinity(0)), next(PORTS)
-
-    def on(host: int) -> subprocess.CompletedProcess[str]:
-        return made.run(
-            host,
-            *("env", "-C", str(folder), "taskset", "-c", str(cores[host % len(cores)])),
-            *(sys.executable, "-m", "torch.distributed.run", f"--nnodes={machines}"),
-            *(f"--node_rank={host}", f"--master_addr={made.addresses[0]}", f"--master_port={port}"),
-            *map(str, words),
-            timeout_s=1800,
-            environment={"GLOO_SOCKET_IFNAME": "eth0", "OMP_NUM_THREADS": "1"},
-        )
-
-    with ThreadPoolExecutor() as threads:
-        first, *_ = threads.map(on, range(machines))
-    return first.stdout
-
-
-def table(runs: list[dict[str, Any]]) -> Table:
-    grid = Table(title="minutes (held-out loss), and the speed-up over DDP", box=box.SIMPLE_HEAD)
-    for column in ("program", "one machine", "DDP", "advised", "promised", "steps", "whole"):
-        grid.add_column(column, justify="left" if column == "program" else "right")
-    for run in runs:
-        ways = (run[way] for way in ("one_machine", "ddp", "advised"))
-        grid.add_row(
-            run["program"],
-            *(f"{way['seconds'] / 60:.2f} ({way['loss']:.3f})" for way in ways),
-            f"{run['profile']['advice']['speed_up']:.2f}",
-            *(f"{run['ddp'][key] / run['advised'][key]:.2f}" for key in ("steps_s", "seconds")),
-        )
-    return grid
+    finished, methods = machine.FinishedRuns("two_machines", settings, out), method or [*METHODS]
+    with hosts.hosts(2) as made, tempfile.TemporaryDirectory() as folder:
+        shutil.copytree(FOLDER, folder, dirs_exist_ok=True)
+        race = Race(finished, made, Path(folder), text.absolute())
+        for variant in (variant for name in methods for variant in METHODS[name]):
+            worth = race.worth(race.tuned(variant)["loss"])
+            print(f"worth of {variant or 'DDP'} if sending took no time: {worth}", flush=True)
+        for name in (program or PROGRAMS) if part != "tune" else ():
+            Console(width=110).print(table(race, name, methods, pairs))
+            if part == "profile":
+                print(f"advice of profile: {race.profile(name)['advice']}")
 
 
 if __name__ == "__main__":

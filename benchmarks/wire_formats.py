@@ -34,6 +34,7 @@ FORMATS: dict[str, dict[str, Any]] = {
     "wire: int8": {"name": "gossip_sgd", "wire": {"name": "int8"}},
     "CHOCO, bfloat16": {"name": "choco_sgd", "compression": {"name": "bfloat16"}},
     "CHOCO, int8": {"name": "choco_sgd", "compression": {"name": "int8"}},
+    "CHOCO, rotated, 2 bits": {"name": "choco_sgd", "compression": {"name": "rotated", "bits": 2}},
     "CHOCO, top 10%": {"name": "choco_sgd", "compression": {"name": "top_k", "fraction": 0.1}},
     "CHOCO, sign": {"name": "choco_sgd", "compression": {"name": "sign"}},
 }

@@ -21,11 +21,18 @@ pytestmark = pytest.mark.nightly
 BENCHMARKS = Path(__file__).parents[1] / "benchmarks"
 SMALL = {
     "churn": ["--steps", "60"],
+    "codec": ["--rows", "8", "--rounds", "1"],
+    "equal_steps": ["--task", "table", "--seeds", "1"],
     "driver_kills": ["--engine", "ray", "--kills", "1", "--steps", "150"],
     "gossip_pga_digits": ["--steps", "24", "--seeds", "2", "--workers", "4"],
     "gpu_rate": ["--workers", "2", "--models", "mlp", "--models", "gpt", "--rounds", "1"],
     "heterogeneity": ["--steps", "3", "--seeds", "1", "--workers", "4"],
-    "on_gpus": ["--processes", "2", "--only", "gloo", "--only", "memory", "--only", "pretrain"],
+    "on_gpus": [
+        "--processes",
+        "2",
+        *("--only", "gloo", "--only", "hook"),
+        *("--only", "memory", "--only", "pretrain"),
+    ],
     "overhead": ["--hidden", "8", "--rounds", "3"],
     "peers": ["--workers", "2", "--hidden", "8", "--rounds", "1"],
     "papers": ["--only", "deep_digits", "--steps", "6", "--seeds", "1", "--processes", "1"],
@@ -86,7 +93,10 @@ NEEDS_HOSTS = {
     ],
     "local_steps": ["--round-trip", "10", "--steps", "1"],
     "slow_links": ["--rate", "1000", "--width", "8", "--periods", "1"],
-    "two_machines": ["--program", "plain_loop", "--rate", "5", "--width", "32", "--steps", "20"],
+    "two_machines": [
+        *("--program", "plain_loop", "--method", "DDP", "--pairs", "1"),
+        *("--rate", "5", "--width", "32", "--steps", "20"),
+    ],
     "overlap": ["--rate", "1000", "--workers", "2", "--hidden", "8", "--rounds", "1"],
 }
 NEEDS_S3 = {"sites_lora": ["--steps", "100", "--period", "5", "--length", "16", "--step-ms", "200"]}
@@ -162,7 +172,13 @@ def write_pretrained(folder):
     return ["--text", str(text), "--model", str(write_model(folder / "base", text))]
 
 
+def write_texts_and_images(folder):
+    text = str(write_text(folder / "book.txt"))
+    return ["--text", text, "--plays", text, "--cifar", write_images(folder)[1]]
+
+
 DATA = {
+    "equal_steps": write_texts_and_images,
     "language_models": write_books,
     "lora": write_pretrained,
     "outer_settings": write_text_and_books,
@@ -204,6 +220,7 @@ def test_every_benchmark_is_run_here_and_has_a_committed_result():
         "ranks",
         "segments",
         "trials",
+        "worth",
     }
     # The smallest run of lost_workers takes minutes, and test_launcher.py kills workers too.
     assert scripts == {*SMALL, *NEEDS_HOSTS, *NEEDS_S3, "lost_workers"}
@@ -224,7 +241,7 @@ def test_a_result_has_the_fields_of_the_committed_one(name, outputs):
 
 def test_on_gpus_tells_which_checks_hold_and_which_need_more_gpus(outputs):
     result, text = outputs["on_gpus"]
-    assert [row["holds"] for row in result["checks"]] == [True, None, None]
+    assert [row["holds"] for row in result["checks"]] == [True, True, None, None]
     assert "| `wrap` trains the same over NCCL and gloo | yes | largest difference 0e+00 |" in text
     assert "| FSDP inside two workers |  | needs 4 GPUs |" in text
 

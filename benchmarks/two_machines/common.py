@@ -2,25 +2,20 @@
 
 import argparse
 import json
-import time
 from pathlib import Path
+from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
-from torch.optim.optimizer import register_optimizer_step_post_hook
+from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
+from torch.nn.parallel import DistributedDataParallel
 
-LENGTH, BATCH, LAYERS, HEADS, LR = 64, 8, 4, 4, 2e-3  # the batch is that of one machine
-HELD_OUT = 256  # samples
-_steps_ended: list[float] = []
-
-
-def _note_step(optimizer: torch.optim.Optimizer, *_: object) -> None:
-    if isinstance(optimizer, torch.optim.AdamW):
-        _steps_ended.append(time.perf_counter())
-
-
-register_optimizer_step_post_hook(_note_step)
+LENGTH = 64
+BATCH = 8  # of one machine
+LAYERS = 2
+HEADS = 4
+HELD_OUT = 1024  # samples
 
 
 def options() -> argparse.Namespace:
@@ -28,12 +23,38 @@ def options() -> argparse.Namespace:
     parser.add_argument("text", type=Path, help="a text file; its bytes are the tokens")
     parser.add_argument("--steps", type=int, required=True)
     parser.add_argument("--width", type=int, required=True)
+    parser.add_argument("--lr", type=float, required=True)
+    parser.add_argument("--accumulate", type=int, default=1, help="batches in a step")
+    parser.add_argument("--fp16", action="store_true", help="use torch's hook for float16")
+    parser.add_argument("--powersgd", type=int, help="use torch's PowerSGD hook with this rank")
+    parser.add_argument("--bits", type=int, help="use decentral.compress_gradients")
+    parser.add_argument("--diloco", type=int, help="use DiLoCo with this period")
     torch.manual_seed(0)
     return parser.parse_args()
 
 
+def add_torch_hook(model: DistributedDataParallel, options: argparse.Namespace) -> None:
+    """Register the communication hook of torch that the options name, if any."""
+    if options.fp16:
+        model.register_comm_hook(None, default_hooks.fp16_compress_hook)
+    if options.powersgd:
+        # By default it would begin only at step 1,000.
+        state = powerSGD_hook.PowerSGDState(
+            None, options.powersgd, start_powerSGD_iter=max(2, options.steps // 20)
+        )
+        model.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
+
+
+def diloco(options: argparse.Namespace) -> dict[str, Any]:
+    """Return the arguments of DiLoCo, with the outer settings that decentral advises."""
+    return {"algorithm": "diloco", "period": options.diloco, "lr": 0.7, "momentum": 0.5}
+
+
 def samples(text: Path) -> tuple[Tensor, Tensor]:
-    """Those to train on, and held-out ones from all over the text: [samples, LENGTH]."""
+    """Return the shuffled training samples and the held-out samples, [samples, LENGTH] each.
+
+    All programs read the samples in this order, so that their losses can be compared.
+    """
     tokens = torch.frombuffer(bytearray(text.read_bytes()), dtype=torch.uint8).long()
     rows = tokens[: len(tokens) // LENGTH * LENGTH].view(-1, LENGTH)
     rows = rows[torch.randperm(len(rows), generator=torch.Generator().manual_seed(0))]
@@ -64,17 +85,13 @@ class GPT(nn.Module):
         x = self.embed(tokens) + self.place.weight
         for layer in self.layers:
             x = layer(x, mask, is_causal=True)
-        return nn.functional.cross_entropy(self.head(x)[:, :-1].mT, tokens[:, 1:])
+        return nn.functional.cross_entropy(
+            self.head(x)[:, :-1].flatten(0, 1), tokens[:, 1:].flatten()
+        )
 
 
-def seconds_since(began: float) -> dict[str, float]:
-    """Of the whole training, and without its start: from the end of the first step on."""
-    now = time.perf_counter()
-    return {"seconds": now - began, "steps_s": now - _steps_ended[0]}
-
-
-def report(seconds: dict[str, float], loss: float) -> None:
+def report(seconds: float, loss: float) -> None:
     """Print the result of a training, as the last line."""
-    print("\n" + json.dumps({**seconds, "loss": loss}), flush=True)
+    print("\n" + json.dumps({"seconds": seconds, "loss": loss}), flush=True)
     if dist.is_initialized():
         dist.destroy_process_group()

@@ -1,5 +1,6 @@
-"""A plain loop with DDP. It knows nothing of decentral."""
+"""The GPT in a plain loop with DDP."""
 
+import contextlib
 import itertools
 import time
 
@@ -9,22 +10,37 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler
 
+import decentral
+
 options = common.options()
 dist.init_process_group("gloo")
 train, held_out = common.samples(options.text)
-loader = DataLoader(train, common.BATCH, sampler=DistributedSampler(train))
-
-began = time.perf_counter()
-model = DistributedDataParallel(common.GPT(options.width))
-optimizer = torch.optim.AdamW(model.parameters(), common.LR)
+sampler = DistributedSampler(train, shuffle=False)
+batches = itertools.cycle(DataLoader(train, common.BATCH, sampler=sampler))
+model = gpt = common.GPT(options.width)
+optimizer = torch.optim.AdamW(gpt.parameters(), options.lr)
 scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda s: common.rate(s, options.steps))
-for batch in itertools.islice(itertools.cycle(loader), options.steps):
+
+dist.barrier()
+began = time.perf_counter()
+if dist.get_world_size() > 1:
+    model = DistributedDataParallel(gpt)
+    common.add_torch_hook(model, options)
+if options.bits:
+    decentral.compress_gradients(model, bits=options.bits)
+if options.diloco:
+    optimizer = decentral.wrap(model, optimizer, **common.diloco(options))
+for _ in range(options.steps):
     optimizer.zero_grad()
-    model(batch).backward()
+    for remaining in reversed(range(options.accumulate)):
+        with model.no_sync() if remaining else contextlib.nullcontext():
+            (model(next(batches)) / options.accumulate).backward()
     torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
     optimizer.step()
     scheduler.step()
-seconds = common.seconds_since(began)
+if options.diloco:
+    optimizer.average()
+seconds = time.perf_counter() - began
 
 with torch.no_grad():
-    common.report(seconds, model(held_out).item())
+    common.report(seconds, gpt(held_out).item())

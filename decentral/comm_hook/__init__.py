@@ -24,7 +24,7 @@ def compress_gradients(
     same mean, so the rest of the script stays as it is with DDP. There is no state to save.
 
     Call this on every process, before the first backward pass. In a script that runs as a single
-    process, it does nothing.
+    process, it only logs a warning.
 
     Args:
         model: A `DistributedDataParallel`, a module that contains one (as `torch.compile`,

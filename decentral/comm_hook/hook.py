@@ -9,6 +9,7 @@ collective itself, in an order that depends only on the buckets, as NCCL require
 
 import hashlib
 import logging
+import os
 import weakref
 from collections.abc import Iterator
 from typing import Any, NamedTuple
@@ -52,8 +53,11 @@ class GradientCompression:
         found = [each for each in model.modules() if isinstance(each, DistributedDataParallel)]
         if not found:
             self.check_bits()
-            if dist.is_initialized() and dist.get_world_size() > 1:
+            # Lightning opens the process group only in `fit`.
+            launched = int(os.environ.get("WORLD_SIZE", 1))
+            if (dist.get_world_size() if dist.is_initialized() else launched) > 1:
                 raise UserError(_why_no_ddp(model))
+            log.warning("This script runs as a single process, so no gradients are quantized.")
         for ddp in found:
             if ddp not in self._registered:  # a Trainer may train again with the same DDP
                 self._register(ddp)
@@ -195,7 +199,7 @@ def _quantized_mean(reducer: _Reducer, bucket: dist.GradBucket) -> Future[Tensor
             "compress_gradients requires the buckets of DistributedDataParallel, which it does not"
             ' have with optimize_ddp="python_reducer"; remove that setting of torch.compile'
         )
-    with torch.no_grad():
+    with torch.inference_mode():  # many small operations, each cheaper than under no_grad
         return reducer.reduce(bucket)
 
 

@@ -37,8 +37,9 @@ def profile(
     Start it on each machine as you start the training, with -m decentral profile before the script:
     torchrun --nnodes 2 ... -m decentral profile train.py
 
-    It times some steps with and without the averaging of gradients, measures the network, and ends
-    the script. That takes about a minute.
+    It times some steps with and without the averaging of gradients, measures the codec and the
+    network, and ends the script. That takes about a minute. It then compares DDP, quantized
+    gradients, DiLoCo and one machine by their time to the same loss.
     """
     if out is not None:
         out = out.absolute()  # the script may change the working directory

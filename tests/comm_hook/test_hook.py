@@ -388,7 +388,12 @@ def test_what_cannot_work_is_refused_on_all_processes_before_the_first_step():
     assert "or the Trainer of transformers or Lightning; got SGD" in first["optimizer"]
 
 
-def test_a_script_that_runs_as_one_process_trains_as_without_the_call():
+def test_a_model_without_ddp_is_accepted_only_in_a_single_process(monkeypatch, caplog):
+    monkeypatch.delenv("WORLD_SIZE", raising=False)
     assert decentral.compress_gradients(net()).bytes_sent == 0
+    assert "runs as a single process" in caplog.text
     with pytest.raises(UserError, match="must be 1, 2, 4 or 8; got True"):
         decentral.compress_gradients(net(), True)
+    monkeypatch.setenv("WORLD_SIZE", "2")  # as if it were a LightningModule before `fit`
+    with pytest.raises(UserError, match="or a Trainer that uses DDP"):
+        decentral.compress_gradients(net())

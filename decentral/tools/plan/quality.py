@@ -123,6 +123,6 @@ def evidence_in_words(workers: int) -> str:
     return (
         "These estimates come from small models (benchmarks/README.md). There, one machine needed"
         f" {low} to {high} times as many steps as two with DDP. Each method is discounted by the"
-        f" share of DDP's gain that it kept with {nearest_measured(workers)} machines. Papers find"
-        " that DiLoCo keeps more with billions of parameters."
+        f" share of DDP's gain that it kept with up to {nearest_measured(workers)} machines."
+        " Papers find that DiLoCo keeps more with billions of parameters."
     )

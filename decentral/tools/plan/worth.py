@@ -18,6 +18,9 @@ from decentral.tools.plan.candidates import Candidate
 T = TypeVar("T")
 
 NEARLY = 0.1  # a time that is longer by this share counts as equal
+# How much slower than the fastest a milder remedy may be. 10% could be half of what a second
+# machine gains.
+MILDER = 0.05
 
 
 class Range(NamedTuple):
@@ -39,22 +42,22 @@ class Range(NamedTuple):
         return f"{high}%" if low == high else f"{low} to {high}%"
 
 
-WORTH_OF_TWO = Range(1.3, 1.9)  # of DDP on two machines
-# The share of DDP's gain that each remedy has kept, by the number of workers.
+WORTH_OF_TWO = Range(1.4, 1.9)  # of DDP on two machines
+# The share of DDP's gain that each number of bits and DiLoCo have kept, with up to 2 or 8 workers.
 KEPT: dict[int, dict[int | str, Range]] = {
     2: {
-        8: Range(1, 1),
-        4: Range(0.95, 1),
-        2: Range(0.85, 1),
-        1: Range(0.5, 0.7),
-        "diloco": Range(0.3, 0.6),
+        8: Range(1.0, 1.0),
+        4: Range(1.0, 1.0),
+        2: Range(0.84, 1.0),
+        1: Range(0.53, 0.83),
+        "diloco": Range(0.28, 0.94),
     },
     8: {
-        8: Range(1, 1),
-        4: Range(0.95, 1),
-        2: Range(0.85, 1),
-        1: Range(0.5, 0.7),
-        "diloco": Range(0.3, 0.3),
+        8: Range(1.0, 1.0),
+        4: Range(0.99, 1.0),
+        2: Range(0.84, 1.0),
+        1: Range(0.53, 0.83),
+        "diloco": Range(0.16, 0.94),
     },
 }
 
@@ -95,8 +98,8 @@ def steps_over_one_machine(candidate: Candidate, workers: int) -> Range:
 
 
 def mildest(seconds: Mapping[T, float]) -> T:
-    """Return the first key whose time is at most 10% longer than the shortest."""
-    limit = (1 + NEARLY) * min(seconds.values())
+    """Return the first key whose time is at most 5% longer than the shortest."""
+    limit = (1 + MILDER) * min(seconds.values())
     return next(key for key, value in seconds.items() if value <= limit)
 
 

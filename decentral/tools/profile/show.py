@@ -130,7 +130,7 @@ def _why_ddp_stays(measured: Measurements, verdict: Verdict) -> str:
         )
     if verdict.network_is_slow:
         return (
-            "Keep DDP, although it waits: no remedy is likely to reach the same loss 10% sooner."
+            "Keep DDP, although it waits: no remedy is likely to reach the same loss 5% sooner."
             " `decentral plan --hosts` compares further methods, which send fewer bytes."
         )
     which = " for the gradients" if measured.collectives >= 1 else ""

@@ -48,7 +48,7 @@ class Verdict(NamedTuple):
 
 
 def decide(measured: Measurements) -> Verdict:
-    """Choose the mildest way to train that is within 10% of the shortest time to the same loss."""
+    """Choose the mildest way to train that is within 5% of the shortest time to the same loss."""
     local_s = max(measured.local_s)
     # Workers also wait for each other on a fast link, because their steps vary.
     sending_s = measured.averages * clock_of_hosts(_cluster(measured)).all_reduce_s(measured.size)
