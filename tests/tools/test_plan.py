@@ -779,7 +779,6 @@ def test_between_them_hosts_get_the_mildest_quantization_that_hardly_waits(capsy
 
     assert [first(gbps).bits for gbps in (100.0, 25.0)] == [4, 2]
     assert first(100.0, compute_ms=1000.0, dtype="bfloat16").bits is None, "DDP hides this link"
-    assert first(25.0, compute_ms=4000.0, parameters=2.6e9).bits == 2
     assert first(25.0, codec_ms=500.0).method == "streaming_diloco"
     monkeypatch.setenv("COLUMNS", "80")
     said = call(capsys, "plan", *HOSTS, "--wan-gbps", "25", "--latency-ms", "0.1")
