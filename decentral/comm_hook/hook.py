@@ -119,7 +119,7 @@ class _Reducer:
         self._leader = local[0]
         self._machines = len(machines)
         if len(machines) == 1:
-            if len(local) > 1 and dist.get_rank() == self._leader:
+            if dist.get_rank() == self._leader:
                 log.warning(
                     "All processes run on one machine, so gradients are averaged exactly. To"
                     " quantize them between these processes, pass machine=rank to"

@@ -6,7 +6,6 @@ of the model with process r of the other replica groups. If some replica groups 
 see resharding.py.
 """
 
-import itertools
 import logging
 import math
 import time
@@ -36,7 +35,6 @@ from decentral.wrapper.resharding import Shards
 log = logging.getLogger(__name__)
 CONNECT_S = 30.0  # how long the workers may need to connect a group of their own
 TRIES = 3  # of the time that an answer takes
-_numbers = itertools.count()  # of the groups that this process has opened in the default store
 
 
 class ReplicaGroups(NamedTuple):
@@ -244,7 +242,9 @@ def open_exchange_group(
         taken_s = min(taken_s, time.perf_counter() - began)
     if not is_far(max(gather(taken_s, timeout_s))) or not replica_groups.exchanges:
         return replica_groups.group
-    name = f"decentral/exchanges/{next(_numbers)}/{replica_groups.workers[0]}"
+    # Counted in the store: a process may have opened groups under an earlier default group.
+    number = default_store().add(f"decentral/exchange_groups/{dist.get_rank()}", 1)
+    name = f"decentral/exchanges/{number}/{replica_groups.workers[0]}"
     place, timeout = dist.PrefixStore(name, default_store()), timedelta(seconds=timeout_s)
     sockets = OwnSockets()
     with sockets:

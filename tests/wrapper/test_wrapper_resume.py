@@ -32,7 +32,7 @@ AT, BETWEEN = 8, 9  # steps to stop after: with an average, if the period is 4, 
 
 OUTER_STEPS = {"period": 4, "fragments": 2, "delay": 1}
 METHODS: dict[str, dict[str, Any]] = {
-    "parallel_sgd": {},
+    "parallel_sgd": {"bits": None},
     "local_sgd": {"period": 4},
     "post_local_sgd": {"period": 4, "start": 5},
     "qsr": {"base_period": 2, "alpha": 0.07, "warmup": 3},
