@@ -7,6 +7,7 @@ whose steps it has.
 import heapq
 import math
 import random
+import re
 from collections import Counter
 from functools import partial
 from itertools import pairwise
@@ -91,6 +92,7 @@ class Process:
         self.site, self.later = None, None  # the gain and the learning rate after LATER steps
         self.asleep_until = self.busy_until = 0.0
         self.calls, self.is_acting = 0, False
+        self.before_step = lambda: None
 
     def join(self):
         world, store, weights = self.world, self.store, FlatWeights(self.x)
@@ -139,6 +141,7 @@ class Process:
         if self.status == "trains" and not site.must_wait:
             if site.steps < self.steps and not site.is_finished:
                 gain, lr = self.later if site.steps >= LATER and self.later else (self.gain, 0.1)
+                self.before_step()
                 self.x[self.number] += gain
                 site.count_step(0, 1.0, lr)
             else:
@@ -228,6 +231,13 @@ class World:
             other = self.draws.choice(others)
             self._act(other, partial(other.advance, other.calls))
 
+    def roll_back(self):
+        """Go back to the first model, as `decentral rollback` does."""
+        writer = f"{self.draws.getrandbits(48):012x}"
+        for number, fragment in enumerate(self.fragments()):
+            head = history.restore(self.files(number), fragment, 0)
+            history.roll_back(self.files(number), fragment, head, writer)
+
     def rounds(self, fragment=0):
         files = self.files(fragment)
         return [files.closed(number) for number in range(files.open_round() or 0)]
@@ -250,8 +260,9 @@ class World:
             for process in (p for p in self.processes if p.site is not None):
                 steps, lacks = counted[process.id], process.site.steps - counted[process.id]
                 assert lacks >= 0, f"{steps} steps count, and the site has taken fewer"
-                has_said = any("given up" in text or "left out" in text for text in process.said)
-                assert not lacks or process.status != "ended" or has_said, "lost without a word"
+                has_said = any(re.search("give[ns] up|left out", text) for text in process.said)
+                has_left_early = process.status == "ended" and not process.site.is_finished
+                assert not (lacks and has_left_early) or has_said, "lost without a word"
 
     def _check_models(self, number, place):
         """Each model is the outer step, by hand, of what counts. Returns the steps of each site."""
@@ -261,6 +272,8 @@ class World:
         for round_, closed in enumerate(self.rounds(number)):
             steps = [each.steps for each in closed.counted]
             counted.update({each.id: each.steps for each in closed.counted})
+            if closed.back_to is not None:
+                phi, momentum = torch.zeros_like(phi), torch.zeros_like(phi)
             if steps:
                 gradients = [self.gradients[number, round_, each.id] for each in closed.counted]
                 mean = sum(n * d for n, d in zip(steps, gradients, strict=True)) / sum(steps)

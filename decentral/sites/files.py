@@ -1,6 +1,7 @@
 """Where the files of a run are in a bucket:
 
     run.json                               `Run`; its id names the folder that has all else
+    buffers.json                           `Buffers`; absent if only sites before 0.4 have joined
     sites/ID.json                          the `Heartbeat` of a process
     data/                                  see claims.py
     part-0/rounds/0/000012/ready           round 12 of fragment 0 has its quorum; a folder has 100
@@ -40,6 +41,11 @@ NUMBERED = re.compile(r"(\d{1,15})(\.json)?")
 
 class Damaged(StorageError):
     """The storage works, but a file is missing or is not what was written."""
+
+
+def buffers_file(run: str) -> str:
+    """Return the name of the `Buffers` manifest of the run with this id."""
+    return f"{run}/buffers.json"
 
 
 def read(store: Store, name: str, kind: type[M]) -> M | None:

@@ -55,6 +55,12 @@ class Run(Manifest):
         return 0.0 if self.total_steps is None else steps / self.total_steps
 
 
+class Buffers(Manifest):
+    """The names of the model's buffers, which the bucket does not store."""
+
+    names: list[str]
+
+
 class Head(Manifest):
     """Where a fragment stands before the round `number`.
 

@@ -12,11 +12,16 @@ from decentral.sites.joining import WRAPPERS, dtypes_of, layout_of
 from decentral.sites.manifests import Run
 
 
+def state_dict_key(name: str) -> str:
+    """Remove what activation checkpointing adds to the name of a tensor, but not to its key."""
+    return name.replace("_checkpoint_wrapped_module.", "")
+
+
 def write_model(path: Path, run: Run, flat: Tensor, about: Mapping[str, str] | None = None) -> None:
     """The file appears whole or not at all. Raises OSError if it cannot be written."""
     dtypes, new = dtypes_of(run), path.with_name(f".{path.name}.new")
     tensors = {
-        WRAPPERS.sub("", name) if run.format == 1 else name: view.to(dtypes[name])
+        state_dict_key(WRAPPERS.sub("", name) if run.format == 1 else name): view.to(dtypes[name])
         for name, view in layout_of(run).views(flat).items()
     }
     try:

@@ -55,11 +55,12 @@ class Site:
     warn: tells the user. joined_s: how long it took to get that model, as a first guess of its
         link.
 
-    `sites` is how many times its own steps and tokens all sites train, as far as it knows.
+    `sites` is how many times its own steps and tokens all sites train, as far as it knows, and
+    `peers` is the number of other sites behind that ratio.
     """
 
     remembers = (
-        *("turns", "unsent", "offered", "steps", "beats", "sites"),
+        *("turns", "unsent", "offered", "steps", "beats", "sites", "peers"),
         *("_carried", "_counted_lr", "_stepped_s", "_step_s", "_again_s"),
     )
 
@@ -94,7 +95,7 @@ class Site:
         self.unsent, self.offered = [Work() for _ in heads], [Work() for _ in heads]
         self.steps = self.beats = 0
         self.sites: tuple[float, float] = 1.0, 1.0
-        self.bytes_sent, self.rollbacks = 0, 0
+        self.peers = self.bytes_sent = 0
         self.first_batch: int | None = None  # a checksum of it, if it is known
         self.claims: Claims | None = None
         self.has_ended = False
@@ -198,7 +199,6 @@ class Site:
             self.standing.counted(number, own, closed)
         if closed.back_to is not None:
             self.standing.rolled_back(closed.back_to, unsent.steps)
-            self.rollbacks += 1
             for turn, first in zip(self.turns, self.plan.turns(), strict=True):
                 turn.steps = turn.steps if turn.is_sent else first.steps
             self._restart_all()
@@ -220,7 +220,7 @@ class Site:
     def _count_sites(self, own: Contribution, closed: Closed) -> None:
         steps = sum(each.steps for each in closed.counted) / own.steps
         tokens = sum(each.tokens for each in closed.counted) / own.tokens if own.tokens else steps
-        self.sites = steps, tokens
+        self.sites, self.peers = (steps, tokens), len(closed.counted) - 1
 
     def _restart(self, number: int, keeps_model: bool = False) -> None:
         """Give up what was trained of a fragment, and go on from the outer model."""
@@ -236,7 +236,12 @@ class Site:
     # The progress of the run, and its end.
 
     def trained(self) -> tuple[float, float]:
-        """An estimate of the steps and the tokens that all sites have trained by now."""
+        """Estimate the steps and the tokens that all sites have trained by now.
+
+        The closed rounds are exact. Since then, the other sites are assumed to have kept the pace
+        of the last round relative to this site. A pause makes that ratio arbitrarily large, so
+        each of them counts with at most one period more than this site.
+        """
         steps, tokens, is_finished = 0.0, 0.0, self.is_finished
         for number, rounds in enumerate(self.rounds):
             head, carried = rounds.now.head, self._carried[number]
@@ -245,9 +250,18 @@ class Site:
             unsent, offered = self.unsent[number], self.offered[number]
             new_steps = unsent.steps + offered.steps - carried.steps
             new_tokens = unsent.tokens + offered.tokens - carried.tokens
-            steps = max(steps, head.steps + carried.steps + self.sites[0] * new_steps)
-            tokens = max(tokens, head.tokens + carried.tokens + self.sites[1] * new_tokens)
+            of_peers = (self.sites[0] - 1) * new_steps
+            limit = self.peers * (new_steps + self.plan.period)
+            ratios = self.sites
+            if of_peers > limit:
+                ratios = [1 + (ratio - 1) * limit / of_peers for ratio in ratios]
+            steps = max(steps, head.steps + carried.steps + ratios[0] * new_steps)
+            tokens = max(tokens, head.tokens + carried.tokens + ratios[1] * new_tokens)
         return steps, tokens
+
+    def assume_equal_pace(self, peers: int) -> None:
+        """Assume that `peers` other sites train as fast as this one, until a round shows more."""
+        self.sites, self.peers = (peers + 1.0, peers + 1.0), peers
 
     @property
     def is_finished(self) -> bool:
@@ -340,8 +354,7 @@ class Site:
             )
             self._heartbeats.write(self.id, heartbeat)
             if self.beats <= COUNTING_BEATS and self._counted_lr[0] is None:
-                living = float(len(self._others()) + 1)
-                self.sites = living, living
+                self.assume_equal_pace(len(self._others()))
             self.standing.reached("run")
         except StorageError as error:
             self.standing.failed("run", error)

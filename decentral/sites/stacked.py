@@ -2,7 +2,6 @@
 
 import dataclasses
 import logging
-from collections.abc import Iterator
 from typing import Any
 
 import torch
@@ -27,6 +26,17 @@ log = logging.getLogger(__name__)
 
 KINDS = {kind.__name__: kind for kind in (Turn, Work, Round, Arrived, Sending, Merging, Copying)}
 MANIFESTS = {kind.__name__: kind for kind in manifests.Manifest.__subclasses__()}
+# Checkpoints of release 0.3 have a list of values for each part of a site, in this order.
+FIELDS_OF_0_3 = {
+    "site": (
+        *("turns", "unsent", "offered", "steps", "beats", "sites"),
+        *("carried", "counted_lr", "stepped_s", "step_s", "again_s"),
+    ),
+    "roster": ("seen",),
+    "standing": ("trouble", "lost", "late", "misses", "said", "warned_s"),
+    "rounds": ("now", "saving", "upload_s", "download_s"),
+    "fragment": ("state", "sent", "error", "messages"),
+}
 
 
 class Alone(AsynchronousRule):
@@ -74,7 +84,8 @@ class SiteReplicas(StackedReplicas):
         for rounds in first.rounds:
             history.save(rounds.files, rounds.fragment, Head(), first.id)
         for site in self.sites:  # all begin together, so they know how many they are
-            site.beats, site.sites = COUNTING_BEATS, (len(self.sites), len(self.sites))
+            site.beats = COUNTING_BEATS
+            site.assume_equal_pace(len(self.sites) - 1)
             site.beat()
 
     def _site(self, worker: int, plan: Plan, over: Bucket) -> Site:
@@ -127,23 +138,43 @@ class SiteReplicas(StackedReplicas):
                 if number < oldest:
                     remove(self._folders, files.work(number))
 
-    def _parts(self) -> Iterator[Any]:
-        for site in self.sites:
-            yield from (site, site.roster, site.standing, *site.rounds)
-            yield from (rounds.fragment for rounds in site.rounds)
+    def _parts(self) -> dict[str, Any]:
+        """Return the objects that have state, by their names in a checkpoint."""
+        parts: dict[str, Any] = {}
+        for worker, site in enumerate(self.sites):
+            own = {"site": site, "roster": site.roster, "standing": site.standing}
+            own |= {f"rounds/{n}": rounds for n, rounds in enumerate(site.rounds)}
+            own |= {f"fragment/{n}": rounds.fragment for n, rounds in enumerate(site.rounds)}
+            parts |= {f"{worker}/{name}": part for name, part in own.items()}
+        return parts
 
     def state_dict(self) -> dict[str, Any]:
-        parts = [[getattr(part, name) for name in part.remembers] for part in self._parts()]
-        return super().state_dict() | {"sites": _plain([parts, self._folders])}
+        parts = {
+            key: {name.lstrip("_"): getattr(part, name) for name in part.remembers}
+            for key, part in self._parts().items()
+        }
+        return super().state_dict() | {"sites": _plain({"parts": parts, "folders": self._folders})}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         super().load_state_dict(state)
-        parts, folders = _revived(state["sites"])
+        saved = _revived(state["sites"])
+        if isinstance(saved, list):
+            saved = self._named(*saved)
         self._folders.clear()
-        self._folders.update(folders)
-        for part, values in zip(self._parts(), parts, strict=True):
-            for name, value in zip(part.remembers, values, strict=True):
-                setattr(part, name, value)
+        self._folders.update(saved["folders"])
+        for key, part in self._parts().items():
+            for name in part.remembers:
+                setattr(part, name, saved["parts"][key][name.lstrip("_")])
+
+    def _named(self, lists: list[list[Any]], folders: Folders) -> dict[str, Any]:
+        """Convert the state in a checkpoint of release 0.3 to named fields."""
+        parts = {
+            key: dict(zip(FIELDS_OF_0_3[key.split("/")[1]], values, strict=True))
+            for key, values in zip(self._parts(), lists, strict=True)
+        }
+        for worker in range(len(self.sites)):
+            parts[f"{worker}/site"]["peers"] = len(self.sites) - 1
+        return {"parts": parts, "folders": folders}
 
 
 def _plain(value: Any) -> Any:

@@ -1,5 +1,6 @@
 """`decentral export` and `decentral rollback`: the common model of sites, without their script."""
 
+import json
 import math
 import secrets
 from collections.abc import Callable
@@ -14,18 +15,19 @@ from decentral.config.choices import choices_of
 from decentral.errors import RunError, UserError
 from decentral.records.storage import StorageError
 from decentral.sites import history, joining
-from decentral.sites.files import Damaged, FragmentFiles
+from decentral.sites.files import Damaged, FragmentFiles, buffers_file, read
 from decentral.sites.format_1 import upgrade
 from decentral.sites.format_1.files import Files
 from decentral.sites.fragment import Fragment
-from decentral.sites.manifests import FORMAT, Head
-from decentral.sites.model_file import write_model
+from decentral.sites.manifests import FORMAT, Buffers, Head
+from decentral.sites.model_file import state_dict_key, write_model
 from decentral.sites.store import BucketStore, Patient
 from decentral.tools.units import written
 from decentral.validation import refuse, site_errors
 
 Say = Callable[[str], None]
 MODELS = 4  # in memory: the outer one, its momentum, the mean of a round, and the result
+MAX_NAMES = 12  # of buffers in a warning; the metadata of the file lists all
 
 
 def export(url: str, out: Path, number: int | None = None, say: Say = print) -> None:
@@ -48,11 +50,27 @@ def export(url: str, out: Path, number: int | None = None, say: Say = print) -> 
             f" matrices, so they are taken to be {names or 'none'}. To be sure, let a site of this"
             " version join once, and export again"
         )
+    about, buffers = {"round": str(head.number), "steps": str(head.steps)}, models.buffers()
+    if buffers:
+        about["missing_buffers"] = json.dumps(buffers)
     try:
-        write_model(out, run, flat, {"round": str(head.number), "steps": str(head.steps)})
+        write_model(out, run, flat, about)
     except OSError as error:
         raise UserError(f"cannot write {out}: {error.strerror or error}", "--out") from None
     say(f"the model of round {head.number}, with {head.steps:,} steps of all sites, is in {out}")
+    say("load it before torch.compile or DistributedDataParallel, which rename the parameters")
+    if buffers is None:
+        say(
+            "the file has no buffers, such as the statistics of BatchNorm. This bucket does not"
+            " record whether the model has any: see the missing_keys of load_state_dict"
+        )
+    elif buffers:
+        more = f" and {len(buffers) - MAX_NAMES} more" if len(buffers) > MAX_NAMES else ""
+        say(
+            f"warning: the file lacks the buffers {', '.join(buffers[:MAX_NAMES])}{more}, which"
+            " stay at each site. If training changes them, the model is wrong without them: save"
+            " model.state_dict() at a site after its loop"
+        )
 
 
 def rollback(url: str, number: int, say: Say = print) -> None:
@@ -112,6 +130,16 @@ class _Models:
         algorithm = choose_algorithm(choices)
         refuse(site_errors(choices, algorithm, {}))
         return algorithm
+
+    def buffers(self) -> list[str] | None:
+        """Return the keys of the model's buffers, or None if the bucket does not record them."""
+        try:
+            found = read(self._store, buffers_file(self.run.id), Buffers)
+        except Damaged:  # the parameters can still be exported
+            return None
+        except StorageError as error:
+            raise UserError(f"{error}; check the URL and the keys", "URL") from None
+        return None if found is None else [*map(state_dict_key, found.names)]
 
     def files(self, place: int) -> FragmentFiles:
         return FragmentFiles(self._store, self.run.id, place)

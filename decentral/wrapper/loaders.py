@@ -22,6 +22,36 @@ def order_of_epoch(samples: int, seed: int | None, epoch: int) -> Tensor:
     return torch.randperm(samples, generator=shuffled)
 
 
+def check_plain_iteration(loader: DataLoader[Any], caller: str) -> None:
+    """Raise UserError if a subclass of DataLoader has its own `__iter__`, which would not run."""
+    package = type(loader).__iter__.__module__.partition(".")[0]
+    if package not in ("torch", "torchdata", "accelerate"):
+        raise UserError(
+            f"{caller} builds its own DataLoader, which would bypass"
+            f" {type(loader).__name__}.__iter__; use a plain DataLoader with a collate_fn"
+        )
+
+
+def _sampled(sampler: Any, caller: str) -> tuple[int, bool]:
+    """Return how many leading samples of the dataset the sampler yields, and whether it shuffles.
+
+    Raises:
+        UserError: If an epoch of the sampler is anything but each of these samples once.
+    """
+    iterate, got = getattr(type(sampler), "__iter__", None), type(sampler).__name__
+    if iterate is SequentialSampler.__iter__:
+        return len(sampler.data_source), False
+    if iterate is RandomSampler.__iter__:
+        if not sampler.replacement and sampler.num_samples == len(sampler.data_source):
+            return sampler.num_samples, True
+        got += " with replacement" if sampler.replacement else " with num_samples"
+    raise UserError(
+        f"{caller} deals out each sample once per epoch, so the DataLoader needs a dataset with"
+        f" indices and no sampler of its own; got {got}. Use shuffle=True or False, and"
+        " torch.utils.data.Subset for a part of the data"
+    )
+
+
 class Data(NamedTuple):
     """Where batches come from.
 
@@ -43,21 +73,22 @@ class Data(NamedTuple):
                 f"{caller} needs a torch DataLoader, or a function that makes the batch of a"
                 f" number; got {type(source).__name__}"
             )
-        sampler = source.sampler
-        if (
-            isinstance(source.dataset, IterableDataset)
-            or source.batch_size is None
-            or not isinstance(sampler, RandomSampler | SequentialSampler)
-        ):
+        if isinstance(source.dataset, IterableDataset) or source.batch_size is None:
             raise UserError(
                 f"{caller} deals out the samples itself, so the DataLoader needs a dataset with"
                 " indices, a batch_size, and no sampler of its own; or give a function that makes"
                 " the batch of a number"
             )
-        samples = len(source.dataset)  # pyright: ignore
+        check_plain_iteration(source, caller)
+        samples, shuffles = _sampled(source.sampler, caller)
+        if samples > (available := len(source.dataset)):  # pyright: ignore
+            raise UserError(
+                f"the sampler draws from {samples} samples, but the dataset has {available}; build"
+                " the sampler over the loader's dataset"
+            )
         if samples < source.batch_size:
             raise UserError(f"the data has {samples} samples, less than a batch")
-        return cls(source, samples, source.batch_size, isinstance(sampler, RandomSampler))
+        return cls(source, samples, source.batch_size, shuffles)
 
     def batches(self, samples: Iterable[list[int]]) -> Iterator[Any]:
         """The batches that have these samples."""

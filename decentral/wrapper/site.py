@@ -33,7 +33,8 @@ from decentral.wrapper.checks import check_not_replaced
 from decentral.wrapper.loaders import Data, Source
 from decentral.wrapper.model import UserModel
 from decentral.wrapper.position import Position, has_begun
-from decentral.wrapper.site_start import describe, join
+from decentral.wrapper.site_schedule import Follower, Scheduler
+from decentral.wrapper.site_start import buffer_names, describe, join
 from decentral.wrapper.site_weights import FirstBatch, SiteWeights
 from decentral.wrapper.state import State, by_parameter, exact_numbers, restored, split
 from decentral.wrapper.strategy import Strategy
@@ -58,7 +59,6 @@ class Status(NamedTuple):
     is_finished: float = 0
     steps: float = 0
     share: float = 0
-    rollbacks: float = 0
 
 
 class SiteStrategy(Strategy):
@@ -94,9 +94,11 @@ class SiteStrategy(Strategy):
         self._bytes_before, self._claimed_for = 0, None
         self.machine: Site | None = None
         self._threads: Threads | None = None
-        own = describe(model, same, over)
+        own, buffers = describe(model, same, over), buffer_names(model)
         with self._weights.opened():
-            self.machine = self._on_first(lambda: join(own, algorithm, over, self._weights))
+            self.machine = self._on_first(
+                lambda: join(own, buffers, algorithm, over, self._weights)
+            )
         if self.machine is not None:
             self._threads = Threads(self.machine)
             weakref.finalize(self, _let_go, self.machine, self._threads, os.getpid())
@@ -216,7 +218,7 @@ class SiteStrategy(Strategy):
             failure = self._failure(machine)
             waits = machine.open_steps > 0 if self._is_leaving else machine.must_wait
             steps, tokens = machine.trained()
-            progress = steps, machine.run.share(steps, tokens), machine.rollbacks
+            progress = steps, machine.run.share(steps, tokens)
             own = Status(
                 failure is not None, machine.has_news, waits, machine.is_finished, *progress
             )
@@ -252,16 +254,14 @@ class SiteStrategy(Strategy):
 
     # The job, and its end.
 
-    def batches(
-        self, data: Source, scheduler: site_job.Scheduler | None, same_batch: bool
-    ) -> Iterator[Any]:
+    def batches(self, data: Source, scheduler: Scheduler | None, same_batch: bool) -> Iterator[Any]:
         if not self.has_end:
             raise UserError(
                 "optimizer.batches needs a run with an end; begin one with"
                 " over=decentral.Bucket(URL, total_steps=...)"
             )
         groups = self.optimizers.param_groups
-        follower = None if scheduler is None else site_job.Follower(scheduler, groups)
+        follower = None if scheduler is None else Follower(scheduler, groups)
         return site_job.batches(self, Data.of(data, "optimizer.batches"), follower, same_batch)
 
     def next_step(self) -> Status | None:
@@ -279,7 +279,9 @@ class SiteStrategy(Strategy):
         if machine is not None and (machine.claims is None or self._claimed_for != data.samples):
             block = block_size(data.samples, in_step, machine.plan.period)
             order = Order(seed=self._seed if data.shuffles else None, block=block)
-            machine.claims = Claims(machine.store, machine.run.id, machine.id, data.samples, order)
+            machine.claims = Claims(
+                machine.store, machine.run.id, machine.id, data.samples, order, log.warning
+            )
             self._claimed_for = data.samples
         claims = machine and machine.claims
         self._wait_until(lambda: claims is None or bool(claims.blocks), checks=True)

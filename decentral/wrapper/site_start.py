@@ -15,10 +15,10 @@ from decentral.errors import UserError
 from decentral.optim.parameter_groups import hidden_matrices
 from decentral.records.storage import StorageError
 from decentral.sites import SITE, Bucket, joining
-from decentral.sites.files import Damaged
+from decentral.sites.files import Damaged, buffers_file, create
 from decentral.sites.fragment import Weights
 from decentral.sites.heartbeats import Clock
-from decentral.sites.manifests import Parameter, Run
+from decentral.sites.manifests import Buffers, Parameter, Run
 from decentral.sites.site import Site
 from decentral.sites.store import BucketStore, Patient
 from decentral.wrapper.model import UserModel, plain_name, unwrapped
@@ -32,12 +32,17 @@ def be_alone() -> None:
         dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
 
 
+def _bare(model: UserModel) -> torch.nn.Module:
+    """Return the user's module without DDP, also if the DDP wrapper is compiled."""
+    return unwrapped(getattr(model.module, "_orig_mod", model.module))
+
+
 def describe(model: UserModel, same: Mapping[str, Any], over: Bucket) -> Run:
     """The run that this site would begin. All its processes must call this."""
     method = {key: value for key, value in same.items() if key.startswith("algorithm")}
     frozen = [p for p in model.module.parameters() if not p.requires_grad]
     method["the checksum of the frozen weights"] = int(model.whole_fingerprints(frozen).sum())
-    module = unwrapped(model.module)
+    module = _bare(model)
     names, matrices = {p: name for name, p in module.named_parameters()}, hidden_matrices(module)
     parameters = [
         Parameter(
@@ -57,7 +62,19 @@ def describe(model: UserModel, same: Mapping[str, Any], over: Bucket) -> Run:
     )
 
 
-def join(own: Run, algorithm: Algorithm, over: Bucket, weights: Weights) -> Site:
+def buffer_names(model: UserModel) -> list[str]:
+    """List the buffers in the model's `state_dict`. They stay at each site."""
+    return [
+        plain_name(name)
+        for prefix, part in _bare(model).named_modules()
+        for name, _ in part.named_buffers(prefix, recurse=False)
+        if name.rpartition(".")[2] not in part._non_persistent_buffers_set
+    ]
+
+
+def join(
+    own: Run, buffers: list[str], algorithm: Algorithm, over: Bucket, weights: Weights
+) -> Site:
     """Begin the run, or give `weights` its newest outer model. Raises UserError if that fails."""
     # After a fork, torch renews its thread pool at the next use, and fails if two threads do that
     # at once, as those of a download would. This call renews it now.
@@ -74,6 +91,7 @@ def join(own: Run, algorithm: Algorithm, over: Bucket, weights: Weights) -> Site
     began_s = clock.now()
     try:
         run = joining.begin_or_join(patient, own)
+        create(patient, buffers_file(run.id), Buffers(names=buffers))
         plan = joining.plan_for(run, algorithm)
         fragments = joining.fragments_of(run, plan)
         heads = [

@@ -4,12 +4,20 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from torch import Tensor
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import (
+    BatchSampler,
+    DataLoader,
+    DistributedSampler,
+    IterableDataset,
+    RandomSampler,
+    SequentialSampler,
+)
 
 from decentral.errors import UserError
-from decentral.wrapper.loaders import Data
+from decentral.wrapper.loaders import Data, check_plain_iteration
 from decentral.wrapper.site import SiteStrategy
-from decentral.wrapper.site_job import Follower, samples_of_batches
+from decentral.wrapper.site_job import samples_of_batches
+from decentral.wrapper.site_schedule import Follower
 
 
 class TrainerJob:
@@ -26,11 +34,7 @@ class TrainerJob:
                 f" set {setting.format(total)}"
             )
         self._site, self._steps = site, steps
-        groups = site.optimizers.param_groups
-        self.followers = [
-            Follower(each, getattr(getattr(each, "optimizer", None), "param_groups", groups))
-            for each in schedulers
-        ]
+        self.followers = Follower.of_each_optimizer(schedulers, site.optimizers.param_groups)
 
     def follow_run(self) -> bool:
         """Set the learning rate of the next step. Returns False if the run has ended."""
@@ -38,19 +42,18 @@ class TrainerJob:
             return False
         for follower in self.followers:
             step = int(status.share * self._steps + 1e-6)
-            follower.move(step, status.share, int(status.rollbacks))
+            follower.move(step, status.share)
         return True
 
-    def batches(
-        self, loader: Any, size: int, shuffles: bool, same_batch: bool = False
-    ) -> Iterator[Any]:
+    def batches(self, loader: Any, size: int, same_batch: bool = False) -> Iterator[Any]:
         """Batches like those of the trainer's `loader`, with the samples that the site claims."""
         if isinstance(loader.dataset, IterableDataset):
             raise not_dealt("has no indices")
+        check_plain_iteration(loader, "Average")
         plain = DataLoader(
             loader.dataset,
             batch_size=size,
-            shuffle=shuffles,
+            sampler=self._plain_sampler(loader),
             num_workers=loader.num_workers,
             collate_fn=loader.collate_fn,
             pin_memory=loader.pin_memory,
@@ -64,6 +67,23 @@ class TrainerJob:
 
         return lazily()
 
+    def _plain_sampler(self, loader: Any) -> Any:
+        """Return the loader's sampler without the trainer's sharding and seeding."""
+        batches = loader.batch_sampler
+        while _is_of_accelerate(batches) and hasattr(batches, "batch_sampler"):
+            batches = batches.batch_sampler
+        if loader.batch_size is None and type(batches) is not BatchSampler:
+            raise not_dealt(f"has the batch sampler {type(batches).__name__}")
+        sampler: Any = batches.sampler
+        if type(sampler) is DistributedSampler:
+            if sampler.num_replicas > len(self._site.replica_groups.own):
+                raise not_dealt(f"has a DistributedSampler for {sampler.num_replicas} processes")
+            samples: Any = sampler.dataset
+            return RandomSampler(samples) if sampler.shuffle else SequentialSampler(samples)
+        if isinstance(sampler, RandomSampler) and _is_of_accelerate(sampler):
+            return RandomSampler(sampler.data_source, sampler.replacement, sampler.num_samples)
+        return sampler
+
     def tokens_in(self, batch: Any) -> int:
         """Of all processes of the site, if the run counts them, or else 0."""
         if self._site.total_tokens is None:
@@ -76,6 +96,10 @@ class TrainerJob:
         has_mask = isinstance(mask, Tensor) and mask.shape == tokens.shape
         own = int(mask.sum()) if has_mask else tokens.numel()  # pyright: ignore
         return own * len(self._site.replica_groups.own)
+
+
+def _is_of_accelerate(sampler: Any) -> bool:
+    return type(sampler).__module__.startswith("accelerate.")
 
 
 def not_dealt(why: str) -> UserError:

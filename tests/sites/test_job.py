@@ -7,6 +7,7 @@ import subprocess
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from unittest import mock
 
 import pytest
@@ -16,6 +17,7 @@ from command_line import call
 from processes import run_on_ranks
 from safetensors.torch import load_file
 from torch import nn
+from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 
@@ -23,6 +25,7 @@ import decentral
 from decentral import Bucket, RunError, UserError
 from decentral.sites.overview import Overview
 from decentral.tools.watch_sites import watch_sites
+from decentral.wrapper.site_start import be_alone
 
 pytestmark = pytest.mark.slow
 
@@ -141,6 +144,65 @@ def test_the_learning_rate_follows_the_run_also_at_a_late_site_and_after_a_rollb
         late.step(batch.reshape(1))
     assert first.rates + late.rates[:5] == pytest.approx(expected[:17])
     assert late.rates[-25:] == pytest.approx(expected[5:])
+
+
+@pytest.mark.parametrize(
+    ("other", "told"),
+    [
+        (DataLoader(range(5000), 4, shuffle=True), None),
+        (
+            DataLoader(range(4999), 4, shuffle=True),
+            "4,999 samples, but the run has also used 5,000",
+        ),
+        (DataLoader(range(5000), 4), "has shuffle=False, but the run began with shuffle=True"),
+        (lambda number: torch.tensor([number]), "from a function, but the run has also used 5,000"),
+    ],
+    ids=["same", "size", "shuffle", "function"],
+)
+def test_a_site_with_other_data_is_told(other, told, caplog):
+    Script(total_steps=9).train(steps=2).optimizer.close()
+    late = Script()
+    for batch in late.optimizer.batches(other):
+        late.step(batch)
+    assert [told in message for message in caplog.messages] == ([True] if told else [])
+
+
+def test_the_first_site_is_told_of_other_data_too(caplog):
+    first = Script(total_steps=200)
+    for step, batch in enumerate(first.optimizer.batches(DataLoader(range(5000), 4))):
+        first.step(batch)
+        if step == 0:
+            Script(grace_s=0).train(steps=1, samples=4999).optimizer.close()
+    assert "trains on 5,000 samples, but the run has also used 4,999" in caplog.text
+
+
+WRAPPERS = {
+    "plain": lambda model: model,
+    "compiled": lambda model: torch.compile(model, backend="eager"),
+    "ddp": DistributedDataParallel,
+    "compiled ddp": lambda model: torch.compile(DistributedDataParallel(model), backend="eager"),
+    "checkpointed": lambda model: nn.Sequential(*map(checkpoint_wrapper, model)),
+}
+
+
+@pytest.mark.parametrize("wrapped", WRAPPERS.values(), ids=WRAPPERS)
+def test_export_has_the_keys_of_the_plain_model_and_names_the_missing_ones(wrapped, capsys):
+    be_alone()
+    plain = nn.Sequential(
+        nn.utils.parametrizations.spectral_norm(nn.Linear(2, 2)), nn.BatchNorm1d(2)
+    )
+    plain[1].register_buffer("constant", torch.ones(1), persistent=False)
+    model = wrapped(plain)
+    own = torch.optim.SGD(model.parameters())
+    decentral.wrap(model, own, "diloco", period=2, over="run", buffers="local").close()
+    said = " ".join(call(capsys, "export", "run").split())
+    missing, unexpected = plain.load_state_dict(load_file("model.safetensors"), strict=False)
+    buffers = [key for key in plain.state_dict() if key not in dict(plain.named_parameters())]
+    assert (unexpected, {*missing} - {*buffers}, len(buffers)) == ([], set(), 5)
+    assert f"lacks the buffers {', '.join(buffers)}, which" in said
+    assert "before torch.compile" in said
+    next(Path("run").glob("*/buffers.json")).unlink()  # as in a bucket of an earlier release
+    assert "does not record whether" in " ".join(call(capsys, "export", "run").split())
 
 
 def test_a_run_may_end_after_its_tokens():

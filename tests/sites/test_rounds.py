@@ -288,7 +288,9 @@ def test_two_sites_with_one_label_are_two_sites():
 def test_no_block_of_data_is_claimed_twice_whatever_fails():
     world = World()
     stores = [world.start(0).store for _ in range(3)]
-    sites = [Claims(s, "run", f"{n}", 100, Order(seed=n, block=4)) for n, s in enumerate(stores)]
+    sites = [
+        Claims(s, "run", f"{n}", 100, Order(seed=n, block=4), print) for n, s in enumerate(stores)
+    ]
     for store in stores:
         store.fault = lambda *_: world.draws.choice([None, None, None, None, "fails", "lost"])
     for _ in range(1500):
@@ -305,7 +307,7 @@ def test_rounds_go_on_while_a_loop_needs_blocks_faster_than_they_can_be_claimed(
     world = World(period=5)
     process = world.start(100)
     site = world.go(2).processes[0].site
-    site.claims = Claims(process.store, "run", site.id, 100, Order(seed=0, block=1))
+    site.claims = Claims(process.store, "run", site.id, 100, Order(seed=0, block=1), print)
     site.claims.blocks = deque(maxlen=0)  # each is used up at once
     assert len(world.go(60).rounds()) > 5
 

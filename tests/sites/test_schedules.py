@@ -1,12 +1,17 @@
 """The state machine of sites, under random schedules of kills, delays and failed requests."""
 
+import math
 import random
 from collections import Counter
 
 import pytest
+import torch
 from site_schedules import SIZE, World
 
 from decentral import Bucket
+from decentral.wrapper.site_schedule import Follower
+
+TOTAL = 150  # steps of a run with a learning rate schedule
 
 
 def play(seed):
@@ -63,3 +68,65 @@ def test_all_sites_agree_and_no_work_counts_twice_or_is_lost_without_a_word():
         seen["jumped"] += any("given up" in text for p in world.processes for text in p.said)
         seen["thinned"] += len(world.rounds()) > 20
     assert all(seen[what] for what in ("ended", "killed", "failed", "merged", "jumped", "thinned"))
+
+
+def follow_a_cosine(process, seen, saved=None):
+    """Check the learning rate before each step of the process. Return its optimizer."""
+    world, optimizer = process.world, torch.optim.SGD([torch.zeros(1)], lr=0.1)
+    if saved is not None:
+        optimizer.load_state_dict(saved)
+    follower = Follower(torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, TOTAL), [])
+    estimates = [0]
+
+    def check():
+        site = process.site
+        step = min(int(site.trained()[0]), TOTAL)
+        follower.move(step, step / TOTAL)
+        expected = 0.05 * (1 + math.cos(math.pi * step / TOTAL))
+        assert optimizer.param_groups[0]["lr"] == pytest.approx(expected, abs=1e-12)
+        closed = [rounds.now.head.steps for rounds in site.rounds]
+        most_open = len(world.processes) * (site.open_steps + world.plan.period)
+        assert min(closed) <= step <= max(closed) + most_open, "the estimate is near the rounds"
+        seen["went back"] += step < estimates[-1]
+        seen["restarted"] += saved is not None and step > 0
+        estimates.append(step)
+
+    process.before_step = check
+    return optimizer
+
+
+def play_with_a_schedule(seed, seen):
+    draws = random.Random(seed)
+    over = Bucket("", grace_s=draws.choice([None, None, 0]), delay=draws.choice([None, None, 0]))
+    places = draws.choice([(0, SIZE), (0, SIZE), (0, 2, SIZE)])
+    world = World(over, 4, places, seed=seed, total_steps=TOTAL, leaves_out_outliers=False)
+
+    def start(saved=None):
+        process = world.start(10**6, step_s=draws.choice([0.5, 1.0, 3.0]), link_s=0.05)
+        return process, follow_a_cosine(process, seen, saved)
+
+    sites = [start() for _ in range(draws.choice([2, 3]))]
+    for _ in range(4):
+        world.go(world.now + draws.uniform(3, 15))
+        event, number = draws.choice(["pause", "restart", "rollback"]), draws.randrange(len(sites))
+        process, optimizer = sites[number]
+        if event == "restart":
+            process.status = "killed"
+            sites[number] = start(optimizer.state_dict())
+        else:
+            process.asleep_until = world.now + draws.choice([0, 9, 60])
+        if event == "rollback":
+            world.roll_back()
+    world.go().check()
+    seen["jumped"] += any("far behind" in text for p in world.processes for text in p.said)
+
+
+@pytest.mark.slow
+def test_the_learning_rate_follows_the_run_through_pauses_restarts_and_rollbacks():
+    seen = Counter()
+    for seed in range(30):
+        try:
+            play_with_a_schedule(seed, seen)
+        except AssertionError as error:
+            raise AssertionError(f"with the seed {seed}: {error}") from error
+    assert all(seen[what] for what in ("went back", "restarted", "jumped"))
