@@ -181,5 +181,8 @@ WEIGHTED = {
 } | {
     "parallel_sgd with 2 bits by samples": QUANTIZED | UNEQUAL | {"weighting": "samples"},
     "drawn workers": CASES["fedprox"] | UNEQUAL | {"weighting": "samples", "participation": 0.6},
+    "drawn workers with dampening": CASES["local_sgd"]
+    | {"participation": 0.4}
+    | {"optimizer": {"name": "sgd", "lr": 0.05, "momentum": 0.5, "dampening": 0.3}},
     "one drawn worker": CASES["diloco"] | UNEQUAL | ADAM | {"participation": 0.1},
 }

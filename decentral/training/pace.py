@@ -29,12 +29,11 @@ def trains(pace: Sequence[float], step: int) -> np.ndarray:
     return np.ceil((step + 1) * share - ROUNDING) > np.ceil(step * share - ROUNDING)
 
 
-def count_step(state: Mapping[Any, Mapping[str, Any]]) -> None:
-    """Count a step that this worker skips, in the `state` of its optimizer. All workers count
-    the same steps."""
+def count_step(state: Mapping[Any, Mapping[str, Any]], steps: int = 1) -> None:
+    """Add `steps` to the step counters in the `state` of an optimizer."""
     for held in state.values():
         if isinstance(count := held.get("step"), Tensor):
-            count += 1
+            count += steps
 
 
 def undoing(

@@ -16,6 +16,7 @@ from decentral.counter_random import hash64
 from decentral.errors import UserError
 from decentral.network.comm import Comm, Finish, Pending, PendingMean
 from decentral.released import data
+from decentral.training import own_steps
 from decentral.training.buffer_averages import BufferAverages, with_change
 from decentral.training.clipping import Clipping
 from decentral.training.interfaces import Compressor, Gradient, Outer
@@ -88,7 +89,8 @@ class Replica:
         self.averaging = Averaging.NOBODY  # with whom to average in this step
         self.lr_of_all: float | None = None  # for `common_lr`, where workers may have others
         self.has_mean_gradient = False  # whether the user's loop has averaged the gradient already
-        self.optimizer = make_optimizer([self.x])
+        self.optimizer, self._make_optimizer = make_optimizer([self.x]), make_optimizer
+        self._steps_taken: Tensor | None = None  # by each worker, int64 [...], if some skip steps
         self.scheduler = make_scheduler(self.optimizer) if make_scheduler else None
         self.passes = Passes(gradient, counted)
         self.periods = Periods(gossip_period, group_period)
@@ -141,9 +143,11 @@ class Replica:
     def start_local_step(self, correction: Tensor | None = None) -> Callable[[], None]:
         """Compute the gradient at x now, and return a function that takes the step later."""
         weights = self.passes.weights
-        if weights is not None and not weights.all():
-            return self._start_step_of_some(weights == 0, correction)
-        return self._start_step(correction)
+        if weights is None:
+            return self._start_step(correction)
+        if self.x.dim() > 1:
+            return self._start_stacked_step(weights == 0, correction)
+        return self._start_own_step(weights == 0, correction)
 
     def average(self) -> None:
         """x_i <- sum_j W(k)_ij x_j, and the same for buffers.
@@ -304,7 +308,7 @@ class Replica:
 
     def state_dict(self) -> dict[str, Any]:
         """All that `load_state_dict` needs: tensors and plain numbers."""
-        return {
+        state = {
             "x": self.x,
             "buffers": self.buffers,
             "anchor": self.anchor,
@@ -314,7 +318,12 @@ class Replica:
             "scheduler": self.scheduler.state_dict() if self.scheduler else None,
             "bytes_sent": self.comm.bytes_sent,
             "history": self.comm.history,
-        } | ({} if self.weighting is None else {"step": self.step})  # it says who is drawn
+        }
+        if self.weighting is not None:
+            state["step"] = self.step  # it says who is drawn
+        if self._steps_taken is not None:
+            state["steps_taken"] = self._steps_taken
+        return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Continue from a state. Parameters, buffers and counters change in place."""
@@ -330,6 +339,8 @@ class Replica:
         remembered = data.method_state(state["state"], state["x"], self)
         self.state = {name: t.to(device, copy=True) for name, t in remembered.items()}
         self.optimizer.load_state_dict(state["optimizer"])
+        taken = state.get("steps_taken")
+        self._steps_taken = None if taken is None else taken.to(device, copy=True)
         if self.scheduler is not None:
             self.scheduler.load_state_dict(state["scheduler"])
         history = {
@@ -346,23 +357,54 @@ class Replica:
             return self.optimizer.step
         return partial(self.descend, self.passes.gradient.value + correction)
 
-    def _start_step_of_some(self, skips: Tensor, correction: Tensor | None) -> Callable[[], None]:
-        """Like `start_local_step`, where some workers, bool [...], skip the step."""
-        if skips.all():
-            self.count(torch.zeros_like(skips, dtype=self.x.dtype))
-            if self.step > 0:
-                return lambda: count_step(self.optimizer.state)
-        undo = undoing(skips, [self.x, self.buffers, *self.counters.values()], self.optimizer.state)
-        if skips.all():  # an optimizer makes its state in the first step, and all must have one
-            step = partial(self.descend, torch.zeros_like(self.x))
-        else:
+    def _start_stacked_step(self, skips: Tensor, correction: Tensor | None) -> Callable[[], None]:
+        """Start the local step of stacked workers, of which `skips`, bool [n], do not train."""
+        taken, trains, optimizer = self._own_steps(), ~skips, self.optimizer
+        undone = [self.buffers, *self.counters.values()]
+        if own_steps.can_step_together(optimizer, taken, trains):
+            undo = undoing(skips, [self.x, *undone], optimizer.state)
             step = self._start_step(correction)
+        else:
+            undo, gradient = undoing(skips, undone, {}), self.gradient()
+            direction = gradient if correction is None else gradient + correction
+            parts = optimizer, self._make_optimizer, self.x, direction, taken, trains
+            step = partial(own_steps.step_each, *parts)
 
         def finish() -> None:
             step()
             undo()
+            taken.add_(trains)
 
         return finish
+
+    def _start_own_step(self, skips: Tensor, correction: Tensor | None) -> Callable[[], None]:
+        """Start the local step of a single worker, unless it `skips` this one, bool []."""
+        taken = None if self.weighting is None else self._own_steps()
+        if not skips:
+            if taken is not None:
+                if not taken:
+                    own_steps.forget_blank_state(self.optimizer)
+                taken.add_(1)
+            return self._start_step(correction)
+        self.count(torch.zeros_like(skips, dtype=self.x.dtype))
+        if self.step > 0:
+            return lambda: None
+        undo = undoing(skips, [self.x, self.buffers, *self.counters.values()], self.optimizer.state)
+
+        def make_state() -> None:
+            """Let the optimizer create its state, which all workers need after the first step."""
+            self.descend(torch.zeros_like(self.x))
+            undo()
+            count_step(self.optimizer.state, -1)
+
+        return make_state
+
+    def _own_steps(self) -> Tensor:
+        """Return the number of steps that each worker has taken, int64 [...]."""
+        if self._steps_taken is None:
+            taken = own_steps.steps_taken(self.optimizer)
+            self._steps_taken = torch.full(self.x.shape[:-1], taken, device=self.x.device)
+        return self._steps_taken
 
     def _start_mean(self, v: Tensor, of_group: bool = False) -> PendingMean:
         if self.weighting is None:
