@@ -2,7 +2,7 @@
 
 import os
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
@@ -34,6 +34,8 @@ from decentral.validation import engine_errors, refuse
 
 if TYPE_CHECKING:
     import pandas
+
+MAX_WARNINGS = 100  # in summary.json
 
 # The config keys that may have another value in a resumed run.
 MAY_CHANGE = (
@@ -111,8 +113,9 @@ def resume(
     """Continue a run from its newest undamaged checkpoint, in the same directory.
 
     Overrides and changes of its config.yaml may only concern the keys in MAY_CHANGE, or UserError
-    is raised. Give objects that cannot be imported again, with `**{"task.name": moons}`. A Ray
-    cluster is joined only if an override or the environment variable RAY_ADDRESS names it.
+    is raised. A data file may also have moved: `**{"task.file": path}`. Give objects that cannot be
+    imported again, with `**{"task.name": moons}`. A Ray cluster
+    is joined only if an override or the environment variable RAY_ADDRESS names it.
     """
     directory = Path(directory)
     if not os.path.isfile(directory / "config.yaml"):
@@ -126,20 +129,27 @@ def resume(
         newest = Checkpoints.of(config.checkpoint, directory).newest()
         before = newest.config
         changes = data.kept_rounds(before) if before else data.kept_split(config.task.partition)
+        changes = {**changes, **data.kept_reading(config.task, newest.version)}
         if changes:
             config = load(config, changes)
-        _check_unchanged(load(before or directory / "config.yaml", changes), config)
-        data_files.check_unchanged(files, config)
+        same_files = data_files.check_unchanged(files, config)
+        _check_unchanged(load(before or directory / "config.yaml", changes), config, same_files)
         if config.steps < newest.step:
             told = f"a resumed run needs at least the {newest.step} steps that it has taken"
             raise UserError(f"{told}; got {config.steps}", "steps")
         return _execute(config, directory, watcher or default_watcher(), callbacks, resumes=True)
 
 
-def _check_unchanged(before: Config, now: Config) -> None:
-    """Raise UserError if a key differs that a resumed run may not change."""
+def _check_unchanged(before: Config, now: Config, same_files: Mapping[str, str]) -> None:
+    """Raise UserError if a key differs that a resumed run may not change.
+
+    same_files: what `data_files.check_unchanged` returns.
+    """
     old, new = (
-        config.model_dump(mode="json", exclude={*MAY_CHANGE})
+        data_files.replace(
+            config.model_dump(mode="json", exclude={*MAY_CHANGE}),
+            lambda path: same_files.get(path, path),
+        )
         # Each process has saved its own shard of the model.
         | {"ray.processes_per_worker": config.ray.processes_per_worker}
         for config in (before, now)
@@ -149,7 +159,8 @@ def _check_unchanged(before: Config, now: Config) -> None:
         if not (isinstance(old, dict) and isinstance(new, dict)):
             raise UserError(
                 f"a resumed run keeps its {key}, which is {old!r:.80}; got {new!r:.80}. Only these"
-                f" may change: {', '.join(MAY_CHANGE)}",
+                f" may change: {', '.join(MAY_CHANGE)}, and the path of a file whose content is"
+                " the same",
                 key,
             )
         name = next(name for name in old | new if old.get(name) != new.get(name))
@@ -175,15 +186,23 @@ def _execute(
     started = time.perf_counter()
     check_callbacks(callbacks)
     experiment = prepare(config)
+    warnings: list[str] = []
+    say = _recording_warnings(watcher.say, warnings)
+    if experiment.task.description is not None:
+        say(experiment.task.description)
+    for warning in experiment.task.warnings:
+        say(f"warning: {warning}")
     steps = config.algorithm.options.get("steps") if config.algorithm.name in PRESETS else None
     if steps not in (None, config.steps):
-        watcher.say(
+        say(
             f"warning: {config.algorithm.name} turns from fast learning to a slow average over"
             f" algorithm.steps={steps}, but the run has {config.steps}; set them to the same number"
         )
     found = against_defaults(config.algorithm.model_dump(), config.steps, config.workers)
-    if found and not resumes:  # a resumed run keeps its settings
-        watcher.say(f"warning: {found.reason}; set {found.keys}")
+    if found and resumes:  # a resumed run keeps its settings, so only its summary says it
+        warnings.append(f"{found.reason}; set {found.keys}")
+    elif found:
+        say(f"warning: {found.reason}; set {found.keys}")
     if experiment.topology is not None and not experiment.algorithm.needs_topology:
         watcher.say(
             f"{config.algorithm.name} does not use the topology; {experiment.topology.name} is only"
@@ -194,12 +213,9 @@ def _execute(
             "idle workers take part in each all-reduce, with the weight 0; bytes_sent and"
             " sim_time_s count only the drawn workers and a server"
         )
-    if out is None:
-        output = Output(config, watcher.say)
-    else:
-        output = WrittenOutput(config, watcher.say, out, resumes)
+    output = Output(config, say) if out is None else WrittenOutput(config, say, out, resumes)
     with forked_generators(config.sim.device), closing(_engine(experiment, watcher)) as engine:
-        coordinator = Coordinator(experiment, engine, watcher.say, programs.evaluate_of(watcher))
+        coordinator = Coordinator(experiment, engine, say, programs.evaluate_of(watcher))
         status = "failed"
         try:
             output.start(experiment, coordinator, engine)
@@ -214,13 +230,13 @@ def _execute(
             output.save(model.state_dict(), coordinator.timeline)
             status = reached
         except BaseException as error:
-            summary = _summary(experiment, coordinator, output, "failed", started)
+            summary = _summary(experiment, coordinator, output, "failed", started, warnings)
             output.writer.finish(summary | {"error": str(error)})
             raise
         finally:
             watcher.end()
             output.writer.close_loggers(status)
-    summary = _summary(experiment, coordinator, output, status, started)
+    summary = _summary(experiment, coordinator, output, status, started, warnings)
     output.writer.finish(summary)
     import pandas  # slow to import
 
@@ -234,6 +250,18 @@ def _execute(
         out,
         workers.rename(columns={"workers": "worker"}),
     )
+
+
+def _recording_warnings(say: Callable[[str], None], warnings: list[str]) -> Callable[[str], None]:
+    """Return a function like `say` that also appends each new warning to `warnings`."""
+
+    def record(line: str) -> None:
+        warning = line.removeprefix("warning: ")
+        if warning != line and warning not in warnings and len(warnings) < MAX_WARNINGS:
+            warnings.append(warning)
+        say(line)
+
+    return record
 
 
 def _engine(experiment: Experiment, watcher: Watcher) -> Engine:
@@ -298,7 +326,12 @@ def _take_steps(
 
 
 def _summary(
-    experiment: Experiment, coordinator: Coordinator, output: Output, status: str, started: float
+    experiment: Experiment,
+    coordinator: Coordinator,
+    output: Output,
+    status: str,
+    started: float,
+    warnings: Sequence[str],
 ) -> dict[str, Any]:
     topology, model = experiment.topology, experiment.task.model
     summary = summary_of(
@@ -311,6 +344,10 @@ def _summary(
         final=output.writer.records[-1] if output.writer.records else None,
         failures=coordinator.failures,
     )
+    if experiment.task.description is not None:
+        summary["data"] = experiment.task.description
+    if warnings:
+        summary["warnings"] = [*warnings]
     if coordinator.not_finite is not None:
         summary["not_finite"] = coordinator.not_finite
     if output.checkpoint_error is not None:

@@ -1,6 +1,6 @@
 """How far the averaged model is from the optimum, for tasks that know it or can solve for it."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 
 import torch
 from torch import Tensor
@@ -63,13 +63,43 @@ def optimality_of(experiment: Experiment, say: Callable[[str], None]) -> Optimal
             f" run records no {GAP}"
         )
         return None
-    sizes = [len(shard) for shard in experiment.shards]
-    if max(sizes) > min(sizes) + 1 and experiment.config.weighting == "equal":
-        say(
-            f"warning: workers have {min(sizes)} to {max(sizes)} samples, but equal weights, so no"
+    for warning in _other_objectives(experiment):
+        say(f"warning: {warning}")
+    return Optimality(experiment, optimum)
+
+
+def _other_objectives(experiment: Experiment) -> Iterator[str]:
+    """Yield a warning for each setting with which the run does not converge to the optimum of f."""
+    config, sizes = experiment.config, [len(shard) for shard in experiment.shards]
+    if max(sizes) > min(sizes) + 1 and config.weighting == "equal":
+        yield (
+            f"workers have {min(sizes)} to {max(sizes)} samples, but equal weights, so no"
             f" method brings the {GAP} of the pooled samples to 0; see weighting=samples"
         )
-    return Optimality(experiment, optimum)
+    size = sum(part.numel() for part in trained_parts(experiment.task.model).values())
+    # The optimizer knows its defaults: AdamW and Muon decay weights unless they are told not to.
+    groups = experiment.make_optimizer([torch.zeros(size)]).param_groups
+    if decay := max(group.get("weight_decay", 0) for group in groups):
+        yield (
+            f"the optimizer has weight_decay={decay:g}, but the {GAP} is that of the loss without"
+            " it, so it does not reach 0; set weight_decay=0, and put an L2 term into the loss,"
+            " such as task.l2 of a table"
+        )
+    is_drawn_by_size = config.participation < 1 and config.weighting == "samples"
+    for is_chosen, cause in (
+        (config.gradient.clip_norm is not None, "gradient.clip_norm scales large gradients down"),
+        (
+            experiment.algorithm.clip_changes is not None,
+            "algorithm.clip_changes scales large changes down",
+        ),
+        (config.pace == "by_speed", "pace=by_speed gives slow workers fewer steps"),
+        (
+            is_drawn_by_size and max(sizes) > min(sizes) + 1,
+            "participation normalizes the weights among the drawn workers",
+        ),
+    ):
+        if is_chosen:
+            yield f"{cause}, which can weigh the samples unequally and keep the {GAP} above 0"
 
 
 def _pooled(experiment: Experiment, samples: Tensor) -> tuple[Tensor, ...]:

@@ -60,14 +60,41 @@ def of_own_code(config: Config) -> list[str]:
     return list(found)
 
 
-def check_unchanged(before: Mapping[str, str], config: Config) -> None:
-    """Raise UserError if a file has other content than `before`."""
-    for path, now in contents(config).items():
-        if before.get(path, now) != now:
-            raise UserError(
-                f"{path} has changed since this run began; restore it, or start a new run",
-                "--resume",
-            )
+def check_unchanged(before: Mapping[str, str], config: Config) -> dict[str, str]:
+    """Verify that the files of a resumed run have the content that they had at its start.
+
+    Args:
+        before: the `contents` that the run has recorded.
+        config: the config of the resumed run, which may name other paths.
+
+    Returns:
+        For each path, the first recorded path with the same content. Configs that are equal after
+        this replacement differ only in where their files are.
+
+    Raises:
+        UserError: if a recorded file is missing or has changed.
+    """
+    now = contents(config)
+    for path, found in now.items():
+        if before.get(path, found) == found:
+            continue
+        told = "has changed since this run began; restore it, or start a new run"
+        if not os.path.exists(path):
+            key = _key_of(path, config.model_dump()) or "KEY"
+            told = f"does not exist; if it has moved, add {key}=NEW_PATH"
+        raise UserError(f"{path} {told}", "--resume")
+    first = {found: path for path, found in reversed([*before.items()])}
+    return {path: first.get(found, path) for path, found in (now | dict(before)).items()}
+
+
+def _key_of(path: str, section: Mapping[str, Any]) -> str | None:
+    """Return the dotted key whose value is `path`, or None if the path is inside a list."""
+    for key, value in section.items():
+        if value == path:
+            return key
+        if isinstance(value, Mapping) and (inner := _key_of(path, value)):
+            return f"{key}.{inner}"
+    return None
 
 
 def marks(paths: Iterable[str]) -> dict[str, int]:

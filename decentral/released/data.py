@@ -50,6 +50,17 @@ def kept_rounds(stored: Mapping[str, Any]) -> dict[str, int]:
     return {"over.format": 1} if isinstance(over, Mapping) and "format" not in over else {}
 
 
+def kept_reading(task: Any, version: str) -> dict[str, int]:
+    """Return the config changes with which a run of 0.3.0 reads its table as it did then.
+
+    Args:
+        task: the `task` section of the run's config.
+        version: the version that wrote the checkpoint.
+    """
+    has_file = task.name == "table" and task.options.get("file") is not None
+    return {"task.reading": 1} if has_file and version == "0.3.0" else {}
+
+
 def dirichlet(labels: Tensor, workers: int, seed: int, *, alpha: float) -> list[Tensor]:
     """The split of 5bfc166. The workers that drew last had to take what the others left."""
     rng, count = np.random.default_rng(seed), len(labels)

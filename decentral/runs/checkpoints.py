@@ -44,12 +44,14 @@ class Checkpoint(NamedTuple):
 
     config: with which it was written. Empty if it is so old that only the run directory has it.
     state: of the coordinator.
+    version: of decentral, which wrote it.
     """
 
     folder: str
     files: dict[str, Written]
     config: dict[str, Any]
     state: dict[str, Any]
+    version: str
 
     @property
     def step(self) -> int:
@@ -266,7 +268,7 @@ class Checkpoints:
         if not isinstance(content.get("config"), dict) or "version" not in content:
             raise StorageError(NO_STATE)
         state = {key: content[key] for key in content.keys() - {"format", "version", "config"}}
-        return Checkpoint(folder, files, content["config"], state)
+        return Checkpoint(folder, files, content["config"], state, str(content["version"]))
 
 
 def _folder(step: int) -> str:
@@ -303,11 +305,13 @@ def _parse(checksums: bytes) -> dict[str, Written]:
 def _fits(state: dict[str, Any], coordinator: Coordinator) -> bool:
     """Whether a state can be of the coordinator's run. The number of workers may differ."""
     other, queue = coordinator.state(), coordinator.queue
-    if not _alike(state, other | {"members": [], "away": [], "clock": []}):
+    of_workers = {"members": [], "away": [], "clock": [], "pace": other["pace"] and []}
+    if not _alike(state, other | of_workers):
         return False
     workers, members = range(len(state["clock"])), state["members"]
     return (
         all(isinstance(seconds, int | float) for seconds in state["clock"])
+        and all(isinstance(share, int | float) for share in state["pace"] or ())
         and all(type(i) is int and i in workers for i in (*members, *state["away"]))
         and len(members) > 0
         and members == sorted(set(members))

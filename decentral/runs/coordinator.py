@@ -254,7 +254,7 @@ class Coordinator:
             **self._membership.state(),
             **self._planner.state(),
             "queue": self._queue.state() if self._queue is not None else None,
-            "pace": self._planner.pace,
+            "pace": None if self._planner.pace is None else [*self._planner.pace],
             "seconds": self._seconds_before + self._now() - self._started,
             "recorded": asdict(self._loss),
             "bytes_sent": self._sent,
@@ -266,7 +266,8 @@ class Coordinator:
         self._planner.restore(state)
         if self._queue is not None:
             self._queue.restore(state["queue"])
-        if state["pace"] is not None:
+        # With another number of workers, the pace that the clock has given them stays.
+        if state["pace"] is not None and len(state["pace"]) == self.config.workers:
             self._set_pace(tuple(state["pace"]))
         self.step, self._seconds_before = state["step"], state["seconds"]
         self._loss = MeanLoss(**state["recorded"])

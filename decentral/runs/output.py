@@ -80,7 +80,9 @@ class WrittenOutput(Output):
         engine.check_storage(self._checkpoints.storage)
         if self.resumes:
             self._checkpoints.restore(coordinator, engine)
-        self._files = data_files.contents(experiment.config)
+        # A checkpoint may name a file by the path that it had before it was moved.
+        earlier = run_directory.check_format(self._directory.path) if self.resumes else {}
+        self._files = earlier | data_files.contents(experiment.config)
         own = data_files.of_own_code(experiment.config)
         self._marks = data_files.marks(own)
         self.writer.start(

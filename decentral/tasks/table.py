@@ -19,12 +19,14 @@ from decentral.tasks import convex
 from decentral.tasks.logistic import logistic_loss
 from decentral.tasks.models import mlp as mlp_layers
 from decentral.tasks.models import seeded
+from decentral.tasks.table_text import Hints, label_text
 from decentral.tasks.task import Task, top1
 
 if TYPE_CHECKING:
     from decentral.tasks.table_columns import Samples
 
 MOST_CLASSES = 1000
+MAX_LISTED = 12  # classes or columns in the description of a table
 _ROWS_SEED = 0  # so runs with different seeds have the same rows
 
 Column = str | PositiveInt  # a name, or a place from 1 on
@@ -70,8 +72,12 @@ def table(
     label: Column | None = None,
     worker: Column | None = None,
     ignore: Sequence[Column] = (),
+    keep: Sequence[Column] = (),
     header: bool | None = None,
+    row_names: bool | None = None,
+    classes: PositiveInt | None = None,
     rows: PositiveInt | None = None,
+    reading: Literal[1, 2] = 2,
 ) -> Task:
     """Learn from a LIBSVM, CSV or Parquet `file`, or from a table that comes with `sklearn`; see
     docs/tables.md.
@@ -79,7 +85,8 @@ def table(
     The loss is the mean over samples, plus l2/2 ||x||^2 of all parameters. The convex models start
     at 0. `rows` takes only so many rows, the same for every seed. `standardize` gives each feature
     the mean 0 and the variance 1 in the training rows. With `worker`, a column says whose sample a
-    row is.
+    row is. `keep`, `header`, `row_names` and `classes` decide where a file has two plausible
+    readings. `reading=1` guesses there instead, as version 0.3 did.
     """
     from decentral.tasks.table_columns import Choice, read_samples  # pandas is slow to import
 
@@ -87,7 +94,13 @@ def table(
         (model, {}) if isinstance(model, str) else split_name(model, "task.model", "mlp")
     )
     chosen = call(TABLE_MODELS, name, options, "task.model", "model")
-    train, test = read_samples(file, test_file, sklearn, Choice(label, worker, ignore, header))
+    hints = Hints(header, row_names, guesses=reading == 1)
+    train, test = read_samples(file, test_file, sklearn, Choice(label, worker, ignore, keep, hints))
+    all_rows, warnings = len(train.features), []
+    if classes is not None:
+        _check_number_of_classes(train, classes, chosen.regression)
+    elif not chosen.regression and not hints.guesses:
+        warnings = _class_warnings(train, is_chosen=label is not None)
     if rows is not None:
         train = _some_rows(train, rows)
     parts = [train] if test is None else [train, test]
@@ -98,9 +111,9 @@ def table(
         (torch.from_numpy(part.features), torch.from_numpy(own))
         for part, own in zip(parts, targets, strict=True)
     ]
-    classes = 0 if chosen.regression else int(targets[0].max()) + 1
+    outputs = 0 if chosen.regression else int(targets[0].max()) + 1
     with seeded(seed):
-        module, loss, accuracy, solve = _problem(chosen, train.features.shape[1], classes, l2)
+        module, loss, accuracy, solve = _problem(chosen, train.features.shape[1], outputs, l2)
     shards, test_shards = _shards(train, test, workers)
     return Task(
         model=module,
@@ -111,7 +124,61 @@ def table(
         accuracy=accuracy,
         test_shards=test_shards,
         solve=solve,
+        description=_describe(train, test, all_rows, chosen.regression),
+        warnings=warnings,
     )
+
+
+def _describe(train: "Samples", test: "Samples | None", all_rows: int, regression: bool) -> str:
+    """Return one line with the rows, features, label, classes, and what was left out."""
+    rows, features = train.features.shape
+    values = train.labels.values
+    if regression:
+        labels = f"numbers from {values.min():g} to {values.max():g}"
+    else:
+        classes, counts = np.unique(values, return_counts=True)
+        each = [f"{label_text(c)} ({n:,})" for c, n in zip(classes.tolist(), counts, strict=True)]
+        labels = f"{len(classes)} classes: {_shortened(each)}"
+    left_out = [*train.left_out]
+    if rows < all_rows:
+        left_out.insert(0, f"{all_rows - rows:,} row{'s' * (all_rows - rows > 1)} (task.rows)")
+    parts = [
+        f"{train.source}: {rows:,} rows, {features:,} feature{'s' * (features > 1)}",
+        f"the label is {train.labels.name}, with {labels}",
+        *([] if train.owners is None else [f"the worker is {train.owners.name}"]),
+        f"left out: {_shortened(left_out) or 'nothing'}",
+    ]
+    if test is not None:
+        extra = _shortened([part for part in test.left_out if part not in train.left_out])
+        also = f", also without {extra}" if extra else ""
+        parts.append(f"{test.source}: {len(test.features):,} test rows{also}")
+    return "; ".join(parts)
+
+
+def _shortened(items: Sequence[str]) -> str:
+    more = f" and {len(items) - MAX_LISTED} more" if len(items) > MAX_LISTED else ""
+    return ", ".join(items[:MAX_LISTED]) + more
+
+
+def _check_number_of_classes(train: "Samples", classes: int, regression: bool) -> None:
+    """Raise UserError unless the training file has the number of classes that the user expects."""
+    if regression:
+        raise UserError("regression has no classes; remove it", "task.classes")
+    known = _known_classes(train)
+    if len(known) != classes:
+        raise UserError(
+            f"is {classes}, but {train.labels.name} of {train.source} has {len(known)} classes"
+            f" ({_listed(known)}); correct the labels or the number",
+            "task.classes",
+        )
+
+
+def _class_warnings(train: "Samples", is_chosen: bool) -> list[str]:
+    """Check the labels of all rows of the training file, see `table_doubts.class_warnings`."""
+    from decentral.tasks.table_doubts import class_warnings  # pandas is slow to import
+
+    _known_classes(train)
+    return class_warnings(train.labels.values, f"{train.labels.name} of {train.source}", is_chosen)
 
 
 def _problem(chosen: Model, features: int, classes: int, l2: float) -> tuple[Any, ...]:
@@ -174,7 +241,12 @@ def _standardize(features: Sequence[np.ndarray]) -> None:
 
 def _classes(parts: Sequence["Samples"]) -> list[np.ndarray]:
     """The class of each row, from 0 on in the order of the training labels: int64 [rows] each."""
-    train = parts[0]
+    known = _known_classes(parts[0])
+    return [part.labels.places(known, part.source) for part in parts]
+
+
+def _known_classes(train: "Samples") -> np.ndarray:
+    """Return the sorted distinct labels. Raise UserError if they cannot be classes."""
     known = np.unique(train.labels.values)
     is_whole = known.dtype.kind == "U" or (known == known.round()).all()
     if not (2 <= len(known) <= MOST_CLASSES and (is_whole or len(known) == 2)):
@@ -184,7 +256,7 @@ def _classes(parts: Sequence["Samples"]) -> list[np.ndarray]:
             " numbers, set task.model=linear; task.label names another column",
             "task.model",
         )
-    return [part.labels.places(known, part.source) for part in parts]
+    return known
 
 
 def _shards(
@@ -212,5 +284,5 @@ def _shards(
 
 
 def _listed(values: np.ndarray) -> str:
-    shown = [value if isinstance(value, str) else f"{value:g}" for value in values[:5].tolist()]
+    shown = [label_text(value) for value in values[:5].tolist()]
     return ", ".join(shown) + (", ..." if len(values) > 5 else "")

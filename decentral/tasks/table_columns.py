@@ -13,11 +13,9 @@ import pandas as pd
 from decentral.config.decoding import NUMBER
 from decentral.config.options import allowed
 from decentral.errors import UserError
-from decentral.tasks import table_files
+from decentral.tasks import table_doubts, table_files
 from decentral.tasks.table_files import Table
-from decentral.tasks.table_text import MISSING
-
-LABELS = ("label", "target", "class", "y")  # names that say that a column has the labels
+from decentral.tasks.table_text import MISSING, Hints
 
 
 class Choice(NamedTuple):
@@ -26,7 +24,8 @@ class Choice(NamedTuple):
     label: str | int | None
     worker: str | int | None
     ignore: Sequence[str | int]
-    header: bool | None
+    keep: Sequence[str | int]
+    hints: Hints
 
 
 class Values(NamedTuple):
@@ -49,12 +48,16 @@ class Values(NamedTuple):
 
 @dataclass(frozen=True)
 class Samples:
-    """The rows of the file `source`. features: float64 [rows, D]."""
+    """The rows of the file `source`. features: float64 [rows, D].
+
+    left_out: descriptions of the columns and lines of the file that are not used.
+    """
 
     source: str
     features: np.ndarray
     labels: Values
     owners: Values | None
+    left_out: Sequence[str]
 
     def take(self, rows: np.ndarray) -> "Samples":
         labels, owners = (
@@ -91,41 +94,68 @@ def read_samples(
     if test is not None:
         train, test = table_files.with_same_features(train, test)
     owner = None if choice.worker is None else _find(train, choice.worker, "task.worker")
+    label = None if choice.label is None else _find(train, choice.label)
     ignored = {_find(train, column, "task.ignore") for column in choice.ignore}
+    kept = {_find(train, column, "task.keep") for column in choice.keep}
+    if both := kept & {*ignored, label, owner}:
+        raise UserError(
+            f"the column {both.pop()} cannot be a feature and also ignored, the label or the"
+            " worker; remove it from one of these options",
+            "task.keep",
+        )
     others = [name for name in train.frame if name != owner and name not in ignored]
-    label = _label(train, others) if choice.label is None else _find(train, choice.label)
+    is_checked = not (choice.hints.guesses or train.is_sparse or sklearn)
+    doubtful = [name for name in others if is_checked and name != label and name not in kept]
+    identifiers = [name for name in doubtful if table_doubts.is_identifier(name, train.frame[name])]
+    others = [name for name in others if name not in identifiers]
+    if label is None:
+        candidates = [name for name in others if name not in kept]
+        label = table_doubts.default_label(train, candidates, choice.hints.guesses)
     names = [name for name in others if name != label and name not in train.no_features]
     if not names or label == owner:
         raise UserError(
             f"{train.source} needs a column of labels and one of features at least, but has only"
-            f" {', '.join(train.frame)}; separate the columns by commas, semicolons or tabs",
+            f" {', '.join(others)}; separate the columns by commas, semicolons or tabs, or name a"
+            " feature that looks like an identifier in task.keep",
             train.key,
         )
-    samples = _samples(train, names, label, owner)
+    if len(names) > 1:
+        table_doubts.check_not_row_numbers(train, [*filter({*doubtful}.__contains__, names)])
+    samples = _samples(train, names, label, owner, identifiers)
     if test is None:
         return samples, None
-    if missing := [name for name in (label, *names) if name not in test.frame]:
+    _check_columns(train, test, [label, *names], choice.hints.guesses)
+    tested = _samples(test, names, label, owner if owner in test.frame else None, identifiers)
+    if tested.features.shape[1] != samples.features.shape[1]:
+        raise UserError(
+            f"{test.source} needs the {samples.features.shape[1]} features of {train.source}, but"
+            f" its lists give {tested.features.shape[1]}; write both files alike",
+            test.key,
+        )
+    return samples, tested
+
+
+def _read(path: str | None, key: str, choice: Choice) -> Table:
+    assert path is not None
+    return table_files.read(path, key, choice.hints)
+
+
+def _check_columns(train: Table, test: Table, used: Sequence[str], guesses: bool) -> None:
+    """Raise UserError unless each of the `used` columns is certain to be the same in both files."""
+    if missing := [name for name in used if name not in test.frame]:
         raise UserError(
             f"{test.source} needs the columns of {train.source}, but lacks"
             f" {', '.join(missing):.200}",
             test.key,
         )
-    return samples, _samples(test, names, label, owner if owner in test.frame else None)
-
-
-def _read(path: str | None, key: str, choice: Choice) -> Table:
-    assert path is not None
-    return table_files.read(path, key, choice.header)
-
-
-def _label(table: Table, names: Sequence[str]) -> str:
-    """The column with one of the names in LABELS, or else the last one."""
-    named = [name for name in names if name in LABELS]
-    if len(named) > 1:
+    # Columns without names are matched by position, so one more or less may shift all others.
+    is_by_place = not train.is_sparse and any(name.isdecimal() for name in used)
+    if is_by_place and not guesses and {*train.frame} != {*test.frame}:
         raise UserError(
-            f"{' or '.join(named)} of {table.source} may be the label; name one", "task.label"
+            f"{test.source} needs the {train.frame.shape[1]} columns of {train.source}, but has"
+            f" {test.frame.shape[1]}; write both files alike, or name all columns in a header",
+            test.key,
         )
-    return (named or names or [""])[-1]
 
 
 def _find(table: Table, column: str | int, key: str = "task.label") -> str:
@@ -144,12 +174,66 @@ def _find(table: Table, column: str | int, key: str = "task.label") -> str:
     return name
 
 
-def _samples(table: Table, names: Sequence[str], label: str, owner: str | None) -> Samples:
-    features = np.empty((len(table.frame), len(names)))
-    for place, name in enumerate(names):
-        features[:, place] = _numbers(table, name)
+def _samples(
+    table: Table, names: Sequence[str], label: str, owner: str | None, identifiers: Sequence[str]
+) -> Samples:
+    vectors = {name: _vectors(table, name) for name in names if _has_vectors(table.frame[name])}
+    widths = [vectors[name].shape[1] if name in vectors else 1 for name in names]
+    features = np.empty((len(table.frame), sum(widths)))
+    for name, part in zip(names, np.split(features, np.cumsum(widths)[:-1], axis=1), strict=True):
+        part[:] = vectors[name] if name in vectors else _numbers(table, name)[:, None]
     owners = None if owner is None else _values(table, owner)
-    return Samples(table.source, features, _values(table, label), owners)
+    used = {label, owner, *names}
+    unused = [
+        f"the column {name}{' (an identifier)' * (name in identifiers)}"
+        for name in table.frame
+        if name not in used
+    ]
+    return Samples(
+        table.source, features, _values(table, label), owners, [*table.left_out, *unused]
+    )
+
+
+def _has_vectors(column: Any) -> bool:
+    """Return whether a column holds lists or structs, which Parquet allows."""
+    if column.dtype != object:
+        return False
+    return any(isinstance(value, np.ndarray | list | dict) for value in column.dropna().iloc[:1])
+
+
+def _vectors(table: Table, name: str) -> np.ndarray:
+    """Convert a column of lists of numbers, or of Spark ML vectors, to float64 [rows, length]."""
+    vectors = None
+    for row, value in enumerate(table.frame[name]):
+        vector = _vector(value, table_files.MOST_NUMBERS // len(table.frame))
+        if vector is not None and vectors is None:
+            vectors = np.empty((len(table.frame), len(vector)))
+        if vector is None or vectors is None or len(vector) != vectors.shape[1]:
+            raise UserError(
+                f"{table.row_word} {table.frame.index[row]} of {table.source}: the column {name}"
+                f" needs lists of finite numbers, all of one length, and at most"
+                f" {table_files.MOST_NUMBERS:,} numbers in all; got {value!s:.60}. Correct it, or"
+                " leave the column out with task.ignore",
+                table.key,
+            )
+        vectors[row] = vector
+    assert vectors is not None, "a table has rows"
+    return vectors
+
+
+def _vector(value: Any, max_length: int) -> np.ndarray | None:
+    """Return one list or Spark ML vector as float64 [length], or None if it is invalid."""
+    try:
+        if isinstance(value, dict) and value["type"] == 0 and value["size"] <= max_length:  # sparse
+            vector = np.zeros(int(value["size"]))
+            vector[value["indices"]] = value["values"]
+        else:
+            is_dense = isinstance(value, dict) and value["type"] == 1
+            vector = np.asarray(value["values"] if is_dense else value, dtype=np.float64)
+    except (KeyError, IndexError, TypeError, ValueError):
+        return None
+    is_valid = vector.ndim == 1 and 0 < len(vector) <= max_length and np.isfinite(vector).all()
+    return vector if is_valid else None
 
 
 def _numbers(table: Table, name: str) -> np.ndarray:
@@ -173,6 +257,12 @@ def _as_numbers(column: Any, table: Table) -> np.ndarray:
 
 def _values(table: Table, name: str) -> Values:
     """A column of numbers or words. Words that differ only in letter case or spaces are equal."""
+    if _has_vectors(table.frame[name]):
+        raise UserError(
+            f"a label or a worker is one number or word, but the column {name} of {table.source}"
+            " has lists; name another column with task.label or task.worker",
+            table.key,
+        )
     codes, distinct = pd.factorize(table.frame[name])
     if (codes < 0).any():
         _refuse(table, name, int(codes.argmin()))

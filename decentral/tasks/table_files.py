@@ -26,7 +26,7 @@ import pandas as pd
 from decentral.config.decoding import encoding_of
 from decentral.errors import UserError
 from decentral.imports import install_command
-from decentral.tasks.table_text import SAMPLE, layout_of
+from decentral.tasks.table_text import SAMPLE, Hints, layout_of
 
 MOST_BYTES = 2**30  # of a file, unpacked
 MOST_NUMBERS = 2**28  # rows times columns, with the zeros that a LIBSVM file leaves out
@@ -43,6 +43,7 @@ class Table:
     decimal: the mark in numbers that are still text.
     places: where the columns stand in the file, from 1 on, if it has others that are left out.
     is_sparse: whether it is a LIBSVM file. Its columns are `label`, `qid`, and 1, 2, ...
+    left_out: descriptions of the parts of the file that are not in `frame`.
     """
 
     source: str
@@ -52,6 +53,7 @@ class Table:
     decimal: str = "."
     places: Sequence[int] | None = None
     is_sparse: bool = False
+    left_out: Sequence[str] = ()
 
     @property
     def no_features(self) -> Sequence[str]:
@@ -66,22 +68,37 @@ def bundled(name: str) -> Table:
     return Table(name, "task.sklearn", _named(frame, frame.columns), "row")
 
 
-def read(path: str, key: str, header: bool | None) -> Table:
-    """The table in a file. header: whether a CSV file names its columns; None finds that out.
+def read(path: str, key: str, hints: Hints) -> Table:
+    """Read the table in a file.
 
-    Raises UserError if the file cannot be read, or is beyond MOST_BYTES or MOST_NUMBERS.
+    Args:
+        path: a LIBSVM, CSV or Parquet file, which may be compressed.
+        key: the config key that names the file, for error messages.
+        hints: the options for a CSV file.
+
+    Returns:
+        The table.
+
+    Raises:
+        UserError: if the file is unreadable or ambiguous, or exceeds MOST_BYTES or MOST_NUMBERS.
     """
     table = Table(Path(path).name, key, pd.DataFrame())
+    if os.path.isdir(path):
+        raise UserError(
+            f"a table is one file, and {path} is a folder; name the file in it. If Spark wrote"
+            " several parts, write the table again with coalesce(1)",
+            key,
+        )
     if not os.path.isfile(path):
         raise UserError(f"there is no file {path}; correct the path", key)
     try:
         with _unpacked(path) as file:
             start = file.read(4)
             file.seek(0)
-            table = _parquet(file, table) if start == b"PAR1" else _text(file, table, header)
+            table = _parquet(file, table) if start == b"PAR1" else _text(file, table, hints)
     except (OSError, EOFError, ValueError, lzma.LZMAError, zlib.error, zipfile.BadZipFile) as error:
         if isinstance(error, UserError):
-            raise
+            raise UserError(f"cannot read {table.source}: {error.message}", error.key) from None
         reason = " ".join(str(getattr(error, "strerror", None) or error).split())
         raise UserError(f"cannot read {table.source}: {reason}", key) from None
     if table.frame.empty:
@@ -187,7 +204,7 @@ def _parquet(file: IO[bytes], table: Table) -> Table:
     return replace(table, frame=_named(frame, frame.columns), row_word="row")
 
 
-def _text(file: IO[bytes], table: Table, header: bool | None) -> Table:
+def _text(file: IO[bytes], table: Table, hints: Hints) -> Table:
     start = file.read(4)
     for encoding in (encoding_of(start), "cp1252"):  # what Excel saves in the West
         file.seek(0)
@@ -199,7 +216,7 @@ def _text(file: IO[bytes], table: Table, header: bool | None) -> Table:
             text.seek(0)
             if _is_libsvm(sample):
                 return _libsvm(text, table)
-            return _csv(text, sample, table, header)
+            return _csv(text, sample, table, hints)
         except UnicodeError:
             continue
         finally:
@@ -214,8 +231,8 @@ def _is_libsvm(sample: str) -> bool:
     return 2 * sum(LIBSVM_LINE.match(line) is not None for line in lines) > len(lines)
 
 
-def _csv(text: IO[str], sample: str, table: Table, header: bool | None) -> Table:
-    layout = layout_of(sample, header)
+def _csv(text: IO[str], sample: str, table: Table, hints: Hints) -> Table:
+    layout = layout_of(sample, hints)
     width = len(layout.names)
     options: dict[str, Any] = {
         "sep": layout.separator,
@@ -252,7 +269,10 @@ def _csv(text: IO[str], sample: str, table: Table, header: bool | None) -> Table
     frame = _named(frame, [names[place] or place + 1 for place in frame], layout.skipped + 1)
     if frame.shape[1] and frame.iloc[:, 0].isna().any():
         frame = frame.dropna(how="all")
-    return replace(table, frame=frame, decimal=layout.decimal, places=places)
+    left_out = [] if names[0] else ["the row names in column 1"]
+    if layout.titles:
+        left_out.append(f"{layout.titles} line{'s' * (layout.titles > 1)} above the table")
+    return replace(table, frame=frame, decimal=layout.decimal, places=places, left_out=left_out)
 
 
 def _libsvm(text: IO[str], table: Table) -> Table:

@@ -8,6 +8,7 @@ from itertools import compress
 from typing import NamedTuple
 
 from decentral.config.decoding import NUMBER, check_commas
+from decentral.errors import UserError
 
 SAMPLE = 2**18  # characters that decide
 SPACES = r"\s+"  # as a separator
@@ -15,21 +16,51 @@ COMMENT = re.compile(r"#(?!N/A|[A-Z/0]+[!?])")  # and no failed formula, such as
 MISSING = ("", "?", "na", "n/a", "#n/a", "nan", "null")
 
 
+class Hints(NamedTuple):
+    """What the user has said about a CSV file.
+
+    Attributes:
+        header: whether a line names the columns; None to detect it.
+        row_names: whether the first column names the rows; None to detect it.
+        guesses: whether to resolve ambiguities as version 0.3 did, instead of raising an error.
+    """
+
+    header: bool | None = None
+    row_names: bool | None = None
+    guesses: bool = False
+
+
 class Layout(NamedTuple):
-    """skipped: lines above the first row of data. names: of the columns; without a header, these
-    are 1, 2, and so on. If the first is empty, that column names the rows."""
+    """How a CSV file is written.
+
+    Attributes:
+        skipped: the number of lines above the first row of data.
+        names: the column names, or 1, 2, ... without a header. If the first is empty, that column
+            names the rows.
+        titles: the number of skipped lines that are neither empty nor the header.
+    """
 
     separator: str
     decimal: str
     skipped: int
     names: list[str]
+    titles: int
 
 
-def layout_of(sample: str, header: bool | None) -> Layout:
-    """Raises ValueError if the text has no rows of numbers, or numbers with two readings.
+def layout_of(sample: str, hints: Hints) -> Layout:
+    """Detect the layout of a CSV file.
 
-    header: whether a line names the columns; None finds that out.
+    Args:
+        sample: the first lines of the file.
+        hints: the options that override the detection.
+
+    Returns:
+        The layout.
+
+    Raises:
+        ValueError: if the text has no rows of numbers, or has two plausible readings.
     """
+    header = hints.header
     lines = sample.split("\n")
     separator = _separator(lines)
     rows = [_fields(line, separator) for line in lines]
@@ -56,25 +87,71 @@ def layout_of(sample: str, header: bool | None) -> Layout:
     above = None if header is False else _header_above(rows[:first], width)
     first = next((place for place in range(first, len(rows)) if any(rows[place])), first)
     names = [str(place + 1) for place in range(width)] if above is None else above[: _width(above)]
-    if above is not None:
-        names = _with_index(names, len(above) == width - 1, [r[0] for r in rows[first:] if any(r)])
+    if above is None and header is None and not hints.guesses:
+        _check_first_row(rows[first], later)
+    if hints.row_names is not None:
+        is_short = above is not None and len(above) == width - 1
+        first_name = "" if hints.row_names else names[0] or "1"
+        names = [first_name, *names[0 if is_short and hints.row_names else 1 :]]
+    elif above is not None:
+        column = [row[0] for row in rows[first:] if any(row)]
+        is_quoted = not hints.guesses and _quotes_row_names(lines[first:], separator)
+        # If the rows differ in length, the parser reports that, with the line.
+        is_ragged = any(any(row) and len(row) < width for row in rows[first:])
+        guesses = hints.guesses or is_ragged
+        names = _with_index(names, len(above) == width - 1, column, is_quoted, guesses)
+    titles = sum(map(any, rows[:first])) - (above is not None)
     fields = [field for row in rows[first:] for field in row]
     has_commas = any("," in field and NUMBER.fullmatch(field) for field in fields)
     if has_commas:
         check_commas(fields)
-    return Layout(separator, "," if has_commas else ".", first, names)
+    return Layout(separator, "," if has_commas else ".", first, names, titles)
 
 
-def _with_index(names: list[str], is_short: bool, column: Sequence[str]) -> list[str]:
-    """The names, of which the first is empty only if this `column` names the rows.
+def label_text(label: str | float) -> str:
+    """Return a label as it is shown in messages."""
+    return label if isinstance(label, str) else f"{label:.15g}"
 
-    pandas writes an empty name above these, and R none, so that its header `is_short`.
+
+def _check_first_row(row: Sequence[str], data: Sequence[Sequence[str]]) -> None:
+    """Raise UserError if the first row may be a header, such as 1, 2, 3 or a series of years."""
+    numbers = [field for field in row if NUMBER.fullmatch(field)]
+    if len(numbers) < 3 or not numbers[0].isdecimal() or data.count(row) > (data[0] is row):
+        return
+    if numbers == [str(int(numbers[0]) + place) for place in range(len(numbers))]:
+        raise UserError(
+            f"its first row ({', '.join(row):.40}) may be column names or data; set"
+            " task.header=true or task.header=false",
+            "task.header",
+        )
+
+
+def _quotes_row_names(lines: Sequence[str], separator: str) -> bool:
+    """Return whether the first field of each line is quoted and other numbers are not, as in R."""
+    filled = [line.strip() for line in lines if line.strip()]
+    unquoted = (_fields(re.sub(r'"[^"]*"', "text", line), separator) for line in filled)
+    return all(line.startswith('"') for line in filled) and any(map(_numbers, unquoted))
+
+
+def _with_index(
+    names: list[str], is_short: bool, column: Sequence[str], is_quoted: bool, guesses: bool
+) -> list[str]:
+    """Return the names, with an empty first one if the first `column` names the rows.
+
+    pandas writes an empty name above row names. R writes none, so that its header `is_short`.
     """
     numbers = [field for field in column if NUMBER.fullmatch(field)]
     are_whole = all(number.isdecimal() for number in numbers)
-    if is_short and are_whole and numbers == sorted({*numbers}, key=int):
+    if is_short and (is_quoted or (are_whole and numbers == sorted({*numbers}, key=int))):
         return ["", *names]
-    return names if names[0] or are_whole else ["1", *names[1:]]
+    if is_short and are_whole and 4 * len({*column}) > len(column) and not guesses:
+        raise UserError(
+            f"its header names {len(names)} of {len(names) + 1} columns; set task.row_names=true"
+            " if the first column names the rows, or task.row_names=false if the last column has"
+            " no name",
+            "task.row_names",
+        )
+    return names if names[0] or are_whole or is_quoted else ["1", *names[1:]]
 
 
 def _separator(lines: Sequence[str]) -> str:
@@ -82,7 +159,10 @@ def _separator(lines: Sequence[str]) -> str:
     filled = [re.sub(r'"[^"]*"', "text", line) for line in lines if line.strip()]
     for mark in "\t;|":
         if 2 * sum(mark in line for line in filled) > len(filled):
-            return mark
+            # A tab may also be one of the blanks in a file that is aligned with spaces.
+            fields = (field.strip() for line in lines for field in line.split(mark))
+            if mark != "\t" or any(NUMBER.fullmatch(field.strip('"')) for field in fields):
+                return mark
     words = [line.split() for line in filled]
     has_decimal_commas = all(len(w) > 1 and all(map(NUMBER.fullmatch, w)) for w in words[-3:])
     has_commas = 2 * sum("," in line for line in filled) > len(filled)

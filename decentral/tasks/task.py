@@ -51,6 +51,8 @@ class Task:
         workers' data differ.
     solve: in place of `optimum`, a function that returns it, or None if there is none. It gets the
         samples of all workers, a tensor for each part of a sample, and is called once.
+    description: one line about the data. A run prints it, and records it in summary.json.
+    warnings: doubts about the data. A run prints and records them, and reports show them.
 
     Raises UserError if the data is not as described.
     """
@@ -65,6 +67,8 @@ class Task:
     metrics: Mapping[str, Metric] = field(default_factory=dict)
     test_shards: Sequence[Tensor] | None = None
     solve: Callable[..., Tensor | None] | None = None
+    description: str | None = None
+    warnings: Sequence[str] = ()
     take_model: frozenset[str] = field(init=False, repr=False)
     """Which of `loss`, `accuracy` and the metrics take the model itself."""
 

@@ -37,6 +37,17 @@ def labelled(positive, negative):
     return FRAME.assign(label=[positive, negative] * 2).to_csv(index=False)
 
 
+def in_r(row_names):
+    """Return the table as `write.table` writes it."""
+    rows = zip(row_names, CSV.replace(",", " ").splitlines()[1:], strict=True)
+    return '"age" "income" "größe" "label"\n' + "".join(f'"{n}" {row}\n' for n, row in rows)
+
+
+def sorted_by_class(labels=("setosa",) * 12 + ("virginica",) * 12, **first):
+    noise = np.random.default_rng(0).random((2, len(labels))).round(3)
+    return pd.DataFrame({**first, "a": noise[0], "b": noise[1], "kind": labels}).to_csv(index=False)
+
+
 SAME = {
     "csv": CSV,
     "libsvm": LIBSVM,
@@ -63,7 +74,18 @@ SAME = {
     "a separator at the end": CSV.replace("\n", ",\n"),
     "with the index of pandas": FRAME.to_csv(),
     "with the row names of R": FRAME.to_csv(index_label=False),
-    "no name for the last column": CSV.replace(",label", ""),
+    "no name for the last column": CSV.replace(",label", "").replace("\n34,", "\n34.0,"),
+    "shuffled rows of R": in_r(["3", "1", "4", "2"]),
+    "resampled rows of R": in_r(["3", "3.1", "1", "3.2"]),
+    "resampled rows in write.csv of R": '"",' + in_r(["3", "3.1", "1", "3.2"]).replace(" ", ","),
+    "saved twice by pandas": FRAME.rename_axis("Unnamed: 0").reset_index().to_csv(),
+    "with an Id": FRAME.set_axis([7, 3, 7, 12]).rename_axis("Id").to_csv(),
+    "with an identifier at the end": labelled(1, 0).replace("label", "ill").replace("\n", ",id\n"),
+    "with unique codes": FRAME.set_axis([*"pqrs"]).rename_axis("patient_id").to_csv(),
+    "spaces, and a tab": "34 1250.5 0\tyes\n51 0 -1.8\tno\n29 980.25 1.5\tyes\n44 0.125 0\tno\n",
+    "y before numbered features": FRAME.iloc[:, [3, 0, 1, 2]]
+    .set_axis(["y", "x1", "x2", "x3"], axis=1)
+    .to_csv(index=False),
     "no name for a first column of features": CSV.replace("age", "").replace("\n34,", "\n34.0,"),
     "columns that pandas has numbered": pd.DataFrame(FRAME.to_numpy()).to_csv(index=False),
 }
@@ -94,6 +116,47 @@ REFUSED = {
     "it is a spreadsheet": zipped(**{"[Content_Types].xml": ""}),
     "neither Parquet nor text": bytes(range(256)),
     "at most 268,435,456 numbers.* 2 rows or more": "1 1:1\n0 900000000:1\n",
+}
+
+# A file with two readings, and for each the options that choose it, with the features and the
+# label that result.
+COORDINATES = "x,y,z,heat\n1,0,3,1\n4,1,6,0\n"
+AMBIGUOUS = {
+    "y or heat of data may be the label; set task.label": (
+        COORDINATES,
+        [({"label": "heat"}, 3, "heat"), ({"label": "y"}, 3, "y")],
+    ),
+    "c or outcome of data may be the label": (
+        "Outcome,b,c\n1,0.5,0\n0,1.5,1\n",
+        [({"label": "outcome"}, 2, "outcome"), ({"label": "c"}, 2, "c")],
+    ),
+    "names 4 of 5 columns; set task.row_names": (
+        FRAME.set_axis([2, 0, 3, 1]).to_csv(index_label=False),
+        [({"row_names": True}, 3, "label"), ({"row_names": False, "label": 5}, 4, "5")],
+    ),
+    "may be column names or data; set task.header": (
+        "2019,2020,2021\n5,6,1\n7,8,0\n",
+        [({"header": True}, 2, "2021"), ({"header": False}, 2, "3")],
+    ),
+    **{
+        f"the column {name} of data seems to number the rows.* task.ignore, or to task.keep": (
+            sorted_by_class(**{name: numbers}),
+            [({"ignore": [name]}, 2, "kind"), ({"keep": [name]}, 3, "kind")],
+        )
+        for name, numbers in {
+            "passengerid": np.arange(24) + 892,
+            "_c0": np.arange(24) * 7 % 24,
+            "no": np.arange(24) * 3 // 2,
+        }.items()
+    },
+    "'setsoa' in 1 of 25 rows, which may be a misspelling of 'setosa'.* task.classes=3": (
+        sorted_by_class(["setosa", "virginica"] * 12 + ["setsoa"]),
+        [({"classes": 3}, 2, "kind")],
+    ),
+    "has 24 values in 24 rows, so it may not hold classes": (
+        sorted_by_class(np.arange(24) ** 2, grade=[1, 2] * 12),
+        [({"label": "grade"}, 3, "grade"), ({"model": "linear"}, 3, "kind")],
+    ),
 }
 
 
@@ -127,6 +190,54 @@ def test_parquet_gives_the_clean_table(index, saved):
 def test_a_file_that_is_wrong_or_unclear_is_refused_with_its_cause(message, saved):
     with pytest.raises(UserError, match=message):
         table(2, 0, file=saved(REFUSED[message]))
+
+
+@pytest.mark.parametrize("message", AMBIGUOUS)
+def test_two_plausible_readings_stop_the_run_until_an_option_decides(message, saved):
+    content, readings = AMBIGUOUS[message]
+    with pytest.raises(UserError, match=message):
+        table(2, 0, file=saved(content))
+    for options, features, label in readings:
+        task = table(2, 0, file=saved(content), **options)
+        assert task.train.tensors[0].shape[1] == features
+        assert f"the label is the column {label}," in task.description
+    model = "logistic" if "kind" in content else "linear"
+    assert table(2, 0, file=saved(content), reading=1, model=model).description
+
+
+@pytest.mark.parametrize(("labels", "rare"), [((0, 1), 11), (("c1", "c2"), "c3"), ("ab", "maybe")])
+def test_a_class_with_very_few_rows_gets_a_warning(labels, rare, saved):
+    file = saved(sorted_by_class([*labels] * 12 + [rare]))
+    (warning,) = table(2, 0, file=file).warnings
+    assert f"very few rows: {rare} (1)" in warning
+    assert not table(2, 0, file=file, classes=3).warnings
+    with pytest.raises(UserError, match=r"task.classes: is 2, but .* has 3 classes"):
+        table(2, 0, file=file, classes=2)
+
+
+def test_parquet_columns_of_lists_and_of_spark_vectors_are_features(saved):
+    pytest.importorskip("pyarrow")
+
+    def parquet(features):
+        return saved(pd.DataFrame({"features": features, "label": CLASSES}).to_parquet())
+
+    dense = [{"type": 1, "size": None, "indices": None, "values": row} for row in FEATURES]
+    sparse = {"type": 0, "size": 3, "indices": [0, 1], "values": FEATURES[3][:2]}
+    for features in FEATURES, [*dense[:3], sparse]:
+        assert lists(table(2, 0, file=parquet(features)).train) == [FEATURES, CLASSES]
+    for last in [1.0], None, [1.0, None, 2.0]:
+        with pytest.raises(UserError, match="row 4 of data: the column features needs lists"):
+            table(2, 0, file=parquet([*FEATURES[:3], last]))
+    with pytest.raises(UserError, match="row 1 of data: the column features needs lists"):
+        table(2, 0, file=parquet([{"other": 1}] * 4))
+    with pytest.raises(UserError, match="the column features of data has lists"):
+        table(2, 0, file=parquet(FEATURES), label="features")
+
+
+def test_files_without_a_header_need_the_same_number_of_columns(saved):
+    train, test = saved("5,7,1\n6,9,0\n"), saved("3,5,1,0\n4,6,0,1\n", "test")
+    with pytest.raises(UserError, match="test needs the 3 columns of data, but has 4"):
+        table(2, 0, file=train, test_file=test)
 
 
 @pytest.mark.parametrize("pack", [bytes, gzip.compress])
@@ -278,7 +389,7 @@ def test_the_gap_is_the_pooled_loss_above_its_least(dtype, saved):
     last = decentral.run(keys, watcher=listener).metrics.iloc[-1]
     found = last[["train_loss_of_mean", "optimality_gap", "distance_to_optimum"]]
     np.testing.assert_allclose([*found], [0.5**2 / 2, 0.4**2 / 2, 0.4], rtol=1e-5)
-    assert "workers have 1 to 9 samples, but equal weights" in listener.lines[0]
+    assert "workers have 1 to 9 samples, but equal weights" in listener.lines[1]
     assert decentral.run(keys, weighting="samples").metrics.optimality_gap.iloc[-1] < 1e-12
 
 
@@ -286,7 +397,76 @@ def test_without_an_optimum_a_run_says_so_and_records_no_gap():
     listener = Listener()
     metrics = decentral.run(IRIS, steps=1, watcher=listener, **{"task.l2": 0.0}).metrics
     assert "optimality_gap" not in metrics
-    assert "add an L2 term" in listener.lines[0]
+    assert "add an L2 term" in listener.lines[1]
+
+
+@pytest.mark.parametrize(
+    ("changes", "cause"),
+    [
+        ({"optimizer.weight_decay": 0.1}, "weight_decay=0.1"),
+        ({"optimizer.name": "adamw"}, "weight_decay=0.01"),
+        ({"gradient.clip_norm": 0.1}, "gradient.clip_norm"),
+        ({"algorithm.clip_changes": 2.0}, "algorithm.clip_changes"),
+        ({"pace": "by_speed"}, "pace=by_speed"),
+        ({"optimizer.name": "adam"}, None),
+    ],
+)
+def test_a_run_names_the_settings_that_keep_it_from_the_optimum(changes, cause):
+    summary = decentral.run(IRIS, steps=1, **{"algorithm.name": "local_sgd"}, **changes).summary
+    assert [cause in line for line in summary.get("warnings", ())] == [True] * (cause is not None)
+
+
+def test_a_run_prints_and_records_what_it_has_read(saved):
+    frame = FRAME.assign(id=[4, 5, 6, 7], site=[*"abab"])
+    task = {"name": "table", "file": saved("Survey\n" + frame.to_csv()), "l2": 0.1}
+    task |= {"worker": "site", "ignore": ["income"]}
+    task["test_file"] = saved(frame.assign(note="x").iloc[:3].to_csv(), "test")
+    listener = Listener()
+    summary = decentral.run(IRIS, workers=2, steps=1, task=task, watcher=listener).summary
+    assert listener.lines == [summary["data"]]
+    assert summary["data"] == (
+        "data: 4 rows, 2 features; the label is the column label, with 2 classes: -1 (2), 1 (2);"
+        " the worker is the column site; left out: the row names in column 1, 1 line above the"
+        " table, the column income, the column id (an identifier); test: 3 test rows, also without"
+        " the column note"
+    )
+    assert table(2, 0, sklearn="diabetes", model="linear", rows=441).description == (
+        "diabetes: 441 rows, 10 features; the label is the column target, with numbers from 25 to"
+        " 346; left out: 1 row (task.rows)"
+    )
+
+
+@pytest.mark.slow
+def test_a_run_resumes_after_its_table_has_moved(saved, tmp_path):
+    keys = IRIS | {"workers": 2, "steps": 8, "checkpoint": {"every": 4}}
+    keys["task"] = {"name": "table", "file": saved(sorted_by_class()), "batch_size": 3}
+    whole, out = decentral.run(keys).model.weight, tmp_path / "run"
+    decentral.run(keys, steps=4, out=out)
+    moved = (tmp_path / "data").rename(tmp_path / "moved")
+    with pytest.raises(UserError, match=r"data does not exist; if it has moved, add task\.file="):
+        decentral.resume(out)
+    with pytest.raises(UserError, match=r"keeps its task\.file"):
+        decentral.resume(out, **{"task.file": saved(CSV, "other")})
+    decentral.resume(
+        out, **{"task.file": str(moved)}
+    )  # no step, so the checkpoint has the old path
+    assert torch.equal(decentral.resume(out, steps=8).model.weight, whole)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("content", [sorted_by_class(id=range(24)), COORDINATES], ids=["id", "y"])
+def test_a_run_of_version_0_3_resumes_with_its_own_reading(content, saved, tmp_path, monkeypatch):
+    keys = IRIS | {"workers": 2, "steps": 12, "checkpoint": {"every": 4}}
+    keys["task"] = {"name": "table", "file": saved(content), "batch_size": 1}
+    with monkeypatch.context() as old:
+        old.setitem(table.__kwdefaults__, "reading", 1)
+        old.setattr("importlib.metadata.version", lambda name: "0.3.0")
+        whole = decentral.run(keys).model.weight
+        decentral.run(keys, steps=4, out=tmp_path / "run")
+    assert whole.shape[1] == 3
+    for steps in 4, 8, 12:
+        resumed = decentral.resume(tmp_path / "run", steps=steps)
+    assert torch.equal(resumed.model.weight, whole)
 
 
 @pytest.mark.parametrize("regression", [False, True])

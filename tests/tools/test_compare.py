@@ -26,6 +26,7 @@ from decentral.tools.compare.job import Outcome
 from decentral.tools.compare.observer import Observer
 from decentral.tools.compare.pick import pick, results
 from decentral.tools.compare.spec import identify, read_sweep
+from decentral.tools.report import write
 from decentral.tools.units import without_folders
 
 ROOT = Path(__file__).parents[2]
@@ -360,6 +361,28 @@ class TestSweep:
         assert "Traceback" in (Path(row["directory"]) / "error.txt").read_text()
         decentral.compare(sweep, out=tmp_path)
         assert len(runner.jobs) == 3
+
+    @pytest.mark.slow
+    def test_the_report_has_the_warnings_of_the_sweep_and_its_runs(self, quick, tmp_path, runner):
+        kill = [{"kind": "kill", "worker": 1, "step": 1}]
+        quick |= {"steps": 3, "on_worker_failure": "stop", "compare": {
+            "grid": {"optimizer.lr": [0.001, 0.01]},
+            "methods": {"decays": {"optimizer.weight_decay": 0.1}, "dies": {"faults": kill}},
+            "pick": {"keys": ["optimizer.lr"], "by": "optimality_gap"},
+            "seeds": 1,
+        }}  # fmt: skip
+        quick["task"] = {"name": "table", "sklearn": "iris", "l2": 0.1, "standardize": True}
+        decentral.compare(quick, out=tmp_path / "sweep")
+        said = []
+        page = write([tmp_path / "sweep"], tmp_path / "report", figures=False, say=said.append)
+        for warning in (
+            "decays: the best optimizer.lr, 0.01, is the lowest or highest that was tried",
+            "dies: 2 of 2 runs failed",
+            "the optimizer has weight_decay=0.1",
+        ):
+            assert warning in page.read_text()
+            assert sum(warning in line for line in said) == 1
+        assert "iris: 150 rows, 4 features" in page.read_text()
 
     @pytest.mark.slow
     def test_what_was_cut_short_is_run_from_the_start(self, sweep, tmp_path, runner):

@@ -70,6 +70,16 @@ def test_nobody_waits_for_a_slow_worker(quick):
     assert seconds["by_speed"] == pytest.approx(24 * 2e-3, rel=0.05)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("workers", [2, 6])
+def test_a_run_with_unequal_pace_resumes_with_other_workers(workers, quick, tmp_path):
+    keys = slow(quick, pace="by_speed", checkpoint={"every": 12})
+    decentral.run(keys, steps=12, out=tmp_path, optimizer={"name": "adam", "lr": 0.01})
+    metrics = decentral.resume(tmp_path, steps=24, workers=workers).metrics
+    assert metrics.workers.iloc[-1] == workers
+    assert metrics.sim_time_s.iloc[-1] == pytest.approx(24 * 2e-3, rel=0.1)
+
+
 HOUR = 3600.0
 
 

@@ -12,6 +12,8 @@ from decentral.evaluation.diagnostics import diagnostics_of
 from decentral.experiment import build
 from decentral.network.stacked import StackedComm
 from decentral.network.timeout import AdaptiveTimeout
+from decentral.optim.optimizers import OPTIMIZERS
+from decentral.training.pace import trains
 from decentral.training.weighting import Participation, start_weighted_mean
 
 SIZES, TARGETS = np.array([3, 9, 1, 6, 4]), np.array([1.0, -2.0, 5.0, 0.5, 3.0])
@@ -82,6 +84,50 @@ def test_fedavg_by_hand(weighting, mu):
     result = decentral.run(keys, **{"optimizer.momentum": 0.5})
     assert result.model.weight.item() == pytest.approx(mean, rel=1e-12)
     np.testing.assert_allclose(result.metrics[["loss", "consensus_distance"]], rows, rtol=1e-12)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("skipping", ["participation", "pace"])
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"name": "adam"},
+        {"name": "adamw", "amsgrad": True, "weight_decay_exclude": "norms_and_biases"},
+        {"name": "radam"},
+        {"name": "adagrad", "lr_decay": 0.1},
+        {"name": "rmsprop", "momentum": 0.5},
+        {"name": "sgd", "momentum": 0.5, "dampening": 0.3},
+        {"name": "lion"},
+    ],
+    ids=lambda options: options["name"],
+)
+def test_a_worker_that_skips_steps_has_an_optimizer_of_its_own(options, skipping, tmp_path):
+    """The learning rate follows the run's steps. The run is resumed within a round."""
+    own = {key: options[key] for key in options.keys() - {"name", "weight_decay_exclude"}}
+    xs = [torch.zeros(1, dtype=torch.float64) for _ in TARGETS]
+    optimizers = [OPTIMIZERS[options["name"]]([x], lr=LR, **own) for x in xs]
+    for step in range(18):
+        if skipping == "pace":
+            works, counts = trains((1, 0.5, 1, 0.25, 1), step), np.ones(5, dtype=bool)
+        else:
+            works = counts = Participation(0.4, PERIOD, seed=0).drawn(step, range(5))
+        for i in np.flatnonzero(works):
+            xs[i].grad, optimizers[i].param_groups[0]["lr"] = (
+                xs[i] - TARGETS[i],
+                LR / (1 + (step > 4)),
+            )
+            optimizers[i].step()
+        if (step + 1) % PERIOD == 0:
+            mean = torch.cat(xs)[torch.from_numpy(counts)].mean()
+            for x in xs:
+                x.fill_(mean)
+    slow = [{"kind": "slow", "worker": i, "factor": factor} for i, factor in ((1, 2.0), (3, 4.0))]
+    keys = {"pace": "by_speed", "faults": slow} if skipping == "pace" else {"participation": 0.4}
+    keys = config(optimizer={"lr": LR, **options}, checkpoint={"every": 7}, record={}, **keys)
+    keys["lr_schedule"] = {"name": "step", "milestones": [5], "gamma": 0.5}
+    decentral.run(keys, steps=7, out=tmp_path)
+    found = decentral.resume(tmp_path, steps=18, **{"task.name": keys["task"]}).model.weight.item()
+    assert found == pytest.approx(mean.item(), rel=1e-11)
 
 
 def test_each_round_draws_its_share_and_each_worker_as_often():

@@ -1,13 +1,13 @@
 """Run a sweep from beginning to end.
 
 Its directory has compare.yaml (the sweep), points/ (a run directory for each point), table.csv (a
-row for each point), picked.yaml (the values that were chosen) and report/. A finished point runs
-again only if the user's own code or files in it have changed, so the same command continues a sweep
-that was stopped, or that has grown.
+row for each point), picked.yaml (the values that were chosen), warnings.yaml (for reports, if there
+are any) and report/. A finished point runs again only if the user's own code or files in it have
+changed, so the same command continues a sweep that was stopped, or that has grown.
 """
 
 import logging
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
@@ -102,16 +102,23 @@ def conduct(sweep: Sweep, directory: Path, observer: Observer) -> Comparison:
     jobs = [Job(point, places[point.identity]) for point in sweep.points]
 
     _check((job.point for job in _unfinished(jobs)), sweep.compare.pick)
+    warnings: list[str] = []
+
+    def say(line: str) -> None:
+        if line.startswith("warning: "):
+            warnings.append(line.removeprefix("warning: "))
+        log.warning(line)
+
     with locked(directory):
         write_atomically(directory / "compare.yaml", sweep.dump().encode())
-        update(sweep.points, places, log.warning)
+        update(sweep.points, places, say)
         jobs = [Job(point, places[point.identity]) for point in sweep.points]
         if outdated:
             paths = [path for job in outdated for path in data_files.paths(job.point.config)]
             files = " or ".join(sorted({Path(path).name for path in paths})) or "a topology file"
             log.warning("%s has changed: %d runs start again", files, len(outdated))
         # Another process may have finished some in the meantime.
-        if jobs := _unfinished(jobs, log.warning):
+        if jobs := _unfinished(jobs, say):
             observer.begin(len(sweep.points), len(sweep.points) - len(jobs))
             runner = _runner(sweep)
             try:
@@ -121,7 +128,7 @@ def conduct(sweep: Sweep, directory: Path, observer: Observer) -> Comparison:
                 observer.end()
             content = cache(data_files.content)
             if any(identify(job.point.config, content) != job.point.identity for job in jobs):
-                log.warning(
+                say(
                     "warning: a file of this sweep has changed while it ran; the same command runs"
                     " the points with that file again"
                 )
@@ -140,7 +147,28 @@ def conduct(sweep: Sweep, directory: Path, observer: Observer) -> Comparison:
                 for choice in picked
             ]
             write_atomically(directory / "picked.yaml", to_yaml({"picked": rows}).encode())
-        return Comparison(sweep, directory, table, picked)
+        comparison = Comparison(sweep, directory, table, picked)
+        warnings += _result_warnings(comparison)
+        (directory / "warnings.yaml").unlink(missing_ok=True)
+        if warnings:
+            write_atomically(directory / "warnings.yaml", to_yaml({"warnings": warnings}).encode())
+        return comparison
+
+
+def _result_warnings(comparison: Comparison) -> Iterator[str]:
+    """Yield what a reader of the report must know: failed runs, and grids that are too small."""
+    for method, failed in comparison.failed.groupby("method", sort=False):
+        runs = (comparison.table.method == method).sum()
+        yield f"{method}: {len(failed)} of {runs} runs failed, and are not in the final results"
+    at_edge: dict[tuple[str, Any], dict[str, None]] = {}
+    for choice in comparison.picked:
+        for key in choice.at_edge:
+            at_edge.setdefault((key, choice.values[key]), {})[choice.method] = None
+    for (key, value), methods in at_edge.items():
+        yield (
+            f"{', '.join(methods)}: the best {key}, {value:g}, is the lowest or highest that was"
+            " tried, so the grid may be too small; try more values"
+        )
 
 
 def _unfinished(jobs: Sequence[Job], say: Callable[[str], None] = lambda line: None) -> list[Job]:

@@ -18,6 +18,7 @@ from decentral.tools.report import (
     looks,
     networks,
     page,
+    run_warnings,
     runs,
     sweeps,
     tables,
@@ -60,8 +61,9 @@ def write(
               and its costs
     figures   also write PNG and SVG files, which takes most of the time
 
-    `say` receives a message for everything that the report leaves out. `runs_code` is whether to
-    call the users' functions that make topologies, for their pictures.
+    `say` receives a message for everything that the report leaves out, and the warnings of the runs
+    and their sweeps. `runs_code` is whether to call the users' functions that make topologies, for
+    their pictures.
 
     Raises UserError if there is no readable run, or if an argument does not fit the runs.
     """
@@ -81,6 +83,9 @@ def write(
         note(f"runs without the sweep's best {key}: {others}; to see all, --where '{key}=*'")
     grouped = groups.group(best, note, sweeps.methods(all_runs))
     warn_of_own_models(grouped, columns, note)
+    warnings = run_warnings.collect(grouped)
+    for warning in warnings:
+        say(f"warning: {warning}")
     if len(grouped) > looks.MOST:
         note(f"there are {len(grouped)} curves, of which only {looks.MOST} can look different")
     # Chosen before the groups are ranked. A baseline that was the best by chance would make others
@@ -122,7 +127,7 @@ def write(
             "table.tex": tables.latex([*for_papers, *crossed]),
             "table.csv": tables.comma_separated(results),
             "report.html": page.html(
-                results, charts, axes, visible, drawn, x, noted, chosen, crossed
+                results, charts, axes, visible, drawn, x, noted, chosen, crossed, warnings
             ),
         }
         for name, text in texts.items():

@@ -35,9 +35,11 @@ def html(
     noted: Sequence[str],
     chosen: str = "",
     crossed: Sequence[Table] = (),
+    warnings: Sequence[str] = (),
 ) -> str:
     """The page. `x` is its first horizontal axis, `noted` lists what the report leaves out, and
-    `chosen` says which runs the user has chosen. `crossed`: tables of two keys."""
+    `chosen` says which runs the user has chosen. `crossed`: tables of two keys. `warnings`: those
+    of the runs and their sweeps."""
     environment = jinja2.Environment(
         loader=jinja2.PackageLoader("decentral.tools.report", "."),
         autoescape=True,
@@ -77,6 +79,8 @@ def html(
         changed=Table("", ["", *keys], changed),
         common=[(key, short(value)) for key, value in groups[0].config.items() if key not in keys],
         noted=noted,
+        warnings=warnings,
+        descriptions=[*dict.fromkeys(run.data for run in runs if run.data)],
         crossed=crossed,
         chosen=chosen,
         date=datetime.datetime.now(datetime.timezone.utc).strftime("%Y-%m-%d %H:%M UTC"),

@@ -44,6 +44,8 @@ class Run:
     url      of the bucket, if it is a run of sites
     rounds   of sites: the steps of each one that took part
     sites    how each of them does: the caption, head and rows of a table
+    data     the task's description of its data, if the run has recorded one
+    warnings those that the run has printed
     """
 
     path: Path
@@ -57,6 +59,8 @@ class Run:
     url: str | None = None
     rounds: Sequence[Mapping[str, int]] = ()
     sites: tuple[str, list[str], list[list[str]]] | None = None
+    data: str | None = None
+    warnings: Sequence[str] = ()
 
     @property
     def finished(self) -> bool:
@@ -125,7 +129,7 @@ def read(path: Path) -> Run:
         distance = columns.get("consensus_distance", np.empty(0))
         if (distance <= ROUNDING[config.dtype]).all():
             distance[:] = 0
-        status = _status(path / "summary.json")
+        status, data, warnings = _summary(path / "summary.json")
         labels = _labels(path / "split.npz", config.workers)
     except OSError as error:
         reason = error.strerror or str(error)
@@ -140,6 +144,8 @@ def read(path: Path) -> Run:
         _code(path, config),
         frozenset(more.keys() - columns.keys()),
         workers.of_each(own[-1]) if own else {},
+        data=data,
+        warnings=warnings,
     )
     if run.finished and run.steps != config.steps:
         raise UserError(
@@ -188,17 +194,21 @@ def _columns(rows: Sequence[dict[str, Any]]) -> dict[str, np.ndarray]:
     return columns
 
 
-def _status(summary: Path) -> str:
+def _summary(path: Path) -> tuple[str, str | None, list[str]]:
+    """Read the status, the description of the data, and the warnings from summary.json."""
     try:
-        with records.open_file(summary) as file:
-            status = json.loads(file.read())["status"]
+        with records.open_file(path) as file:
+            summary = json.loads(file.read())
+        status = summary["status"]
+        data = str(summary["data"]) if "data" in summary else None
+        warnings = [str(line) for line in summary.get("warnings", ())]
     except FileNotFoundError:
-        return "unfinished"
+        return "unfinished", None, []
     except (ValueError, RecursionError, KeyError, TypeError):
         raise UserError("summary.json is damaged") from None
     if status not in STATUSES:
         raise UserError(f"summary.json has the status {status!s:.40}, not {', '.join(STATUSES)}")
-    return status
+    return status, data, warnings
 
 
 def _labels(split: Path, workers: int) -> tuple[np.ndarray, np.ndarray] | None:

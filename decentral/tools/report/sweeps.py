@@ -47,6 +47,15 @@ def baseline(runs: Sequence[Run]) -> str | None:
     return None
 
 
+def warnings(runs: Sequence[Run]) -> list[str]:
+    """Return the warnings that the sweeps of these runs have recorded."""
+    found = []
+    for sweep in dict.fromkeys(filter(None, map(_sweep, runs))):
+        with suppress(UserError, KeyError, TypeError):  # it may have none
+            found += [str(line) for line in read(sweep / "warnings.yaml")["warnings"]]
+    return found
+
+
 def in_order(runs: Sequence[Run]) -> list[Run]:
     """The runs, with those of a sweep in the order of its table."""
     places = cache(lambda sweep: {name: place for place, name in enumerate(_names(sweep))})

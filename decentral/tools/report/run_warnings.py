@@ -1,0 +1,39 @@
+"""Collects the warnings of runs and sweeps, for readers who have not seen the terminal."""
+
+from collections.abc import Sequence
+
+from decentral.tools.report import sweeps
+from decentral.tools.report.groups import Group
+
+MAX_LINES = 20  # with warnings of runs
+MAX_LABELS = 5  # of groups, before a warning
+
+
+def collect(groups: Sequence[Group]) -> list[str]:
+    """Collect the warnings that concern a report.
+
+    Args:
+        groups: the groups in the report.
+
+    Returns:
+        The warnings of their sweeps, then each distinct warning of their runs with its groups.
+    """
+    runs = [run for group in groups for run in group.runs]
+    labels_of: dict[str, dict[str, None]] = {}
+    for group in groups:
+        for run in group.runs:
+            for warning in run.warnings:
+                labels_of.setdefault(warning, {})[group.label] = None
+    lines = []
+    for warning, labels in labels_of.items():
+        named = ", ".join(labels) if len(labels) <= MAX_LABELS else f"{len(labels)} groups"
+        lines.append(f"{named}: {warning}")
+    if len(lines) > MAX_LINES:
+        lines[MAX_LINES:] = [f"{len(lines) - MAX_LINES} more are in the runs' summary.json"]
+    on_files = [run for run in runs if run.config.task.name == "table" and run.finished]
+    if len({run.data is None for run in on_files if "file" in run.config.task.options}) > 1:
+        lines.append(
+            "some runs are of version 0.3, which may have read the table differently, such as with"
+            " an identifier as a feature; run them again"
+        )
+    return [*sweeps.warnings(runs), *lines]
