@@ -3,6 +3,7 @@
 The command line turns them into exit codes.
 """
 
+from types import ModuleType
 from typing import Any
 
 
@@ -59,6 +60,37 @@ class PeerError(StepError):
 
     def __reduce__(self) -> tuple[Any, ...]:
         return PeerError, (self.rank, self.step, self.peer, self.reason, self.remaining_s)
+
+
+def require_attribute(owner: Any, name: str) -> Any:
+    """Return an attribute that belongs to another library's internals.
+
+    Call this before assigning such an attribute. If the library has renamed it, the assignment
+    would succeed and have no effect.
+
+    Args:
+        owner: A module, class or object of that library.
+        name: The name of the attribute.
+
+    Raises:
+        RunError: If `owner` has no such attribute.
+    """
+    if not hasattr(owner, name):
+        named = owner if isinstance(owner, type | ModuleType) else type(owner)
+        raise RunError(
+            f"decentral requires the attribute {name} of {named.__name__}, but the installed"
+            " version of that library does not have it; upgrade decentral, or install the version"
+            " that decentral's constraints.txt lists"
+        )
+    return getattr(owner, name)
+
+
+def set_existing(owner: Any, **values: Any) -> None:
+    """Assign attributes of another library's object, after checking that they exist."""
+    for name in values:
+        require_attribute(owner, name)
+    for name, value in values.items():
+        setattr(owner, name, value)
 
 
 def first_line(error: BaseException) -> str:

@@ -16,12 +16,12 @@ from typing import Any
 from torch import Tensor, nn
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
-from decentral.errors import UserError
+from decentral.errors import UserError, set_existing
 from decentral.wrapper.accelerated import leave_alone
 from decentral.wrapper.checkpoint_folder import FOLDER
 from decentral.wrapper.replaced import Replaced
 from decentral.wrapper.site_trainer import TrainerJob, not_dealt
-from decentral.wrapper.training import Arguments, Training
+from decentral.wrapper.training import Arguments, Training, has_user_hook, optimizer_was_replaced
 from decentral.wrapper.trl_metrics import LocalMetrics
 
 log = logging.getLogger(__name__)
@@ -42,6 +42,7 @@ class Average(TrainerCallback):
 
     _training: Training  # set when training begins
     _trainer: Trainer
+    _optimizer: Any  # the trainer's
 
     def __init__(
         self,
@@ -66,7 +67,9 @@ class Average(TrainerCallback):
     ) -> None:
         trainer, checkpoint = _find_trainer()
         handler = trainer.callback_handler
-        handler.callbacks = [*(c for c in handler.callbacks if c is not self._last), self._last]
+        # The hooks of all other callbacks run between those of `self` and those of `_last`.
+        between = [each for each in handler.callbacks if each not in (self, self._last)]
+        set_existing(handler, callbacks=[self, *between, self._last])
         self._replaced.release()  # of a training that has ended with an error
         self._trainer, self._job, self._local_metrics = trainer, None, None
         if state.global_step and checkpoint is None:
@@ -76,6 +79,7 @@ class Average(TrainerCallback):
             )
         folder = None if checkpoint is None else checkpoint / FOLDER
         leave_alone(trainer.accelerator)
+        self._optimizer = trainer.optimizer
         inner = optimizer.optimizer  # `optimizer` is that of Accelerate, around torch's
         steps = state.global_step, state.max_steps
         self._training = training = Training(self._arguments, model, [inner], *steps, folder)
@@ -87,15 +91,32 @@ class Average(TrainerCallback):
         has_file = checkpoint and (checkpoint / f"rng_state_{args.process_index}.pth").exists()
         if training.states is not None and training.has_others and not has_file:
             trainer._save_rng_state(str(checkpoint))
+        if training.has_others:
+            self._local_metrics = LocalMetrics.of(trainer, self._replaced)
+            for name in ("get_batch_samples", "training_step"):
+                self._replaced.add(trainer, name, self._with_local_token_count)
         self._replaced.add(trainer, "training_step", self._step)
+        for name in ("evaluate", "predict"):  # which callbacks may call at any time
+            self._replaced.add(trainer, name, self._with_mean)
         if training.site is not None and training.site.has_end:
             setting, schedulers = "TrainingArguments(max_steps={})", [trainer.lr_scheduler]
             self._job = TrainerJob(training.site, state.max_steps, setting, schedulers)
             self._deal_batches(self._job, others["train_dataloader"])
             control.should_training_stop |= not self._job.follow_run()
-        if training.has_others:
-            args.average_tokens_across_devices = False  # which needs a message in every step
-            self._local_metrics = LocalMetrics.of(trainer, self._replaced)
+
+    def _with_local_token_count(self, call: Callable[..., Any], *more: Any, **named: Any) -> Any:
+        """Divide the training loss by the tokens of this process, which needs no collective."""
+        args = self._trainer.args
+        before = args.average_tokens_across_devices
+        args.average_tokens_across_devices = False
+        try:
+            return call(*more, **named)
+        finally:
+            args.average_tokens_across_devices = before
+
+    def _with_mean(self, call: Callable[..., Any], *more: Any, **named: Any) -> Any:
+        with self._training.averaged(is_over=False, copies=()):
+            return call(*more, **named)
 
     @property
     def _own_objects(self) -> dict[str, Any]:
@@ -109,7 +130,7 @@ class Average(TrainerCallback):
         if getattr(args, "group_by_length", False) or order == "group_by_length":
             raise not_dealt("is grouped by length")
         same_batch = self._trainer.get_tp_size() > 1
-        batches = job.batches(loader, args.train_batch_size, order != "sequential", same_batch)
+        batches = job.batches(loader, args.train_batch_size, same_batch)
 
         def samples(get: Callable[..., Any], _: Iterator[Any], *more: Any, **named: Any) -> Any:
             is_finished = self._training.optimizer.is_finished
@@ -128,6 +149,8 @@ class Average(TrainerCallback):
     def after_step(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl
     ) -> None:
+        if self._trainer.optimizer is not self._optimizer:
+            raise optimizer_was_replaced()
         self._training.end_step()
         if self._job is not None:
             control.should_training_stop |= not self._job.follow_run()
@@ -163,10 +186,16 @@ class Average(TrainerCallback):
     ) -> None:
         self._training.take_own()  # the trainer calls the optimizer's `train` itself
 
+    def on_epoch_end(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **others: Any
+    ) -> None:
+        if has_user_hook(self._trainer.callback_handler.callbacks, "on_epoch_end"):
+            self._training.take_mean(control.should_training_stop)
+
     def on_save(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **others: Any
     ) -> None:
-        if not self._arguments.is_site:
+        if not (self._arguments.is_site or args.save_only_model):
             run = self._trainer._get_output_dir(self._trainer._trial)  # each trial has its own
             folder = Path(run, f"checkpoint-{state.global_step}", FOLDER)
             self._training.save(folder, self._own_objects)

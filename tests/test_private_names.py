@@ -5,12 +5,14 @@ import importlib
 import re
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
 from runs import same_model
 
 import decentral
+from decentral.errors import RunError, set_existing
 from decentral.optim.without_compiler import without_compiler
 
 PACKAGE = Path(decentral.__file__).parent
@@ -21,16 +23,17 @@ ALLOWED = {
     "runs/state_files.py": "pytree",
     "evaluation/averaged_model.py": "the base class of BatchNorm",
     "hf.py": "the folder of a trial of the Trainer, and its random states",
+    "wrapper/trl_metrics.py": "the metrics that TRL has not logged yet",
     "lightning/callback.py": "parts of Lightning's loop that callbacks do not reach",
     "lightning/checks.py": "the same",
     "lightning/position.py": "the same",
+    "lightning/sigterm.py": "the same",
     "network/agreement.py": "the default store",
     "network/groups.py": "groups of our own, with several connections",
     "network/transport.py": "starts messages together, as NCCL needs",
     "records/loggers/tensorboard.py": "hyperparameters in the run's own file",
     "states.py": "pytree",
     "tools/profile/hooks.py": "the parameters of the older FSDP",
-    "tools/profile/loops.py": "stops Lightning's broadcast before each batch",
     "training/flat_model.py": "copies many tensors at once, also shards",
     "training/recovery.py": "pytree",
     "training/module_copies.py": "the hooks of parameters",
@@ -46,8 +49,12 @@ ALLOWED = {
     "wrapper/replica_groups.py": "the names of process groups",
     "wrapper/model.py": "shards, and buffers that are not persistent",
     "wrapper/optimizer.py": "unscales gradients",
+    "wrapper/site_schedule.py": "resets a scheduler and its parts",
+    "wrapper/site_start.py": "buffers that are not persistent",
     "wrapper/user_optimizers.py": "the optimizer of Lightning",
 }
+# The functions that take the name of an attribute as their second argument, or as a keyword.
+BY_NAME = ("getattr", "hasattr", "setattr", "require_attribute", "set_existing", "replaced.add")
 
 
 def is_private(name):
@@ -60,11 +67,13 @@ def private_names(tree, own):
         if isinstance(node, ast.ImportFrom) and node.module.startswith(("torch", "ray")):
             yield from filter(is_private, [*node.module.split("."), *(a.name for a in node.names)])
         elif isinstance(node, ast.Attribute) and is_private(node.attr) and node.attr not in own:
-            yield node.attr
-        elif isinstance(node, ast.Call) and ast.unparse(node.func) in ("getattr", "hasattr"):
-            name = getattr(node.args[1], "value", None)
-            if isinstance(name, str) and is_private(name) and name not in own:
-                yield name
+            if ast.unparse(node.value) not in ("self", "super()"):
+                yield node.attr
+        elif isinstance(node, ast.Call) and ast.unparse(node.func).endswith(BY_NAME):
+            named = [getattr(argument, "value", None) for argument in node.args[1:2]]
+            for name in [*named, *(keyword.arg for keyword in node.keywords)]:
+                if isinstance(name, str) and is_private(name) and name not in own:
+                    yield name
 
 
 def defined_names(tree):
@@ -81,10 +90,34 @@ def defined_names(tree):
 @pytest.mark.slow
 def test_only_these_files_use_private_names():
     trees = {path: ast.parse(path.read_text()) for path in PACKAGE.rglob("*.py")}
-    own = {name for tree in trees.values() for name in defined_names(tree)}
-    own |= {"_replace", "_asdict", "_fields", "_exit", "_repr_mimebundle_"}  # these are public
-    found = {path for path, tree in trees.items() if any(private_names(tree, own))}
+    public = {"_replace", "_asdict", "_fields", "_exit", "_repr_mimebundle_"}
+    found = {
+        path
+        for path, tree in trees.items()
+        if any(private_names(tree, {*defined_names(tree), *public}))
+    }
     assert sorted(str(path.relative_to(PACKAGE)) for path in found) == sorted(ALLOWED)
+
+
+@pytest.mark.slow
+def test_private_attributes_of_other_libraries_are_assigned_with_a_check():
+    """A plain assignment would succeed after a rename, and have no effect."""
+    unchecked = set()
+    for path in PACKAGE.rglob("*.py"):
+        tree = ast.parse(path.read_text())
+        own = {*defined_names(tree)}
+        for node in ast.walk(tree):
+            is_assigned = isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store)
+            if is_assigned and is_private(node.attr) and node.attr not in own:
+                unchecked.add(f"{path.relative_to(PACKAGE)}: {ast.unparse(node.value)}")
+    assert unchecked == {"network/groups.py: options"}  # a C++ object, which refuses new names
+
+
+def test_a_renamed_attribute_is_an_error_and_nothing_is_assigned():
+    settings = SimpleNamespace(kept=1)
+    with pytest.raises(RunError, match="requires the attribute _gone of SimpleNamespace"):
+        set_existing(settings, kept=2, _gone=3)
+    assert vars(settings) == {"kept": 1}
 
 
 @pytest.mark.slow

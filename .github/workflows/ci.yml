@@ -22,3 +22,14 @@ jobs:
         if: github.event_name != 'schedule'
       - run: bash .ci/nightly
         if: github.event_name == 'schedule'
+  newest:
+    if: github.event_name == 'schedule'
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    env:
+      PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with: {python-version: "3.13"}
+      - run: bash .ci/newest

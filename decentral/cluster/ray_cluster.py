@@ -28,7 +28,7 @@ from decentral.cluster import worker_script
 from decentral.cluster.fork_server import WORKER, fork_server, remove_folder, signals_blocked
 from decentral.cluster.room import as_equal
 from decentral.config.schema import RayConfig
-from decentral.errors import UserError, WorkerError
+from decentral.errors import RunError, UserError, WorkerError, require_attribute, set_existing
 from decentral.network.sockets import GIVE_ADDRESS, unreachable
 from decentral.network.wall_clock import REAL_TIME, WallClock
 from decentral.records.progress import delayed_signals
@@ -153,11 +153,13 @@ def start_cluster(cpus: int, folder: str, address: str | None, logs: bool = True
                     object_store_memory=128 * 2**20,
                     _temp_dir=f"{folder}/ray",  # Ray lets all users read this folder
                 )
+            _check_loopback()
             return
         except BaseException as error:
             ray.shutdown()
             _end_ray(set(psutil.Process().children()) - before)
-            if not isinstance(error, Exception):  # Ray raises Exception itself, no subclass
+            # Ray raises Exception itself, no subclass.
+            if isinstance(error, RunError) or not isinstance(error, Exception):
                 raise
             if attempt == STARTS:
                 raise WorkerError(
@@ -165,6 +167,17 @@ def start_cluster(cpus: int, folder: str, address: str | None, logs: bool = True
                     " again later"
                 ) from None
             log.warning("Ray has not started; trying again: %s", error)
+
+
+def _check_loopback() -> None:
+    """Raise RunError if the cluster that was just started has an address beyond loopback."""
+    host = ray.get_runtime_context().gcs_address.rpartition(":")[0].strip("[]")
+    if host not in ("127.0.0.1", "::1", "localhost"):
+        raise RunError(
+            f"a local Ray cluster must only be reachable from this machine, but Ray"
+            f" {ray.__version__} has started it at {host}; upgrade decentral, or start a cluster"
+            " with `ray start --head` and set ray.address"
+        )
 
 
 def _end_ray(processes: Collection[psutil.Process]) -> None:
@@ -227,7 +240,8 @@ def _keeping_signal_handlers() -> Iterator[None]:
         if callable(signal.getsignal(signal.SIGTERM)):
             changes.enter_context(_changed(ray_utils, set_sigterm_handler=lambda _: None))
             name = "RAY_DISABLE_FAILURE_SIGNAL_HANDLER"
-            changes.enter_context(_changed(ray_constants, **{name: True}))
+            if hasattr(ray_constants, name):  # Ray 2.40 has no such setting
+                changes.enter_context(_changed(ray_constants, **{name: True}))
         yield
 
 
@@ -238,14 +252,12 @@ def _start_nothing(self: Node, **options: Any) -> None:
 @contextmanager
 def _changed(part: ModuleType | type, **values: Any) -> Iterator[None]:
     """Inside, a module or class of Ray has these values, which Ray's API does not let us set."""
-    before = {name: getattr(part, name, None) for name in values}
-    for name, value in values.items():
-        setattr(part, name, value)
+    before = {name: require_attribute(part, name) for name in values}
+    set_existing(part, **values)
     try:
         yield
     finally:
-        for name, value in before.items():
-            setattr(part, name, value)
+        set_existing(part, **before)
 
 
 @contextmanager

@@ -3,7 +3,7 @@
 import logging
 import math
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
@@ -14,11 +14,12 @@ from decentral.errors import UserError
 from decentral.lightning.checkpoints import KEY, Checkpoints, folder_of
 from decentral.lightning.checks import check_optimizers, check_trainer, check_wrapped, is_a
 from decentral.lightning.position import DataPosition
+from decentral.lightning.sigterm import stop_broadcasts
 from decentral.wrapper import AveragingOptimizer
 from decentral.wrapper.replaced import Replaced
 from decentral.wrapper.site import SiteStrategy
 from decentral.wrapper.site_trainer import TrainerJob, not_dealt
-from decentral.wrapper.training import Arguments, Training
+from decentral.wrapper.training import Arguments, Training, has_user_hook, optimizer_was_replaced
 
 if TYPE_CHECKING or find_spec("lightning") or not find_spec("pytorch_lightning"):
     from lightning.pytorch import Callback
@@ -66,11 +67,8 @@ class Average(Callback):
         self._replaced.release()
         self._fit = self._workers = None
         check_trainer(trainer, self._arguments.is_site)
-        loop, signals = trainer.fit_loop.epoch_loop, trainer._signal_connector
-        if hasattr(loop, "_broadcast_sigterm_tensor") and not self._arguments.is_site:
-            # Before each batch, Lightning lets rank 0 tell all whether it has got a SIGTERM.
-            self._replaced.add(loop, "_broadcast_sigterm_tensor", lambda _: None)
-            self._replaced.add(signals, "_sigterm_notifier_fn", _notifier(trainer))
+        if not self._arguments.is_site:
+            stop_broadcasts(trainer, self._replaced)
 
     def on_load_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
         self._workers = checkpoint.get(KEY)
@@ -90,10 +88,6 @@ class Average(Callback):
     ) -> None:
         assert self._fit is not None, "the training has started"
         self._fit.end_batch()
-
-    def on_train_end(self, trainer: Any, pl_module: Any) -> None:
-        assert self._fit is not None, "the training has started"
-        self._fit.end()
 
     def teardown(self, trainer: Any, pl_module: Any, stage: str) -> None:
         self._replaced.release()
@@ -127,6 +121,9 @@ class _Fit:
         replaced.add(strategy, "optimizer_step", self._step)
         replaced.add(strategy, "pre_backward", self._before_backward)
         replaced.add(trainer.fit_loop.epoch_loop.val_loop, "run", self._validate)
+        # These two run the hooks of all callbacks, including those that come before `Average`.
+        replaced.add(trainer.fit_loop, "on_advance_end", self._end_epoch)
+        replaced.add(trainer.fit_loop, "on_run_end", self._end)
         others: dict[str, Any] = {}
         if (scaler := getattr(trainer.precision_plugin, "scaler", None)) is not None:
             others["scaler"] = scaler
@@ -150,6 +147,8 @@ class _Fit:
         before(loss)
 
     def _step(self, step: Callable[..., Any], optimizer: Any, *more: Any, **named: Any) -> Any:
+        if optimizer not in self._optimizers:
+            raise optimizer_was_replaced()
         self._is_in_step = self._has_stepped = True
         try:
             return step(
@@ -169,6 +168,8 @@ class _Fit:
             )
 
     def end_batch(self) -> None:
+        if [*self._trainer.optimizers] != self._optimizers:
+            raise optimizer_was_replaced()
         has_stepped, self._has_stepped = self._has_stepped, False
         if not has_stepped:
             return
@@ -180,7 +181,7 @@ class _Fit:
                 follower.check_untouched()
             self._trainer.should_stop |= not self._job.follow_run()
 
-    def end(self) -> None:
+    def _end(self, run_hooks: Callable[[], None]) -> None:
         for hook in self._hooks:
             hook.remove()
         if self._job and not (self.training.optimizer.is_finished or self._trainer.should_stop):
@@ -189,6 +190,7 @@ class _Fit:
                 " To train on, start it again without ckpt_path."
             )
         self.training.end(copies=self._copies)
+        run_hooks()
         self._checkpoints.follow_first()
 
     # The mean.
@@ -196,6 +198,16 @@ class _Fit:
     def _validate(self, run: Callable[[], Any]) -> Any:
         with self._averaged():
             return run()
+
+    def _end_epoch(self, run_hooks: Callable[[], None]) -> None:
+        """Run `on_train_epoch_end` with the mean, if one of the hooks may use the weights."""
+        callbacks = self._trainer.callbacks
+        owners = [self._trainer.lightning_module, *callbacks]
+        uses_weights = has_user_hook(owners, "on_train_epoch_end") or any(
+            is_a(callback, "ModelPruning") for callback in callbacks
+        )
+        with self._averaged() if uses_weights else nullcontext():
+            run_hooks()
 
     def _averaged(self) -> AbstractContextManager[None]:
         trainer, loop = self._trainer, self._trainer.fit_loop
@@ -232,8 +244,7 @@ class _Fit:
             raise not_dealt("is not one DataLoader")
         if loader.batch_size is None or type(loader.sampler) not in plain:
             raise not_dealt(f"has a {type(loader.batch_sampler or loader.sampler).__name__}")
-        shuffles = getattr(loader.sampler, "shuffle", isinstance(loader.sampler, RandomSampler))
-        batches = job.batches(loader, loader.batch_size, shuffles)
+        batches = job.batches(loader, loader.batch_size)
 
         def dealt(fetcher: Any) -> Iterator[tuple[Any, int, int]]:
             while fetcher.fetched < fetcher.length:
@@ -246,15 +257,3 @@ class _Fit:
         replaced.add(trainer.fit_loop.epoch_loop, "on_run_start", begin_epoch)
         replaced.add(trainer.fit_loop.epoch_loop, "update_lr_schedulers", lambda *_, **__: None)
         trainer.should_stop |= not job.follow_run()
-
-
-def _notifier(trainer: Any) -> Callable[..., None]:
-    """Lightning's handler of SIGTERM without its broadcast: this process ends after its batch."""
-
-    def notify(_: Any, signal: int, frame: Any) -> None:
-        signals, launcher = trainer._signal_connector, trainer.strategy.launcher
-        if not signals.received_sigterm and launcher is not None:
-            launcher.kill(signal)
-        signals.received_sigterm = True
-
-    return notify

@@ -1,18 +1,26 @@
 """The settings of Lightning's Trainer with which workers would train wrongly."""
 
+import re
+import sys
 from collections.abc import Sequence
 from typing import Any
 
 import torch.distributed as dist
 from torch import nn
 
-from decentral.errors import UserError
+from decentral.errors import UserError, require_attribute
 from decentral.wrapper import AveragingOptimizer
 
 
 def is_a(thing: Any, name: str) -> bool:
     """Whether it is of the class of this name, in `lightning.pytorch` or in `pytorch_lightning`."""
     return any(kind.__name__ == name for kind in type(thing).__mro__)
+
+
+def lightning_version(trainer: Any) -> tuple[int, ...]:
+    """Return the version of `lightning` or `pytorch_lightning`, whichever `trainer` is from."""
+    package = sys.modules[type(trainer.fit_loop).__module__.partition(".")[0]]
+    return tuple(int(number) for number in re.findall(r"\d+", package.__version__)[:3])
 
 
 def check_trainer(trainer: Any, is_site: bool) -> None:
@@ -32,12 +40,17 @@ def check_trainer(trainer: Any, is_site: bool) -> None:
             f'Average needs strategy="ddp", but the Trainer has {name}; for a model that needs'
             " several GPUs, use decentral.wrap with fully_shard in a loop of your own"
         )
-    if getattr(strategy, "_ddp_comm_state", None) or getattr(strategy, "_ddp_comm_hook", None):
+    hook_settings = ("_ddp_comm_state", "_ddp_comm_hook") if is_a(strategy, "DDPStrategy") else ()
+    if any(require_attribute(strategy, setting) for setting in hook_settings):
         raise UserError(
             "workers do not average gradients by DDP, so it can have no communication hook; remove"
             " ddp_comm_hook and ddp_comm_state from DDPStrategy"
         )
-    if getattr(trainer, "_val_check_time_interval", None) is not None and not is_site:
+    has_timed_validation = (
+        lightning_version(trainer) >= (2, 6)  # which introduced it
+        and require_attribute(trainer, "_val_check_time_interval") is not None
+    )
+    if has_timed_validation and not is_site:
         raise UserError(
             "all workers must validate after the same step, but each would follow its own clock;"
             " give a number of batches",
@@ -49,6 +62,11 @@ def check_trainer(trainer: Any, is_site: bool) -> None:
         raise UserError(
             "StochasticWeightAveraging would end with the average of one worker; use the callback"
             " WeightAveraging, whose model gets the mean of all"
+        )
+    if is_site and any(is_a(callback, "ModelPruning") for callback in trainer.callbacks):
+        raise UserError(
+            "sites cannot agree on which weights ModelPruning removes; prune the model before the"
+            " run, or after it"
         )
 
 

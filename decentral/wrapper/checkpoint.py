@@ -101,9 +101,7 @@ def save_peers(
 ) -> Future[None]:
     """`save`, for the strategy of an optimizer."""
     global _last
-    last, _last = _last, None
-    if last is not None:  # one copy at a time; and if it failed, say so here, once
-        peers.wait_for(last)
+    _wait_for_last_save(peers)  # so that the host's memory has one copy at a time
     timeout_s, mark = peers.timeout_s, peers.shared(secrets.token_hex(4))
     call = {"the number of steps": peers.steps, "the path": str(path)}
     if (difference := find_disagreement(call, timeout_s)) is not None:
@@ -143,6 +141,14 @@ def save_peers(
     _last = _writer.submit(unfinished.write, replica_groups.number, part.process, write_part)
     _last.add_done_callback(_tell_failure)
     return _last
+
+
+def _wait_for_last_save(peers: Peers) -> None:
+    """Wait until the most recent checkpoint is written. If that failed, raise its error, once."""
+    global _last
+    last, _last = _last, None
+    if last is not None:
+        peers.wait_for(last)
 
 
 def never_trained(module: nn.Module, peers: Peers) -> dict[str, Tensor]:
@@ -211,7 +217,8 @@ def load(
     """Continue from a checkpoint of `save`.
 
     Call it on every process, after `wrap`. There may be other numbers of workers, and of processes
-    for each. New workers start from the mean of the others.
+    for each. New workers start from the mean of the others. It first waits for a `save` that is
+    still being written.
 
     If machines have disks of their own, all take the newest checkpoint that one of them has
     completed, and send each other the parts that they lack. A worker whose part no machine has is
@@ -219,7 +226,9 @@ def load(
 
     missing_ok: do nothing if no machine has a checkpoint at `path`.
     """
-    load_peers(path, model, _peers_of(optimizer, "load"), others, missing_ok)
+    peers = _peers_of(optimizer, "load")
+    _wait_for_last_save(peers)
+    load_peers(path, model, peers, others, missing_ok)
 
 
 def load_peers(

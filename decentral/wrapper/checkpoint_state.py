@@ -28,13 +28,17 @@ def add_tensors(
     Returns what it has added, by the same keys. What the method remembers is in host memory.
     """
     added = {}
-    for name, parameter in module.named_parameters():
-        name = plain_name(name)
-        for key in [key for key in dtypes if key.startswith(f"optimizer/{name}/")]:
-            own = key.split("/")[2]
-            device = "cpu" if own.startswith(PREFIX) else None
-            part = torch.zeros_like(local(parameter), dtype=dtypes[key], device=device)
-            added[key] = state[name][own] = shaped_like(parameter, part)
+    parameters = {f"optimizer/{plain_name(name)}": p for name, p in module.named_parameters()}
+    for key, dtype in dtypes.items():
+        owner = key.rpartition("/")[0]
+        while owner and owner not in parameters:  # both names may contain slashes
+            owner = owner.rpartition("/")[0]
+        if owner:
+            parameter, entry = parameters[owner], key.removeprefix(f"{owner}/")
+            device = "cpu" if entry.startswith(PREFIX) else None
+            part = torch.zeros_like(local(parameter), dtype=dtype, device=device)
+            added[key] = shaped_like(parameter, part)
+            state[owner.removeprefix("optimizer/")][entry] = added[key]
     return added
 
 

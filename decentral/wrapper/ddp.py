@@ -14,7 +14,7 @@ from torch.distributed._composable.replicate import replicate
 from torch.distributed.fsdp import FullyShardedDataParallel
 from torch.nn.parallel import DistributedDataParallel
 
-from decentral.errors import UserError
+from decentral.errors import UserError, set_existing
 from decentral.wrapper.replica_groups import ReplicaGroups
 
 
@@ -95,13 +95,13 @@ def turn_off(model: DistributedDataParallel) -> None:
     Loops and trainers do set them. So this removes the hooks by which `backward` starts DDP's
     all-reduce. The object keeps its class, for code that asks for `type(model)`.
     """
-    model.require_backward_grad_sync = model.require_forward_param_sync = False
-    model.broadcast_buffers, model.modules_buffers = False, []
+    set_existing(model, require_backward_grad_sync=False, require_forward_param_sync=False)
+    set_existing(model, modules_buffers=[])  # the buffers that a forward pass would broadcast
     model._remove_autograd_hooks()
     for hook in model._accum_grad_hooks:  # of the reducer for compiled autograd
         hook.remove()
     if model.static_graph:  # its first backward pass has an all-reduce that needs no hook
-        model._static_graph_delay_allreduce_enqueued = True
+        set_existing(model, _static_graph_delay_allreduce_enqueued=True)
 
 
 def _all_of(model: nn.Module) -> list[DistributedDataParallel]:

@@ -80,7 +80,7 @@ class UserModel:
         self.layout = Layout(dict(zip(self.named, places, strict=True)))
         self.counted = slice(sum(place.numel() for place in places[: len(counted)]))
         self._buffers = [*averaged_buffers(self.module)]
-        self._buffer_shards = self.replica_groups.shards(self._buffer_tensors())
+        self._buffer_shards = self.replica_groups.shards(self.buffer_tensors())
         self.buffers = self._buffer_shards.empty(self.parameters)
         self._loss = torch.zeros((), dtype=torch.float64, device=self.parameters.device)
         self._gradient: Tensor | None = None  # the flat copy, made when a rule first reads it
@@ -106,7 +106,7 @@ class UserModel:
         if parameters:
             self._shards.collect(self._parameters, self.parameters)
         if buffers:
-            self._buffer_shards.collect(self._buffer_tensors(), self.buffers)
+            self._buffer_shards.collect(self.buffer_tensors(), self.buffers)
 
     def scatter(self, parameters: bool = True, buffers: bool = True) -> None:
         """Copy the flat tensors into the model."""
@@ -114,7 +114,7 @@ class UserModel:
             self._reshard()
             self._shards.distribute(self.parameters, self._parameters)
         if buffers:
-            self._buffer_shards.distribute(self.buffers, self._buffer_tensors())
+            self._buffer_shards.distribute(self.buffers, self.buffer_tensors())
 
     def begin_step(self) -> None:
         """`backward` has computed new gradients."""
@@ -196,7 +196,7 @@ class UserModel:
         for module in self._sharded:
             module.reshard()
 
-    def _buffer_tensors(self) -> list[Tensor]:
+    def buffer_tensors(self) -> list[Tensor]:
         """The model's own buffers, which it may have replaced since the last step."""
         return [module.get_buffer(name) for module, name in self._buffers]
 
@@ -256,6 +256,13 @@ def averaged_buffers(module: nn.Module) -> Iterator[tuple[nn.Module, str]]:
         for name, buffer in part.named_buffers(recurse=False):
             if buffer.is_floating_point() and name not in part._non_persistent_buffers_set:
                 yield part, name
+
+
+def float_buffers(module: nn.Module) -> dict[str, Tensor]:
+    """Return the tensors of `averaged_buffers`, by their full names."""
+    prefixes = {id(part): f"{name}." if name else "" for name, part in module.named_modules()}
+    buffers = averaged_buffers(module)
+    return {prefixes[id(part)] + name: part.get_buffer(name) for part, name in buffers}
 
 
 def fingerprints(tensors: Sequence[Tensor | None], device: torch.device) -> Tensor:

@@ -1,5 +1,6 @@
 """The optimizer that `wrap` returns. It is what the user's loop sees of a `Strategy`."""
 
+import logging
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -20,9 +21,11 @@ from decentral.wrapper.loaders import Source
 from decentral.wrapper.mean import Copy, Mean
 from decentral.wrapper.peers import Peers
 from decentral.wrapper.site import SiteStrategy
-from decentral.wrapper.site_job import Scheduler
+from decentral.wrapper.site_schedule import Scheduler
 from decentral.wrapper.state import add_step_zero
 from decentral.wrapper.strategy import Strategy
+
+log = logging.getLogger(__name__)
 
 
 class AveragingOptimizer(torch.optim.Optimizer):
@@ -40,6 +43,7 @@ class AveragingOptimizer(torch.optim.Optimizer):
         self._model, self._optimizers = strategy.model, strategy.optimizers
         self._has_stepped = self._is_complete = False  # in this process
         self._mean: Mean | None = None  # of the outermost `averaged`
+        self._has_warned_of_changes = False
         super().__init__(self._optimizers.param_groups, {})
         self._is_complete, self.defaults = True, self._optimizers.defaults
         if strategy.has_loaded_state():
@@ -291,6 +295,13 @@ class AveragingOptimizer(torch.optim.Optimizer):
             self._mean = outer or mean
             try:
                 yield
+                if not self._has_warned_of_changes and mean.has_modified_parameters():
+                    self._has_warned_of_changes = True
+                    log.warning(
+                        "Parameters were modified inside averaged(), which discards the changes. To"
+                        " keep them, call optimizer.average(), modify the model on all workers, and"
+                        " call optimizer.restart()."
+                    )
             finally:
                 self._mean = outer
                 mean.undo()

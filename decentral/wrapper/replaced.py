@@ -3,6 +3,8 @@
 from collections.abc import Callable
 from typing import Any
 
+from decentral.errors import require_attribute
+
 
 class Replaced:
     """Hooks do not show all that is needed, such as the loss of a step or the source of batches."""
@@ -12,7 +14,7 @@ class Replaced:
 
     def add(self, owner: Any, name: str, function: Callable[..., Any]) -> None:
         """Let `function` stand for a method of this one object. It gets the method first."""
-        method = getattr(owner, name)
+        method = require_attribute(owner, name)
         self._before.append((owner, name, vars(owner).get(name)))
         setattr(owner, name, lambda *arguments, **named: function(method, *arguments, **named))
 

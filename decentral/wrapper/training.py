@@ -5,7 +5,7 @@ model while the trainer evaluates or saves it.
 """
 
 import logging
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -28,6 +28,7 @@ from decentral.wrapper.state import forget_method
 log = logging.getLogger(__name__)
 
 IN_LOCK_STEP = 20  # local steps in a row with a collective, after which the user hears of it
+TRAINER_PACKAGES = ("decentral", "lightning", "pytorch_lightning", "transformers")
 
 
 class Arguments(NamedTuple):
@@ -168,10 +169,27 @@ class Training:
         self._mean = Mean(self.strategy, copies)
 
     def take_own(self) -> None:
-        """Give the worker its own model back, if it has the mean."""
+        """Restore the worker's local model, except for tensors that user code has modified."""
         mean, self._mean = self._mean, None
         if mean is not None:
-            mean.undo()
+            self._adopt_changes(mean)
+            mean.undo(keep_modified=True)
+
+    def _adopt_changes(self, mean: Mean) -> None:
+        """Restart the method if user code has modified parameters while they held the mean.
+
+        An outer optimizer would otherwise take the change for progress, and add it to its momentum.
+        """
+        if not mean.has_modified_parameters():
+            return
+        if self.site is not None:
+            raise UserError(
+                "a callback has modified the parameters while they held the model of all sites,"
+                " which one site cannot change; modify a copy of the model instead"
+            )
+        again = Mean(self.strategy)  # the method must start from the same weights on all workers
+        self.optimizer.restart()
+        again.undo()
 
     @contextmanager
     def averaged(self, is_over: bool, copies: Sequence[Copy]) -> Iterator[None]:
@@ -183,13 +201,18 @@ class Training:
             self._replace(is_over, copies)
             try:
                 yield
-            finally:
-                self.take_own()
+            except BaseException:  # the other workers may not be here, so do not communicate
+                mean, self._mean = self._mean, None
+                if mean is not None:
+                    mean.undo()
+                raise
+            self.take_own()
 
     def save(self, folder: Path, others: Mapping[str, Any]) -> None:
         """Save the workers, while the trainer has the mean. It saves the frozen layers itself."""
         assert self._mean is not None, "the trainer saves the mean"
-        with self._mean.undone():
+        self._adopt_changes(self._mean)
+        with self._mean.undone(keep_modified=True):
             save(folder, self._model, self.optimizer, frozen=False, **others).result()
 
     def end(self, keeps_model: bool = False, copies: Sequence[Copy] = ()) -> None:
@@ -197,6 +220,7 @@ class Training:
         if self._mean is None:
             self.optimizer.average(*copies)
         elif self.site is not None:  # it may have stopped early
+            keeps_model |= self._mean.has_modified_parameters()
             present = self.site.copy_model()
             self._mean.undo()
             self.optimizer.average()  # which contributes the last steps
@@ -204,6 +228,21 @@ class Training:
                 self.site.set_model(present)
         # Otherwise the model stays the mean, or the best one, which the trainer has loaded.
         self._mean = None
+
+
+def has_user_hook(owners: Iterable[Any], name: str) -> bool:
+    """Return whether any of `owners` has a hook `name` that is not from a trainer's own library."""
+    hooks = [getattr(owner, name, None) for owner in owners]
+    modules = [getattr(hook, "__module__", None) or "" for hook in hooks if hook is not None]
+    return any(module.partition(".")[0] not in TRAINER_PACKAGES for module in modules)
+
+
+def optimizer_was_replaced() -> UserError:
+    """Return the error for a trainer that no longer steps the optimizer that was wrapped."""
+    return UserError(
+        "Average wraps the trainer's optimizer when training starts, but that optimizer has been"
+        " replaced; end the training there, and start another one with the new optimizer"
+    )
 
 
 def _has_workers(folder: Path | None, step: int, timeout_s: float) -> bool:

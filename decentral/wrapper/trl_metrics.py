@@ -4,6 +4,7 @@ SFTTrainer and DPOTrainer gather token counts, entropy and rewards from all proc
 batch. Each gather is a round trip between the workers, in steps in which the method sends nothing.
 """
 
+import inspect
 from collections.abc import Callable
 from functools import partial
 from statistics import fmean
@@ -13,6 +14,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from decentral.errors import require_attribute
 from decentral.wrapper.replaced import Replaced
 
 # Their losses need nothing that they gather. Those of others do, such as GRPOTrainer's.
@@ -31,11 +33,16 @@ class LocalMetrics:
 
     @classmethod
     def of(cls, trainer: Any, replaced: Replaced) -> "LocalMetrics | None":
-        """None for a trainer whose loss may need what it gathers."""
-        is_known = getattr(trainer.compute_loss, "__module__", None) in ONLY_METRICS
-        if is_known and trainer.compute_loss_func is None and hasattr(trainer, "_metrics"):
-            return cls(trainer, replaced)
-        return None
+        """Return an instance for `trainer`, or None if its loss may need what it gathers.
+
+        That includes every subclass, and a trainer whose methods have been replaced.
+        """
+        kind = type(trainer)
+        is_patched = any(inspect.isfunction(getattr(kind, name, None)) for name in vars(trainer))
+        if kind.__module__ not in ONLY_METRICS or is_patched or trainer.compute_loss_func:
+            return None
+        require_attribute(trainer, "_metrics")
+        return cls(trainer, replaced)
 
     def _compute_loss(self, compute: Callable[..., Any], *arguments: Any, **named: Any) -> Any:
         replaced = Replaced()

@@ -21,6 +21,7 @@ import yaml
 from processes import new_context
 from rendezvous import hosting, joined_worker
 
+from decentral.cluster import ray_cluster
 from decentral.cluster.engine import RayEngine
 from decentral.cluster.ray_cluster import (
     LONGEST,
@@ -33,6 +34,7 @@ from decentral.cluster.ray_cluster import (
 from decentral.cluster.worker import ClusterWorker
 from decentral.config.reading import load
 from decentral.config.schema import RayConfig
+from decentral.errors import RunError
 from decentral.experiment import build
 from decentral.network.sockets import interface_of
 
@@ -179,6 +181,15 @@ def test_a_process_without_the_token_cannot_join_a_run(no_token, quick):
         assert token_settings() == {}
     assert tokens[0] != tokens[1]
     assert not list(no_token.rglob("*token*"))
+
+
+@pytest.mark.slow
+def test_no_cluster_starts_if_ray_has_renamed_the_setting_that_keeps_it_local(monkeypatch):
+    monkeypatch.delattr("ray._private.ray_constants.ENABLE_RAY_CLUSTER")
+    monkeypatch.setattr(ray, "shutdown", lambda: None)  # other tests may share a cluster
+    monkeypatch.setattr(ray, "init", lambda **_: pytest.fail("Ray was started"))
+    with pytest.raises(RunError, match="requires the attribute ENABLE_RAY_CLUSTER"):
+        ray_cluster.start_cluster(1, "unused", None)
 
 
 NOBODY = 65534  # the account that has nothing

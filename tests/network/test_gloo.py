@@ -36,8 +36,7 @@ def policies_with_a_transport(rank: int) -> tuple[list[int], int]:
 @pytest.mark.slow
 def test_a_transport_changes_the_policy_of_socket_threads_only():
     for policies, worker in run_on_ranks(2, policies_with_a_transport):
-        if not policies:
-            pytest.skip("this version of torch names gloo's threads differently")
+        assert policies, f"this version of torch has no threads named {gloo.THREAD_NAME}"
         assert policies[0] == os.SCHED_IDLE  # what the user has set stays
         assert set(policies[1:]) == {os.SCHED_BATCH}
         assert worker == os.SCHED_OTHER

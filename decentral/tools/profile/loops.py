@@ -6,6 +6,7 @@ import sys
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
+from decentral.errors import set_existing
 from decentral.tools.plan.candidates import Candidate
 from decentral.tools.profile.measurements import Kind, Loop, Measurements
 from decentral.wrapper.replaced import Replaced
@@ -79,10 +80,12 @@ def check_trainer(trainer: Trainer, worker_ranks: Sequence[int]) -> None:
 def stop_messages(trainer: Trainer) -> None:
     """Stop those messages in every step of a trainer that decentral's callback stops too."""
     if trainer.kind == "transformers":
-        trainer.itself.args.average_tokens_across_devices = False
+        set_existing(trainer.itself.args, average_tokens_across_devices=False)
         LocalMetrics.of(trainer.itself, Replaced())
     elif trainer.kind == "lightning":
-        trainer.itself.fit_loop.epoch_loop._broadcast_sigterm_tensor = lambda: None
+        from decentral.lightning.sigterm import stop_broadcasts  # which imports Lightning
+
+        stop_broadcasts(trainer.itself, Replaced())
 
 
 def name_of_wrapped(loop: Loop) -> str:

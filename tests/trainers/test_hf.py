@@ -228,6 +228,34 @@ def test_trl_trains_the_same_without_collectives_in_local_steps(tmp_path, kind):
     assert logged["entropy"] == pytest.approx(gathered["entropy"], rel=1e-3)  # a mean of means
 
 
+def gathered_in_a_subclass(rank, folder):
+    import trl
+    from datasets import Dataset
+
+    from decentral.hf import Average
+
+    class Gathering(trl.DPOTrainer):
+        def _compute_loss(self, *arguments):
+            self.gathered = self.accelerator.gather(torch.tensor([1.0 + rank]))
+            return super()._compute_loss(*arguments)
+
+    texts = (folder / "text").read_text().split()[:8]
+    data = Dataset.from_dict({"prompt": texts, "chosen": texts, "rejected": texts[::-1]})
+    options = {"max_steps": 1, "per_device_train_batch_size": 2, "bf16": False, "use_cpu": True}
+    arguments = trl.DPOConfig(str(folder), save_strategy="no", report_to="none", **options)
+    one = Gathering(
+        str(folder / "base"), args=arguments, train_dataset=data, callbacks=[Average(**local_sgd())]
+    )
+    one.train()
+    return one.gathered.tolist()
+
+
+@pytest.mark.skipif(not importlib.util.find_spec("trl"), reason="needs trl")
+def test_a_subclass_of_a_trainer_of_trl_gathers_from_all_processes(tmp_path):
+    write_model(tmp_path / "base", write_text(tmp_path / "text"))
+    assert on_ranks(2, gathered_in_a_subclass, tmp_path) == [[1.0, 2.0]] * 2
+
+
 def stopping_early(rank, folder, after, keeps_best):
     """The final model, the best one, and that of a plain trainer. Both stop after step 6.
 
