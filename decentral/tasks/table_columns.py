@@ -285,6 +285,8 @@ def _refuse(table: Table, name: str, row: int) -> None:
         wrong = "has no value; fill it in, remove the row,"
     else:
         wrong = f"has {str(value)!r:.60}, which is no finite number; write one,"
+        if np.isnan(_as_numbers(table.frame[name], table)).all():
+            wrong += " set task.label if this column is the label,"
     raise UserError(
         f"{where} of {table.source}: the column {name} {wrong} or leave the column out with"
         " task.ignore",

@@ -94,6 +94,7 @@ REFUSED = {
     "line 4 of data: the column größe has no value": CSV.replace("1.5", "NA"),
     "line 2 of data: the column age has '34 years'": CSV.replace("34", "34 years"),
     "line 5 of data: the column label has no value": CSV[:-3] + "\n",
+    "the column kind has 'yes'.* set task.label": "kind,a,b\nyes,1,0\nno,2,1\n",
     "line 6 of data: the column age has 'Total'": CSV + "Total,2230,0,0\n",
     "line 3 of data: the column label has 'x'": CSV.replace("-1\n", "x\n", 1),
     "line 1 of data: the column 1 has '#REF!'": CSV.partition("\n")[2].replace("34", "#REF!"),
