@@ -138,6 +138,36 @@ def test_in_ones_own_loop_a_slow_worker_rests(method, options):
     assert torch.equal(models[0], models[1])
 
 
+def count_steps(rank, folder):
+    """Return the steps that this worker has trained, and Adam's counter after save and load."""
+
+    def wrapped():
+        model = torch.nn.Linear(4, 1)
+        bare = torch.optim.Adam(model.parameters(), lr=0.01)
+        return model, bare, decentral.wrap(model, bare, "local_sgd", period=8, pace="by_speed")
+
+    model, _, optimizer = wrapped()
+    trained, clock = 0, timed_by_hand(optimizer)
+    for _ in range(40):
+        if not optimizer.rests():
+            clock.sleep(4 * HOUR if rank == 1 else HOUR)
+            optimizer.zero_grad()
+            model(torch.ones(4) + rank).square().sum().backward()
+            optimizer.step()
+            trained += 1
+    decentral.save(folder, model, optimizer).result()
+    model, bare, optimizer = wrapped()
+    decentral.load(folder, model, optimizer)
+    return trained, int(bare.state[model.weight]["step"])
+
+
+@pytest.mark.slow
+def test_in_ones_own_loop_adam_counts_only_the_steps_that_a_worker_takes(tmp_path):
+    fast, (trained, counted) = run_on_ranks(2, count_steps, tmp_path / "checkpoint")
+    assert fast == (40, 40)
+    assert trained == counted < 40
+
+
 def forget_to_rest(rank):
     torch.manual_seed(rank)
     model = torch.nn.Linear(4, 1)
