@@ -32,6 +32,7 @@ from decentral.sites import Bucket
 from decentral.sites.plan import Plan, plan_of
 from decentral.sites.stacked import Alone, through_bucket
 from decentral.tasks import (
+    FullSampler,
     Sampler,
     Stream,
     StreamSampler,
@@ -203,17 +204,29 @@ class Experiment:
             clips=None if limit is None else Clipping(limit, layout),
             repair=Repair(workers.reshape(-1).tolist(), layout.name_at),
             weighting=self.weighting(workers, members),
+            loss_scale=self.loss_scale(workers, members),
         )
 
     def weighting(self, workers: Tensor, members: Sequence[int] | None = None) -> Weighting | None:
         """The weights of `workers` in means of the `members`; None if all are equal."""
-        by_samples = self.config.weighting == "samples"
+        by_samples = self.config.weighting == "samples" and self.algorithm.takes_weights
         participation = participation_of(self.config, self.algorithm)
         if not by_samples and participation is None:
             return None
         shards = self._shards_of(members)
         samples = [len(shard) for shard in shards.values()] if by_samples else None
         return Weighting([*shards], workers, samples, participation)
+
+    def loss_scale(self, workers: Tensor, members: Sequence[int] | None = None) -> Tensor | None:
+        """Return the weights of the losses of `workers`, [..., 1], whose mean over `members` is 1.
+
+        The result is None if workers have equal weights, or if the method weighs its averages.
+        """
+        if self.config.weighting != "samples" or self.algorithm.takes_weights:
+            return None
+        shards = self._shards_of(members)
+        weighting = Weighting([*shards], workers, [*map(len, shards.values())], None)
+        return weighting.sample_weights.to(accumulation_dtype(self.dtype)).unsqueeze(-1)
 
     def _shards_of(self, members: Sequence[int] | None) -> dict[int, Tensor]:
         """The samples of each member: its own, and its part of those of absent workers."""
@@ -246,6 +259,8 @@ class Experiment:
         task = self.config.task
         if isinstance(self.task.train, Stream):
             return StreamSampler(task.batch_size, self.config.seed, workers, local_rank)
+        if task.sampling == "full":
+            return FullSampler(self._shards_of(members), self.config.seed, workers)
         return Sampler(
             shards=self._shards_of(members),
             workers=workers,

@@ -135,22 +135,23 @@ def weighting_errors(config: Config, algorithm: Algorithm) -> Iterator[str]:
         config.weighting == "samples",
         config.participation < 1,
     )
-    if by_samples and not algorithm.takes_weights:
+    scales_losses = by_samples and not algorithm.takes_weights
+    if scales_losses and algorithm.evaluations:
         yield (
-            f"weighting: {name} gives all workers the same weight; set weighting=equal, or use"
-            " parallel_sgd, local_sgd, diloco, scaffold, proxskip or fedprox"
+            f"weighting: {name} only compares losses, and has no gradient that a weight could"
+            " scale; set weighting=equal, or use a method that takes gradients"
         )
     if draws and not algorithm.may_idle:
         yield (
             f"participation: {name} needs all workers, or has no rounds of one length; set"
-            " participation=1, or use local_sgd, fedprox, slowmo or diloco with a period"
+            " participation=1, or use local_sgd, scaffold, fedprox, slowmo or diloco with a period"
         )
     key = "participation" if draws else "weighting"
     for is_chosen, what in (
         (config.over is not None, "over"),
         (config.norm_test is not None, "norm_test"),
         (draws and config.pace == "by_speed", "pace"),
-        (draws and algorithm.clip_changes is not None, "algorithm.clip_changes"),
+        ((draws or scales_losses) and algorithm.clip_changes is not None, "algorithm.clip_changes"),
     ):
         if is_chosen and (by_samples or draws):
             yield f"{key}: does not work with {what}, which counts all workers alike; remove one"
@@ -161,6 +162,18 @@ def config_errors(config: Config, algorithm: Algorithm, topology: Topology | Non
     name, rule = algorithm.name, algorithm.rule
     gradient, norm_test, diagnostics = config.gradient, config.norm_test, config.diagnostics
 
+    if config.task.sampling == "full":
+        for key, is_chosen in (
+            ("task.batch_size", "batch_size" in config.task.model_fields_set),
+            ("norm_test", norm_test is not None),
+            ("gradient.accumulate", gradient.accumulate > 1),
+            ("ray.processes_per_worker", config.ray.processes_per_worker > 1),
+        ):
+            if is_chosen:
+                yield (
+                    f"{key}: with task.sampling=full, a step takes all samples of a worker in one"
+                    f" batch; set {key}=null"
+                )
     if norm_test is not None and (rule.evaluations or rule.asynchronous):
         yield (
             f"norm_test: the norm test needs gradients of a common step, and {name} has none;"

@@ -177,8 +177,15 @@ UNEQUAL = IRREGULAR_SHAPES | {"task": {"name": "small_models:unequal_shards", "b
 ADAM = {"optimizer": {"name": "adam", "lr": 0.01}}
 WEIGHTED = {
     f"{name} by samples": CASES[name] | UNEQUAL | {"weighting": "samples"}
-    for name in ("parallel_sgd", "hierarchical_sgd", "scaffold")
+    for name in ("parallel_sgd", "hierarchical_sgd", "scaffold", "streaming_diloco", "gossip_sgd")
 } | {
+    "full batches": CASES["gradient_tracking"]
+    | UNEQUAL
+    | {"task": {"name": "small_models:unequal_shards", "sampling": "full"}, "weighting": "samples"},
+    "scaffold with drawn workers": CASES["scaffold"]
+    | UNEQUAL
+    | {"algorithm": {"name": "scaffold", "period": 5, "server_lr": 0.8}}
+    | {"weighting": "samples", "participation": 0.6},
     "parallel_sgd with 2 bits by samples": QUANTIZED | UNEQUAL | {"weighting": "samples"},
     "drawn workers": CASES["fedprox"] | UNEQUAL | {"weighting": "samples", "participation": 0.6},
     "drawn workers with dampening": CASES["local_sgd"]

@@ -27,6 +27,18 @@ from decentral.training.segment import joined
 pytestmark = pytest.mark.slow
 
 ALL_CASES = CASES | IRREGULAR | WEIGHTED
+TABLE = {"name": "table", "sklearn": "iris", "standardize": True, "l2": 1.0, "sampling": "full"}
+UNEQUAL_AND_EXACT = {
+    "workers": 3,
+    "steps": 300,
+    "dtype": "float64",
+    "task": TABLE | {"partition": {"kind": "dirichlet_unequal", "alpha": 0.5}},
+    "weighting": "samples",
+    "optimizer": {"name": "sgd", "lr": 0.1},
+    "topology": {"name": "path", "weights": "lazy"},
+    "network": {"compute_ms": 1},
+    "record": {"every": 300},
+}
 
 
 class OneProcess:
@@ -82,6 +94,21 @@ def on_processes(workers):
         name: (ends[0][number][0], np.stack([end[number][1] for end in ends]), ends[0][number][2])
         for number, name in enumerate(cases)
     }
+
+
+def test_unequal_workers_reach_the_pooled_optimum_on_both_engines():
+    methods = [{"name": "gradient_tracking"}, {"name": "extra"}, {"name": "scaffold", "period": 3}]
+    configs = [UNEQUAL_AND_EXACT | {"algorithm": method} for method in methods]
+    with hosting(3, len(configs)) as ports:
+        ends = run_on_ranks(3, run_all, configs, ports)
+    for number, config in enumerate(configs):
+        simulator = Simulator(experiment := build(load(config)))
+        assert len({len(shard) for shard in experiment.shards}) == 3
+        list(Coordinator(experiment, simulator).run())
+        task: Any = experiment.task
+        optimum = task.solve(*task.train.tensors).expand(3, -1)  # by Newton's method
+        for x in simulator.replica.x, np.stack([end[number][1] for end in ends]):
+            np.testing.assert_allclose(x, optimum, rtol=0, atol=1e-10, err_msg=str(methods[number]))
 
 
 def test_all_methods_are_compared():

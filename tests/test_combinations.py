@@ -66,6 +66,7 @@ SHARED = {"engine": "ray", "ray.processes_per_worker": 2}
 BY_SPEED = method("diloco", period=8) | {"pace": "by_speed"}
 OVER = method("diloco", period=8) | {"over": {"quorum": 2}}
 BY_SAMPLES, HALF = {"weighting": "samples"}, method("diloco", period=8) | {"participation": 0.5}
+FULL = {"task.sampling": "full", "task.batch_size": None}
 STREAM = task(train=decentral.Stream(lambda *_: [(torch.ones(2), torch.tensor(0))] * 8))
 
 REFUSED = {
@@ -100,12 +101,13 @@ REFUSED = {
     "topology: gossip_sgd needs a topology; set topology.name": method("gossip_sgd"),
     "algorithm.schedule: proxskip works only": method("proxskip", probability=0.1, schedule=EVERY),
     # Weights by samples, and workers that are drawn.
-    "weighting: gossip_pga gives all workers": gossip("gossip_pga", period=4) | BY_SAMPLES,
-    "weighting: streaming_diloco gives all workers": method("streaming_diloco") | BY_SAMPLES,
+    "weighting: cbo only compares losses": method("cbo") | BY_SAMPLES,
+    "weighting: .* algorithm.clip_changes": gossip("gossip_pga", period=4, clip_changes=3.0)
+    | BY_SAMPLES,
     "weighting: does not work with over": OVER | BY_SAMPLES,
     "weighting: does not work with norm_test": method("parallel_sgd") | BY_SAMPLES | NORM_TEST,
     "weighting: nobody knows how many samples": method("parallel_sgd") | BY_SAMPLES | STREAM,
-    "participation: scaffold needs all workers": HALF | method("scaffold", period=4),
+    "participation: proxskip needs all workers": HALF | method("proxskip", probability=0.2),
     "participation: qsr needs all workers, or": HALF | method("qsr", base_period=2, alpha=0.1),
     "participation: gossip_pga needs all workers": HALF | gossip("gossip_pga", period=4),
     "participation: does not work with pace": HALF | {"pace": "by_speed"},
@@ -119,6 +121,11 @@ REFUSED = {
     "optimizer.others.fused: .* parts": TWO | {"optimizer.others.fused": True},
     "lr_schedule.name: one_cycle would give both": TWO | {"lr_schedule": ONE_CYCLE},
     # The gradient.
+    "task.batch_size: with task.sampling=full": FULL | {"task.batch_size": 32},
+    "norm_test: with task.sampling=full": FULL | NORM_TEST,
+    "gradient.accumulate: with task.sampling=full": FULL | {"gradient.accumulate": 2},
+    "ray.processes_per_worker: with task.sampling=full": FULL | SHARED,
+    "scale_lr: requires a batch": FULL | {"scale_lr": {"rule": "linear", "reference_batch": 8}},
     "norm_test: .* common step, and zo_sgd": method("zo_sgd") | NORM_TEST,
     "norm_test: .* common step, and ad_psgd": gossip("ad_psgd") | NORM_TEST,
     "gradient.accumulate: the norm test needs at least 2": NORM_TEST,

@@ -71,7 +71,7 @@ class Algorithm:
 
     @property
     def takes_weights(self) -> bool:
-        """Whether workers may count by their samples."""
+        """Whether averages may weigh workers by their samples. If not, their losses are scaled."""
         rule = self.rule
         return not self.needs_topology and (rule.plain_average or rule.takes_weights)
 

@@ -24,7 +24,7 @@ OTHER_NAMES = (
         (*_FEDAVG, "algorithm.outer={name: adam, lr: 0.01, eps: 0.001}"),
         "torch's Adam corrects the bias of its moments.",
     ),
-    OtherName(("local_gd",), _LOCAL, "For exact gradients, a batch must be a worker's whole data."),
+    OtherName(("local_gd",), (*_LOCAL, "task.sampling=full", "task.batch_size=null")),
     OtherName(("scaffnew",), ("algorithm.name=proxskip", "algorithm.probability=0.1")),
     OtherName(("minibatch_sgd", "fedsgd", "ddp", "all_reduce"), ("algorithm.name=parallel_sgd",)),
     OtherName(

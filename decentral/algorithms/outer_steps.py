@@ -102,7 +102,7 @@ class OuterSteps(StepRule):
             self.sends = "D to each neighbour, every H steps"
         else:
             self.requires = None
-            self.sends_changes = True
+            self.sends_changes = self.takes_weights = True
             self.common = outer.remembers + outer.counts
             self.equation = (
                 "d = phi_p - theta_p + e_p;  e_p <- d - Q(d);  phi_p <- outer step along mean Q(d);"
@@ -165,6 +165,7 @@ class OuterSteps(StepRule):
             sent = pseudo_gradient(common, own)
             if replica.clip_(sent, places[1].start):
                 torch.sub(common, sent, out=own)
+            replica.weigh_(sent)
         if self._has_error:
             add_error_(sent, state["unsent"][places], self.decay)
             sent[~is_finite(sent)] = math.nan  # each worker that gets a piece of it must see it

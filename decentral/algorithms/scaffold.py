@@ -20,36 +20,79 @@ class Scaffold(StepRule):
     have led. The mean of c is 0, so this is c <- c + (x - xbar) / (H gamma), x <- xbar. But in the
     form above, the mean is 0 again after rounding errors, and after a worker has left.
 
-    In the paper's letters c is c - c_i, with option II and a global step size of 1. All workers
-    take part in each round, so the control variates need no message of their own.
+    In the paper's letters c is c - c_i, with option II. If all workers take part in each round, the
+    control variates need no message of their own. With `participation`, each worker keeps its c_i,
+    and a round sends 2 D floats, as in the paper:
+
+        c_i <- (x_old - x) / Gamma - c                             on the drawn workers
+        x <- mean of the drawn x;   c <- (mean of all c_i) - c_i   on all workers
+
+    x_old is the model at the start of the round. The paper's server adds up the changes of the c_i.
+    Their mean is the same number, but stays right after a worker was left out of an average.
+
+    In both cases the server's step follows: x <- x_old + server_lr (x - x_old).
 
     Source: Karimireddy et al. 2020 (arXiv 1910.06378).
     """
 
     equation = (
         "x <- x - gamma (g + c);  at a global average xbar: c <- c + (x - xbar) / (H gamma);"
-        "  x <- xbar"
+        "  x <- x_old + server_lr (xbar - x_old)"
     )
     source = "Karimireddy et al. 2020, arXiv 1910.06378"
     sends = "D"
     requires = None
-    remembers = of_place = ("correction",)
+    remembers = ("correction",)
+    of_place = "correction", "control"
+    common = ("last_average",)
     holds = "D + 1"
-    plain_sgd = takes_weights = True
+    plain_sgd = takes_weights = may_idle = exact_when_idle = True
+
+    def __init__(self, server_lr: float = 1.0):
+        self.server_lr = server_lr
+        if server_lr != 1:
+            self.remembers += ("last_average",)
 
     def start(self, replica: Replica) -> None:
         x = replica.x
         replica.state["lr_sum"] = x.new_zeros(*x.shape[:-1], 1, dtype=accumulation_dtype(x.dtype))
+        if self.server_lr != 1 or replica.activity() is not None:
+            replica.state["last_average"] = x.clone()
 
     def step(self, replica: Replica) -> None:
         lr_sum = replica.state["lr_sum"]
         replica.local_step(correction_of(replica))
         lr_sum += replica.lr
-        if replica.averaging is Averaging.EVERYONE:
-            average_and_correct(replica, lr_sum)
-            lr_sum.zero_()
-        else:
+        if replica.averaging is not Averaging.EVERYONE:
             replica.average()
+            return
+        activity = replica.activity()
+        if activity is None:
+            average_and_correct(replica, lr_sum)
+        else:
+            _average_drawn_and_correct(replica, lr_sum, (activity > 0).unsqueeze(-1))
+        lr_sum.zero_()
+        if (last_average := replica.state.get("last_average")) is not None:
+            replica.x.copy_(last_average.lerp_(replica.x, self.server_lr))
+
+
+def _average_drawn_and_correct(replica: Replica, lr_sum: Tensor, is_drawn: Tensor) -> None:
+    """End a round in which only the workers `is_drawn`, bool [..., 1], have trained."""
+    x, state, correction = replica.x, replica.state, correction_of(replica)
+    if "control" not in state:
+        state["control"] = torch.zeros_like(x)
+    control, last_average = state["control"], state["last_average"]
+    mean_gradient = (last_average - x) / lr_sum - correction
+    control.copy_(torch.where(is_drawn & (lr_sum > 0), mean_gradient, control))
+    # One message for both means. The last number gives the drawn workers' share of the weights.
+    message = torch.cat([(x - last_average) * is_drawn, control, is_drawn.to(x.dtype)], dim=-1)
+    replica.mean_(message, include_idle=True)
+    change, mean_control, share = message.split([x.shape[-1], x.shape[-1], 1], dim=-1)
+    mean = last_average + torch.where(share > 0, change / share, 0)
+    replica.record(x, mean)
+    x.copy_(mean)
+    replica.average_buffers()
+    torch.sub(mean_control, control, out=correction)
 
 
 def correction_of(replica: Replica) -> Tensor:

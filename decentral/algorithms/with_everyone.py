@@ -78,11 +78,12 @@ def qsr(base_period: PositiveInt, alpha: Positive, warmup: Count | None = None) 
     return local(schedule, "Gu et al. 2024, arXiv 2310.14423")
 
 
-def scaffold(period: PositiveInt) -> Algorithm:
+def scaffold(period: PositiveInt, server_lr: Positive = 1.0) -> Algorithm:
     """Local SGD in which each worker corrects its gradients by how they differed from the mean in
-    the last round. Take it when workers have different data and train with plain SGD.
+    the last round. Take it when workers have different data and train with plain SGD. `server_lr`
+    scales the mean change of a round. With `participation`, it sends and holds more.
     """
-    return Algorithm(Scaffold(), Averaging.NOBODY, Every(period))
+    return Algorithm(Scaffold(server_lr), Averaging.NOBODY, Every(period))
 
 
 def proxskip(probability: Chance) -> Algorithm:

@@ -33,6 +33,7 @@ class ZerothOrder(StepRule):
     sends = "all-reduce of R"
     requires = None
     one_model = True
+    takes_weights = True
     needs_precise_losses = True
 
     def __init__(self, directions: int, mu: float):

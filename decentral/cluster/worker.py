@@ -359,6 +359,7 @@ class ClusterWorker:
         if isinstance(self._replica, Replica):
             number = torch.tensor(self._number, device=self._model.device)
             self._replica.weighting = self._experiment.weighting(number, members)
+            self._replica.loss_scale = self._experiment.loss_scale(number, members)
 
     @property
     def _joined(self) -> PeerComm:

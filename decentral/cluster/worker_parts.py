@@ -52,8 +52,8 @@ class WorkerParts:
     ) -> Replica | PeerReplica:
         """The replica, as it is at the start of the run."""
         experiment, rule = self.experiment, self.experiment.algorithm.rule
+        number = torch.tensor(self.number, device=self.model.device)
         if not isinstance(rule, AsynchronousRule):
-            number = torch.tensor(self.number, device=self.model.device)
             return experiment.replica(gradient, comm, number)
         assert experiment.matchings is not None, "set for asynchronous methods"
         assert store is not None, "set for asynchronous methods"
@@ -67,6 +67,7 @@ class WorkerParts:
             store=store,
             average_buffers=experiment.config.buffers == "average",
             watches_drift=experiment.watches_drift,
+            loss_scale=experiment.loss_scale(number),
         )
 
     def step_seconds(self) -> float:

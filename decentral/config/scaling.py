@@ -49,6 +49,11 @@ def scale_learning_rate(config: Config) -> Config:
             f"{schedule.name} sets the learning rate itself; scale lr_schedule.max_lr by hand",
             "scale_lr",
         )
+    if config.task.sampling == "full":
+        raise UserError(
+            "requires a batch size, and task.sampling=full has none; set optimizer.lr directly",
+            "scale_lr",
+        )
     options = config.optimizer.options
     try:
         old = _Scalable.model_validate(options)

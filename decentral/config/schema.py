@@ -8,7 +8,13 @@ import re
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
-from pydantic import Field, ValidationError, model_validator
+from pydantic import (
+    Field,
+    SerializerFunctionWrapHandler,
+    ValidationError,
+    model_serializer,
+    model_validator,
+)
 
 from decentral.config.faults import Fault
 from decentral.config.keys import check_keys, written_out
@@ -78,7 +84,8 @@ class Partition(Choice):
     """How the training samples are split over the workers."""
 
     kind: str
-    """`iid`, `dirichlet` or `by_class`; the options of each are listed below."""
+    """`iid`, `dirichlet`, `dirichlet_unequal`, `by_class` or `by_target`; the options of each are
+    listed below. All but `dirichlet_unequal` give shards of equal size."""
 
 
 class MethodConfig(Component):
@@ -94,13 +101,22 @@ class TaskConfig(Component):
     name: Name
     """A built-in task, or your own function as `module:function`."""
     batch_size: PositiveInt = 32
-    """Samples in one batch of one worker."""
+    """Samples in one batch of one worker. Leave it out with `sampling: full`."""
     partition: Partition | None = None
     """How the training samples are split over the workers; by default evenly and at random."""
-    sampling: Literal["shuffle", "replacement"] = "shuffle"
-    """`shuffle` goes through all samples before any repeats; `replacement` draws each at random."""
+    sampling: Literal["shuffle", "replacement", "full"] = "shuffle"
+    """`shuffle` goes through all samples before any repeats; `replacement` draws each at random;
+    `full` takes all samples of a worker in every step, which gives exact gradients."""
     validation: Annotated[float, Field(gt=0, lt=1)] | None = None
     """The fraction of the training samples that is held out, for choosing among runs."""
+
+    @model_serializer(mode="wrap")
+    def _omit_unused_batch_size(self, serialize: SerializerFunctionWrapHandler) -> dict[str, Any]:
+        """Leave out the default batch size of a full batch, so that a saved config stays valid."""
+        keys = serialize(self)
+        if self.sampling == "full" and "batch_size" not in self.model_fields_set:
+            keys.pop("batch_size", None)
+        return keys
 
 
 class TopologyConfig(Choice):
@@ -376,7 +392,7 @@ class Config(Keys):
     pace: Literal["equal", "by_speed"] = "equal"
     """`by_speed` lets slow workers skip steps between two exchanges, so that nobody waits."""
     weighting: Literal["equal", "samples"] = "equal"
-    """`samples` weighs each worker by its number of training samples in averages of all."""
+    """`samples` weighs each worker by its number of training samples."""
     participation: Share = 1.0
     """The share of the workers that is drawn to train in each round, as in FedAvg."""
     engine: Literal["sim", "ray", "launch"] = "sim"

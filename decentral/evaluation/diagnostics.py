@@ -49,13 +49,10 @@ class Diagnostics:
         self._model.module.eval()
         # Batches have the size of a step's, and are drawn in the same way.
         batch = config.task.batch_size * config.gradient.accumulate
-        self._sampler = Sampler(
-            experiment.shards,
-            batch,
-            int(hash64(_BATCHES, config.seed)),
-            config.task.sampling,
-            range(config.workers),
-        )
+        self._shards, self._sampler = experiment.shards, None
+        if config.task.sampling != "full":
+            seed, workers = int(hash64(_BATCHES, config.seed)), range(config.workers)
+            self._sampler = Sampler(self._shards, batch, seed, config.task.sampling, workers)
         # Batches this far apart are in different epochs, so they are independent.
         self._stride = max(len(shard) for shard in experiment.shards) // batch + 2
         shards, most = experiment.shards, self._config.samples_per_worker
@@ -91,7 +88,10 @@ class Diagnostics:
     def _gradients(self, step: int, x: Tensor, buffers: Tensor, m: int) -> Iterator[Tensor]:
         """m stochastic gradients [D] at x, each the mean over one batch of every worker."""
         for number in range(step * m, (step + 1) * m):
-            parts = of_workers(self._sampler.indices(number * self._stride).unbind(), self._weights)
+            batches = self._shards
+            if self._sampler is not None:
+                batches = self._sampler.indices(number * self._stride).unbind()
+            parts = of_workers(batches, self._weights)
             yield Objective(self._model, self._task, buffers, parts).gradient(x)
 
 

@@ -86,6 +86,7 @@ def _other_objectives(experiment: Experiment) -> Iterator[str]:
             " such as task.l2 of a table"
         )
     is_drawn_by_size = config.participation < 1 and config.weighting == "samples"
+    is_drawn_by_size &= not experiment.algorithm.rule.exact_when_idle
     for is_chosen, cause in (
         (config.gradient.clip_norm is not None, "gradient.clip_norm scales large gradients down"),
         (

@@ -82,6 +82,7 @@ class Simulator(Engine):
         log.info("threads: %d", self._threads)
         mixing = experiment.mixing(experiment.topology_of(self.members), self.members)
         comm = StackedComm(n, mixing, experiment.dtype, config.sim.device, groups)
+        workers = torch.tensor(self.members, device=config.sim.device)
         if isinstance(algorithm.rule, AsynchronousRule):
             parts = gradient, algorithm.rule, comm
             makers = experiment.make_optimizer, experiment.make_scheduler
@@ -94,8 +95,9 @@ class Simulator(Engine):
                 if config.over.format == 1:
                     return SiteReplicas1(*parts, *makers, **options)
                 return SiteReplicas(*parts, *makers, **options, over=experiment.bucket)
-            return StackedReplicas(*parts, *makers, **options)
-        workers = torch.tensor(self.members, device=config.sim.device)
+            return StackedReplicas(
+                *parts, *makers, **options, loss_scale=experiment.loss_scale(workers)
+            )
         return experiment.replica(gradient, comm, workers, self.members)
 
     @contextmanager

@@ -17,7 +17,7 @@ from decentral.simulator.pass_sizes import THREAD_BYTES, has_convolutions, worke
 from decentral.simulator.stacked_pass import StackedPass
 from decentral.simulator.stacking_check import Obstacle, Watch, failed, find_obstacle
 from decentral.simulator.worker_modules import WorkerModules
-from decentral.tasks import Sampler, Task, fetch, read
+from decentral.tasks import FullSampler, Sampler, Task, fetch, read
 from decentral.tasks.generators import seed_torch
 from decentral.tasks.task import in_memory, least_target, targets
 from decentral.training.flat_model import FlatModel, Tensors, copy_tensors
@@ -65,6 +65,9 @@ class StackedGradient:
     ):
         self._model, self._task, self.sampler = model, task, sampler
         self._clip_norm, self._autocast = clip_norm, autocast
+        self._sizes: list[int] | None = None  # the batch size of each worker, if they differ
+        if isinstance(sampler, FullSampler) and len(set(sampler.sizes)) > 1:
+            self._sizes = sampler.sizes
         self.batches, self.measures = Batches(accumulate), False
         self.variance: Tensor | None = None
         self._square = torch.zeros(n, dtype=torch.float64, device=model.device)
@@ -241,6 +244,26 @@ class StackedGradient:
 
         Sets `value` to the gradients, or adds them. Returns the losses, [n] or [k].
         """
+        if self._sizes is None:
+            return self._pass_of_one_size(micro, mode, rows)
+        # A loss is a mean over its batch, so batches cannot be padded. Stack those of equal size.
+        rows = range(len(self._sizes)) if rows is None else rows
+        micros = [micro] * len(rows) if isinstance(micro, int) else micro
+        by_size: dict[int, list[int]] = {}
+        for place, row in enumerate(rows):
+            by_size.setdefault(self._sizes[row], []).append(place)
+        losses: dict[int, Tensor] = {}
+        for places in by_size.values():
+            own_micros, own_rows = [micros[p] for p in places], [rows[p] for p in places]
+            losses.update(
+                zip(places, self._pass_of_one_size(own_micros, mode, own_rows), strict=True)
+            )
+        return torch.stack([losses[place] for place in range(len(rows))])
+
+    def _pass_of_one_size(
+        self, micro: int | Sequence[int], mode: Mode, rows: Sequence[int] | None
+    ) -> Tensor:
+        """Do the work of `_pass` for workers whose batches have the same size."""
         batch = self._batch(micro, rows)
         if self._watches and (losses := self._watched_passes(batch, micro, mode, rows)) is not None:
             return losses
@@ -289,7 +312,8 @@ class StackedGradient:
     ) -> Tensor:
         """Do the work of `_pass` with one module for all workers."""
         first = micro if isinstance(micro, int) else max(micro)
-        seed_torch(self.sampler.seed(first), self._model.device)
+        row = 0 if self._sizes is None or rows is None else rows[0]  # a seed for each batch size
+        seed_torch(self.sampler.seed(first, row), self._model.device)
         if self._graphs is None or rows is not None:
             return self._passes(batch, mode, rows)
         return self._graphs(lambda b: self._passes(b, mode), batch, (mode, self.measures))
@@ -367,10 +391,13 @@ class StackedGradient:
             return torch.stack([each[m][row] for m, row in zip(micro, rows, strict=True)])
 
         sampler = self.sampler
+        indices = drawn(sampler.indices)
+        if self._sizes is not None and rows is not None:
+            indices = indices[:, : self._sizes[rows[0]]].contiguous()
         if self._passes_read:
-            return (drawn(sampler.indices),)
+            return (indices,)
         seeds = functools.partial(drawn, sampler.sample_seeds)
-        return self._model.cast(read(self._task.train, drawn(sampler.indices), seeds))
+        return self._model.cast(read(self._task.train, indices, seeds))
 
     def _samples(self, batch: Tensors) -> Tensors:
         """The samples of what `_batch` has returned."""

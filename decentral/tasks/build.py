@@ -12,9 +12,9 @@ from decentral.errors import UserError
 from decentral.released import data
 from decentral.tasks import PARTITIONS, TASKS
 from decentral.tasks.generators import forked_generators, seed_generators
-from decentral.tasks.partition import hold_out
+from decentral.tasks.partition import hold_out, hold_out_of_each
 from decentral.tasks.stream import Stream
-from decentral.tasks.task import Task, labels, length
+from decentral.tasks.task import Task, labels, length, scalar_targets
 
 
 def build_task(chosen: TaskConfig, workers: int, seed: int) -> Task:
@@ -65,12 +65,24 @@ def split_data(
             raise UserError(f"{chosen.name} has a stream, which takes no shards", "task.name")
         return [torch.empty(0, dtype=torch.int64)] * workers, None
     if task.shards is not None:
-        _refuse_split(chosen, f"{chosen.name} gives each worker its own data")
+        if partition is not None:
+            told = f"{chosen.name} gives each worker its own data; remove task.partition"
+            raise UserError(told, "task.partition")
         if len(task.shards) != workers:
             raise UserError(
                 f"{chosen.name} has {len(task.shards)} shards for {workers} workers", "task.name"
             )
-        return list(task.shards), None
+        if fraction is None:
+            return list(task.shards), None
+        samples = torch.cat([*task.shards])
+        if len(samples.unique()) < len(samples):
+            raise UserError(
+                f"requires shards without common samples, but those of {chosen.name} overlap, so"
+                " workers would train on held-out samples; remove it",
+                "task.validation",
+            )
+        held_out, shards = hold_out_of_each(task.shards, fraction, seed, "task.validation")
+        return shards, held_out
     kind = partition.kind if partition is not None else "iid"
     split = data.PARTITIONS.get(kind) or choose(
         PARTITIONS, kind, "task.partition.kind", "partition"
@@ -78,8 +90,10 @@ def split_data(
     given = ("labels", "workers", "seed")
     options = partition.options if partition is not None else {}
     bound = bind(split, options, "task.partition", given=given, name=kind, beside=("kind",))
-    # iid needs no classes, and some data sets have none.
-    classes = labels(task.train) if kind != "iid" else torch.zeros(length(task.train))
+    if kind == "iid":  # it needs no classes, and some data sets have none
+        classes = torch.zeros(length(task.train))
+    else:
+        classes = scalar_targets(task.train) if kind == "by_target" else labels(task.train)
     if fraction is None:
         return split(classes, workers, seed, **bound), None
     held_out, rest = hold_out(len(classes), fraction, seed)

@@ -1,8 +1,9 @@
 """How the samples of a data set are split over the workers.
 
 A split is a function of (labels, workers, seed, options), where `labels` has the class of each
-sample, int64 [samples]. It uses each sample once, and the sizes of shards differ by at most one. So
-the mean of the workers' losses is the loss on all data, and runs with different splits compare.
+sample, int64 [samples]. It uses each sample once. Except with `dirichlet_unequal`, the sizes of
+shards differ by at most one. So the mean of the workers' losses is the loss on all data, and runs
+with different splits compare.
 """
 
 from collections.abc import Callable, Sequence
@@ -12,10 +13,12 @@ import torch
 from pydantic import PositiveFloat, PositiveInt
 from torch import Tensor
 
+from decentral.config.types import Probability
 from decentral.errors import UserError
 
 _HELD_OUT = int.from_bytes(b"held out", "little")  # apart from other uses of the same seed
 MOST_COUNTS = 2**20  # 4 MiB
+MAX_DRAWS = 1000  # attempts to draw a split in which every worker has enough samples
 
 
 def iid(labels: Tensor, workers: int, seed: int) -> list[Tensor]:
@@ -29,7 +32,7 @@ def iid(labels: Tensor, workers: int, seed: int) -> list[Tensor]:
 
 
 def dirichlet(labels: Tensor, workers: int, seed: int, *, alpha: PositiveFloat) -> list[Tensor]:
-    """Each worker has its own mix of classes. The smaller `alpha`, the more the workers differ.
+    """Shards of equal size, each with its own mix of classes. Small `alpha` makes them unlike.
 
     A worker's mix is q ~ Dir(alpha p), where p are the class frequencies. Returns indices [m_i] for
     each worker.
@@ -65,6 +68,68 @@ def dirichlet(labels: Tensor, workers: int, seed: int, *, alpha: PositiveFloat) 
     return _shards(shards)
 
 
+def dirichlet_unequal(
+    labels: Tensor, workers: int, seed: int, *, alpha: PositiveFloat, min_samples: PositiveInt = 1
+) -> list[Tensor]:
+    """Divide each class among the workers in random shares, so that shards differ in size too.
+
+    The shares of a class are drawn from Dir(alpha, ..., alpha), as in Yurochkin et al. 2019 (arXiv
+    1905.12022) and Li et al. 2022 (arXiv 2102.02079).
+
+    Args:
+        alpha: the concentration; the smaller it is, the more the workers differ.
+        min_samples: the split is drawn again until every worker has this number of samples.
+
+    Returns:
+        Indices [m_i] for each worker.
+
+    Raises:
+        UserError: if none of MAX_DRAWS splits gives every worker `min_samples`.
+    """
+    rng = np.random.default_rng(seed)
+    _sizes(len(labels), workers)  # raises an error if there are too many workers
+    pools = _by_label(labels, rng)
+    counts = np.array([[len(pool)] for pool in pools])
+    shape = np.full(len(pools) * workers, np.clip(alpha, 1e-100, 1e100))  # against overflow
+    for _ in range(MAX_DRAWS):
+        logs = _log_gamma(rng, shape).reshape(len(pools), workers)
+        sums = np.exp(logs - logs.max(axis=1, keepdims=True)).cumsum(axis=1)
+        ends = np.rint(sums / sums[:, -1:] * counts).astype(np.int64)  # [classes, workers]
+        if np.diff(ends.sum(axis=0), prepend=0).min() >= min_samples:
+            pieces = [np.split(pool, end[:-1]) for pool, end in zip(pools, ends, strict=True)]
+            return _shards([np.concatenate(own) for own in zip(*pieces, strict=True)])
+    raise UserError(
+        f"each of the {workers} workers requires min_samples={min_samples} of the {len(labels)}"
+        f" samples, but none of {MAX_DRAWS} draws with alpha={alpha:g} gave that; increase alpha,"
+        " reduce workers or min_samples, or use kind: dirichlet",
+        "task.partition.alpha",
+    )
+
+
+def by_target(
+    labels: Tensor, workers: int, seed: int, *, similarity: Probability = 0.0
+) -> list[Tensor]:
+    """Give each worker a range of the sorted targets. This also works for regression.
+
+    After Karimireddy et al. 2020 (arXiv 1910.06378).
+
+    Args:
+        labels: the target of each sample, a class or any number, [samples].
+        similarity: the fraction of each shard that is drawn at random instead; 1 is `iid`.
+
+    Returns:
+        Indices [m_i] for each worker.
+    """
+    rng = np.random.default_rng(seed)
+    sizes = _sizes(len(labels), workers)
+    random_sizes = np.rint(similarity * sizes).astype(np.int64)
+    *random_parts, rest = np.split(rng.permutation(len(labels)), np.cumsum(random_sizes))
+    in_order = rest[np.argsort(labels.cpu().double().numpy()[rest], kind="stable")]
+    ranges = np.split(in_order, np.cumsum(sizes - random_sizes)[:-1])
+    shards = [np.concatenate(own) for own in zip(random_parts, ranges, strict=True)]
+    return _shards([shards[i] for i in rng.permutation(workers)])
+
+
 def by_class(
     labels: Tensor, workers: int, seed: int, *, classes_per_worker: PositiveInt = 2
 ) -> list[Tensor]:
@@ -97,7 +162,9 @@ def by_class(
 PARTITIONS: dict[str, Callable[..., list[Tensor]]] = {
     "iid": iid,
     "dirichlet": dirichlet,
+    "dirichlet_unequal": dirichlet_unequal,
     "by_class": by_class,
+    "by_target": by_target,
 }
 
 
@@ -112,6 +179,37 @@ def hold_out(samples: int, fraction: float, seed: int) -> tuple[Tensor, Tensor]:
     shuffled = np.random.default_rng([seed, _HELD_OUT]).permutation(samples)
     held_out, rest = _shards([shuffled[:count], shuffled[count:]])
     return held_out, rest
+
+
+def hold_out_of_each(
+    groups: Sequence[Tensor], fraction: float, seed: int, key: str
+) -> tuple[Tensor, list[Tensor]]:
+    """Hold out a random `fraction` of each group of samples, but never its last sample.
+
+    Args:
+        groups: disjoint sample indices, such as the workers' shards.
+        key: the config key that an error names.
+
+    Returns:
+        The sorted indices that are held out, and the remaining indices of each group.
+
+    Raises:
+        UserError: if the groups are too small for any sample to be held out.
+    """
+    rng = np.random.default_rng([seed, _HELD_OUT])
+    held_out, rest = [], []
+    for group in groups:
+        count = min(round(fraction * len(group)), len(group) - 1)
+        is_held_out = torch.from_numpy(rng.permutation(len(group)) < count)
+        held_out.append(group[is_held_out])
+        rest.append(group[~is_held_out])
+    if not any(map(len, held_out)):
+        raise UserError(
+            f"must hold out at least one sample, but {fraction:g} of at most"
+            f" {max(map(len, groups))} is none; use a larger fraction or more data",
+            key,
+        )
+    return torch.cat(held_out).sort().values, rest
 
 
 def label_counts(labels: Tensor, shards: Sequence[Tensor]) -> tuple[Tensor, Tensor] | None:

@@ -10,6 +10,7 @@ from typing import Any, Literal
 
 import torch
 from torch import Tensor
+from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import DataLoader, Dataset
 
 from decentral.counter_random import SHUFFLE_BLOCK, hash64, shuffled, uniform_index
@@ -51,19 +52,13 @@ class Sampler:
         self.batch_size = batch_size
         self._set_seeds(seed, workers, local_rank)
         # Workers with shards of the same size are always at the same place in an epoch.
-        rows: dict[int, list[int]] = {}
-        for row, worker in enumerate(workers):
-            rows.setdefault(len(shards[worker]), []).append(row)
-        if 0 in rows:
-            worker = workers[rows[0][0]]
-            raise UserError(f"every worker needs training samples; worker {worker} has none")
         self._groups = [
             _Group(
                 rows=torch.tensor(members),
                 samples=torch.stack([shards[workers[row]] for row in members]),
                 key=hash64(_STREAM, seed, torch.tensor([workers[row] for row in members])),
             )
-            for members in rows.values()
+            for members in _rows_by_size(shards, workers).values()
         ]
         # Steps to draw at once: this takes hardly longer than to draw one.
         self._at_once = max(1, SHUFFLE_BLOCK // (len(workers) * batch_size))
@@ -123,6 +118,38 @@ class StreamSampler(Sampler):
 
     def indices(self, step: int) -> Tensor:
         return self._own(self._first + step * self._first.shape[1])
+
+
+class FullSampler(Sampler):
+    """Takes all samples of each of some `workers` in every step.
+
+    `sizes` has the number of samples of each worker. If they differ, the rows of `indices` are
+    padded to the largest size, and only the first `sizes[row]` entries of a row are its batch.
+    """
+
+    def __init__(
+        self, shards: Sequence[Tensor] | Mapping[int, Tensor], seed: int, workers: Sequence[int]
+    ):
+        self._set_seeds(seed, workers, (0, 1))
+        _rows_by_size(shards, workers)  # raises an error for an empty shard
+        self.sizes = [len(shards[worker]) for worker in workers]
+        self._indices = pad_sequence([shards[worker] for worker in workers], batch_first=True)
+
+    def indices(self, step: int) -> Tensor:
+        return self._indices
+
+
+def _rows_by_size(
+    shards: Sequence[Tensor] | Mapping[int, Tensor], workers: Sequence[int]
+) -> dict[int, list[int]]:
+    """Group the positions in `workers` by shard size. Raise UserError if a shard is empty."""
+    rows: dict[int, list[int]] = {}
+    for row, worker in enumerate(workers):
+        rows.setdefault(len(shards[worker]), []).append(row)
+    if 0 in rows:
+        worker = workers[rows[0][0]]
+        raise UserError(f"every worker needs training samples; worker {worker} has none")
+    return rows
 
 
 class _Group:

@@ -5,10 +5,11 @@ table_files.py reads the files, and convex.py finds the optimum of the convex mo
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple
 
 import numpy as np
 import torch
+from pydantic import Field
 from torch import Tensor, nn
 from torch.nn import functional
 
@@ -19,6 +20,7 @@ from decentral.tasks import convex
 from decentral.tasks.logistic import logistic_loss
 from decentral.tasks.models import mlp as mlp_layers
 from decentral.tasks.models import seeded
+from decentral.tasks.partition import hold_out_of_each
 from decentral.tasks.table_text import Hints, label_text
 from decentral.tasks.task import Task, top1
 
@@ -78,6 +80,7 @@ def table(
     classes: PositiveInt | None = None,
     rows: PositiveInt | None = None,
     reading: Literal[1, 2] = 2,
+    test_fraction: Annotated[float, Field(gt=0, lt=1)] | None = None,
 ) -> Task:
     """Learn from a LIBSVM, CSV or Parquet `file`, or from a table that comes with `sklearn`; see
     docs/tables.md.
@@ -86,7 +89,8 @@ def table(
     at 0. `rows` takes only so many rows, the same for every seed. `standardize` gives each feature
     the mean 0 and the variance 1 in the training rows. With `worker`, a column says whose sample a
     row is. `keep`, `header`, `row_names` and `classes` decide where a file has two plausible
-    readings. `reading=1` guesses there instead, as version 0.3 did.
+    readings. `reading=1` guesses there instead, as version 0.3 did. Without a `test_file`,
+    `test_fraction` of the rows can be the test set, the same rows for every seed.
     """
     from decentral.tasks.table_columns import Choice, read_samples  # pandas is slow to import
 
@@ -94,6 +98,11 @@ def table(
         (model, {}) if isinstance(model, str) else split_name(model, "task.model", "mlp")
     )
     chosen = call(TABLE_MODELS, name, options, "task.model", "model")
+    if test_fraction is not None and test_file is not None:
+        raise UserError(
+            "cannot be combined with task.test_file, which has the test rows; remove one",
+            "task.test_fraction",
+        )
     hints = Hints(header, row_names, guesses=reading == 1)
     train, test = read_samples(file, test_file, sklearn, Choice(label, worker, ignore, keep, hints))
     all_rows, warnings = len(train.features), []
@@ -103,6 +112,9 @@ def table(
         warnings = _class_warnings(train, is_chosen=label is not None)
     if rows is not None:
         train = _some_rows(train, rows)
+    if test_fraction is not None:
+        train, test = _split_test_rows(train, test_fraction, chosen.regression)
+        all_rows -= len(test.features)
     parts = [train] if test is None else [train, test]
     if standardize:
         _standardize([part.features for part in parts])
@@ -227,6 +239,24 @@ def _some_rows(samples: "Samples", rows: int) -> "Samples":
     return samples.take(np.sort(np.random.default_rng(_ROWS_SEED).permutation(there)[:rows]))
 
 
+def _split_test_rows(
+    samples: "Samples", fraction: float, regression: bool
+) -> tuple["Samples", "Samples"]:
+    """Return the training and the test rows, stratified by the worker column or else by class."""
+    column = samples.owners or (None if regression else samples.labels)
+    groups = [torch.arange(len(samples.features))]
+    if column is not None:
+        groups = _group_rows(np.unique(column.values, return_inverse=True)[1])
+    test, train = hold_out_of_each(groups, fraction, _ROWS_SEED, "task.test_fraction")
+    return samples.take(torch.cat(train).sort().values.numpy()), samples.take(test.numpy())
+
+
+def _group_rows(numbers: np.ndarray, min_groups: int = 0) -> list[Tensor]:
+    """Return the rows of each group, given the group number of each row, int64 [rows]."""
+    group = torch.from_numpy(numbers)
+    return [*group.argsort(stable=True).split(torch.bincount(group, minlength=min_groups).tolist())]
+
+
 def _standardize(features: Sequence[np.ndarray]) -> None:
     """In place, by the first one. A constant feature becomes 0."""
     train = features[0]
@@ -276,9 +306,8 @@ def _shards(
     def rows_of_each(part: "Samples | None") -> list[Tensor] | None:
         if part is None or part.owners is None:
             return None
-        owner = torch.from_numpy(part.owners.places(known, part.source))
-        counts = torch.bincount(owner, minlength=workers)
-        return [*owner.argsort(stable=True).split(counts.tolist())] if counts.all() else None
+        shards = _group_rows(part.owners.places(known, part.source), workers)
+        return shards if all(map(len, shards)) else None
 
     return rows_of_each(train), rows_of_each(test)
 

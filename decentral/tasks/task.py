@@ -252,19 +252,36 @@ def labels(data: Data) -> Tensor:
     raise UserError(
         "a split by class needs one integer class per sample: an integer target of tensors in"
         f" memory, or an attribute `targets` of the Dataset; {type(data).__name__} has neither."
-        " Use kind: iid",
+        " Use kind: iid, or by_target for regression",
         "task.partition.kind",
     )
+
+
+def scalar_targets(data: Data) -> Tensor:
+    """Return the target of each sample, [samples]. Raise UserError unless it is a single number."""
+    found = _stored_targets(data)
+    if found is None or found.numel() != length(data):
+        raise UserError(
+            "by_target requires one number as the target of each sample, in tensors in memory or in"
+            " an attribute `targets` of the Dataset; use kind: iid",
+            "task.partition.kind",
+        )
+    return found.flatten().cpu()
+
+
+def _stored_targets(data: Data) -> Tensor | None:
+    """Return the targets of all samples, if they are known without reading the samples."""
+    tensors = tensors_of(data)
+    found = tensors[-1] if tensors is not None else getattr(data, "targets", None)
+    return None if found is None else torch.as_tensor(found)
 
 
 def known_labels(data: Data) -> Tensor | None:
     """The class of each sample, int64 [samples], from an integer target or the Dataset's `targets`.
     None if it has neither."""
-    tensors = tensors_of(data)
-    found = tensors[-1] if tensors is not None else getattr(data, "targets", None)
+    found = _stored_targets(data)
     if found is None:
         return None
-    found = torch.as_tensor(found)
     return found.to("cpu", torch.int64) if found.ndim == 1 and _is_integer(found) else None
 
 

@@ -22,6 +22,7 @@ from decentral.training.interfaces import Gradient, GradientOfSome
 from decentral.training.measurements import Measurements
 from decentral.training.rule import Rule
 from decentral.training.segment import AsyncEvent, Report, Segment
+from decentral.training.weighting import scaled_step
 
 
 class AsynchronousRule(Rule):
@@ -45,7 +46,8 @@ class AsynchronousRule(Rule):
     def adapt(self, own: "OwnModel", gradient: Tensor, time: float) -> None:
         """Take a step along `gradient`, [D]. The model may have changed since it was computed.
 
-        `time` is the number of gradients started so far, per worker.
+        `time` is the number of gradients started so far, per worker. Step with `own.descend`, which
+        applies the worker's weight.
         """
         raise NotImplementedError
 
@@ -62,11 +64,15 @@ class OwnModel:
     buffers: Tensor
     state: dict[str, Tensor]
     optimizer: torch.optim.Optimizer
+    loss_scale: Tensor | None = None  # [1], as in Replica
 
     def descend(self, direction: Tensor) -> None:
         """Take a step of the local optimizer on x, with `direction` as the gradient."""
         self.x.grad = direction.contiguous()
-        self.optimizer.step()
+        if self.loss_scale is None:
+            self.optimizer.step()
+        else:
+            scaled_step(self.x, self.optimizer.step, self.loss_scale)
 
 
 class Settings:
@@ -121,6 +127,7 @@ class AsynchronousReplica:
         *,
         average_buffers: bool = True,
         watches_drift: bool = False,
+        loss_scale: Tensor | None = None,
     ):
         self.x = gradient.parameters.clone()
         self.buffers = gradient.buffers.clone()
@@ -144,6 +151,9 @@ class AsynchronousReplica:
                 for i, (x, buffers) in enumerate(zip(self.x, self.buffers, strict=True))
             ]
         self._own = [OwnModel(*row, make_optimizer([row[0]])) for row in rows]
+        if loss_scale is not None:
+            for own, scale in zip(self._own, loss_scale.reshape(-1, 1), strict=True):
+                own.loss_scale = scale
 
     def finish(
         self,

@@ -27,7 +27,7 @@ from decentral.training.recovery import Repair
 from decentral.training.rule import StepRule
 from decentral.training.segment import Averaging, Report, Segment
 from decentral.training.steps import REBOUND, Periods, run_segment
-from decentral.training.weighting import Weighting
+from decentral.training.weighting import Weighting, scaled_step
 
 
 class Replica:
@@ -51,6 +51,8 @@ class Replica:
         clips: for `clip_`. It needs `anchor` too.
         repair: lets workers whose model is not finite train on.
         weighting: of the workers in means of all; None for equal weights.
+        loss_scale: the weight of each worker's loss, [..., 1], for methods whose averages have
+            equal weights. It scales `gradient` and `local_step`.
     """
 
     def __init__(
@@ -75,6 +77,7 @@ class Replica:
         repair: Repair | None = None,
         outer_threads: int | None = None,
         weighting: Weighting | None = None,
+        loss_scale: Tensor | None = None,
     ):
         self._x = gradient.parameters
         self.buffers = gradient.buffers
@@ -95,7 +98,7 @@ class Replica:
         self.passes = Passes(gradient, counted)
         self.periods = Periods(gossip_period, group_period)
         self.repair = repair or Repair()
-        self.weighting = weighting
+        self.weighting, self.loss_scale = weighting, loss_scale
         self._key, self._shared_key = key, shared_key
         self._outer, self._wire = outer, wire
         self.outer_device = outer_device or self.x.device
@@ -119,8 +122,8 @@ class Replica:
 
     def gradient(self) -> Tensor:
         """The gradient at x on this step's batch, [..., D]. The next call overwrites it."""
-        self.passes.compute_gradient(self.step, self.comm)
-        return self.passes.gradient.value
+        gradient = self._unscaled_gradient()
+        return gradient if self.loss_scale is None else gradient.mul_(self.loss_scale)
 
     def mean_gradient(self) -> Tensor:
         """(1/n) sum_j g_j(x_j), [..., D]. The next call overwrites it."""
@@ -142,12 +145,12 @@ class Replica:
 
     def start_local_step(self, correction: Tensor | None = None) -> Callable[[], None]:
         """Compute the gradient at x now, and return a function that takes the step later."""
-        weights = self.passes.weights
-        if weights is None:
-            return self._start_step(correction)
-        if self.x.dim() > 1:
-            return self._start_stacked_step(weights == 0, correction)
-        return self._start_own_step(weights == 0, correction)
+        scale = self.loss_scale
+        if scale is None:
+            return self._start_unscaled_step(correction)
+        if correction is not None:  # the scale applies to the gradient only
+            correction = (correction / scale).to(correction.dtype)
+        return partial(scaled_step, self.x, self._start_unscaled_step(correction), scale)
 
     def average(self) -> None:
         """x_i <- sum_j W(k)_ij x_j, and the same for buffers.
@@ -172,10 +175,13 @@ class Replica:
         """
         self._start_mix(v)(v)
 
-    def mean_(self, v: Tensor) -> None:
-        """v_i <- (1/n) sum_j v_j, whatever the schedule says."""
+    def mean_(self, v: Tensor, include_idle: bool = False) -> None:
+        """v_i <- (1/n) sum_j v_j, whatever the schedule says.
+
+        With `participation` it is the mean of the drawn workers, unless `include_idle` is set.
+        """
         if v.numel():
-            self._start_mean(v)(v)
+            self._start_mean(v, include_idle=include_idle)(v)
 
     def weigh_(self, v: Tensor) -> None:
         """Multiply v, [..., M], by each worker's weight in global means. The weights' mean is 1."""
@@ -351,6 +357,18 @@ class Replica:
 
     # Private.
 
+    def _unscaled_gradient(self) -> Tensor:
+        self.passes.compute_gradient(self.step, self.comm)
+        return self.passes.gradient.value
+
+    def _start_unscaled_step(self, correction: Tensor | None) -> Callable[[], None]:
+        weights = self.passes.weights
+        if weights is None:
+            return self._start_step(correction)
+        if self.x.dim() > 1:
+            return self._start_stacked_step(weights == 0, correction)
+        return self._start_own_step(weights == 0, correction)
+
     def _start_step(self, correction: Tensor | None) -> Callable[[], None]:
         self.passes.compute_gradient(self.step, self.comm)
         if correction is None:
@@ -365,7 +383,7 @@ class Replica:
             undo = undoing(skips, [self.x, *undone], optimizer.state)
             step = self._start_step(correction)
         else:
-            undo, gradient = undoing(skips, undone, {}), self.gradient()
+            undo, gradient = undoing(skips, undone, {}), self._unscaled_gradient()
             direction = gradient if correction is None else gradient + correction
             parts = optimizer, self._make_optimizer, self.x, direction, taken, trains
             step = partial(own_steps.step_each, *parts)
@@ -406,10 +424,14 @@ class Replica:
             self._steps_taken = torch.full(self.x.shape[:-1], taken, device=self.x.device)
         return self._steps_taken
 
-    def _start_mean(self, v: Tensor, of_group: bool = False) -> PendingMean:
+    def _start_mean(
+        self, v: Tensor, of_group: bool = False, include_idle: bool = False
+    ) -> PendingMean:
         if self.weighting is None:
             return self.comm.start_mean(v, self.step, of_group=of_group)
-        return self.weighting.start_mean(self.comm, v, self.step, of_group=of_group)
+        return self.weighting.start_mean(
+            self.comm, v, self.step, of_group=of_group, include_idle=include_idle
+        )
 
     def _mean_for_records(self, v: Tensor) -> Tensor:
         if self.weighting is None:

@@ -59,10 +59,13 @@ class Rule:
     optimizer and consensus control need this."""
     takes_weights = False
     """Whether a rule without neighbours is right if `average` and `mean_` weigh workers by their
-    samples. A `plain_average` is."""
+    samples. A `plain_average` is. For other rules, `weighting: samples` scales the result of
+    `replica.gradient` and the step of `replica.local_step` instead."""
     may_idle = False
     """Whether such a rule is right if only some workers take part in a round: `local_step` then
     does nothing on the others. A `plain_average` is."""
+    exact_when_idle = False
+    """Whether such a rule converges to the optimum of all workers, whichever of them are drawn."""
     overlaps = False
     """Whether the exchange of a step needs nothing that the step computes, so both can run at the
     same time: see `Replica.start_average`."""

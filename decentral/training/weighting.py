@@ -1,10 +1,11 @@
 """Global averages with unequal weights: by the workers' samples, and of a drawn share of them.
 
 Both are the rules of FedAvg (McMahan et al. 2017, arXiv 1602.05629). `Replica` takes its means
-through a `Weighting`, and the simulated clock asks `Participation` who works.
+through a `Weighting`, and the simulated clock asks `Participation` who works. Methods whose
+averages cannot be weighted, such as gossip, scale each worker's step instead: see `scaled_step`.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 
@@ -71,15 +72,27 @@ class Weighting:
         drawn = self._participation.drawn(step, self._members)
         return self._own(drawn / drawn.mean())
 
+    @property
+    def sample_weights(self) -> Tensor:
+        """The weights if all workers take part, float64 [...]. Their mean over the members is 1."""
+        return self._weights
+
     def weights(self, step: int) -> Tensor:
-        """Those of the means in `step`, float64 [...]."""
+        """Return the averaging weights at `step`, float64 [...]."""
         activity = self.activity(step)
         return self._weights if activity is None else self._weights * activity
 
     def start_mean(
-        self, comm: Comm, v: Tensor, step: int, counted: bool = True, of_group: bool = False
+        self,
+        comm: Comm,
+        v: Tensor,
+        step: int,
+        counted: bool = True,
+        of_group: bool = False,
+        include_idle: bool = False,
     ) -> PendingMean:
-        """As `Comm.start_mean`, with the weights of `step`.
+        """Start `Comm.start_mean` with the weights of `step`, or with `sample_weights` if
+        `include_idle` is set.
 
         With participation, it counts as an all-reduce of the m drawn workers and a server. These
         are 2 m messages, as FedAvg's papers count them.
@@ -87,10 +100,22 @@ class Weighting:
         among = None
         if self._participation is not None:
             among = min(comm.n, self._participation.count(comm.n) + 1)
-        return start_weighted_mean(comm, v, self.weights(step), step, counted, of_group, among)
+        weights = self._weights if include_idle else self.weights(step)
+        return start_weighted_mean(comm, v, weights, step, counted, of_group, among)
 
     def _own(self, of_members: np.ndarray) -> Tensor:
         return torch.as_tensor(of_members[self._rows], device=self._device)
+
+
+def scaled_step(x: Tensor, step: Callable[[], object], scale: Tensor) -> None:
+    """Call `step`, and multiply the change that it makes to x, [..., D], by `scale`, [..., 1].
+
+    For SGD this is the same as scaling the loss. Adaptive optimizers such as Adam normalize a
+    scaled gradient, so that only scaling their step has an effect.
+    """
+    before = x.clone()
+    step()
+    x.sub_(before).mul_(scale).add_(before)
 
 
 def start_weighted_mean(

@@ -14,6 +14,8 @@ from sklearn.linear_model import LogisticRegression
 
 import decentral
 from decentral import UserError
+from decentral.config.reading import load
+from decentral.experiment import build
 from decentral.records.progress import Watcher
 from decentral.tasks import convex, table_files
 from decentral.tasks.table import table
@@ -392,6 +394,38 @@ def test_the_gap_is_the_pooled_loss_above_its_least(dtype, saved):
     np.testing.assert_allclose([*found], [0.5**2 / 2, 0.4**2 / 2, 0.4], rtol=1e-5)
     assert "workers have 1 to 9 samples, but equal weights" in listener.lines[1]
     assert decentral.run(keys, weighting="samples").metrics.optimality_gap.iloc[-1] < 1e-12
+
+
+def test_test_and_validation_rows_are_taken_from_each_worker(saved):
+    file = saved("x,site,y\n" + "".join(f"{i % 7},{'ab'[i >= 40]},{i}\n" for i in range(50)))
+    task = {"name": "table", "file": file, "worker": "site", "model": "linear", "standardize": True}
+    keys = IRIS | {"workers": 2, "task": task | {"test_fraction": 0.2, "validation": 0.25}}
+    experiment, other_seed = (build(load(keys, {"seed": seed})) for seed in (0, 1))
+    (x, train), (_, test) = experiment.task.train.tensors, experiment.task.test.tensors
+    parts = [*(train[s] for s in experiment.shards), train[experiment.validation], test]
+    by_site = [[int((part < 40).sum()), int((part >= 40).sum())] for part in parts]
+    assert by_site == [[24, 0], [0, 6], [8, 2], [8, 2]]
+    assert torch.cat(parts).sort().values.tolist() == [*range(50)]
+    assert torch.equal(test, other_seed.task.test.tensors[1])
+    assert x.mean().item() == pytest.approx(0, abs=1e-12)  # standardized without the test rows
+    assert "10 test rows" in experiment.task.description
+    assert "task.rows" not in experiment.task.description
+    with pytest.raises(UserError, match=r"task\.test_fraction: cannot be combined"):
+        build(load(keys, {"task.test_file": file}))
+
+
+def test_test_rows_are_taken_from_each_class():
+    task = table(2, 0, sklearn="iris", test_fraction=0.2)
+    assert torch.bincount(task.test.tensors[1]).tolist() == [10, 10, 10]
+
+
+def test_by_target_gives_each_worker_a_range_of_the_targets():
+    task = {"name": "table", "sklearn": "diabetes", "model": "linear", "validation": 0.1}
+    experiment = build(load(IRIS | {"task": task | {"partition": {"kind": "by_target"}}}))
+    targets = experiment.task.train.tensors[1]
+    ends = sorted((targets[s].min().item(), targets[s].max().item()) for s in experiment.shards)
+    assert len(ends) > 1
+    assert (np.diff(np.ravel(ends)) >= 0).all()
 
 
 def test_without_an_optimum_a_run_says_so_and_records_no_gap():

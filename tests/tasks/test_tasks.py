@@ -496,6 +496,8 @@ OPTIONS: dict[str, list[dict[str, Any]]] = {
     "iid": [{}],
     "dirichlet": [{"alpha": alpha} for alpha in (5e-324, 1e-6, 1e-2, 0.3, 1, 1e6, np.inf)],
     "by_class": [{"classes_per_worker": 2}, {"classes_per_worker": 4}],
+    "by_target": [{"similarity": similarity} for similarity in (0.0, 0.3, 1.0)],
+    "dirichlet_unequal": [{"alpha": alpha} for alpha in (10.0, 1.0, np.inf)],
 }
 assert OPTIONS.keys() == PARTITIONS.keys()
 SPLITS = [(kind, options) for kind, rows in OPTIONS.items() for options in rows]
@@ -503,12 +505,14 @@ SPLITS = [(kind, options) for kind, rows in OPTIONS.items() for options in rows]
 
 @pytest.mark.parametrize(("kind", "options"), SPLITS)
 @pytest.mark.parametrize("workers", [5, 16, 40])
-def test_shards_are_equal_and_use_every_sample_once(kind: str, options: dict, workers: int):
+def test_shards_use_every_sample_once_and_are_equal_by_default(
+    kind: str, options: dict, workers: int
+):
     for classes in (skewed(), balanced(10, 40)):
         shards = PARTITIONS[kind](classes, workers, 0, **options)
         sizes = [len(shard) for shard in shards]
         assert len(sizes) == workers
-        assert max(sizes) - min(sizes) <= 1
+        assert max(sizes) - min(sizes) <= 1 or kind == "dirichlet_unequal"
         assert all(shard.dtype == torch.int64 for shard in shards)
         assert torch.equal(torch.cat(shards).sort().values, torch.arange(len(classes)))
 
@@ -520,6 +524,20 @@ def test_a_split_is_a_function_of_its_seed(kind: str, options: dict):
 
     assert all(torch.equal(a, b) for a, b in zip(split(0), split(0), strict=True))
     assert not all(torch.equal(a, b) for a, b in zip(split(0), split(1), strict=True))
+
+
+def test_unequal_dirichlet_shares_have_the_variance_of_their_distribution():
+    classes = balanced(400, 200)
+    shards = PARTITIONS["dirichlet_unequal"](classes, 4, 0, alpha=0.5)
+    shares = torch.stack([torch.bincount(classes[shard], minlength=400) for shard in shards]) / 200
+    assert shares.var().item() == pytest.approx(0.25 * 0.75 / (4 * 0.5 + 1), rel=0.1)
+
+
+def test_unequal_dirichlet_shards_have_their_minimum_size_or_are_refused():
+    split, classes = PARTITIONS["dirichlet_unequal"], balanced(3, 50)
+    assert min(map(len, split(classes, 5, 0, alpha=0.3, min_samples=15))) >= 15
+    with pytest.raises(UserError, match=r"task\.partition\.alpha: .* increase alpha"):
+        split(classes, 5, 0, alpha=1e-9)
 
 
 @pytest.mark.parametrize("kind", PARTITIONS)
@@ -641,10 +659,16 @@ class TestValidation:
         assert final["validation_accuracy"] == pytest.approx(right, abs=1e-7)
         assert final["validation_loss"] != pytest.approx(final["eval_loss"], rel=1e-3)
 
+    def test_shards_that_overlap_are_refused(self, quick: Any):
+        data, shards = (torch.ones(8, 1), torch.ones(8, 1)), [torch.arange(8)] * quick["workers"]
+        task = Task(nn.Linear(1, 1), nn.functional.mse_loss, data, shards=shards)
+        with pytest.raises(UserError, match=r"task\.validation: .* overlap"):
+            build(load(quick, {"task": {"name": task, "validation": 0.25}}))
+
     @pytest.mark.parametrize(
         ("changes", "message"),
         [
-            ({"task": {"name": "quadratic", "validation": 0.1}}, "gives each worker its own data"),
+            ({"task": {"name": "quadratic", "validation": 1e-6}}, "at least one sample"),
             ({"task.validation": 1.0}, "less than 1"),
             ({"task.validation": 0.9999}, "must leave samples to train on"),
         ],

@@ -4,9 +4,11 @@ import numpy as np
 import pytest
 import torch
 from manual_clock import ManualClock
+from method_cases import ASYNCHRONOUS, METHODS
 from torch import nn
 
 import decentral
+from decentral.algorithms import PRESETS, typical
 from decentral.config.reading import load
 from decentral.evaluation.diagnostics import diagnostics_of
 from decentral.experiment import build
@@ -54,6 +56,9 @@ def config(task=None, **keys):
         {"name": "fedprox", "period": 4},
         {"name": "scaffold", "period": 4},
         {"name": "proxskip", "probability": 0.3},
+        {"name": "streaming_diloco", "period": 4, "fragments": 1, "delay": 1, "keep": 0.0}
+        | {"outer": {"name": "diloco", "momentum": 0.3}},
+        {"name": "zo_sgd", "directions": 3},
     ],
     ids=lambda algorithm: algorithm["name"],
 )
@@ -62,6 +67,75 @@ def test_weights_by_samples_find_the_pooled_optimum(algorithm):
     for weighting, optimum in ("equal", 0.5), ("samples", 0.1):
         found = decentral.run(keys, weighting=weighting).model.weight.item()
         assert found == pytest.approx(optimum, abs=1e-9)
+
+
+WITH_NEIGHBOURS = [name for name, make in PRESETS.items() if make(**typical(make)).needs_topology]
+
+
+@pytest.mark.parametrize("name", WITH_NEIGHBOURS)
+def test_weights_by_samples_scale_the_losses_where_neighbours_average(name):
+    options = {} if name in ASYNCHRONOUS else METHODS[name][0]
+    options = {key: options[key] for key in options.keys() - {"clip_changes", "wire"}}
+    keys = config(algorithm={"name": name, **options}, topology={"name": "path", "weights": "lazy"})
+    roots = torch.tensor(np.repeat(SIZES / SIZES.mean(), SIZES)).sqrt().unsqueeze(1)
+    scaled = constants()
+    scaled.train = torch.utils.data.TensorDataset(*(roots * t for t in scaled.train.tensors))
+    found, expected = decentral.run(keys, weighting="samples"), decentral.run(keys, task=scaled)
+    assert found.model.weight.item() == pytest.approx(expected.model.weight.item(), rel=1e-10)
+
+
+def test_adam_does_not_undo_the_weights_of_gossip():
+    keys = config(weighting="samples", optimizer={"name": "adam", "lr": LR})
+    gossip = decentral.run(keys, algorithm={"name": "gossip_sgd"}, topology={"name": "complete"})
+    local = decentral.run(keys, **{"algorithm.period": 1})
+    assert gossip.model.weight.item() == pytest.approx(local.model.weight.item(), rel=1e-10)
+
+
+@pytest.mark.parametrize("weighting", ["equal", "samples"])
+@pytest.mark.parametrize(("share", "server_lr"), [(0.4, 1.0), (0.6, 1.5), (1.0, 0.7)])
+def test_scaffold_by_hand(weighting, share, server_lr, tmp_path):
+    """Algorithm 1 of the paper, with option II. The run is resumed within a round."""
+    curvatures = np.array([1.0, 0.25, 2.25, 0.5, 1.5])  # if equal, corrections hardly matter
+    weights = SIZES / SIZES.sum() if weighting == "samples" else np.full(5, 0.2)
+    x, c, controls = 0.0, 0.0, np.zeros(5)
+    for start in range(0, 18, PERIOD):
+        drawn = np.flatnonzero(Participation(share, PERIOD, seed=0).drawn(start, range(5)))
+        x_changes, c_change = [], 0.0
+        for i in drawn:
+            y = x
+            for _ in range(PERIOD):
+                y -= LR * (curvatures[i] * (y - TARGETS[i]) - controls[i] + c)
+            control = controls[i] - c + (x - y) / (PERIOD * LR)
+            x_changes.append(y - x)
+            c_change += weights[i] * (control - controls[i])
+            controls[i] = control
+        x += server_lr * np.average(x_changes, weights=weights[drawn])
+        c += c_change
+    task, roots = constants(), torch.tensor(np.repeat(curvatures, SIZES)).sqrt().unsqueeze(1)
+    task.train = torch.utils.data.TensorDataset(*(roots * t for t in task.train.tensors))
+    algorithm = {"name": "scaffold", "period": PERIOD, "server_lr": server_lr}
+    keys = config(task, algorithm=algorithm, participation=share, weighting=weighting)
+    decentral.run(keys, steps=7, checkpoint={"every": 7}, out=tmp_path)
+    found = decentral.resume(tmp_path, steps=18, **{"task.name": task}).model.weight.item()
+    assert found == pytest.approx(x, rel=1e-12)
+
+
+@pytest.mark.parametrize("name", ["parallel_sgd", "ad_psgd"])
+def test_a_full_batch_has_each_sample_of_a_worker_once(name, tmp_path):
+    """Two workers have the same size. The saved config can be resumed."""
+    sizes = np.array([3, 9, 3, 6, 4])
+    keys = config(algorithm={"name": name}, topology={"name": "ring"}, weighting="samples")
+    expected = decentral.run(keys, task=constants(sizes)).model.weight.item()
+    task = constants(sizes)
+    for shard in task.shards:  # noise that cancels only in a full batch
+        task.train.tensors[1][shard, 0] += torch.arange(len(shard)) - (len(shard) - 1) / 2
+    keys |= {"task": {"name": task, "sampling": "full"}, "checkpoint": {"every": 11}}
+    keys["diagnostics"] = {"every": 11, "gradient_norms": {"batches": 2}}
+    result = decentral.run(keys, out=tmp_path)
+    assert result.model.weight.item() == pytest.approx(expected, rel=1e-12)
+    assert result.metrics.gradient_square_noise.iloc[-1] == 0
+    again = decentral.resume(tmp_path, **{"task.name": task})
+    assert torch.equal(again.model.weight, result.model.weight)
 
 
 @pytest.mark.parametrize("weighting", ["equal", "samples"])
@@ -162,10 +236,12 @@ def test_a_run_that_is_resumed_within_a_round_has_the_same_result(tmp_path):
         assert torch.equal(again.model.weight, whole)
 
 
-def test_the_samples_of_a_worker_that_has_left_count_for_the_one_that_gets_them():
+@pytest.mark.parametrize("name", ["local_sgd", "gossip_pga"])
+def test_the_samples_of_a_worker_that_has_left_count_for_the_one_that_gets_them(name):
     faults = [{"kind": "kill", "worker": 1, "step": 4}]
     task = constants([2, 6, 8], [0.0, 0.0, 1.0])
     keys = config(task, steps=150, faults=faults, on_worker_failure="shrink", weighting="samples")
+    keys |= {"algorithm": {"name": name, "period": PERIOD}, "topology": {"name": "complete"}}
     assert decentral.run(keys).model.weight.item() == pytest.approx(0.5, abs=1e-9)
 
 

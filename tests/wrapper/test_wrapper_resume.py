@@ -37,7 +37,7 @@ METHODS: dict[str, dict[str, Any]] = {
     "post_local_sgd": {"period": 4, "start": 5},
     "qsr": {"base_period": 2, "alpha": 0.07, "warmup": 3},
     "hierarchical_sgd": {"period": 4, "group_period": 2, "groups": 2},
-    "scaffold": {"period": 4},
+    "scaffold": {"period": 4, "server_lr": 0.8},
     "proxskip": {"probability": 0.3},
     "fedprox": {"period": 4, "mu": 0.5},
     "slowmo": {"period": 4, "beta": 0.4, "alpha": 0.9},
