@@ -28,6 +28,7 @@ def images(
     model: Mapping[str, Any] = MappingProxyType({"name": "cnn"}),
     augment: bool = False,
     pad: Annotated[int, Field(ge=0)] = 4,
+    downscale: Annotated[int, Field(ge=1)] = 1,
 ) -> Task:
     """Classify images: `data` names a data set, such as `cifar10`, or `file` has your own images.
 
@@ -41,6 +42,7 @@ def images(
     channels: `first` or `last`, where the shape of the images in `file` does not say it.
     augment: move each training image by up to `pad` pixels in each direction, and mirror half of
         them, as He et al. 2016 (arXiv 1512.03385) do for CIFAR-10.
+    downscale: replace each square of this many pixels a side by its mean, for cheaper experiments.
 
     Images stay bytes in memory. The model scales them to mean 0 and deviation 1 over the training
     set. `seed` sets the initial model.
@@ -48,6 +50,7 @@ def images(
     Raises UserError if the files are missing or not as described.
     """
     train_x, train_y, test_x, test_y = _read(data, file, channels)
+    train_x, test_x = _downscaled(train_x, downscale), _downscaled(test_x, downscale)
     classes = int(torch.cat([train_y, test_y]).max()) + 1
     shape = tuple(train_x.shape[1:])
     mean, deviation = _moments(train_x)
@@ -90,6 +93,17 @@ class Augmented(Dataset[tuple[Tensor, Tensor]]):
         top, left = down % (2 * pad + 1), right % (2 * pad + 1)
         moved = functional.pad(image, (pad,) * 4)[:, top : top + height, left : left + width]
         return moved.flip(-1) if mirror % 2 else moved, self.targets[index]
+
+
+def _downscaled(x: Tensor, factor: int) -> Tensor:
+    """Average squares of `factor` pixels a side in uint8 images [N, channels, height, width]."""
+    if factor == 1:
+        return x
+    if any(side % factor for side in x.shape[2:]):
+        size = "x".join(map(str, x.shape[2:]))
+        raise UserError(f"must divide the images' size, {size}; got {factor}", "task.downscale")
+    blocks = x.split(1024)  # all images as floats may not fit into memory
+    return torch.cat([functional.avg_pool2d(b.float(), factor).round().byte() for b in blocks])
 
 
 def _moments(x: Tensor) -> tuple[float, float]:

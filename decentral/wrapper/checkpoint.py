@@ -18,6 +18,7 @@ import secrets
 import warnings
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -35,7 +36,7 @@ from decentral.records.run_directory import atomic
 from decentral.states import copy_to_host, load_safely, save_state
 from decentral.training.flat_model import local
 from decentral.wrapper.checkpoint_disks import Source, find_disks, find_source
-from decentral.wrapper.checkpoint_folder import Disks, Unfinished
+from decentral.wrapper.checkpoint_folder import Disks, NotWrittenError, Unfinished
 from decentral.wrapper.checkpoint_state import (
     add_tensors,
     check_states,
@@ -101,7 +102,9 @@ def save_peers(
 ) -> Future[None]:
     """`save`, for the strategy of an optimizer."""
     global _last
-    _wait_for_last_save(peers)  # so that the host's memory has one copy at a time
+    if _last is not None:  # wait, so that the host's memory has one copy at a time
+        last, _last = _last, None
+        peers.wait_for(last)
     timeout_s, mark = peers.timeout_s, peers.shared(secrets.token_hex(4))
     call = {"the number of steps": peers.steps, "the path": str(path)}
     if (difference := find_disagreement(call, timeout_s)) is not None:
@@ -141,14 +144,6 @@ def save_peers(
     _last = _writer.submit(unfinished.write, replica_groups.number, part.process, write_part)
     _last.add_done_callback(_tell_failure)
     return _last
-
-
-def _wait_for_last_save(peers: Peers) -> None:
-    """Wait until the most recent checkpoint is written. If that failed, raise its error, once."""
-    global _last
-    last, _last = _last, None
-    if last is not None:
-        peers.wait_for(last)
 
 
 def never_trained(module: nn.Module, peers: Peers) -> dict[str, Tensor]:
@@ -227,7 +222,10 @@ def load(
     missing_ok: do nothing if no machine has a checkpoint at `path`.
     """
     peers = _peers_of(optimizer, "load")
-    _wait_for_last_save(peers)
+    if _last is not None:
+        # A failed save has been logged, and leaves the previous checkpoint, which can be loaded.
+        with suppress(NotWrittenError, TimeoutError):
+            peers.wait_for(_last)
     load_peers(path, model, peers, others, missing_ok)
 
 

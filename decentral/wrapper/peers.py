@@ -19,7 +19,7 @@ from decentral.errors import UserError
 from decentral.network.peer import PeerComm
 from decentral.topology import Topology
 from decentral.training.measurements import squared_distance
-from decentral.training.pace import count_step, trains
+from decentral.training.pace import trains
 from decentral.training.recovery import change_workers
 from decentral.training.replica import Replica
 from decentral.training.segment import Averaging, Segment
@@ -173,9 +173,7 @@ class Peers(Strategy):
         if skips:
             segment = replace(segment, pace=(0.0,))
         if not self.exchanges(segment):  # without a copy of the model
-            if skips:
-                count_step(self.optimizers.state)
-            else:
+            if not skips:
                 self.optimizers.run()
         else:
             # The local step gathers the parameters itself, but there is none if this worker skips

@@ -58,6 +58,18 @@ def test_the_model_sees_bytes_at_mean_0_and_deviation_1(tmp_path):
     assert (x[7].permute(1, 2, 0).numpy() == arrays["train_x"][7]).all()
 
 
+def test_downscale_averages_squares_of_pixels(tmp_path):
+    pixels = np.array([[0, 2, 10, 10], [4, 6, 20, 40]], np.uint8)[None, :, :, None].repeat(6, 0)
+    labels = np.arange(6) % 2
+    write(tmp_path / "i.npz", train_x=pixels, train_y=labels, test_x=pixels, test_y=labels)
+    options = {"file": str(tmp_path / "i.npz"), "channels": "last", "model": {"name": "mlp"}}
+    task = images(1, 0, downscale=2, **options)
+    for samples in task.train, task.test:
+        assert fetch(samples, torch.arange(1))[0].tolist() == [[[[3, 20]]]]
+    with pytest.raises(UserError, match="must divide the images' size, 2x4; got 4"):
+        images(1, 0, downscale=4, **options)
+
+
 def test_an_augmented_image_is_moved_over_black_and_sometimes_mirrored(tmp_path):
     x = np.zeros((2, 5, 5), np.uint8)
     x[:, 2, 1] = 9  # one pixel, left of the middle
