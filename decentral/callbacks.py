@@ -8,7 +8,7 @@ from typing import Any, TypeAlias
 from torch import Tensor, nn
 
 from decentral.errors import UserError
-from decentral.records.run_directory import OF_TRAINING, Record
+from decentral.records.run_directory import OF_TRAINING, ROUNDS, Record
 
 OWN_COLUMNS = ("eval_", "validation_")  # the beginnings of columns that only some records have
 AXES = ("bytes", "time", "wall")  # what figures and reports call other columns
@@ -64,7 +64,7 @@ def call_callbacks(
             )
         for column, value in (metrics or {}).items():
             # Programs had these names for their own metrics before runs recorded them.
-            is_taken = column in (*record, *AXES) and column not in OF_TRAINING
+            is_taken = column in (*record, *AXES) and column not in (*OF_TRAINING, ROUNDS)
             if is_taken or str(column).startswith(OWN_COLUMNS):
                 told = f"the callback {name} returns {column!r}, which is recorded already"
                 raise ValueError(f"{told}; rename it")

@@ -85,7 +85,8 @@ def report(
         ),
     ] = None,
     x: Annotated[
-        str, Option(help="The first horizontal axis: step, bytes, time (simulated), or wall.")
+        str,
+        Option(help="The first horizontal axis: step, bytes, rounds, time (simulated), or wall."),
     ] = "step",
     targets: Annotated[
         list[str],

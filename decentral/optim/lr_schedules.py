@@ -1,7 +1,8 @@
 """Learning-rate schedules by name: those of torch, and a linear one that ends at zero."""
 
 import inspect
-from collections.abc import Callable
+import math
+from collections.abc import Callable, Mapping
 from typing import Annotated, Any
 
 import torch
@@ -54,6 +55,45 @@ LR_SCHEDULES: dict[str, Callable[..., lr_scheduler.LRScheduler]] = {
     "step": lr_scheduler.MultiStepLR,
     "every": lr_scheduler.StepLR,
 }
+
+
+# The options of the schedules above that count steps.
+STEP_OPTIONS = (
+    "warmup",
+    "milestones",
+    "step_size",
+    "step_size_down",
+    "step_size_up",
+    "T_0",
+    "T_max",
+    "total_iters",
+    "total_steps",
+)
+
+
+def stretch_options(name: str, options: Mapping[str, Any], ratio: float) -> dict[str, Any]:
+    """Return the options that change if a schedule is stretched to `ratio` times its length.
+
+    Raises:
+        UserError: If the length of the schedule is given in epochs.
+    """
+    if "steps_per_epoch" in options:
+        raise UserError(
+            "cannot be stretched to another length; set total_steps instead",
+            "lr_schedule.steps_per_epoch",
+        )
+    stretched: dict[str, Any] = {}
+    for option in STEP_OPTIONS:
+        value = options.get(option)
+        if isinstance(value, list):
+            stretched[option] = [round(step * ratio) for step in value]
+        elif value and option == "warmup":  # rounded down, because it must end before the run
+            stretched[option] = math.floor(value * ratio + 1e-9)
+        elif value:
+            stretched[option] = max(1, round(value * ratio))
+    if "gamma" in options and name in ("exponential", "cyclic"):  # a factor for each step
+        stretched["gamma"] = options["gamma"] ** (1 / ratio)
+    return stretched
 
 
 class WarmUp:

@@ -53,6 +53,7 @@ NUMBERS = ("step", "time_s", "workers")  # in every record; other columns may be
 # Columns of the averaged model on the training samples. They follow all others of an evaluation.
 TRAIN_LOSS, GAP, DISTANCE = "train_loss_of_mean", "optimality_gap", "distance_to_optimum"
 OF_TRAINING = (TRAIN_LOSS, GAP, DISTANCE)
+ROUNDS = "communication_rounds"
 INITIAL = "initial.json"
 
 # Increase this when the files change so that released/data.py must convert older ones. The releases

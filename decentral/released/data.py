@@ -96,7 +96,9 @@ def coordinator_state(content: State, latest: int) -> State:
     except (AttributeError, KeyError, TypeError, ValueError):  # it is of no release
         return content
     if content["format"] == 3:  # of da9c37b, where only the workers knew the bytes
-        return content | {"format": latest, "bytes_sent": 0}
+        content = content | {"format": 4, "bytes_sent": 0}
+    if content["format"] == 4:  # of a098c8f and b5c6b3f, which did not count rounds
+        return content | {"format": latest, "rounds": [-1, -1]}
     return content
 
 

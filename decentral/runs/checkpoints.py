@@ -33,7 +33,7 @@ CHECKSUMS = "checksums.json"
 COORDINATOR = "coordinator.json"
 # Increase this when the content changes, for example when a key is renamed, and let
 # released/data.py convert the checkpoints of releases.
-FORMAT = 4
+FORMAT = 5
 FOLDER = re.compile(r"step-(\d{8,})")
 FILE = re.compile(r"\w[\w.-]*")
 NO_STATE = f"{COORDINATOR} is no state of this run"

@@ -27,7 +27,7 @@ from decentral.evaluation import own_models
 from decentral.evaluation.optimality import optimality_of
 from decentral.experiment import Experiment
 from decentral.network.wall_clock import REAL_TIME, WallClock
-from decentral.records.run_directory import OF_TRAINING, TRAIN_LOSS, Record
+from decentral.records.run_directory import OF_TRAINING, ROUNDS, TRAIN_LOSS, Record
 from decentral.records.writer import bytes_of_absent
 from decentral.runs.engine import Engine
 from decentral.runs.membership import Membership
@@ -40,6 +40,8 @@ from decentral.training.segment import Report, Segment
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
+
+UNKNOWN_ROUNDS = -1
 
 
 class Coordinator:
@@ -81,6 +83,10 @@ class Coordinator:
         self._loss = MeanLoss()  # since the last record
         self._started = self._now()  # each evaluation moves it by its own duration
         self._seconds_before = 0.0  # of the run before it was resumed
+        # The number of steps with an exchange so far, and the last of them. Asynchronous methods
+        # have no rounds, and checkpoints of version 0.3 have not counted them.
+        self._rounds = 0 if self._queue is None else UNKNOWN_ROUNDS
+        self._last_exchange = -1
         self._sent = 0  # bytes, by all workers so far
         self._sent_by_gone = 0  # of these, by workers that a resumed run does not have
 
@@ -153,6 +159,10 @@ class Coordinator:
             self._clock.now = np.full_like(self._clock.now, self._queue.time_s)
         for event in report.events:
             self._clock.advance(event)
+            is_new_round = event.kind != "compute" and event.step > self._last_exchange
+            if is_new_round and self._rounds != UNKNOWN_ROUNDS and len(self._engine.members) > 1:
+                self._rounds += 1
+                self._last_exchange = event.step
         if self._queue is not None:
             self._queue.time_s = self._clock.time_s
 
@@ -179,6 +189,8 @@ class Coordinator:
             "workers": min(len(self._engine.members), len(report.deviation)),
             **self._engine.absent,
         }
+        if self._rounds != UNKNOWN_ROUNDS:
+            record[ROUNDS] = self._rounds
         if isinstance(self._queue, SiteQueue | SiteQueue1):
             record |= {
                 "rounds_closed": self._queue.rounds,
@@ -199,6 +211,8 @@ class Coordinator:
         has an evaluation if the run has some before its end."""
         record: Record = {"step": 0, "consensus_distance": 0.0, "bytes_sent": 0}
         record |= {"time_s": 0.0, "sim_time_s": 0.0, "workers": len(self._engine.members)}
+        if self._rounds != UNKNOWN_ROUNDS:
+            record[ROUNDS] = 0
         if self.config.record.evaluate_every is not None:
             self.evaluate(record)
             record |= {"loss": record[TRAIN_LOSS]} if TRAIN_LOSS in record else {}
@@ -258,6 +272,7 @@ class Coordinator:
             "seconds": self._seconds_before + self._now() - self._started,
             "recorded": asdict(self._loss),
             "bytes_sent": self._sent,
+            "rounds": [self._rounds, self._last_exchange],
         }
 
     def restore(self, state: dict[str, Any], load: Callable[[], None]) -> None:
@@ -271,6 +286,7 @@ class Coordinator:
             self._set_pace(tuple(state["pace"]))
         self.step, self._seconds_before = state["step"], state["seconds"]
         self._loss = MeanLoss(**state["recorded"])
+        self._rounds, self._last_exchange = state["rounds"]
         known = self._engine.bytes_sent()
         self._sent_by_gone = bytes_of_absent(state["bytes_sent"], known)
         self._sent = self._sent_by_gone + known

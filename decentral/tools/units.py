@@ -74,3 +74,8 @@ def without_folders(texts: Sequence[str]) -> list[str]:
     """The texts, with paths as names of files, if different texts stay different."""
     names = [Path(text).name if os.path.isabs(text) else text for text in texts]
     return names if len(set(names)) == len(set(texts)) else list(texts)
+
+
+def written_worth(worth: float, bound: str | None) -> str:
+    """Format a worth, or else its bound such as `> 8`. Without either, return a dash."""
+    return f"{worth:.2f}" if math.isfinite(worth) else bound or "–"

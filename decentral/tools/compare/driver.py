@@ -7,7 +7,7 @@ changed, so the same command continues a sweep that was stopped, or that has gro
 """
 
 import logging
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
@@ -18,22 +18,28 @@ import pandas as pd
 from decentral.config import own_code
 from decentral.config.reading import Source, to_yaml
 from decentral.errors import UserError
+from decentral.experiment import build
 from decentral.records import data_files
+from decentral.records.budget import read_budget
 from decentral.records.notebook import is_notebook
 from decentral.records.run_directory import GAP, TRAIN_LOSS, locked, read_code, write_atomically
 from decentral.runs.preflight import prepare
+from decentral.tasks import Stream, length
 from decentral.tools.compare.job import Job, run_jobs, summary_of
 from decentral.tools.compare.observer import Observer
+from decentral.tools.compare.one_machine import add_worth, loss_column
 from decentral.tools.compare.pick import Picked, pick, results
 from decentral.tools.compare.places import find, remove_outdated, update
 from decentral.tools.compare.processes import Processes
 from decentral.tools.compare.show_sweep import Notebook, results_table
-from decentral.tools.compare.spec import PickConfig, Point, Sweep, identify, read_sweep
+from decentral.tools.compare.spec import PickConfig, Point, Sweep, read_sweep
 
 if TYPE_CHECKING:
     from decentral.tools.compare.on_ray import Cluster
 
 log = logging.getLogger(__name__)
+
+MAX_CLOSING_SHARE = 0.05  # of the budget
 
 
 @dataclass(frozen=True, repr=False)
@@ -41,7 +47,7 @@ class Comparison:
     """The result of a sweep. A notebook shows the table that `decentral compare` prints.
 
     table   a row for each point: method, values of the grid, seed, status (`done` or `failed`), the
-            last record, error and directory
+            last record, error and directory; with `compare.one_machine` also the worth
     picked  the best values of the keys in `compare.pick`
     """
 
@@ -101,7 +107,9 @@ def conduct(sweep: Sweep, directory: Path, observer: Observer) -> Comparison:
     places, outdated = find(sweep, directory)
     jobs = [Job(point, places[point.identity]) for point in sweep.points]
 
-    _check((job.point for job in _unfinished(jobs)), sweep.compare.pick)
+    unfinished = [job.point for job in _unfinished(jobs)]
+    _check(unfinished, sweep.compare.pick)
+    _check_one_machine(sweep.points, {point.reference for point in unfinished})
     warnings: list[str] = []
 
     def say(line: str) -> None:
@@ -127,15 +135,19 @@ def conduct(sweep: Sweep, directory: Path, observer: Observer) -> Comparison:
                 runner.close()
                 observer.end()
             content = cache(data_files.content)
-            if any(identify(job.point.config, content) != job.point.identity for job in jobs):
+            if any(job.point.identify(content) != job.point.identity for job in jobs):
                 say(
                     "warning: a file of this sweep has changed while it ran; the same command runs"
                     " the points with that file again"
                 )
         remove_outdated(outdated, places)
         table = results(sweep.points, list(sweep.compare.grid), places)
-        write_atomically(directory / "table.csv", table.to_csv(index=False).encode())
         picked = pick(sweep.points, sweep.compare, table)
+        comparison = Comparison(sweep, directory, table, picked)
+        if sweep.compare.one_machine:
+            is_best = table.index.isin(comparison.best.index).tolist()
+            add_worth(table, sweep.points, is_best, loss_column(sweep.compare, table))
+        write_atomically(directory / "table.csv", table.to_csv(index=False).encode())
         if sweep.compare.pick is not None:
             rows = [
                 {
@@ -147,7 +159,8 @@ def conduct(sweep: Sweep, directory: Path, observer: Observer) -> Comparison:
                 for choice in picked
             ]
             write_atomically(directory / "picked.yaml", to_yaml({"picked": rows}).encode())
-        comparison = Comparison(sweep, directory, table, picked)
+        for warning in _budget_warnings(comparison):
+            say(f"warning: {warning}")
         warnings += _result_warnings(comparison)
         (directory / "warnings.yaml").unlink(missing_ok=True)
         if warnings:
@@ -169,6 +182,18 @@ def _result_warnings(comparison: Comparison) -> Iterator[str]:
             f"{', '.join(methods)}: the best {key}, {value:g}, is the lowest or highest that was"
             " tried, so the grid may be too small; try more values"
         )
+
+
+def _budget_warnings(comparison: Comparison) -> Iterator[str]:
+    """Yield a warning for each method whose result relies on an expensive final average."""
+    for method, runs in comparison.best.groupby("method", sort=False):
+        records = [read_budget(Path(directory)) for directory in runs.directory]
+        share = max((record.closing_share for record in records if record), default=0.0)
+        if share > MAX_CLOSING_SHARE:
+            yield (
+                f"{method}: its loss is that of the workers' mean model, and collecting that model"
+                f" would cost another {share:.0%} of the budget; use a larger budget"
+            )
 
 
 def _unfinished(jobs: Sequence[Job], say: Callable[[str], None] = lambda line: None) -> list[Job]:
@@ -212,6 +237,29 @@ def _check(points: Iterable[Point], chosen: PickConfig | None) -> None:
                 raise UserError(f"a stream has no {TRAIN_LOSS}; use loss", "compare.pick.by")
         except UserError as error:
             raise UserError(f"{error.message}; at the point {point.label}", error.key) from None
+
+
+def _check_one_machine(points: Sequence[Point], references: Collection[str]) -> None:
+    """Raise UserError if one machine would not have the training samples of all workers.
+
+    Only points with one of the `references` are checked.
+    """
+    for reference in filter(None, references):
+        same = [point for point in points if point.reference == reference]
+        one, many = (
+            build(next(p for p in same if (p.length is None) == is_method).config)
+            for is_method in (False, True)
+        )
+        if isinstance(one.task.train, Stream):
+            continue
+        samples = [length(experiment.task.train) for experiment in (one, many)]
+        if samples[0] != samples[1]:
+            raise UserError(
+                f"requires a task whose data do not depend on the number of workers, but"
+                f" {one.config.task.name} has {samples[0]} training samples for one worker and"
+                f" {samples[1]} for {many.config.workers}; remove it",
+                "compare.one_machine",
+            )
 
 
 def _runner(sweep: Sweep) -> "Processes | Cluster":

@@ -44,12 +44,16 @@ class Outcome(NamedTuple):
 def run(job: Job, threads: int) -> str | None:
     """Run a point. Returns the error, if there is one."""
     from decentral.runner import execute, resume
+    from decentral.tools.compare.budget import run_within
 
     torch.set_num_threads(threads)
     directory, started = job.directory, time.perf_counter()
     try:
         if job.resumes:
             resume(directory, watcher=job.watcher)
+        elif job.point.budget is not None:
+            remove(directory)
+            run_within(job.point.config, job.point.budget, directory, job.watcher)
         else:
             remove(directory)
             execute(job.point.config, directory, job.watcher)

@@ -56,7 +56,7 @@ def pick(points: Sequence[Point], compare: CompareConfig, table: pd.DataFrame) -
         {
             "point": points,
             "group": [
-                json.dumps([p.method if compare.methods else None, *map(p.values.get, others)])
+                json.dumps([p.method if compare.methods else p.length, *map(p.values.get, others)])
                 for p in points
             ],
             "tried": [json.dumps([*map(p.values.get, chosen.keys)]) for p in points],

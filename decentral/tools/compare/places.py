@@ -15,8 +15,11 @@ from decentral.config.reading import dump, load
 from decentral.config.schema import Config
 from decentral.errors import UserError
 from decentral.records import data_files
+from decentral.records.budget import Budget, read_budget
 from decentral.records.run_directory import open_file, remove, write_atomically
+from decentral.tools.compare import one_machine
 from decentral.tools.compare.job import Job, summary_of
+from decentral.tools.compare.length import with_steps
 from decentral.tools.compare.spec import (
     Point,
     Sweep,
@@ -45,7 +48,7 @@ def find(sweep: Sweep, directory: Path) -> tuple[dict[str, Path], list[Job]]:
     there = {path.name.rpartition("-")[2]: path for path in sorted(folder.glob("*-*"))}
     found = {p.identity: there.pop(p.identity) for p in sweep.points if p.identity in there}
     for point in sweep.points if there else ():
-        by_paths = identify(point.config, str)
+        by_paths = point.identify(str)
         if point.identity not in found and by_paths in there:
             found[point.identity] = there.pop(by_paths)
     outdated = _with_other_files(sweep.points, there, found)
@@ -70,18 +73,18 @@ def _with_other_files(
     """
     outdated, by_names, content = [], defaultdict(list), cache(data_files.content)
     for point in points if there else ():
-        by_names[identify(point.config, os.path.basename)].append(point)
+        by_names[point.identify(os.path.basename)].append(point)
     for identity, path in list(there.items()):
         try:
-            config = load(path / "config.yaml")
+            config, rest = _stored(path)
         except UserError:
             if summary_of(path).get("status") != "done":
                 del there[identity]  # it had no time to begin
             continue
-        by_paths = identify(config, str)
-        if by_paths != identity == identify(config, content):
+        by_paths = identify(config, str, *rest)
+        if by_paths != identity == identify(config, content, *rest):
             continue
-        similar = by_names[identify(config, os.path.basename)]
+        similar = by_names[identify(config, os.path.basename, *rest)]
         free = [point for point in similar if point.identity not in found]
         if similar and identity != by_paths and _is_known((free or similar)[0]):
             outdated.append(Job((free or similar)[0], path))
@@ -103,24 +106,24 @@ def _with_unused_topology(
     outdated, similar = [], defaultdict(list)
     content, needs_file = cache(data_files.content), cache(describes_network)
 
-    def but_for_topology(config: Config) -> str:
-        return identify(config.model_copy(update={"topology": None}), content)
+    def but_for_topology(config: Config, budget: Budget | None, length: float | None) -> str:
+        return identify(config.model_copy(update={"topology": None}), content, budget, length)
 
     for point in points if there else ():
         if not uses_topology(point.config):
-            similar[but_for_topology(point.config)].append(point)
+            similar[but_for_topology(point.config, point.budget, point.length)].append(point)
     for identity, path in list(there.items()):
         try:
-            config = load(path / "config.yaml")
+            config, rest = _stored(path)
         except UserError:
             continue
-        own = [] if uses_topology(config) else similar[but_for_topology(config)]
+        own = [] if uses_topology(config) else similar[but_for_topology(config, *rest)]
         if not own:
             continue
         if config.topology is None:
             is_same = not _is_known(own[0])
         else:
-            is_same = identity in (identify(config, str), identify(config, content))
+            is_same = identity in (identify(config, str, *rest), identify(config, content, *rest))
             if is_same and without_unused_topology(config, needs_file) is config:
                 continue  # the user has chosen another topology
         if is_same:
@@ -132,9 +135,18 @@ def _with_unused_topology(
     return outdated
 
 
+def _stored(path: Path) -> tuple[Config, tuple[Budget | None, float | None]]:
+    """Return the config of a stored run as its point had it, and the point's budget and length."""
+    config, record = load(path / "config.yaml"), read_budget(path)
+    length = one_machine.length_of(config.name) if config.workers == 1 else None
+    if record is None:
+        return config, (None, length)
+    return record.planned_config(config), (record.budget, length)
+
+
 def _is_known(point: Point) -> bool:
     """Whether the identity of a point has the content of its files, which may be missing."""
-    return point.identity != identify(point.config, str)
+    return point.identity != point.identify(str)
 
 
 def update(points: Sequence[Point], places: dict[str, Path], say: Callable[[str], None]) -> None:
@@ -153,7 +165,10 @@ def update(points: Sequence[Point], places: dict[str, Path], say: Callable[[str]
         with open_file(place / "config.yaml") as file:
             text = file.read().decode(errors="replace")
         if is_new or any(path not in text for path in paths):
-            write_atomically(place / "config.yaml", dump(point.config).encode())
+            config = point.config
+            if point.budget is not None:
+                config = with_steps(config, load(place / "config.yaml").steps)
+            write_atomically(place / "config.yaml", dump(config).encode())
     if renamed:
         say(
             f"warning: {renamed} runs of an earlier release do not tell the content of their files,"

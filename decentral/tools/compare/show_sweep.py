@@ -13,7 +13,7 @@ from decentral.records.progress import PLAIN_LINES, say
 from decentral.records.run_directory import GAP, TRAIN_LOSS
 from decentral.tools.compare.observer import Observer
 from decentral.tools.compare.spec import Point
-from decentral.tools.units import without_folders, written
+from decentral.tools.units import without_folders, written, written_worth
 
 if TYPE_CHECKING:
     from decentral.tools.compare.driver import Comparison
@@ -92,7 +92,11 @@ def results_table(comparison: "Comparison") -> Table:
                 f"\nIn {edge} of {len(comparison.picked)} rows the best value is the lowest or"
                 " highest that was tried: try more values."
             )
-    title = f"{sweep.name}: mean ± standard deviation over seeds, last step"
+    budget = sweep.compare.budget
+    end = "last step" if budget is None else f"after {written(budget.amount, budget.unit, 3)}"
+    title = f"{sweep.name}: mean ± standard deviation over seeds, {end}"
+    if sweep.compare.one_machine:
+        caption += "\nWorth: how many times as long one machine needs for the same loss."
     table = Table(title=title, caption=caption, box=box.SIMPLE_HEAD, pad_edge=False)
     table.padding = 0
     keys = ["method", *sweep.compare.grid]
@@ -103,14 +107,22 @@ def results_table(comparison: "Comparison") -> Table:
     done = comparison.best.loc[comparison.best.status == "done"]
     training = TRAIN_LOSS if TRAIN_LOSS in done else "loss"
     columns = [column for column in COLUMNS if column in done] or [training]
-    for column in columns:
-        table.add_column(COLUMNS.get(column, column), justify="right", no_wrap=True)
+    if pick is not None and pick.by in done and not pick.by.startswith("validation"):
+        columns = [*dict.fromkeys([pick.by, *columns])]
+    titles = [COLUMNS.get(column, column) for column in columns]
+    titles = ["steps"] * (budget is not None) + titles + ["worth"] * ("worth" in done)
+    for name in titles:
+        table.add_column(name, justify="right", no_wrap=True)
     cells = done.loc[:, keys].astype(object).map(_text)
     for key in keys:
         cells[key] = without_folders(cells[key])
-    groups = done.loc[:, columns].astype(float).groupby([cells[key] for key in keys], sort=False)
-    for names, rows in list(groups)[:MOST_ROWS]:
-        table.add_row(*names, str(len(rows)), *(_spread(rows[column]) for column in columns))
+    for names, rows in list(done.groupby([cells[key] for key in keys], sort=False))[:MOST_ROWS]:
+        results = [_spread(rows[column].astype(float)) for column in columns]
+        if budget is not None:
+            results.insert(0, f"{rows.step.mean():,.0f}")
+        if "worth" in done:
+            results.append(written_worth(rows.worth.iloc[0], rows.worth_bound.iloc[0]))
+        table.add_row(*names, str(len(rows)), *results)
     return table
 
 

@@ -8,8 +8,8 @@ grows later, or if files move.
 import hashlib
 import json
 import re
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from functools import cache
 from itertools import product
 from pathlib import Path
@@ -24,11 +24,15 @@ from decentral.config.keys import check_keys
 from decentral.config.objects import ObjectName
 from decentral.config.options import validation_error
 from decentral.config.schema import Config
-from decentral.config.types import Count, Keys, PositiveInt
+from decentral.config.types import Count, Keys, Positive, PositiveInt
 from decentral.errors import UserError
 from decentral.records import data_files
+from decentral.records.budget import Budget
+from decentral.tools.compare import one_machine
+from decentral.tools.compare.length import length_keys, with_steps
 
 MOST_POINTS = 10_000
+PLACEHOLDER_STEPS = 1_000_000  # of a config that has a budget and no `steps`
 NOT_IN_IDENTITY = {"name", "loggers", "checkpoint", "ray"}
 LONGEST_NAME = 120  # of a point's directory, without the identity
 DOTTED = re.compile(r"(compare\.grid|compare\.methods\.[^.]+)\.(.+)")
@@ -65,6 +69,11 @@ class CompareConfig(Keys):
         default=[0]
     )
     """How many seeds to run, or a list of seeds."""
+    budget: Budget | None = None
+    """Gives each run the same simulated seconds or bytes, instead of the same steps."""
+    one_machine: bool | Annotated[list[Positive], Field(min_length=2)] = False
+    """Adds runs of one machine, which give each method its worth. A list has their lengths, as
+    multiples of the budget or of `steps`; `true` doubles from 0.25 up to the number of workers."""
     baseline: str | None = None
     """The method that the report compares the others with."""
     pick: PickConfig | None = None
@@ -79,12 +88,26 @@ class CompareConfig(Keys):
 
 @dataclass(frozen=True)
 class Point:
-    """One run of a sweep. `values` are the values of the grid's keys that it uses."""
+    """One run of a sweep.
+
+    Attributes:
+        config: With a budget, its `steps` are only the length that its schedule is written for.
+        values: The values of the grid's keys that the run uses.
+        length: For a run of `compare.one_machine`, its multiple of the budget or the steps.
+        reference: Equal for a run and the runs of one machine that it is compared with.
+    """
 
     config: Config
     method: str
     values: Mapping[str, Any]
     identity: str
+    budget: Budget | None = None
+    length: float | None = None
+    reference: str = ""
+
+    def identify(self, of_file: Callable[[str], str]) -> str:
+        """Compute the identity anew, with `of_file(path)` in place of each path."""
+        return identify(self.config, of_file, self.budget, self.length)
 
     @property
     def name(self) -> str:
@@ -138,6 +161,7 @@ def read_sweep(source: configs.Source, overrides: Mapping[str, Any] | None = Non
     except ValidationError as error:
         raise validation_error(error, "compare") from None
     _check_keys(raw, compare, overrides)
+    _check_budget(compare)
     configs.find_files(raw, folder)
     compare = _with_absolute_files(compare, folder)
     points = _expand(raw, compare)
@@ -187,6 +211,32 @@ def _check_keys(
             )
 
 
+def _check_budget(compare: CompareConfig) -> None:
+    """Raise UserError for keys that contradict the budget or `one_machine`."""
+    if compare.budget is not None and len(compare.grid.get("steps", ())) > 1:
+        raise UserError(
+            "compare.budget decides the steps; remove one of them", "compare.grid.steps"
+        )
+    if not compare.one_machine:
+        return
+    if compare.budget is not None and compare.budget.seconds is None:
+        raise UserError(
+            "one machine sends no bytes; use compare.budget.seconds, or remove it",
+            "compare.one_machine",
+        )
+    for name, keys in compare.methods.items():
+        if name.startswith(one_machine.NAME):
+            raise UserError(
+                "compare.one_machine uses this name; rename the method", f"compare.methods.{name}"
+            )
+        if compare.budget is None and "steps" in keys:
+            raise UserError(
+                "the worth of a method requires the same steps for all; remove it, or"
+                " compare.one_machine",
+                f"compare.methods.{name}.steps",
+            )
+
+
 def _with_absolute_files(compare: CompareConfig, folder: Path) -> CompareConfig:
     """Make the paths of files in the grid and in the methods absolute."""
 
@@ -206,6 +256,7 @@ def _with_absolute_files(compare: CompareConfig, folder: Path) -> CompareConfig:
 def _expand(raw: Mapping[str, Any], compare: CompareConfig) -> list[Point]:
     """All different points, by method, then by the values of the grid, then by seed."""
     points: dict[str, Point] = {}
+    references: dict[str, Point] = {}  # the runs of one machine
     cells = product(compare.methods or [None], product(*compare.grid.values()), compare.seeds)
     of_file = cache(data_files.content), cache(describes_network)
     for count, (method, values, seed) in enumerate(cells):
@@ -213,24 +264,86 @@ def _expand(raw: Mapping[str, Any], compare: CompareConfig) -> list[Point]:
             raise UserError(f"a sweep has at most {MOST_POINTS} points; try fewer", "compare.grid")
         own = compare.methods[method] if method is not None else {}
         changes = {k: v for k, v in zip(compare.grid, values, strict=True) if k not in own} | own
+        changes["seed"] = seed
         try:
-            point = _point(raw, {**changes, "seed": seed}, method, compare.grid, *of_file)
+            point = _point(_load(raw, changes, compare), method, compare, *of_file)
+            if compare.one_machine:
+                cell = dict(zip(compare.grid, values, strict=True)) | {"seed": seed}
+                alone = _one_machine_points(raw, cell, point.config, compare, *of_file)
+                point = replace(point, reference=alone[0].reference)
+                references |= {other.identity: other for other in alone}
         except UserError as error:
-            where = _label(method or "", changes).strip()
+            where = _label(method or "", {k: v for k, v in changes.items() if k != "seed"}).strip()
             raise UserError(f"{error.message}; at the point {where}", error.key) from None
         points.setdefault(point.identity, point)
-    return list(points.values())
+    return [*points.values(), *sorted(references.values(), key=lambda point: point.length or 0)]
+
+
+def _load(raw: Mapping[str, Any], changes: Mapping[str, Any], compare: CompareConfig) -> Config:
+    """Load the config of a point. With a budget, `steps` is optional."""
+    if compare.budget is None or "steps" in changes or "steps" in raw:
+        return configs.load(raw, changes)
+    config = configs.load(raw, {**changes, "steps": PLACEHOLDER_STEPS})
+    if counting := [key for key in length_keys(config, 1) if key != "steps"]:
+        raise UserError(
+            f"{counting[0]} depends on the length of the run; set steps to the length that it is"
+            " written for, and it is stretched to the steps that fit into the budget",
+            "steps",
+        )
+    return config
+
+
+def _one_machine_points(
+    raw: Mapping[str, Any],
+    cell: Mapping[str, Any],
+    compared: Config,
+    compare: CompareConfig,
+    content: Callable[[str], str],
+    describes_network: Callable[[str], bool],
+) -> list[Point]:
+    """Return the runs of one machine for the grid's values in `cell`, one for each length.
+
+    They take no keys of the method whose config is `compared`, except for its time of a step if
+    the sweep has no common one.
+    """
+    changes = {**cell}
+    if "network.compute_ms" not in cell and _at(raw, "network.compute_ms") is None:
+        changes["network.compute_ms"] = compared.network.compute_ms
+    config = _load(one_machine.without_other_workers(configs.override(raw, changes)), {}, compare)
+    if config.task.sampling == "full":
+        raise UserError(
+            "takes one worker's batch, and task.sampling=full has none; remove one of them",
+            "compare.one_machine",
+        )
+    picked = compare.pick.keys if compare.pick is not None else []
+    used = _point(config, one_machine.NAME, compare, content, describes_network).values
+    used = {key: value for key, value in used.items() if one_machine.uses_key(key)}
+    reference = json.dumps(
+        [config.network.compute_ms, {key: used[key] for key in used if key not in picked}]
+    )
+    lengths = compare.one_machine
+    if isinstance(lengths, bool):
+        lengths = one_machine.default_lengths(compared.workers)
+    points = []
+    for length in lengths:
+        name, budget, longer = one_machine.method_name(length), compare.budget, config
+        if budget is None:
+            longer = with_steps(config, max(1, round(length * config.steps)))
+        else:
+            budget = Budget(seconds=length * budget.amount)
+        longer = longer.model_copy(update={"name": name})
+        identity = identify(longer, content, budget, length)
+        points.append(Point(longer, name, used, identity, budget, length, reference))
+    return points
 
 
 def _point(
-    raw: Mapping[str, Any],
-    changes: Mapping[str, Any],
+    config: Config,
     name: str | None,
-    keys: Iterable[str],
+    compare: CompareConfig,
     content: Callable[[str], str],
     describes_network: Callable[[str], bool],
 ) -> Point:
-    config = configs.load(raw, changes)
     if config.network.compute_ms is None:
         raise UserError(
             "runs of a sweep share the machine, so they cannot measure the time of a step; set it,"
@@ -254,8 +367,8 @@ def _point(
     method = name or config.algorithm.name
     config = config.model_copy(update={"name": method})
     resolved = config.model_dump()
-    values = {key: value for key in keys if (value := _at(resolved, key)) is not None}
-    return Point(config, method, values, identify(config, content))
+    values = {key: value for key in compare.grid if (value := _at(resolved, key)) is not None}
+    return Point(config, method, values, identify(config, content, compare.budget), compare.budget)
 
 
 def uses_topology(config: Config) -> bool:
@@ -277,18 +390,28 @@ def without_unused_topology(config: Config, describes_network: Callable[[str], b
     return config.model_copy(update={"topology": None})
 
 
-def identify(config: Config, of_file: Callable[[str], str]) -> str:
+def identify(
+    config: Config,
+    of_file: Callable[[str], str],
+    budget: Budget | None = None,
+    length: float | None = None,
+) -> str:
     """A hash of the keys that change the records, with `of_file(path)` in the place of a path."""
     # Defaults are left out, so that a new option in a later version changes no identity.
     kept = config.model_dump(exclude_defaults=True, exclude=NOT_IN_IDENTITY)
+    if budget is not None:
+        kept["budget"] = budget.model_dump(exclude_none=True)
+    if length is not None:
+        kept["one_machine"] = length
     text = json.dumps(data_files.replace(kept, of_file), sort_keys=True)
     return hashlib.sha256(text.encode()).hexdigest()[:12]
 
 
 def _check_points(points: Sequence[Point], compare: CompareConfig) -> None:
     """Raise UserError for a key of the grid without effect, a wrong baseline, or a wrong `pick`."""
+    compared = [point for point in points if point.length is None]
     for key, values in compare.grid.items():
-        if len(values) > 1 and len({json.dumps(p.values.get(key)) for p in points}) == 1:
+        if len(values) > 1 and len({json.dumps(p.values.get(key)) for p in compared}) == 1:
             raise UserError(
                 "makes no difference: every method sets it, no method uses it, or its files have"
                 " the same content; remove it",

@@ -44,6 +44,7 @@ def choose_runs(
     every_run = runs.read_all(directories, say)
     chosen = choice.choose(every_run, only, where, say)
     best, picked = sweeps.without_others(chosen, keys)
+    best, _ = sweeps.split_references(best, only)
     return Chosen(every_run, groups.group(best, say), picked, wanted)
 
 

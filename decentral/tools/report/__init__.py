@@ -54,7 +54,7 @@ def write(
     baseline  group to compare the others with: its label, a unique part of the label, or the
               directory of one of its runs; by default the sweep's `compare.baseline`, or else the
               first with Parallel SGD, or else the first
-    x         the first horizontal axis: step, bytes, time (simulated), or wall
+    x         the first horizontal axis: step, bytes, rounds, time (simulated), or wall
     targets   `COLUMN=NUMBER`, such as `eval_accuracy=0.95`: also report steps, bytes and simulated
               time to this value
     columns   results in table.tex, such as `eval_accuracy` and `bytes`; by default the main result
@@ -81,6 +81,7 @@ def write(
     if len(best) < len(found):
         others, key = len(found) - len(best), min(picked)
         note(f"runs without the sweep's best {key}: {others}; to see all, --where '{key}=*'")
+    best, references = sweeps.split_references(best, only)
     grouped = groups.group(best, note, sweeps.methods(all_runs))
     warn_of_own_models(grouped, columns, note)
     warnings = run_warnings.collect(grouped)
@@ -97,7 +98,7 @@ def write(
     if x not in [axis.name for axis in axes]:
         allowed = ", ".join(axis.name for axis in axes)
         raise UserError(f"must be {allowed}; got {x!r}", "--x")
-    results = tables.final_results(made, against, parse_targets(targets, made), columns)
+    results = tables.final_results(made, against, parse_targets(targets, made), columns, picked)
     for_papers = tables.for_papers(results, columns)
     visible = range(min(MOST_CURVES, len(made)))
     drawn = networks.networks(made, note, runs_code=runs_code)
@@ -121,13 +122,24 @@ def write(
                     note(f"the files in figures/ show {best}; report.html has all")
                 plot.write(out / "figures", made[:MOST_DRAWN], charts, axes, drawn)
         crossed = grids.of_report(made, picked, results.main)
-        shown = [tables.finals(results), *crossed, tables.differences(results, results.main)]
+        alone = tables.one_machine(groups.group(references, note), results.main)
+        shown = [tables.finals(results), *crossed, *alone]
+        shown.append(tables.differences(results, results.main))
         texts = {
             "table.md": tables.markdown(shown),
             "table.tex": tables.latex([*for_papers, *crossed]),
             "table.csv": tables.comma_separated(results),
             "report.html": page.html(
-                results, charts, axes, visible, drawn, x, noted, chosen, crossed, warnings
+                results,
+                charts,
+                axes,
+                visible,
+                drawn,
+                x,
+                noted,
+                chosen,
+                [*crossed, *alone],
+                warnings,
             ),
         }
         for name, text in texts.items():

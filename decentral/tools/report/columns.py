@@ -10,7 +10,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from decentral.errors import UserError
-from decentral.records.run_directory import DISTANCE, GAP, TRAIN_LOSS
+from decentral.records.run_directory import DISTANCE, GAP, ROUNDS, TRAIN_LOSS
 from decentral.tools.report.groups import Group
 from decentral.tools.report.runs import Run
 
@@ -61,8 +61,8 @@ AXES = (
     Axis("bytes", "bytes_sent", "bytes sent", "bytes"),
     Axis("time", "sim_time_s", "simulated time", "seconds"),
     Axis("wall", "time_s", "wall-clock time", "seconds"),
-    Axis("rounds", "rounds_closed", "rounds", "count"),  # these two of sites
-    Axis("tokens", "tokens_trained", "tokens", "count"),
+    Axis("rounds", ROUNDS, "rounds", "count"),
+    Axis("tokens", "tokens_trained", "tokens", "count"),  # of sites
 )
 # These have a figure if they change during a run.
 SETTINGS = ("period", "lr", "workers", "workers_lost", "workers_waiting", "batch_size")
@@ -99,8 +99,10 @@ def moment(column: str) -> str:
 
 def quantity(column: str) -> str:
     """What a column measures. Charts of the same quantity have the same range."""
-    if column in TITLES or is_of_own_models(column):
-        return next((word for word in ("accuracy", "loss") if word in column), column)
+    if "accuracy" in column:  # the worst worker would squeeze the mean model's curves into a line
+        return column
+    if "loss" in column and (column in TITLES or is_of_own_models(column)):
+        return "loss"
     return column
 
 
@@ -149,7 +151,7 @@ def measured(groups: Sequence[Group], asked: Collection[str] = ()) -> list[str]:
     runs = [run for group in groups for run in group.runs]
     columns = [item for run in runs for item in run.columns.items()]
     names = {name for name, values in columns if np.isfinite(values).any()}
-    names -= {*SETTINGS, *(axis.column for axis in AXES)}
+    names -= {*SETTINGS, "rounds_closed", *(axis.column for axis in AXES)}
     names -= {name for run in runs for name in run.asked} - {*asked}
     return [name for name in TITLES if name in names] + sorted(names - TITLES.keys())
 

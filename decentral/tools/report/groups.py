@@ -102,7 +102,7 @@ def group(
     `methods`: others that keep their colours.
     """
     found: dict[str, tuple[str, dict[str, Any], dict[int, Run]]] = {}
-    configs = [flat(run.config, IGNORED) for run in runs]
+    configs = [_shared_keys(run) for run in runs]
     _name_own_graphs(configs)
     codes: dict[str, set[str | None]] = defaultdict(set)
     for run, config in zip(runs, configs, strict=True):
@@ -125,6 +125,13 @@ def group(
         Group(label, method, look, config, [seeds[seed] for seed in sorted(seeds)])
         for label, look, (method, config, seeds) in zip(labels, looks, found.values(), strict=True)
     ]
+
+
+def _shared_keys(run: Run) -> dict[str, Any]:
+    """Return the flat config that all seeds of a run share. A budget replaces the steps."""
+    if run.planned is None or run.budget is None:
+        return flat(run.config, IGNORED)
+    return flat(run.planned, (*IGNORED, "steps")) | {f"budget.{run.budget.unit}": run.budget.amount}
 
 
 def _name_own_graphs(configs: Sequence[dict[str, Any]]) -> None:

@@ -18,6 +18,7 @@ from decentral.config import own_code
 from decentral.config.schema import Config
 from decentral.errors import UserError
 from decentral.records import run_directory as records
+from decentral.records.budget import Budget, read_budget
 from decentral.tools.report import workers
 from decentral.tools.watch import is_bucket
 
@@ -46,6 +47,8 @@ class Run:
     sites    how each of them does: the caption, head and rows of a table
     data     the task's description of its data, if the run has recorded one
     warnings those that the run has printed
+    budget   what it was allowed to spend, in a sweep with `compare.budget`
+    planned  then its config before the steps were fitted to that budget
     """
 
     path: Path
@@ -61,6 +64,8 @@ class Run:
     sites: tuple[str, list[str], list[list[str]]] | None = None
     data: str | None = None
     warnings: Sequence[str] = ()
+    budget: Budget | None = None
+    planned: Config | None = None
 
     @property
     def finished(self) -> bool:
@@ -130,6 +135,7 @@ def read(path: Path) -> Run:
         if (distance <= ROUNDING[config.dtype]).all():
             distance[:] = 0
         status, data, warnings = _summary(path / "summary.json")
+        fitted = read_budget(path)
         labels = _labels(path / "split.npz", config.workers)
     except OSError as error:
         reason = error.strerror or str(error)
@@ -146,6 +152,8 @@ def read(path: Path) -> Run:
         workers.of_each(own[-1]) if own else {},
         data=data,
         warnings=warnings,
+        budget=fitted.budget if fitted else None,
+        planned=fitted.planned_config(config) if fitted else None,
     )
     if run.finished and run.steps != config.steps:
         raise UserError(
@@ -188,6 +196,8 @@ def _columns(rows: Sequence[dict[str, Any]]) -> dict[str, np.ndarray]:
         name: np.array([number(row[name]) if name in row else math.nan for row in rows], float)
         for name in names
     }
+    if "rounds_closed" in columns:  # of sites
+        columns[records.ROUNDS] = columns["rounds_closed"]
     steps = columns["step"]
     if len(steps) and not (steps[0] >= 0 and np.all(np.diff(steps) > 0)):
         raise UserError("the steps of metrics.jsonl do not increase")

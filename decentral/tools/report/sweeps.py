@@ -2,6 +2,7 @@
 
 import csv
 import io
+import math
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from functools import cache
@@ -11,6 +12,7 @@ from decentral.config.reading import read
 from decentral.errors import UserError
 from decentral.records import run_directory as records
 from decentral.tools.report.runs import Run
+from decentral.tools.units import written_worth
 
 
 def names(runs: Sequence[Run]) -> list[str]:
@@ -45,6 +47,38 @@ def baseline(runs: Sequence[Run]) -> str | None:
         with suppress(UserError, KeyError, TypeError):
             return str(read(sweep / "compare.yaml")["compare"]["baseline"])
     return None
+
+
+def pick_metric(runs: Sequence[Run]) -> str | None:
+    """Return `compare.pick.by` of the first sweep of these runs that picks values."""
+    for sweep in dict.fromkeys(filter(None, map(_sweep, runs))):
+        with suppress(UserError, KeyError, TypeError, AttributeError):
+            return str(read(sweep / "compare.yaml")["compare"]["pick"].get("by", "validation_loss"))
+    return None
+
+
+def worths(runs: Sequence[Run]) -> list[str]:
+    """Return each run's worth as a text, which is a dash if its sweep has not measured it."""
+    return [
+        written_worth(_number(row.get("worth")), row.get("worth_bound")) for row in _rows_of(runs)
+    ]
+
+
+def split_references(runs: Sequence[Run], only: Sequence[str]) -> tuple[list[Run], list[Run]]:
+    """Separate the runs of one machine that are shorter or longer than the others.
+
+    Such runs only serve to measure the worth. They are not separated if the user has named runs in
+    `only`, or if there are no others.
+
+    Returns:
+        The runs to compare, and the separated runs.
+    """
+    lengths = [_number(row.get("length")) for row in _rows_of(runs)]
+    is_apart = [math.isfinite(length) and length != 1 for length in lengths]
+    if all(is_apart) or any(pattern != "*" for pattern in only):
+        return list(runs), []
+    marked = list(zip(runs, is_apart, strict=True))
+    return [run for run, apart in marked if not apart], [run for run, apart in marked if apart]
 
 
 def warnings(runs: Sequence[Run]) -> list[str]:
@@ -94,12 +128,33 @@ def _sweep(run: Run) -> Path | None:
 
 def _names(sweep: Path) -> dict[str, str]:
     """The method of each run directory. Since the run it may have a new name."""
+    return {name: row["method"] for name, row in _rows(sweep).items() if "method" in row}
+
+
+def _rows(sweep: Path) -> dict[str, dict[str, str]]:
+    """Read the sweep's table.csv, by the name of each run directory."""
     try:
         with records.open_file(sweep / "table.csv") as file:
             rows = csv.DictReader(io.StringIO(file.read().decode()))
-            return {Path(row["directory"]).name: row["method"] for row in rows}
+            return {Path(row["directory"]).name: row for row in rows}
     except (OSError, ValueError, KeyError, TypeError, csv.Error):
         return {}  # the sweep has not come to its end, and the runs have the names of its config
+
+
+def _rows_of(runs: Sequence[Run]) -> list[dict[str, str]]:
+    """Return each run's row in the table of its sweep, which is empty if there is none."""
+    rows = cache(_rows)
+    return [
+        {} if sweep is None else rows(sweep).get(run.path.name, {})
+        for run, sweep in zip(runs, map(_sweep, runs), strict=True)
+    ]
+
+
+def _number(text: str | None) -> float:
+    try:
+        return float(text or "nan")
+    except ValueError:
+        return math.nan
 
 
 def _choices(sweep: Path) -> tuple[set[str], set[str]] | None:

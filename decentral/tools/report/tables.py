@@ -4,8 +4,8 @@ import html
 import math
 import re
 import textwrap
-from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import groupby
 
@@ -15,8 +15,9 @@ import pandas as pd
 from decentral.config.options import choose
 from decentral.records.run_directory import GAP, OF_TRAINING, TRAIN_LOSS, higher_is_better
 from decentral.tools.report import columns as names
+from decentral.tools.report import sweeps
 from decentral.tools.report.comparison import MOST_SEEDS, Comparison, compare, holm
-from decentral.tools.report.groups import Group
+from decentral.tools.report.groups import Group, short, value_of
 from decentral.tools.report.runs import Run
 from decentral.tools.units import scale, written_with_spread
 
@@ -74,22 +75,37 @@ class Table:
 
 @dataclass(frozen=True)
 class Results:
-    """All results: cells [column][group]. `main` is the column that ranks the groups."""
+    """All results: cells [column][group]. `main` is the column that ranks the groups.
+
+    `before` and `after` are columns of text on either side of the main result, by their titles: the
+    picked values, the steps that fitted into a budget, and the worth.
+    """
 
     groups: Sequence[Group]
     baseline: Group
     columns: list[Column]
     cells: list[list[Cell]]
     main: Column
+    before: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    after: Mapping[str, Sequence[str]] = field(default_factory=dict)
 
 
 def main_column(groups: Sequence[Group]) -> str | None:
-    """The first of MAIN that the runs have, which ranks the groups. Runs of earlier releases have
-    none of OF_TRAINING, so these count only if all runs have them."""
+    """Return the column that ranks the groups, or None if they have no known result.
+
+    It is the metric that their sweep picks by, or else the first of MAIN. A metric of the
+    validation set is replaced by that of the test set, because picking has made it look too good.
+    """
     known = names.measured(groups)
     runs = [run for group in groups for run in group.finished]
+    # Runs of earlier releases have none of OF_TRAINING, so these count only if all runs have them.
     of_all = {name for name in OF_TRAINING if all(name in run.columns for run in runs)}
-    return next((n for n in MAIN if n in known and (n in of_all or n not in OF_TRAINING)), None)
+    preferred = MAIN[1:] if any(run.budget for run in runs) else MAIN  # worth is about the loss
+    if metric := sweeps.pick_metric(runs):
+        preferred = (metric.replace("validation_", "eval_"), metric, *preferred)
+    return next(
+        (n for n in preferred if n in known and (n in of_all or n not in OF_TRAINING)), None
+    )
 
 
 def ranked(groups: Sequence[Group]) -> list[Group]:
@@ -109,9 +125,10 @@ def final_results(
     baseline: Group,
     targets: Sequence[tuple[str, float]],
     asked: Collection[str] = (),
+    picked: Collection[str] = (),
 ) -> Results:
     """All final results, and the steps, bytes and simulated time to each target. `asked`: see
-    `measured`."""
+    `measured`. `picked`: the keys whose values a sweep has chosen."""
 
     def final(column: str, title: str, unit: str = "number") -> Column:
         higher = higher_is_better(column)
@@ -124,7 +141,20 @@ def final_results(
         columns += [cost(axis, *goal) for axis in names.AXES[:3]]
     main = main or columns[0]
     cells = _corrected([_compared(column, groups, baseline) for column in columns], columns, main)
-    return Results(groups, baseline, columns, cells, main)
+    before = {
+        f"picked {key.removeprefix('optimizer.')}": [_value(group, key) for group in groups]
+        for key in sorted(picked)
+    }
+    if any(run.budget for group in groups for run in group.runs):
+        before["steps"] = [_range([run.steps for run in group.shown]) for group in groups]
+    worths = sweeps.worths([group.runs[0] for group in groups])
+    after = {"worth": worths} if {*worths} != {"–"} else {}
+    return Results(groups, baseline, columns, cells, main, before, after)
+
+
+def _value(group: Group, key: str) -> str:
+    value = value_of(group.config, key)
+    return "–" if value is None else short(value)
 
 
 def cost(axis: names.Axis, column: str, target: float) -> Column:
@@ -197,24 +227,46 @@ def finals(results: Results, columns: Sequence[Column] | None = None) -> Table:
         for column in (results.columns if columns is None else columns)
     ]
     shown = [(column, cells) for column, cells in pairs if any(cell.values for cell in cells)]
+    texts = {"": [group.label for group in results.groups]}
+    texts["runs"] = [group.status for group in results.groups]
+    is_main_shown = any(column is results.main for column, _ in shown)
+    table = [*texts.items(), *(results.before.items() if is_main_shown else ())]
+    budgeted = {run.budget.column for group in results.groups for run in group.runs if run.budget}
     best = set()
-    for number, (column, cells) in enumerate(shown):
+    for column, cells in shown:
         means = [cell.mean for cell in cells if math.isfinite(cell.mean)]
         # Workers that agree less fit their own data better, so the lowest `loss` is not the best.
         is_ranked = column.name != "loss" or column is results.main
+        is_ranked = is_ranked and column.name not in budgeted
         if is_ranked and len(means) > 1 and min(means) < max(means):
             top = max(means) if column.higher else min(means)
-            best |= {(row, number + 2) for row, cell in enumerate(cells) if cell.mean == top}
-    caption = "Final results: mean ± standard deviation over seeds. The best mean is bold."
+            best |= {(row, len(table)) for row, cell in enumerate(cells) if cell.mean == top}
+        table.append((column.title, [_cell(column, cell) for cell in cells]))
+        if column is results.main:
+            table += results.after.items()
+    caption = ["Final results: mean ± standard deviation over seeds. The best mean is bold."]
+    if is_main_shown and results.after:
+        caption.append("Worth: how many times as long one machine needs for the same loss.")
     return Table(
-        " ".join([caption, *_moments([column for column, _ in shown], results)]),
-        ["", "runs", *(column.title for column, _ in shown)],
-        [
-            [group.label, group.status, *(_cell(column, cells[row]) for column, cells in shown)]
-            for row, group in enumerate(results.groups)
-        ],
+        " ".join([*caption, *_moments([column for column, _ in shown], results)]),
+        [title for title, _ in table],
+        [[*row] for row in zip(*(cells for _, cells in table), strict=True)],
         frozenset(best),
     )
+
+
+def one_machine(groups: Sequence[Group], main: Column) -> list[Table]:
+    """Return a table of the shorter and longer runs of one machine, if there are any."""
+    rows = [
+        [
+            group.label,
+            _range([run.steps for run in group.shown]),
+            cell_of(main, [main.value(run) for run in group.finished]),
+        ]
+        for group in groups
+    ]
+    caption = "One machine with less and more time. The worth is interpolated between these runs."
+    return [Table(caption, ["", "steps", main.title], rows)] if rows else []
 
 
 def _moments(columns: Sequence[Column], results: Results) -> list[str]:

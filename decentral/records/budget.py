@@ -1,0 +1,81 @@
+"""The budget of a run in a sweep, and `budget.yaml`, which records it in the run directory.
+
+The run's `config.yaml` has the steps that fitted into the budget. `budget.yaml` has the values that
+they replaced, so that sweeps and reports can recover the config as the user wrote it.
+"""
+
+from pathlib import Path
+from typing import Any
+
+from pydantic import ValidationError, model_validator
+
+from decentral.config.reading import load, read, to_yaml
+from decentral.config.schema import Config
+from decentral.config.types import Keys, Positive
+from decentral.errors import UserError
+from decentral.records.run_directory import write_atomically
+
+FILE = "budget.yaml"
+
+
+class Budget(Keys):
+    """What each run may spend. Give `seconds` or `bytes`."""
+
+    seconds: Positive | None = None
+    """Simulated seconds, on the network of the config."""
+    bytes: Positive | None = None
+    """Bytes that all workers send together."""
+
+    @model_validator(mode="after")
+    def _check_one_unit(self) -> "Budget":
+        if (self.seconds is None) == (self.bytes is None):
+            raise ValueError("must have one of seconds and bytes, such as {seconds: 3600}")
+        return self
+
+    @property
+    def amount(self) -> float:
+        """The number of seconds or bytes."""
+        return self.seconds or self.bytes or 0.0
+
+    @property
+    def column(self) -> str:
+        """The column of the records that the budget limits."""
+        return "bytes_sent" if self.seconds is None else "sim_time_s"
+
+    @property
+    def unit(self) -> str:
+        """`seconds` or `bytes`."""
+        return "bytes" if self.seconds is None else "seconds"
+
+
+class BudgetRecord(Keys):
+    """The content of `budget.yaml`."""
+
+    budget: Budget
+    planned: dict[str, Any]
+    """The dotted keys that were fitted to the budget, with their values before that."""
+    closing_share: float = 0.0
+    """What a final average of all workers would cost, as a share of the budget."""
+
+    def planned_config(self, fitted: Config) -> Config:
+        """Return the config of the run as it was before its steps were fitted."""
+        return load(fitted, self.planned)
+
+
+def write_budget(directory: Path, record: BudgetRecord) -> None:
+    """Write `budget.yaml` into a run directory."""
+    write_atomically(directory / FILE, to_yaml(record.model_dump(exclude_none=True)).encode())
+
+
+def read_budget(directory: Path) -> BudgetRecord | None:
+    """Read `budget.yaml`. Return None if the run had no budget.
+
+    Raises:
+        UserError: If the file is damaged.
+    """
+    if not (directory / FILE).is_file():
+        return None
+    try:
+        return BudgetRecord.model_validate(read(directory / FILE))
+    except ValidationError:
+        raise UserError(f"{FILE} is damaged") from None

@@ -1,0 +1,170 @@
+"""Fit a run into a budget of simulated seconds or bytes.
+
+A short probe measures what each step costs. For most methods these costs repeat, so the probe gives
+the exact number of steps that fit. Otherwise it gives a first estimate, and the whole run is
+repeated with a corrected number of steps until it ends within 2% of the budget.
+"""
+
+from contextlib import closing
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+
+from decentral.callbacks import Progress
+from decentral.config.reading import load
+from decentral.config.schema import Config
+from decentral.errors import RunError, UserError
+from decentral.experiment import Experiment
+from decentral.records.budget import Budget, BudgetRecord, write_budget
+from decentral.records.progress import Watcher
+from decentral.records.run_directory import remove
+from decentral.runner import execute
+from decentral.runs.coordinator import Coordinator, clock_of
+from decentral.runs.preflight import prepare
+from decentral.simulator.engine import Simulator
+from decentral.tasks.generators import forked_generators
+from decentral.tools.compare.length import length_keys, with_steps
+
+TOLERANCE = 0.02  # of the budget, for runs whose cost is not known in advance
+MAX_ATTEMPTS = 6
+MIN_PROBE_STEPS = 64
+MAX_PROBE_STEPS = 20_000
+MIN_PROBE_EXCHANGES = 4
+MAX_STEPS = 10**9
+ROUNDING = 1e-9  # relative error of a sum of simulated times
+
+
+class Estimate(NamedTuple):
+    """The number of steps that fit into a budget, and their predicted cost."""
+
+    steps: int
+    cost: float
+
+
+class _OffBudgetError(Exception):
+    """Ends an attempt before its summary is written, so that it never counts as finished."""
+
+
+def run_within(config: Config, budget: Budget, directory: Path, watcher: Watcher) -> None:
+    """Run as many steps of a config as fit into the budget, with a whole schedule for them.
+
+    Raises:
+        UserError: If not even one step fits, or if the run spends nothing.
+        RunError: If no attempt ends within 2% of the budget.
+    """
+    probe = prepare(_probe_config(config))
+    estimate = estimate_steps(_probe_costs(probe, budget), budget)
+    steps, costs = estimate.steps, {}
+
+    def check(progress: Progress) -> None:
+        if progress.step == steps or progress.step <= config.record.every:
+            record = BudgetRecord(
+                budget=budget,
+                planned=length_keys(config, config.steps),
+                closing_share=_closing_cost(probe, steps, budget) / budget.amount,
+            )
+            write_budget(directory, record)
+        if progress.step == steps:
+            cost = costs[steps] = float(progress.metrics[budget.column])
+            is_exact = steps == estimate.steps and abs(cost - estimate.cost) <= ROUNDING * cost
+            if not is_exact and abs(cost / budget.amount - 1) > TOLERANCE:
+                raise _OffBudgetError(f"{steps} steps cost {cost:.4g} {budget.unit}")
+
+    while steps not in costs and len(costs) < MAX_ATTEMPTS:
+        remove(directory)
+        try:
+            execute(with_steps(config, steps), directory, watcher, [check])
+            return
+        except _OffBudgetError:
+            steps = _next_steps(costs, budget.amount)
+    (directory / "summary.json").unlink()  # the caller records the reason below
+    tried = ", ".join(f"{cost:.4g} for {steps} steps" for steps, cost in sorted(costs.items()))
+    raise RunError(
+        f"the cost of {config.algorithm.name} is not known in advance, and no run ended within"
+        f" {TOLERANCE:.0%} of {budget.amount:g} {budget.unit}: {tried}. Use a larger budget, in"
+        " which a single exchange or delay matters less"
+    )
+
+
+def estimate_steps(costs: np.ndarray, budget: Budget) -> Estimate:
+    """Extend the cumulative costs of a probe's steps, and find the last step within the budget.
+
+    Raises:
+        UserError: If not even one step fits, or if the steps cost nothing.
+    """
+    limit, key = budget.amount * (1 + ROUNDING), f"compare.budget.{budget.unit}"
+    if costs[0] > limit:
+        raise UserError(f"must cover one step, which costs {costs[0]:.4g}; got {limit:.4g}", key)
+    if costs[-1] > limit:
+        steps = int(np.searchsorted(costs, limit, side="right"))
+        return Estimate(steps, float(costs[steps - 1]))
+    cycle = np.cumsum(_last_cycle(np.diff(costs, prepend=0.0)))
+    if (limit - costs[-1]) * len(cycle) >= MAX_STEPS * cycle[-1]:
+        raise UserError(
+            f"is never used up: {len(costs)} steps of this method cost {costs[-1]:g}; remove the"
+            " method, or use another kind of budget",
+            key,
+        )
+    cycles, rest = divmod(limit - costs[-1], cycle[-1])
+    further = int(np.searchsorted(cycle, rest, side="right"))
+    cost = costs[-1] + cycles * cycle[-1] + (cycle[further - 1] if further else 0.0)
+    return Estimate(len(costs) + int(cycles) * len(cycle) + further, float(cost))
+
+
+def _probe_config(config: Config) -> Config:
+    """Return the config of a probe, which records every step and evaluates none."""
+    changes = {"record": {"every": 1}, "diagnostics": None, "checkpoint": None, "loggers": None}
+    return load(with_steps(config, MAX_PROBE_STEPS), changes)
+
+
+def _probe_costs(experiment: Experiment, budget: Budget) -> np.ndarray:
+    """Train until the cost of the steps can repeat, and return the cumulative cost after each."""
+    config = experiment.config
+    min_exchanges = MIN_PROBE_EXCHANGES if config.workers > 1 else 0
+    min_steps = max(MIN_PROBE_STEPS, min_exchanges * (experiment.algorithm.schedule.period or 0))
+    costs, sent = [], {0}
+    with forked_generators(config.sim.device), closing(Simulator(experiment)) as engine:
+        for record in Coordinator(experiment, engine, say=lambda line: None).run():
+            assert record is not None, "the probe records every step"
+            costs.append(record[budget.column])
+            sent.add(record["bytes_sent"])
+            is_long_enough = len(costs) >= min_steps and len(sent) > min_exchanges
+            if is_long_enough or costs[-1] > budget.amount * (1 + ROUNDING):
+                break
+    return np.array(costs, dtype=float)
+
+
+def _last_cycle(costs: np.ndarray) -> np.ndarray:
+    """Return the shortest cycle that the costs of single steps repeat, or else all of them.
+
+    The first quarter is ignored, because it may contain a start-up.
+    """
+    settled = costs[len(costs) // 4 :]
+    for length in range(1, len(settled) // 2 + 1):
+        if np.allclose(settled[length:], settled[:-length], rtol=1e-6, atol=0):
+            return costs[-length:]
+    return costs
+
+
+def _next_steps(costs: dict[int, float], amount: float) -> int:
+    """Interpolate the steps that cost `amount` between the nearest attempts on either side."""
+    below = max([(0, 0.0), *(item for item in costs.items() if item[1] < amount)])
+    above = min((item for item in costs.items() if item[1] > amount), default=None)
+    if above is None:  # extend the line through the two longest attempts
+        below, above = [(0, 0.0), *sorted(costs.items())][-2:]
+    if above[1] <= below[1]:
+        return 2 * above[0]
+    share = (amount - below[1]) / (above[1] - below[1])
+    return max(1, round(below[0] + share * (above[0] - below[0])))
+
+
+def _closing_cost(experiment: Experiment, steps: int, budget: Budget) -> float:
+    """Return the cost of averaging the workers' models after `steps`, or 0 if they are equal."""
+    algorithm, workers = experiment.algorithm, experiment.config.workers
+    period = algorithm.schedule.period
+    if algorithm.rule.averages_gradients or (period and steps % period == 0):
+        return 0.0
+    if budget.seconds is None:
+        return 2.0 * (workers - 1) * experiment.message_size
+    return clock_of(experiment, np.zeros(workers)).all_reduce_s(experiment.message_size)

@@ -1,0 +1,26 @@
+"""Change the number of steps of a config, together with the schedules that depend on it."""
+
+from typing import Any
+
+from decentral.config.reading import load
+from decentral.config.schema import Config
+from decentral.optim.lr_schedules import stretch_options
+
+
+def with_steps(config: Config, steps: int) -> Config:
+    """Return the config with another number of steps, and its schedule stretched to match."""
+    return load(config, length_keys(config, steps))
+
+
+def length_keys(config: Config, steps: int) -> dict[str, Any]:
+    """Return the dotted keys that depend on the length of the run, with their values at `steps`."""
+    keys: dict[str, Any] = {"steps": steps}
+    ratio = steps / config.steps
+    if (schedule := config.lr_schedule) is not None:
+        options = stretch_options(schedule.name, schedule.options, ratio)
+        keys |= {f"lr_schedule.{name}": value for name, value in options.items()}
+    if config.algorithm.name == "dpa":
+        for name in ("steps", "b_steps"):
+            if (value := config.algorithm.options.get(name)) is not None:
+                keys[f"algorithm.{name}"] = max(1, round(value * ratio))
+    return keys

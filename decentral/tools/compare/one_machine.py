@@ -1,0 +1,128 @@
+"""One machine as a method of a sweep, and the worth of the other methods.
+
+The *worth* of a run is how many times as long one machine must train, with a whole learning-rate
+schedule, to reach the same final loss. It is interpolated between runs of one machine with several
+lengths, and never extrapolated.
+"""
+
+import itertools
+import json
+import math
+import re
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pandas as pd
+
+from decentral.config.reading import override
+from decentral.records.run_directory import GAP, TRAIN_LOSS
+
+if TYPE_CHECKING:
+    from decentral.tools.compare.spec import CompareConfig, Point
+
+NAME = "One-machine"
+# Keys that only describe how several workers cooperate.
+REMOVED_KEYS = (
+    "min_workers",
+    "pace",
+    "weighting",
+    "participation",
+    "topology",
+    "over",
+    "faults",
+    "task.partition",
+)
+KEPT_NETWORK_KEYS = {"compute_ms", "jitter", "stragglers"}
+
+
+def method_name(length: float) -> str:
+    """Return the name of the method that trains one machine `length` times as long."""
+    return NAME if length == 1 else f"{NAME}-x{length:g}"
+
+
+def length_of(name: str) -> float | None:
+    """Return the length in a name that `method_name` has made, or None for any other name."""
+    match = re.fullmatch(rf"{NAME}(?:-x([0-9.]+))?", name)
+    return None if match is None else float(match[1] or 1)
+
+
+def default_lengths(workers: int) -> list[float]:
+    """Return the powers of two from a quarter to at least the number of workers."""
+    return [2.0**power for power in range(-2, max(1, math.ceil(math.log2(workers))) + 1)]
+
+
+def without_other_workers(raw: Mapping[str, Any]) -> dict[str, Any]:
+    """Turn the keys of a config into those of one machine that has all the data."""
+    network = {key: value for key, value in raw["network"].items() if key in KEPT_NETWORK_KEYS}
+    changes = {"workers": 1, "algorithm": {"name": "parallel_sgd"}, "network": network}
+    return override(raw, dict.fromkeys(REMOVED_KEYS) | changes)
+
+
+def uses_key(key: str) -> bool:
+    """Return whether a dotted key of the grid applies to one machine."""
+    if key.startswith("network."):
+        return key.split(".")[1] in KEPT_NETWORK_KEYS
+    replaced = (*REMOVED_KEYS, "workers", "algorithm")
+    return not any(f"{key}.".startswith(f"{section}.") for section in replaced)
+
+
+def length_for(loss: float, losses: Mapping[float, float]) -> float | None:
+    """Return the length of the training that ends at `loss`, given the losses of some lengths.
+
+    This interpolates in the logarithm of the length, and returns None outside the measured range.
+    """
+    for (short, high), (long, low) in itertools.pairwise(sorted(losses.items())):
+        if low <= loss <= high and low < high:
+            return short * (long / short) ** ((high - loss) / (high - low))
+    return None
+
+
+def loss_column(compare: "CompareConfig", table: pd.DataFrame) -> str:
+    """Return the column by which runs are compared with one machine."""
+    if compare.pick is not None and not compare.pick.by.startswith("validation"):
+        return compare.pick.by
+    return next((name for name in ("eval_loss", GAP, TRAIN_LOSS) if name in table), "loss")
+
+
+def add_worth(
+    table: pd.DataFrame, points: Sequence["Point"], is_best: Sequence[bool], column: str
+) -> None:
+    """Add the columns `length`, `worth` and `worth_bound` to the table of a sweep.
+
+    All seeds of a config get the worth of their mean loss. If that loss is outside the range of one
+    machine's losses, `worth` is empty and `worth_bound` is a text such as `> 8`.
+
+    Args:
+        table: A row for each point.
+        points: The points of the sweep.
+        is_best: For each point, whether it has the picked values. Other points get no worth.
+        column: The final loss.
+    """
+    losses = pd.to_numeric(table.reindex(columns=[column])[column].where(table.status == "done"))
+    if column == GAP:  # it falls by orders of magnitude
+        losses = np.log(losses.clip(lower=1e-300))
+    rows_of: dict[str, list[int]] = {}
+    for row, point in enumerate(points):
+        if is_best[row]:
+            rows_of.setdefault(json.dumps([point.method, point.values]), []).append(row)
+    groups = [(points[rows[0]], rows, losses[rows].mean(skipna=False)) for rows in rows_of.values()]
+    groups = [group for group in groups if math.isfinite(group[2])]
+    table["length"] = [point.length for point in points]
+    table["worth"] = math.nan
+    table["worth_bound"] = None
+    for point, rows, loss in groups:
+        curve = {
+            other.length: other_loss
+            for other, _, other_loss in groups
+            if other.length is not None and other.reference == point.reference
+        }
+        if point.length is not None:
+            table.loc[rows, "worth"] = point.length
+        elif (worth := length_for(loss, curve)) is not None:
+            table.loc[rows, "worth"] = worth
+        elif curve:
+            is_better = loss < min(curve.values())
+            table.loc[rows, "worth_bound"] = (
+                f"> {max(curve):g}" if is_better else f"< {min(curve):g}"
+            )
