@@ -25,6 +25,7 @@ import statistics
 import subprocess
 import sys
 import tempfile
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from itertools import count
 from pathlib import Path
@@ -37,7 +38,8 @@ from ranks import hosts
 from rich import box
 from rich.console import Console
 from rich.table import Table
-from worth import best_rate, length_for
+
+from decentral.tools.compare.one_machine import length_for
 
 FOLDER = Path(__file__).with_suffix("")
 PROGRAMS = ("plain_loop", "with_trainer", "with_lightning")
@@ -57,6 +59,17 @@ FIRST_RATE = 0.016
 FAST_MBIT = 10_000
 BURST = 3100  # bytes: two packets. The default would let a whole quantized gradient pass at once.
 PORTS = count(29500)
+
+
+def best_rate(loss_at: Callable[[float], float], first: float) -> float:
+    """Double or halve the learning rate from `first` until both neighbours give a higher loss."""
+    losses: dict[float, float] = {}
+    best = first
+    while missing := [rate for rate in (best, best * 2, best / 2) if rate not in losses]:
+        loss = loss_at(missing[0])
+        losses[missing[0]] = loss if math.isfinite(loss) else math.inf
+        best = min(losses, key=losses.__getitem__)
+    return best
 
 
 class Race:

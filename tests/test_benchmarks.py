@@ -22,7 +22,6 @@ BENCHMARKS = Path(__file__).parents[1] / "benchmarks"
 SMALL = {
     "churn": ["--steps", "60"],
     "codec": ["--rows", "8", "--rounds", "1"],
-    "equal_steps": ["--task", "table", "--seeds", "1"],
     "driver_kills": ["--engine", "ray", "--kills", "1", "--steps", "150"],
     "gossip_pga_digits": ["--steps", "24", "--seeds", "2", "--workers", "4"],
     "gpu_rate": ["--workers", "2", "--models", "mlp", "--models", "gpt", "--rounds", "1"],
@@ -111,6 +110,7 @@ AS_A_USER = ("bad_days", "driver_kills", "local_steps", "sites", "sites_lora", "
 # Of the same scripts.
 MORE_RESULTS = {
     "bad_days_launch",
+    "equal_steps",  # of the sweeps that tests/tools/test_worth.py loads, and `lora.py --quantized`
     *(f"exchange_100ms_{n}_{settings}" for n in (2, 4) for settings in ("default", "advised")),
     "exchange_1ms",
     "language_models_larger",
@@ -172,13 +172,7 @@ def write_pretrained(folder):
     return ["--text", str(text), "--model", str(write_model(folder / "base", text))]
 
 
-def write_texts_and_images(folder):
-    text = str(write_text(folder / "book.txt"))
-    return ["--text", text, "--plays", text, "--cifar", write_images(folder)[1]]
-
-
 DATA = {
-    "equal_steps": write_texts_and_images,
     "language_models": write_books,
     "lora": write_pretrained,
     "outer_settings": write_text_and_books,
@@ -220,7 +214,6 @@ def test_every_benchmark_is_run_here_and_has_a_committed_result():
         "ranks",
         "segments",
         "trials",
-        "worth",
     }
     # The smallest run of lost_workers takes minutes, and test_launcher.py kills workers too.
     assert scripts == {*SMALL, *NEEDS_HOSTS, *NEEDS_S3, "lost_workers"}
@@ -317,6 +310,16 @@ def test_language_models_of_one_learning_rate_are_the_main_ones(tmp_path):
     assert {(run["config"]["workers"], run["config"]["optimizer"]["lr"]) for run in runs} == {
         (8, 0.01)
     }
+
+
+def test_lora_sends_less_with_quantized_gradients(outputs, tmp_path):
+    out = tmp_path / "out.json"
+    options = [*write_pretrained(tmp_path), "--quantized", "--seeds", "1", "--length", "4"]
+    assert "worth" in run_here("lora", [*options, "--out", str(out)])
+    sent = {run["method"]: run["sent_mb"] for run in json.loads(out.read_text())["runs"]}
+    assert sent["DDP"] > sent["2 bits"] > sent["one machine"] == 0
+    with pytest.raises(AssertionError, match="averages in each step"):
+        run_here("lora", [*options, "--period", "5"])
 
 
 @pytest.mark.skipif(s3.why_not() is not None, reason=str(s3.why_not()))

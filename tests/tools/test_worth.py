@@ -1,28 +1,80 @@
 """The constants behind the advice are those of the benchmark's results."""
 
 import json
-import runpy
+import re
+import shlex
 from collections import defaultdict
 from statistics import fmean
 
 import pytest
 from command_line import ROOT
 
+from decentral.config.reading import parse_overrides
+from decentral.experiment import build
+from decentral.tools.compare.one_machine import length_for
+from decentral.tools.compare.spec import read_sweep
 from decentral.tools.plan.worth import KEPT, WORTH_OF_TWO, Range, ddp_worth
 
 WORKERS = {"gpt_2": 2, "gpt_2_short": 2, "cnn": 2, "lora": 2, "gpt_8": 8}
-length_for = runpy.run_path(str(ROOT / "benchmarks/worth.py"))["length_for"]
+RUNS = json.loads((ROOT / "benchmarks/results/equal_steps.json").read_text())["runs"]
+# The stored name and the steps of each task, by its name in a config, workers and batch size.
+TASKS = {
+    ("images", 2, 4): ("cnn", 1500),
+    ("images", 8, 4): ("cnn_non_iid", 600),
+    ("quantized.tasks:characters", 2, 2): ("gpt_2", 1200),
+    ("quantized.tasks:characters", 2, 8): ("gpt_2_short", 300),
+    ("quantized.tasks:characters", 8, 2): ("gpt_8", 600),
+    ("table", 16, 35): ("table", 1000),
+}
+SWEEPS = [ROOT / "configs/compare/quantized.yaml", *(ROOT / "benchmarks/quantized").glob("*.yaml")]
 
 
 def measured_worths(task):
     """Return the worth of each method, from its mean loss at the rate that has several seeds."""
     losses = defaultdict(list)
-    for run in json.loads((ROOT / "benchmarks/results/equal_steps.json").read_text())["runs"]:
+    for run in RUNS:
         if run["task"] == task:
             losses[run["method"], run["length"], run["rate"]].append(run["loss"])
     means = {key[:2]: fmean(seeds) for key, seeds in losses.items() if len(seeds) > 1}
     alone = {length: loss for (method, length), loss in means.items() if method == "one machine"}
     return {method: length_for(loss, alone) for (method, _), loss in means.items()}
+
+
+def documented_points(path):
+    """Return the points of all commands in the first comment of a sweep."""
+    text = path.read_text().replace("\\\n#", "")
+    commands = re.findall(r"^#   decentral compare \S+(.*)", text, re.MULTILINE)
+    sweeps = [read_sweep(path, parse_overrides(shlex.split(words))) for words in commands]
+    return [point for sweep in sweeps for point in sweep.points]
+
+
+@pytest.mark.slow
+def test_the_documented_sweeps_have_the_stored_runs_with_the_best_rates():
+    configs = {(p.method, p.identity): p.config for path in SWEEPS for p in documented_points(path)}
+    found = {
+        (c.task.name, c.workers, c.task.batch_size, c.steps, c.optimizer.lr, c.seed, method)
+        for (name, _), c in configs.items()
+        if c.lr_schedule.options["warmup"] == c.steps // 10
+        for method in [name.lower().split("-x")[0].replace("-", " ")]
+    }
+    for (name, workers, batch), (task, steps) in TASKS.items():
+        runs = [run for run in RUNS if run["task"] == task and run["seed"] > 0]  # 0 has all rates
+        assert runs
+        for run in runs:
+            method = run["method"].replace(",", "")
+            size = 1 if method == "one machine" else workers, batch, round(run["length"] * steps)
+            assert (name, *size, run["rate"], run["seed"], method) in found
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["gpt", "table"])
+def test_the_methods_of_the_benchmarks_sweeps_build(name, tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(ROOT / "benchmarks")
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "novels.txt").write_text("It was the best of times. " * 2000)
+    points = documented_points(ROOT / f"benchmarks/quantized/{name}.yaml")
+    for point in {point.method: point for point in points}.values():
+        assert build(point.config).message_size > 0
 
 
 def test_a_length_is_interpolated_in_its_logarithm_and_never_extrapolated():
