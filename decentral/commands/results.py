@@ -141,8 +141,8 @@ def figure(
     x: Annotated[
         str,
         Option(
-            help="Horizontal axis: step, bytes, time (simulated), wall, or any column of the"
-            " records; or a key of the configs, such as workers: then y is the last value of"
+            help="Horizontal axis: step, bytes, rounds, time (simulated), wall, or any column of"
+            " the records; or a key of the configs, such as workers: then y is the last value of"
             " each run; or worker: then y is the last value of each worker, such as"
             " eval_accuracy."
         ),

@@ -1,8 +1,7 @@
 """Learning-rate schedules by name: those of torch, and a linear one that ends at zero."""
 
 import inspect
-import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Annotated, Any
 
 import torch
@@ -57,9 +56,8 @@ LR_SCHEDULES: dict[str, Callable[..., lr_scheduler.LRScheduler]] = {
 }
 
 
-# The options of the schedules above that count steps.
+# The options of the schedules above that count steps after the warm-up.
 STEP_OPTIONS = (
-    "warmup",
     "milestones",
     "step_size",
     "step_size_down",
@@ -71,26 +69,33 @@ STEP_OPTIONS = (
 )
 
 
-def stretch_options(name: str, options: Mapping[str, Any], ratio: float) -> dict[str, Any]:
-    """Return the options that change if a schedule is stretched to `ratio` times its length.
+def stretch_options(
+    name: str, options: dict[str, Any], steps: int, new_steps: int
+) -> dict[str, Any]:
+    """Return the options that change if a schedule for `steps` is stretched to `new_steps`.
+
+    A schedule that ends with the run, such as a cosine after a warm-up, still ends with it.
 
     Raises:
-        UserError: If the length of the schedule is given in epochs.
+        UserError: If the schedule is invalid, or if its length is given in epochs.
     """
+    lr_schedule(name, options, steps)
     if "steps_per_epoch" in options:
         raise UserError(
             "cannot be stretched to another length; set total_steps instead",
             "lr_schedule.steps_per_epoch",
         )
-    stretched: dict[str, Any] = {}
+    warmup = options.get("warmup", 0)
+    new_warmup = warmup * new_steps // steps  # rounded down, because it must end before the run
+    ratio = (new_steps - new_warmup) / (steps - warmup)
+
+    def stretch(count: float) -> int:
+        return max(1, round(count * ratio)) if count else 0
+
+    stretched: dict[str, Any] = {"warmup": new_warmup} if warmup else {}
     for option in STEP_OPTIONS:
-        value = options.get(option)
-        if isinstance(value, list):
-            stretched[option] = [round(step * ratio) for step in value]
-        elif value and option == "warmup":  # rounded down, because it must end before the run
-            stretched[option] = math.floor(value * ratio + 1e-9)
-        elif value:
-            stretched[option] = max(1, round(value * ratio))
+        if (value := options.get(option)) is not None:
+            stretched[option] = [*map(stretch, value)] if option == "milestones" else stretch(value)
     if "gamma" in options and name in ("exponential", "cyclic"):  # a factor for each step
         stretched["gamma"] = options["gamma"] ** (1 / ratio)
     return stretched

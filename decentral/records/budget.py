@@ -1,7 +1,8 @@
 """The budget of a run in a sweep, and `budget.yaml`, which records it in the run directory.
 
 The run's `config.yaml` has the steps that fitted into the budget. `budget.yaml` has the values that
-they replaced, so that sweeps and reports can recover the config as the user wrote it.
+they replaced, so that sweeps and reports can recover the config as the user wrote it. Both also
+need to know which keys apply to the runs of `compare.one_machine`.
 """
 
 from pathlib import Path
@@ -16,6 +17,18 @@ from decentral.errors import UserError
 from decentral.records.run_directory import write_atomically
 
 FILE = "budget.yaml"
+# Keys that only describe how several workers cooperate. One machine has none of them.
+REMOVED_KEYS = (
+    "min_workers",
+    "pace",
+    "weighting",
+    "participation",
+    "topology",
+    "over",
+    "faults",
+    "task.partition",
+)
+KEPT_NETWORK_KEYS = {"compute_ms", "jitter", "stragglers"}
 
 
 class Budget(Keys):
@@ -60,6 +73,14 @@ class BudgetRecord(Keys):
     def planned_config(self, fitted: Config) -> Config:
         """Return the config of the run as it was before its steps were fitted."""
         return load(fitted, self.planned)
+
+
+def applies_to_one_machine(key: str) -> bool:
+    """Return whether a dotted key of a config applies to one machine."""
+    if key.startswith("network."):
+        return key.split(".")[1] in KEPT_NETWORK_KEYS
+    replaced = (*REMOVED_KEYS, "workers", "algorithm")
+    return not any(f"{key}.".startswith(f"{section}.") for section in replaced)
 
 
 def write_budget(directory: Path, record: BudgetRecord) -> None:

@@ -621,7 +621,7 @@ class TestFiles:
 
 @pytest.mark.slow
 def test_local_sgd_runs_once_for_both_topologies_of_the_guides_sweep():
-    guide = one_block(ROOT / "docs/compare.md", "yaml", "compare:")
+    guide = one_block(ROOT / "docs/compare.md", "yaml", "Gossip-PGA:")
     points = read_sweep(yaml.safe_load(guide)).points
     assert len(points) == (1 + 1 + 2 + 2) * 3
 

@@ -197,5 +197,7 @@ def test_costs_are_in_sight_and_alike_charts_have_one_range(browser, quick, tmp_
     assert of_all(".key", "e.textContent") == ["local_sgd H=2", "local_sgd H=4", "gossip_pga"]
     labels = "[...e.querySelectorAll('[text-anchor=end]')].map(tick => tick.textContent)"
     ticks = dict(zip(of_all(".chart h2", "e.textContent"), of_all(".chart", labels), strict=True))
-    assert ticks["test accuracy"] == ticks["test accuracy, worst worker"] != ticks["test loss"]
+    assert ticks["workers' loss on their own batches"] == ticks["test loss"]
+    # The worst worker does not squeeze the curves of the mean model.
+    assert float(ticks["test accuracy"][0]) > float(ticks["test accuracy, worst worker"][-1])
     assert "before the step's average" in of_all(".chart small", "e.textContent")

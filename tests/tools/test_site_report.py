@@ -46,6 +46,7 @@ def test_rounds_are_the_records_of_a_run(bucket):
         "workers": [3, 3, 2, 3],
         "bytes_sent": [24, 48, 64, 88],
         "rounds_closed": [1, 2, 3, 4],
+        "communication_rounds": [1, 2, 3, 4],
         "tokens_trained": [190, 400, 550, 740],
     }
     assert (run.config.algorithm.name, run.config.workers, run.config.steps) == ("diloco", 3, 40)

@@ -36,10 +36,10 @@ ROUNDING = 1e-9  # relative error of a sum of simulated times
 
 
 class Estimate(NamedTuple):
-    """The number of steps that fit into a budget, and their predicted cost."""
+    """The number of steps that fit into a budget, and their exact cost if that is known."""
 
     steps: int
-    cost: float
+    cost: float | None
 
 
 class _OffBudgetError(Exception):
@@ -67,7 +67,8 @@ def run_within(config: Config, budget: Budget, directory: Path, watcher: Watcher
             write_budget(directory, record)
         if progress.step == steps:
             cost = costs[steps] = float(progress.metrics[budget.column])
-            is_exact = steps == estimate.steps and abs(cost - estimate.cost) <= ROUNDING * cost
+            predicted = estimate.cost if steps == estimate.steps else None
+            is_exact = predicted is not None and abs(cost - predicted) <= ROUNDING * cost
             if not is_exact and abs(cost / budget.amount - 1) > TOLERANCE:
                 raise _OffBudgetError(f"{steps} steps cost {cost:.4g} {budget.unit}")
 
@@ -100,6 +101,7 @@ def estimate_steps(costs: np.ndarray, budget: Budget) -> Estimate:
         steps = int(np.searchsorted(costs, limit, side="right"))
         return Estimate(steps, float(costs[steps - 1]))
     cycle = np.cumsum(_last_cycle(np.diff(costs, prepend=0.0)))
+    repeats = len(cycle) < len(costs)
     if (limit - costs[-1]) * len(cycle) >= MAX_STEPS * cycle[-1]:
         raise UserError(
             f"is never used up: {len(costs)} steps of this method cost {costs[-1]:g}; remove the"
@@ -109,7 +111,8 @@ def estimate_steps(costs: np.ndarray, budget: Budget) -> Estimate:
     cycles, rest = divmod(limit - costs[-1], cycle[-1])
     further = int(np.searchsorted(cycle, rest, side="right"))
     cost = costs[-1] + cycles * cycle[-1] + (cycle[further - 1] if further else 0.0)
-    return Estimate(len(costs) + int(cycles) * len(cycle) + further, float(cost))
+    steps = len(costs) + int(cycles) * len(cycle) + further
+    return Estimate(steps, float(cost) if repeats else None)
 
 
 def _probe_config(config: Config) -> Config:
@@ -123,7 +126,8 @@ def _probe_costs(experiment: Experiment, budget: Budget) -> np.ndarray:
     config = experiment.config
     min_exchanges = MIN_PROBE_EXCHANGES if config.workers > 1 else 0
     min_steps = max(MIN_PROBE_STEPS, min_exchanges * (experiment.algorithm.schedule.period or 0))
-    costs, sent = [], {0}
+    costs = []
+    sent: set[float | None] = {0}
     with forked_generators(config.sim.device), closing(Simulator(experiment)) as engine:
         for record in Coordinator(experiment, engine, say=lambda line: None).run():
             assert record is not None, "the probe records every step"
@@ -162,7 +166,8 @@ def _next_steps(costs: dict[int, float], amount: float) -> int:
 def _closing_cost(experiment: Experiment, steps: int, budget: Budget) -> float:
     """Return the cost of averaging the workers' models after `steps`, or 0 if they are equal."""
     algorithm, workers = experiment.algorithm, experiment.config.workers
-    period = algorithm.schedule.period
+    # A schedule with a state changes its period, so its last average is not known.
+    period = None if algorithm.schedule.state else algorithm.schedule.period
     if algorithm.rule.averages_gradients or (period and steps % period == 0):
         return 0.0
     if budget.seconds is None:

@@ -7,7 +7,7 @@ changed, so the same command continues a sweep that was stopped, or that has gro
 """
 
 import logging
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
@@ -17,14 +17,15 @@ import pandas as pd
 
 from decentral.config import own_code
 from decentral.config.reading import Source, to_yaml
+from decentral.config.schema import Config
 from decentral.errors import UserError
-from decentral.experiment import build
 from decentral.records import data_files
 from decentral.records.budget import read_budget
 from decentral.records.notebook import is_notebook
 from decentral.records.run_directory import GAP, TRAIN_LOSS, locked, read_code, write_atomically
 from decentral.runs.preflight import prepare
 from decentral.tasks import Stream, length
+from decentral.tasks.build import build_task
 from decentral.tools.compare.job import Job, run_jobs, summary_of
 from decentral.tools.compare.observer import Observer
 from decentral.tools.compare.one_machine import add_worth, loss_column
@@ -80,8 +81,9 @@ class Comparison:
         from decentral.tools.report import write  # slow to import
 
         done = self.best[self.best.status == "done"]
-        out = self.directory / "report"
-        return write(list(done.directory), out, figures=figures, say=say, runs_code=True)
+        out, budget = self.directory / "report", self.sweep.compare.budget
+        x = "step" if budget is None else "bytes" if budget.seconds is None else "time"
+        return write(list(done.directory), out, x=x, figures=figures, say=say, runs_code=True)
 
 
 def compare(
@@ -108,8 +110,8 @@ def conduct(sweep: Sweep, directory: Path, observer: Observer) -> Comparison:
     jobs = [Job(point, places[point.identity]) for point in sweep.points]
 
     unfinished = [job.point for job in _unfinished(jobs)]
+    _check_one_machine(sweep.points, unfinished)
     _check(unfinished, sweep.compare.pick)
-    _check_one_machine(sweep.points, {point.reference for point in unfinished})
     warnings: list[str] = []
 
     def say(line: str) -> None:
@@ -239,27 +241,39 @@ def _check(points: Iterable[Point], chosen: PickConfig | None) -> None:
             raise UserError(f"{error.message}; at the point {point.label}", error.key) from None
 
 
-def _check_one_machine(points: Sequence[Point], references: Collection[str]) -> None:
-    """Raise UserError if one machine would not have the training samples of all workers.
-
-    Only points with one of the `references` are checked.
-    """
-    for reference in filter(None, references):
-        same = [point for point in points if point.reference == reference]
-        one, many = (
-            build(next(p for p in same if (p.length is None) == is_method).config)
-            for is_method in (False, True)
-        )
-        if isinstance(one.task.train, Stream):
-            continue
-        samples = [length(experiment.task.train) for experiment in (one, many)]
-        if samples[0] != samples[1]:
+def _check_one_machine(points: Sequence[Point], unfinished: Sequence[Point]) -> None:
+    """Raise UserError if one machine would not have the training samples of all workers."""
+    references = {point.reference for point in unfinished if point.reference}
+    alone = {point.reference: point for point in points if point.length is not None}
+    compared = {
+        (point.reference, point.config.workers): point
+        for point in points
+        if point.reference in references and point.length is None and point.config.workers > 1
+    }
+    for point in compared.values():
+        try:
+            reason = _why_not_all_data(alone[point.reference].config, point.config.workers)
+        except UserError as error:
+            raise UserError(f"{error.message}; at the point {point.label}", error.key) from None
+        if reason is not None:
             raise UserError(
-                f"requires a task whose data do not depend on the number of workers, but"
-                f" {one.config.task.name} has {samples[0]} training samples for one worker and"
-                f" {samples[1]} for {many.config.workers}; remove it",
+                f"requires one data set that task.partition splits over the workers, but {reason};"
+                " remove compare.one_machine",
                 "compare.one_machine",
             )
+
+
+def _why_not_all_data(config: Config, workers: int) -> str | None:
+    """Return why one machine with this config lacks data that `workers` have, or else None."""
+    name, many = config.task.name, build_task(config.task, workers, config.seed)
+    if isinstance(many.train, Stream):
+        return f"{name} gives each worker its own stream"
+    if many.shards is not None:
+        return f"{name} assigns samples to workers itself, by shards or a worker column"
+    samples = length(build_task(config.task, 1, config.seed).train)
+    if samples != length(many.train):
+        return f"{name} has {samples} samples for one worker and {length(many.train)} for {workers}"
+    return None
 
 
 def _runner(sweep: Sweep) -> "Processes | Cluster":

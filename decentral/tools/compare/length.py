@@ -15,12 +15,11 @@ def with_steps(config: Config, steps: int) -> Config:
 def length_keys(config: Config, steps: int) -> dict[str, Any]:
     """Return the dotted keys that depend on the length of the run, with their values at `steps`."""
     keys: dict[str, Any] = {"steps": steps}
-    ratio = steps / config.steps
     if (schedule := config.lr_schedule) is not None:
-        options = stretch_options(schedule.name, schedule.options, ratio)
+        options = stretch_options(schedule.name, schedule.options, config.steps, steps)
         keys |= {f"lr_schedule.{name}": value for name, value in options.items()}
-    if config.algorithm.name == "dpa":
+    if config.algorithm.name in ("dpa", "dpa_1g"):
         for name in ("steps", "b_steps"):
-            if (value := config.algorithm.options.get(name)) is not None:
-                keys[f"algorithm.{name}"] = max(1, round(value * ratio))
+            if isinstance(value := config.algorithm.options.get(name), int) and value > 0:
+                keys[f"algorithm.{name}"] = max(1, round(value * steps / config.steps))
     return keys

@@ -16,24 +16,13 @@ import numpy as np
 import pandas as pd
 
 from decentral.config.reading import override
+from decentral.records.budget import KEPT_NETWORK_KEYS, REMOVED_KEYS
 from decentral.records.run_directory import GAP, TRAIN_LOSS
 
 if TYPE_CHECKING:
     from decentral.tools.compare.spec import CompareConfig, Point
 
 NAME = "One-machine"
-# Keys that only describe how several workers cooperate.
-REMOVED_KEYS = (
-    "min_workers",
-    "pace",
-    "weighting",
-    "participation",
-    "topology",
-    "over",
-    "faults",
-    "task.partition",
-)
-KEPT_NETWORK_KEYS = {"compute_ms", "jitter", "stragglers"}
 
 
 def method_name(length: float) -> str:
@@ -43,7 +32,7 @@ def method_name(length: float) -> str:
 
 def length_of(name: str) -> float | None:
     """Return the length in a name that `method_name` has made, or None for any other name."""
-    match = re.fullmatch(rf"{NAME}(?:-x([0-9.]+))?", name)
+    match = re.fullmatch(rf"{NAME}(?:-x(\d+(?:\.\d+)?(?:e[-+]\d+)?))?", name)
     return None if match is None else float(match[1] or 1)
 
 
@@ -59,21 +48,17 @@ def without_other_workers(raw: Mapping[str, Any]) -> dict[str, Any]:
     return override(raw, dict.fromkeys(REMOVED_KEYS) | changes)
 
 
-def uses_key(key: str) -> bool:
-    """Return whether a dotted key of the grid applies to one machine."""
-    if key.startswith("network."):
-        return key.split(".")[1] in KEPT_NETWORK_KEYS
-    replaced = (*REMOVED_KEYS, "workers", "algorithm")
-    return not any(f"{key}.".startswith(f"{section}.") for section in replaced)
-
-
 def length_for(loss: float, losses: Mapping[float, float]) -> float | None:
     """Return the length of the training that ends at `loss`, given the losses of some lengths.
 
-    This interpolates in the logarithm of the length, and returns None outside the measured range.
+    This interpolates in the logarithm of the length, up to the first length that reaches `loss`.
+    It returns None if no length reaches it, or if the shortest one already ends below it.
     """
-    for (short, high), (long, low) in itertools.pairwise(sorted(losses.items())):
-        if low <= loss <= high and low < high:
+    points = sorted(losses.items())
+    if points and points[0][1] <= loss:
+        return points[0][0] if points[0][1] == loss else None
+    for (short, high), (long, low) in itertools.pairwise(points):
+        if low <= loss:
             return short * (long / short) ** ((high - loss) / (high - low))
     return None
 
@@ -82,13 +67,14 @@ def loss_column(compare: "CompareConfig", table: pd.DataFrame) -> str:
     """Return the column by which runs are compared with one machine."""
     if compare.pick is not None and not compare.pick.by.startswith("validation"):
         return compare.pick.by
-    return next((name for name in ("eval_loss", GAP, TRAIN_LOSS) if name in table), "loss")
+    held_out = ("eval_loss", "validation_loss")
+    return next((name for name in (*held_out, GAP, TRAIN_LOSS) if name in table), "loss")
 
 
 def add_worth(
     table: pd.DataFrame, points: Sequence["Point"], is_best: Sequence[bool], column: str
 ) -> None:
-    """Add the columns `length`, `worth` and `worth_bound` to the table of a sweep.
+    """Add the columns `length`, `worth`, `worth_bound` and `worth_by` to the table of a sweep.
 
     All seeds of a config get the worth of their mean loss. If that loss is outside the range of one
     machine's losses, `worth` is empty and `worth_bound` is a text such as `> 8`.
@@ -97,20 +83,21 @@ def add_worth(
         table: A row for each point.
         points: The points of the sweep.
         is_best: For each point, whether it has the picked values. Other points get no worth.
-        column: The final loss.
+        column: The column with the final loss. `worth_by` records its name.
     """
-    losses = pd.to_numeric(table.reindex(columns=[column])[column].where(table.status == "done"))
+    losses = np.array(table.reindex(columns=[column])[column].where(table.status == "done"), float)
     if column == GAP:  # it falls by orders of magnitude
-        losses = np.log(losses.clip(lower=1e-300))
+        losses = np.log(losses.clip(min=1e-300))
     rows_of: dict[str, list[int]] = {}
     for row, point in enumerate(points):
         if is_best[row]:
             rows_of.setdefault(json.dumps([point.method, point.values]), []).append(row)
-    groups = [(points[rows[0]], rows, losses[rows].mean(skipna=False)) for rows in rows_of.values()]
+    groups = [(points[rows[0]], rows, float(losses[rows].mean())) for rows in rows_of.values()]
     groups = [group for group in groups if math.isfinite(group[2])]
     table["length"] = [point.length for point in points]
     table["worth"] = math.nan
     table["worth_bound"] = None
+    table["worth_by"] = column
     for point, rows, loss in groups:
         curve = {
             other.length: other_loss

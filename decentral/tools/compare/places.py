@@ -76,7 +76,7 @@ def _with_other_files(
         by_names[point.identify(os.path.basename)].append(point)
     for identity, path in list(there.items()):
         try:
-            config, rest = _stored(path)
+            config, rest = _stored(path, points)
         except UserError:
             if summary_of(path).get("status") != "done":
                 del there[identity]  # it had no time to begin
@@ -114,7 +114,7 @@ def _with_unused_topology(
             similar[but_for_topology(point.config, point.budget, point.length)].append(point)
     for identity, path in list(there.items()):
         try:
-            config, rest = _stored(path)
+            config, rest = _stored(path, points)
         except UserError:
             continue
         own = [] if uses_topology(config) else similar[but_for_topology(config, *rest)]
@@ -135,10 +135,14 @@ def _with_unused_topology(
     return outdated
 
 
-def _stored(path: Path) -> tuple[Config, tuple[Budget | None, float | None]]:
+def _stored(
+    path: Path, points: Sequence[Point]
+) -> tuple[Config, tuple[Budget | None, float | None]]:
     """Return the config of a stored run as its point had it, and the point's budget and length."""
     config, record = load(path / "config.yaml"), read_budget(path)
-    length = one_machine.length_of(config.name) if config.workers == 1 else None
+    # Without `compare.one_machine`, a user's own method may have such a name.
+    has_one_machine = any(point.length is not None for point in points)
+    length = one_machine.length_of(config.name) if has_one_machine else None
     if record is None:
         return config, (None, length)
     return record.planned_config(config), (record.budget, length)

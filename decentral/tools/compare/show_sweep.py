@@ -5,13 +5,15 @@ from typing import TYPE_CHECKING, Any
 import pandas as pd
 from rich import box
 from rich.console import Console
+from rich.markup import escape
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
 from rich.table import Table
 
 from decentral.records.notebook import Picture, bar_of
 from decentral.records.progress import PLAIN_LINES, say
-from decentral.records.run_directory import GAP, TRAIN_LOSS
+from decentral.records.run_directory import GAP, TRAIN_LOSS, higher_is_better
 from decentral.tools.compare.observer import Observer
+from decentral.tools.compare.one_machine import loss_column
 from decentral.tools.compare.spec import Point
 from decentral.tools.units import without_folders, written, written_worth
 
@@ -20,6 +22,8 @@ if TYPE_CHECKING:
 
 COLUMNS = {"eval_loss": "test\nloss", "eval_accuracy": "test\naccuracy", GAP: "optimality\ngap"}
 MOST_ROWS = 60
+# Rows that differ in other sections, such as the network or the task, are in different races.
+METHOD_SECTIONS = ("algorithm", "topology", "optimizer", "lr_schedule")
 
 
 class Terminal(Observer):
@@ -97,7 +101,9 @@ def results_table(comparison: "Comparison") -> Table:
     title = f"{sweep.name}: mean ± standard deviation over seeds, {end}"
     if sweep.compare.one_machine:
         caption += "\nWorth: how many times as long one machine needs for the same loss."
-    table = Table(title=title, caption=caption, box=box.SIMPLE_HEAD, pad_edge=False)
+    if (winner := _describe_winner(comparison)) is not None:
+        caption += f"\n{winner}"
+    table = Table(title=title, caption=escape(caption), box=box.SIMPLE_HEAD, pad_edge=False)
     table.padding = 0
     keys = ["method", *sweep.compare.grid]
     for key in keys:
@@ -109,6 +115,8 @@ def results_table(comparison: "Comparison") -> Table:
     columns = [column for column in COLUMNS if column in done] or [training]
     if pick is not None and pick.by in done and not pick.by.startswith("validation"):
         columns = [*dict.fromkeys([pick.by, *columns])]
+    if budget is not None or sweep.compare.one_machine:
+        columns = [*dict.fromkeys([_deciding_column(comparison), *columns])]
     titles = [COLUMNS.get(column, column) for column in columns]
     titles = ["steps"] * (budget is not None) + titles + ["worth"] * ("worth" in done)
     for name in titles:
@@ -124,6 +132,39 @@ def results_table(comparison: "Comparison") -> Table:
             results.append(written_worth(rows.worth.iloc[0], rows.worth_bound.iloc[0]))
         table.add_row(*names, str(len(rows)), *results)
     return table
+
+
+def _deciding_column(comparison: "Comparison") -> str:
+    """Return the column that decides a race: the accuracy if the sweep picks by it, else a loss."""
+    compare, table = comparison.sweep.compare, comparison.table
+    if compare.pick is not None and compare.pick.by == "validation_accuracy":
+        return "eval_accuracy" if "eval_accuracy" in table else compare.pick.by
+    return loss_column(compare, table)
+
+
+def _describe_winner(comparison: "Comparison") -> str | None:
+    """Return a line that names the best method, or None unless the sweep is a single race."""
+    compare = comparison.sweep.compare
+    picked = compare.pick.keys if compare.pick is not None else []
+    varied = [key for key, values in compare.grid.items() if len(values) > 1]
+    is_single = all(key in picked or key.split(".")[0] in METHOD_SECTIONS for key in varied)
+    rows, column = comparison.best, _deciding_column(comparison)
+    if compare.budget is None or not is_single or column not in rows:
+        return None
+    if "length" in rows:
+        rows = rows.loc[rows.length.isna() | (rows.length == 1)]
+    labels = [
+        ", ".join([row.method, *(f"{key} {row[key]}" for key in varied if _text(row[key]))])
+        for _, row in rows.iterrows()
+    ]
+    scores = rows[column].astype(float).where(rows.status == "done")
+    means = scores.groupby(labels).agg(lambda seeds: seeds.mean(skipna=False)).dropna()
+    if len(means) < 2:
+        return None
+    best = means.idxmax() if higher_is_better(column) else means.idxmin()
+    row = rows.iloc[labels.index(best)]
+    worth = f"; worth {written_worth(row.worth, row.worth_bound)}" if "worth" in rows else ""
+    return f"Best by {column}: {best}{worth}"
 
 
 def failures_table(comparison: "Comparison") -> Table:

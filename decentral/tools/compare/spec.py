@@ -27,12 +27,12 @@ from decentral.config.schema import Config
 from decentral.config.types import Count, Keys, Positive, PositiveInt
 from decentral.errors import UserError
 from decentral.records import data_files
-from decentral.records.budget import Budget
+from decentral.records.budget import Budget, applies_to_one_machine
 from decentral.tools.compare import one_machine
 from decentral.tools.compare.length import length_keys, with_steps
 
 MOST_POINTS = 10_000
-PLACEHOLDER_STEPS = 1_000_000  # of a config that has a budget and no `steps`
+PLACEHOLDER_STEPS = 1000  # of a config that has a budget and no `steps`
 NOT_IN_IDENTITY = {"name", "loggers", "checkpoint", "ray"}
 LONGEST_NAME = 120  # of a point's directory, without the identity
 DOTTED = re.compile(r"(compare\.grid|compare\.methods\.[^.]+)\.(.+)")
@@ -267,11 +267,18 @@ def _expand(raw: Mapping[str, Any], compare: CompareConfig) -> list[Point]:
         changes["seed"] = seed
         try:
             point = _point(_load(raw, changes, compare), method, compare, *of_file)
+            _check_point_budget(point)
             if compare.one_machine:
                 cell = dict(zip(compare.grid, values, strict=True)) | {"seed": seed}
                 alone = _one_machine_points(raw, cell, point.config, compare, *of_file)
                 point = replace(point, reference=alone[0].reference)
                 references |= {other.identity: other for other in alone}
+                if points.get(point.identity, point).reference != point.reference:
+                    raise UserError(
+                        "this method replaces a key of the grid, so it is unclear which runs of one"
+                        " machine it is compared with; add that key to compare.pick.keys",
+                        "compare.one_machine",
+                    )
         except UserError as error:
             where = _label(method or "", {k: v for k, v in changes.items() if k != "seed"}).strip()
             raise UserError(f"{error.message}; at the point {where}", error.key) from None
@@ -293,6 +300,27 @@ def _load(raw: Mapping[str, Any], changes: Mapping[str, Any], compare: CompareCo
     return config
 
 
+def _check_point_budget(point: Point) -> None:
+    """Raise UserError if the config alone shows that a point cannot be fitted to its budget."""
+    config, budget = point.config, point.budget
+    if budget is None:
+        return
+    length_keys(config, config.steps)  # refuses a schedule that cannot be stretched
+    step_s = (config.network.compute_ms or 0) * 1e-3
+    if budget.seconds is not None and budget.seconds < step_s:
+        raise UserError(
+            f"must cover one step, but {point.method} has {budget.seconds:g} seconds and a step"
+            f" computes for {step_s:g}; use a larger budget",
+            "compare.budget.seconds",
+        )
+    if config.workers == 1 and config.over is None and (budget.seconds is None or not step_s):
+        raise UserError(
+            f"is never used up: {point.method} has one worker, which sends nothing; use a budget of"
+            " seconds, and network.compute_ms above 0",
+            f"compare.budget.{budget.unit}",
+        )
+
+
 def _one_machine_points(
     raw: Mapping[str, Any],
     cell: Mapping[str, Any],
@@ -303,13 +331,15 @@ def _one_machine_points(
 ) -> list[Point]:
     """Return the runs of one machine for the grid's values in `cell`, one for each length.
 
-    They take no keys of the method whose config is `compared`, except for its time of a step if
-    the sweep has no common one.
+    They take no keys of the method whose config is `compared`.
     """
-    changes = {**cell}
-    if "network.compute_ms" not in cell and _at(raw, "network.compute_ms") is None:
-        changes["network.compute_ms"] = compared.network.compute_ms
-    config = _load(one_machine.without_other_workers(configs.override(raw, changes)), {}, compare)
+    keys = configs.override(raw, cell)
+    if _at(keys, "network.compute_ms") is None:
+        raise UserError(
+            "one machine requires the time of a step; set it outside of compare.methods",
+            "network.compute_ms",
+        )
+    config = _load(one_machine.without_other_workers(keys), {}, compare)
     if config.task.sampling == "full":
         raise UserError(
             "takes one worker's batch, and task.sampling=full has none; remove one of them",
@@ -317,10 +347,8 @@ def _one_machine_points(
         )
     picked = compare.pick.keys if compare.pick is not None else []
     used = _point(config, one_machine.NAME, compare, content, describes_network).values
-    used = {key: value for key, value in used.items() if one_machine.uses_key(key)}
-    reference = json.dumps(
-        [config.network.compute_ms, {key: used[key] for key in used if key not in picked}]
-    )
+    used = {key: value for key, value in used.items() if applies_to_one_machine(key)}
+    reference = json.dumps({key: used[key] for key in used if key not in picked})
     lengths = compare.one_machine
     if isinstance(lengths, bool):
         lengths = one_machine.default_lengths(compared.workers)
@@ -334,6 +362,7 @@ def _one_machine_points(
         longer = longer.model_copy(update={"name": name})
         identity = identify(longer, content, budget, length)
         points.append(Point(longer, name, used, identity, budget, length, reference))
+        _check_point_budget(points[-1])
     return points
 
 

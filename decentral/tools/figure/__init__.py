@@ -117,9 +117,9 @@ def figure(
 ) -> plot.StyledFigure:
     """Draw the runs at and below some directories. Returns a matplotlib figure.
 
-    x         horizontal axis: step, bytes, time (simulated), wall, or any column of the records; or
-              a key of the configs, such as `workers`: then y is the last value of each run; or
-              `worker`: then y is the last value of each worker, such as eval_accuracy
+    x         horizontal axis: step, bytes, rounds, time (simulated), wall, or any column of the
+              records; or a key of the configs, such as `workers`: then y is the last value of each
+              run; or `worker`: then y is the last value of each worker, such as eval_accuracy
     y         vertical axis: any column of the records, or bytes, time, wall; by default
               eval_accuracy, and loss for the buckets of sites
     group     `method`, or a `KEY` of the configs: runs with the same value are a curve. By default
@@ -213,7 +213,7 @@ def figure(
         for number, name in enumerate(names):
             of_curve = [part for part in own if part.curve == name]
             if here := points(of_curve, y_axis.column):
-                lines.append(_curve(number, x, here, spread))
+                lines.append(_curve(number, x_scale.axis.name, here, spread))
             if here and spread == "workers":
                 ends = [
                     f"{y_axis.column.removesuffix('workers')}{end}" for end in ("worst", "best")

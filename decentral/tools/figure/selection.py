@@ -91,18 +91,20 @@ def result_of(axis: Axis, target: str | None, made: Sequence[Group]) -> Column:
         value, higher = partial(Run.final, column=axis.column), higher_is_better(axis.column)
         return Column(axis.column, axis.title, value, axis.unit, higher)
     if axis not in columns.AXES:
-        raise UserError("needs step, bytes, time or wall as --y", "--target")
+        raise UserError("needs step, bytes, rounds, time or wall as --y", "--target")
     return tables.cost(axis, *columns.parse_targets([target], made)[0])
 
 
 def known_columns(made: Sequence[Group]) -> dict[str, Axis]:
-    """The columns of the records, and other names for some: step, bytes, time and wall."""
+    """The columns of the records, and other names for some: step, bytes, rounds, time, wall."""
     axes = curves.axes(made)
     recorded = {name for group in made for run in group.runs for name in run.columns}
     names = [*columns.measured(made), *(name for name in columns.SETTINGS if name in recorded)]
     asked = {name for group in made for run in group.runs for name in run.asked}
     names += [name for name in sorted(asked) if name not in names]
     by_name, by_column = ({getattr(a, of): a for a in axes} for of in ("name", "column"))
+    if "rounds_closed" in recorded:  # of sites
+        by_column["rounds_closed"] = by_name["rounds"]
     return by_name | axes_of(names) | by_column
 
 

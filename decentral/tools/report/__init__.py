@@ -99,6 +99,8 @@ def write(
         allowed = ", ".join(axis.name for axis in axes)
         raise UserError(f"must be {allowed}; got {x!r}", "--x")
     results = tables.final_results(made, against, parse_targets(targets, made), columns, picked)
+    if results.is_main_chosen:
+        charts.sort(key=lambda chart: chart.column != results.main.name)
     for_papers = tables.for_papers(results, columns)
     visible = range(min(MOST_CURVES, len(made)))
     drawn = networks.networks(made, note, runs_code=runs_code)
@@ -122,7 +124,7 @@ def write(
                     note(f"the files in figures/ show {best}; report.html has all")
                 plot.write(out / "figures", made[:MOST_DRAWN], charts, axes, drawn)
         crossed = grids.of_report(made, picked, results.main)
-        alone = tables.one_machine(groups.group(references, note), results.main)
+        alone = tables.one_machine(groups.group(references, note))
         shown = [tables.finals(results), *crossed, *alone]
         shown.append(tables.differences(results, results.main))
         texts = {

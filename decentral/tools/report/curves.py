@@ -12,6 +12,7 @@ from decentral.tools.report.runs import Run
 
 MOST_POINTS = 300  # of a curve; a screen cannot show more
 LOG_RATIO = 10.0  # a curve that spans more than this gets a logarithmic axis
+EARLY_SHARE = 0.5  # of a curve's steps; their accuracies may be below the axis
 
 
 @dataclass(frozen=True)
@@ -21,6 +22,7 @@ class Curve:
     x          by the name of the axis, the mean over seeds
     mean       over seeds, at the steps that all of them recorded
     low, high  the range of the seeds
+    floor      the lowest value that the vertical axis must show; None for all values
     """
 
     group: int
@@ -28,6 +30,7 @@ class Curve:
     mean: np.ndarray
     low: np.ndarray
     high: np.ndarray
+    floor: float | None = None
 
 
 @dataclass(frozen=True)
@@ -76,7 +79,10 @@ def curve(number: int, group: Group, column: str) -> Curve | None:
     x = {name: found[other].mean(axis=0) for name, other in others.items() if other in found}
     x = {name: along for name, along in x.items() if np.isfinite(along).all()}
     values = found[column]
-    return Curve(number, x, values.mean(axis=0), values.min(axis=0), values.max(axis=0))
+    floor = None
+    if "accuracy" in column:  # the rise from chance would squeeze the results into a line
+        floor = float(values[:, x["step"] >= EARLY_SHARE * x["step"][-1]].min())
+    return Curve(number, x, values.mean(axis=0), values.min(axis=0), values.max(axis=0), floor)
 
 
 def over_seeds(
@@ -86,6 +92,8 @@ def over_seeds(
 
     others  columns that need not be finite; one that not all runs have is left out
 
+    Seeds with a budget may end at different steps. Their last records are then one more point.
+
     Returns None if there is no such step.
     """
     if any(column not in run.columns for run in runs for column in columns):
@@ -94,11 +102,15 @@ def over_seeds(
     for run in runs:
         known = np.all([np.isfinite(run.columns[column]) for column in columns], axis=0)
         steps = np.intersect1d(steps, run.columns["step"][known], assume_unique=True)
-    if not len(steps):
-        return None
     if len(steps) > MOST_POINTS:
         steps = steps[np.linspace(0, len(steps) - 1, MOST_POINTS).round().astype(int)]
     rows = [np.searchsorted(run.columns["step"], steps) for run in runs]
+    if len({run.steps for run in runs}) > 1 and all(run.budget and run.finished for run in runs):
+        ends = [run.columns[column][-1] for run in runs for column in columns]
+        if np.isfinite(ends).all():
+            rows = [np.append(at, -1) for at in rows]
+    if not len(rows[0]):
+        return None
     return {
         name: np.array([run.columns[name][at] for run, at in zip(runs, rows, strict=True)])
         for name in {*columns, *others}

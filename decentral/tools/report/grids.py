@@ -57,7 +57,8 @@ def table(
 def of_report(made: Sequence[Group], picked: Collection[str], result: Column) -> list[Table]:
     """Such a table, if the groups differ in their method and one other key, and each cell has one
     group at most. picked: keys whose values a sweep has chosen for each method."""
-    different = groups.differing([group.config for group in made])
+    # One machine lacks many keys, such as `workers`, and stands in all columns.
+    different = groups.differing([group.config for group in made if "workers" in group.config])
     others = [key for key in different if not key.startswith("algorithm.") and key not in picked]
     keys = {key.partition(".")[0] if key.startswith("topology.") else key for key in others}
     if len(keys) != 1:

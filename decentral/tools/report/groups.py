@@ -1,6 +1,7 @@
 """Runs with the same config but different seeds are a group. Its label says what is special."""
 
 import json
+import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -11,6 +12,7 @@ import yaml
 
 from decentral.config.schema import Config
 from decentral.errors import UserError
+from decentral.records.budget import applies_to_one_machine
 from decentral.tools.report import sweeps
 from decentral.tools.report.labels import shortened
 from decentral.tools.report.looks import Look
@@ -102,7 +104,7 @@ def group(
     `methods`: others that keep their colours.
     """
     found: dict[str, tuple[str, dict[str, Any], dict[int, Run]]] = {}
-    configs = [_shared_keys(run) for run in runs]
+    configs = [*map(_shared_keys, runs, sweeps.lengths(runs))]
     _name_own_graphs(configs)
     codes: dict[str, set[str | None]] = defaultdict(set)
     for run, config in zip(runs, configs, strict=True):
@@ -127,11 +129,22 @@ def group(
     ]
 
 
-def _shared_keys(run: Run) -> dict[str, Any]:
-    """Return the flat config that all seeds of a run share. A budget replaces the steps."""
+def _shared_keys(run: Run, length: float) -> dict[str, Any]:
+    """Return the flat config that all seeds of a run share. A budget replaces the steps.
+
+    A run of `compare.one_machine`, whose `length` is not NaN, has no keys for workers and links.
+    That puts it in every panel and column of these keys, like a method without a topology.
+    """
     if run.planned is None or run.budget is None:
-        return flat(run.config, IGNORED)
-    return flat(run.planned, (*IGNORED, "steps")) | {f"budget.{run.budget.unit}": run.budget.amount}
+        keys = flat(run.config, IGNORED)
+    else:
+        keys = flat(run.planned, (*IGNORED, "steps"))
+        keys[f"budget.{run.budget.unit}"] = run.budget.amount
+    if math.isnan(length):
+        return keys
+    return {
+        key: keys[key] for key in keys if applies_to_one_machine(key) or key == "algorithm.name"
+    }
 
 
 def _name_own_graphs(configs: Sequence[dict[str, Any]]) -> None:

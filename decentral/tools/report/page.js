@@ -131,9 +131,12 @@
           chart.logY.ariaPressed === this.logY.ariaPressed,
       );
       const values = (some) => some.flatMap((c) => [c.mean, c.low, c.high]);
+      // The early values of a curve with a floor may be below the chart.
+      const inRange = (c) =>
+        c.floor === null ? values([c]) : [[c.floor, Math.max(...c.high)]];
       const all = charts.flatMap((chart) => chart.shownCurves());
       const [xLow, xHigh] = range(all.map((c) => c.x[axis.name]), logX);
-      let [yLow, yHigh] = range(values(alike.flatMap((chart) => chart.shownCurves())), logY);
+      let [yLow, yHigh] = range(alike.flatMap((chart) => chart.shownCurves()).flatMap(inRange), logY);
       this.curves = [];
       if (!(xHigh > -Infinity && range(values(curves), logY)[1] > -Infinity)) {
         const why = curves.length ? "no value above zero" : "no curve chosen";
@@ -239,7 +242,7 @@
       const nearest = rows.reduce((a, b) => (Math.abs(b.cx - px) < Math.abs(a.cx - px) ? b : a));
       const line = { x1: nearest.cx, x2: nearest.cx, y1: this.top, y2: this.bottom, class: "cross" };
       make("line", line, this.cross);
-      for (const { colour, cx, cy } of rows) {
+      for (const { colour, cx, cy } of rows.filter((row) => row.cy <= this.bottom + 1)) {
         make("circle", { cx, cy, r: 4, fill: colour, class: "dot" }, this.cross);
       }
       tell(withUnit(nearest.curve.x[axis.name][nearest.i], axis.unit), rows, event);

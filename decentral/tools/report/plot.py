@@ -266,6 +266,16 @@ def _break_lines(text: Text, room: float, renderer: Any) -> None:
     text.set_text("\n".join(lines).replace("\\\n$", "\n\\$"))  # \$ is one letter
 
 
+def _limits(curves: Sequence[Curve]) -> tuple[float, float] | None:
+    """Return a vertical range from the curves' lowest floor, or None to show all values."""
+    floors = [curve.floor for curve in curves if curve.floor is not None]
+    top = max(float(curve.high.max()) for curve in curves)
+    if not floors or min(floors) == top:
+        return None
+    margin = 0.05 * (top - min(floors))
+    return min(floors) - margin, top + margin
+
+
 def write(
     folder: Path,
     groups: Sequence[Group],
@@ -291,7 +301,8 @@ def write(
         known = [curve for curve in chart.curves if curve.group < len(groups)]
         curves = [curve for curve in known if axis.name in curve.x]
         if curves:
-            y = Scale(Axis(chart.column, chart.column, chart.title, "number"), chart.log)
+            y_axis = Axis(chart.column, chart.column, chart.title, "number")
+            y = Scale(y_axis, chart.log, limits=_limits(curves))
             kind = "steps" if chart.steps else "line"
             figure = draw(
                 [""], [curves], labels, looks, Scale(axis), y, kind=kind, together=methods

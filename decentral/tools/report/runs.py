@@ -197,7 +197,7 @@ def _columns(rows: Sequence[dict[str, Any]]) -> dict[str, np.ndarray]:
         for name in names
     }
     if "rounds_closed" in columns:  # of sites
-        columns[records.ROUNDS] = columns["rounds_closed"]
+        columns[records.ROUNDS] = np.where(columns["step"] == 0, 0.0, columns["rounds_closed"])
     steps = columns["step"]
     if len(steps) and not (steps[0] >= 0 and np.all(np.diff(steps) > 0)):
         raise UserError("the steps of metrics.jsonl do not increase")

@@ -59,8 +59,19 @@ def pick_metric(runs: Sequence[Run]) -> str | None:
 
 def worths(runs: Sequence[Run]) -> list[str]:
     """Return each run's worth as a text, which is a dash if its sweep has not measured it."""
+    rows = [row if row.get("worth_by") else {} for row in _rows_of(runs)]
+    return [written_worth(_number(row.get("worth")), row.get("worth_bound")) for row in rows]
+
+
+def worth_column(runs: Sequence[Run]) -> str | None:
+    """Return the column by which a sweep has measured the worth of these runs, if one has."""
+    return next((row["worth_by"] for row in _rows_of(runs) if row.get("worth_by")), None)
+
+
+def lengths(runs: Sequence[Run]) -> list[float]:
+    """Return the length of each run of `compare.one_machine`, and NaN for all other runs."""
     return [
-        written_worth(_number(row.get("worth")), row.get("worth_bound")) for row in _rows_of(runs)
+        _number(row.get("length")) if row.get("worth_by") else math.nan for row in _rows_of(runs)
     ]
 
 
@@ -73,8 +84,7 @@ def split_references(runs: Sequence[Run], only: Sequence[str]) -> tuple[list[Run
     Returns:
         The runs to compare, and the separated runs.
     """
-    lengths = [_number(row.get("length")) for row in _rows_of(runs)]
-    is_apart = [math.isfinite(length) and length != 1 for length in lengths]
+    is_apart = [math.isfinite(length) and length != 1 for length in lengths(runs)]
     if all(is_apart) or any(pattern != "*" for pattern in only):
         return list(runs), []
     marked = list(zip(runs, is_apart, strict=True))

@@ -89,6 +89,11 @@ class Results:
     before: Mapping[str, Sequence[str]] = field(default_factory=dict)
     after: Mapping[str, Sequence[str]] = field(default_factory=dict)
 
+    @property
+    def is_main_chosen(self) -> bool:
+        """Whether a sweep's pick, budget or worth has decided `main`, which then comes first."""
+        return bool(self.before or self.after)
+
 
 def main_column(groups: Sequence[Group]) -> str | None:
     """Return the column that ranks the groups, or None if they have no known result.
@@ -100,7 +105,9 @@ def main_column(groups: Sequence[Group]) -> str | None:
     runs = [run for group in groups for run in group.finished]
     # Runs of earlier releases have none of OF_TRAINING, so these count only if all runs have them.
     of_all = {name for name in OF_TRAINING if all(name in run.columns for run in runs)}
-    preferred = MAIN[1:] if any(run.budget for run in runs) else MAIN  # worth is about the loss
+    preferred = MAIN[1:] if any(run.budget for run in runs) else MAIN  # races compare losses
+    if worth_column := sweeps.worth_column(runs):
+        preferred = (worth_column, *preferred)
     if metric := sweeps.pick_metric(runs):
         preferred = (metric.replace("validation_", "eval_"), metric, *preferred)
     return next(
@@ -222,15 +229,16 @@ def choose_columns(results: Results, wanted: Sequence[str]) -> list[Column]:
 
 def finals(results: Results, columns: Sequence[Column] | None = None) -> Table:
     """A row for each group: mean and standard deviation over seeds of these results, or of all."""
-    pairs = [
-        (column, results.cells[results.columns.index(column)])
-        for column in (results.columns if columns is None else columns)
-    ]
+    if columns is None:
+        columns = results.columns
+        if results.is_main_chosen:
+            columns = sorted(columns, key=lambda column: column is not results.main)
+    pairs = [(column, results.cells[results.columns.index(column)]) for column in columns]
     shown = [(column, cells) for column, cells in pairs if any(cell.values for cell in cells)]
     texts = {"": [group.label for group in results.groups]}
     texts["runs"] = [group.status for group in results.groups]
     is_main_shown = any(column is results.main for column, _ in shown)
-    table = [*texts.items(), *(results.before.items() if is_main_shown else ())]
+    table = [*texts.items(), *results.before.items()]
     budgeted = {run.budget.column for group in results.groups for run in group.runs if run.budget}
     best = set()
     for column, cells in shown:
@@ -246,7 +254,8 @@ def finals(results: Results, columns: Sequence[Column] | None = None) -> Table:
             table += results.after.items()
     caption = ["Final results: mean ± standard deviation over seeds. The best mean is bold."]
     if is_main_shown and results.after:
-        caption.append("Worth: how many times as long one machine needs for the same loss.")
+        loss = names.title(_worth_column(results.groups))
+        caption.append(f"Worth: how many times as long one machine needs for the same {loss}.")
     return Table(
         " ".join([*caption, *_moments([column for column, _ in shown], results)]),
         [title for title, _ in table],
@@ -255,18 +264,24 @@ def finals(results: Results, columns: Sequence[Column] | None = None) -> Table:
     )
 
 
-def one_machine(groups: Sequence[Group], main: Column) -> list[Table]:
+def _worth_column(groups: Sequence[Group]) -> str:
+    return sweeps.worth_column([group.runs[0] for group in groups]) or "loss"
+
+
+def one_machine(groups: Sequence[Group]) -> list[Table]:
     """Return a table of the shorter and longer runs of one machine, if there are any."""
+    name = _worth_column(groups)
+    loss = Column(name, names.title(name), partial(Run.final, column=name))
     rows = [
         [
             group.label,
             _range([run.steps for run in group.shown]),
-            cell_of(main, [main.value(run) for run in group.finished]),
+            cell_of(loss, [loss.value(run) for run in group.finished]),
         ]
         for group in groups
     ]
     caption = "One machine with less and more time. The worth is interpolated between these runs."
-    return [Table(caption, ["", "steps", main.title], rows)] if rows else []
+    return [Table(caption, ["", "steps", loss.title], rows)] if rows else []
 
 
 def _moments(columns: Sequence[Column], results: Results) -> list[str]:
@@ -291,10 +306,11 @@ def for_page(results: Results) -> list[Table]:
     of_workers = [column for column in others if names.is_of_workers(column.name)]
     rest = sorted((c for c in others if c not in of_workers), key=lambda c: c.unit == "number")
     made = [finals(results, [results.main, *rest])]
+    repeated = ["runs", *results.before]
     for about, columns in ("What targets cost.", targets), ("The workers at the end.", of_workers):
         if columns:
             caption = " ".join([about, *_moments(columns, results)])
-            made.append(replace(_without(finals(results, columns), ["runs"]), caption=caption))
+            made.append(replace(_without(finals(results, columns), repeated), caption=caption))
     return made
 
 
