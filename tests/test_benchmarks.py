@@ -55,6 +55,7 @@ SMALL = {
     "lora": ["--averages", "1", "--period", "2", "--length", "16", "--seeds", "1"],
     "memory": ["--workers", "2", "--hidden", "8", "--steps", "2"],
     "mixing": ["--workers", "9", "--parameters", "20", "--pairs", "1"],
+    "race_map": ["--every", "9"],
     "published_diloco": ["--width", "8"],
     "scale": [
         *("--workers", "4", "--rounds", "1"),
@@ -90,6 +91,7 @@ NEEDS_HOSTS = {
         *("--seconds", "20", "--step-ms", "10", "--period", "20"),
         *("--grace", "0.2", "--width", "8"),
     ],
+    "race_on_hosts": ["--step-ms", "2"],
     "local_steps": ["--round-trip", "10", "--steps", "1"],
     "slow_links": ["--rate", "1000", "--width", "8", "--periods", "1"],
     "two_machines": [
@@ -106,7 +108,15 @@ if hosts.why_not() is None:
 
 
 # With child processes of their own.
-AS_A_USER = ("bad_days", "driver_kills", "local_steps", "sites", "sites_lora", "soak")
+AS_A_USER = (
+    "bad_days",
+    "driver_kills",
+    "local_steps",
+    "race_on_hosts",
+    "sites",
+    "sites_lora",
+    "soak",
+)
 # Of the same scripts.
 MORE_RESULTS = {
     "bad_days_launch",
@@ -178,6 +188,7 @@ DATA = {
     "outer_settings": write_text_and_books,
     "sites_lora": write_pretrained,
     "two_machines": lambda folder: ["--text", str(write_text(folder / "book.txt"))],
+    "race_on_hosts": lambda folder: ["--cifar", write_images(folder)[1]],
     "unequal_data": write_images,
 }
 
@@ -211,6 +222,7 @@ def test_every_benchmark_is_run_here_and_has_a_committed_result():
         "digits",
         "machine",
         "outer_tasks",
+        "race_figure",
         "ranks",
         "segments",
         "trials",

@@ -32,6 +32,7 @@ from decentral.clock.clock import Clock
 from decentral.clock.links import AllReduce
 from decentral.config.reading import load
 from decentral.errors import RunError
+from decentral.tools.compare.one_machine import length_for
 from decentral.tools.plan import search
 from decentral.tools.plan.advice import advise_diloco
 from decentral.tools.plan.candidates import HOST_METHODS, Candidate, candidates
@@ -95,7 +96,7 @@ def test_the_published_epochs_give_the_published_hours_within_two_percent(imagen
 def test_the_published_hours_rank_the_methods(imagenet):
     ranked = [e.candidate.method for e in rank(list(imagenet.values()))]
     known = sorted(EPOCHS_AND_HOURS, key=lambda name: EPOCHS_AND_HOURS[name][1])
-    assert ranked == [*known, "local_sgd"]  # without epochs, it comes after
+    assert ranked == [*known, "local_sgd", "diloco"]  # without epochs, they come after
 
 
 def test_measured_times_include_the_latencies_that_are_given_too():
@@ -200,6 +201,7 @@ SYNCHRONOUS = [
     Candidate("local_sgd", None, 4),
     Candidate("gossip_sgd", "one_peer_exponential"),
     Candidate("gossip_pga", "ring", 4),
+    Candidate("diloco", None, 4),
 ]
 
 
@@ -238,6 +240,15 @@ def test_a_run_takes_the_time_and_sends_the_bytes_of_its_estimate(candidate, fil
     assert made.step_s == pytest.approx(step_s, rel=tolerance)
     sent = (whole["bytes_sent"] - half["bytes_sent"]) / (2 * steps) / n
     assert made.bytes_per_worker_and_step == pytest.approx(sent, rel=tolerance)
+
+
+def test_the_plan_of_choco_has_the_time_and_the_bytes_of_its_run():
+    network = {"latency_ms": 1, "bandwidth_gbps": 0.001, "compute_ms": 3}
+    options = {"workers": 5, "task": "digits", "method": ["choco_sgd"], "topology": ["ring"]}
+    made = plan(PlanOptions(**options, **network, steps=6))
+    last = decentral.run(made.best).metrics.iloc[-1]
+    assert last.sim_time_s == pytest.approx(6 * made.estimates[0].step_s, rel=1e-9)
+    assert last.bytes_sent == 5 * 6 * made.estimates[0].bytes_per_worker_and_step
 
 
 # A cluster's cables under a topology of another shape.
@@ -298,23 +309,35 @@ ROWS = [
 ]
 
 
+def test_a_plan_ranks_by_the_time_to_the_same_loss():
+    drifts = {"quick": 2.0, "nearly as quick": 1.2, "slower": 1.0, "slow": 1.0, "unknown": None}
+    rows = [replace(row, drift_steps=drifts[row.candidate.topology]) for row in ROWS]
+    order = ["slower", "nearly as quick", "quick", "slow", "unknown"]  # 1.2, 1.31, 2 and 3 seconds
+    assert [e.candidate.topology for e in rank(rows)] == order
+    for step_s, place in (1.25, 0), (1.27, 1):  # DDP may take 5% longer than the best
+        ddp = replace(ROWS[0], candidate=Candidate("parallel_sgd"), step_s=step_s)
+        assert rank([*rows, ddp]).index(ddp) == place
+
+
+@pytest.mark.parametrize("data", ["iid", "non_iid"])
 @pytest.mark.parametrize(
-    ("work", "order"),
+    ("method", "candidate"),
     [
-        # within 10% of the shortest step the shorter stage; the others by step; unknown last
-        (Work(), ["nearly as quick", "quick", "slower", "slow", "unknown"]),
-        # 100 steps: 900 do not fit
-        (Work(steps=100), ["nearly as quick", "slower", "slow", "unknown", "quick"]),
-        # nor do ten times 90, unlike data
-        (
-            Work(data="non_iid", steps=100),
-            ["slower", "slow", "unknown", "quick", "nearly as quick"],
-        ),
-        (Work(steps=1000), ["quick", "nearly as quick", "slower", "slow", "unknown"]),
+        ("Local-SGD-8", Candidate("local_sgd", period=8)),
+        ("Local-SGD-32", Candidate("local_sgd", period=32)),
+        ("DiLoCo-32", Candidate("diloco", period=32)),
+        ("Gossip-ring", Candidate("gossip_sgd", "ring")),
+        ("Gossip-one-peer", Candidate("gossip_sgd", "one_peer_exponential")),
     ],
 )
-def test_the_order_of_a_plan_by_hand(work, order):
-    assert [e.candidate.topology for e in rank([replace(row, work=work) for row in ROWS])] == order
+def test_the_extra_steps_of_a_method_are_those_of_the_map(method, candidate, data):
+    losses = json.loads((ROOT / "benchmarks/results/race_map.json").read_text())["losses"]
+    rows = [row for row in losses if (row["workers"], row["data"]) == (8, data)]
+    of = {(row["method"], row["steps"]): row["loss"] for row in rows}
+    ddp = {steps: loss for (name, steps), loss in of.items() if name == "Parallel-SGD"}
+    cluster = cluster_of(workers=8, compute_ms=1, latency_ms=1, bandwidth_gbps=1)
+    predicted = estimate(candidate, cluster, MB, Work(data=data)).drift_steps
+    assert 1 / 1.4 < predicted * length_for(of[method, 1024], ddp) / 1024 < 1.4
 
 
 def test_only_those_that_others_beat_in_all_that_counts_are_left_out():
@@ -480,11 +503,12 @@ def test_json_has_everything(capsys):
     assert said["search"] is said["best"] is None
     keys = {
         "method", "topology", "period", "bits", "step_s", "bytes_per_worker_and_step", "terms_s",
-        "dominated_by", "beta", "transient_steps", "seconds", "too_short",
+        "dominated_by", "beta", "transient_steps", "seconds", "too_short", "seconds_to_loss",
     }  # fmt: skip
     assert all(set(row) == keys for row in said["estimates"])
     assert {row["method"] for row in said["estimates"]} == {
         "parallel_sgd", "local_sgd", "gossip_sgd", "gossip_pga", "gossip_aga", "ad_psgd",
+        "diloco", "choco_sgd",
     }  # fmt: skip
     (ring,) = [
         r for r in said["estimates"] if (r["method"], r["topology"]) == ("gossip_sgd", "ring")

@@ -14,9 +14,11 @@ from decentral.tools.plan.options import METHODS
 from decentral.topology import GENERATORS
 
 PERIODS = (4, 8, 16, 32)
+DILOCO_PERIODS = (32, 128)
+CHOCO_BITS = 2
 AGA_PERIOD = 4  # first period of gossip_aga, as in its paper for ResNet-50
 COMPLETE_UP_TO = 16  # the complete graph is a candidate up to this number of workers
-STATIC_UNDIRECTED = ("ring", "torus", "hypercube", "complete")  # what ad_psgd can use
+STATIC_UNDIRECTED = ("ring", "torus", "hypercube", "complete")  # for ad_psgd and choco_sgd
 
 # For language models on hosts with slow links.
 HOST_METHODS = ("parallel_sgd", "diloco", "streaming_diloco", "local_sgd")
@@ -36,7 +38,7 @@ class Candidate:
     delay      steps that the workers train on while an average is on its way
     code       the codec that quantizes what is sent; None: as they are
     outer      the settings of DiLoCo's outer optimizer; None: the method's defaults
-    bits       to which parallel_sgd quantizes gradients; None: it sends them exactly
+    bits       to which parallel_sgd and choco_sgd quantize what they send; None: it is exact
     """
 
     method: str
@@ -65,7 +67,12 @@ class Candidate:
             options |= {"fragments": self.fragments, "delay": self.delay}
         if self.outer is not None:
             options |= self.outer._asdict()
-        if self.bits is not None:
+        if self.method == "choco_sgd":
+            options |= {
+                "compression": {"name": "rotated", "bits": self.bits},
+                "consensus_step": 1.0,
+            }
+        elif self.bits is not None:
             options["bits"] = self.bits
         return options if self.code is None else {**options, "wire": {"name": self.code}}
 
@@ -93,6 +100,11 @@ class Candidate:
     def is_ddp(self) -> bool:
         """Whether it averages exact gradients at every step."""
         return self.method == "parallel_sgd" and self.bits is None
+
+    @property
+    def quantizes_gradients(self) -> bool:
+        """Whether it averages quantized gradients at every step."""
+        return self.method == "parallel_sgd" and self.bits is not None
 
     @property
     def precision(self) -> str:
@@ -133,17 +145,19 @@ def candidates(
         "gossip_pga": (graphs, periods or PERIODS),
         "gossip_aga": (graphs, [AGA_PERIOD]),
         "ad_psgd": (pairs, [None]),
+        "diloco": ([None], periods or DILOCO_PERIODS),
+        "choco_sgd": (pairs, [None]),
     }
     made = [
-        Candidate(method, graph, period)
+        Candidate(method, graph, period, bits=CHOCO_BITS if method == "choco_sgd" else None)
         for method in methods or METHODS
         for graph in options[method][0]
         for period in options[method][1]
     ]
     if not made:
         raise UserError(
-            f"{', '.join(methods)} cannot use {', '.join(graphs)}; ad_psgd needs a static"
-            " undirected topology, such as ring",
+            f"{', '.join(methods)} cannot use {', '.join(graphs)}; ad_psgd and choco_sgd need a"
+            " static undirected topology, such as ring",
             "--topology",
         )
     return made

@@ -23,9 +23,9 @@ from decentral.runs.coordinator import clock_of
 from decentral.tools.plan.candidates import Candidate
 from decentral.tools.plan.cluster import Cluster
 from decentral.tools.plan.options import Work
-from decentral.tools.plan.worth import NEARLY, extra_steps
+from decentral.tools.plan.worth import MILDER, drift_steps, extra_steps
 from decentral.topology import Topology
-from decentral.topology.theory import Transient
+from decentral.topology.theory import Transient, c_beta
 from decentral.training.asynchronous import AsynchronousRule
 
 AGA_MEAN_PERIOD = 11  # 9% of steps global: Chen et al. 2021 on ImageNet, with a first period of 4
@@ -49,6 +49,7 @@ class Estimate:
     transient_steps: order of the steps before linear speed-up; None if there is no theory for it.
     work: the training, as far as it is known.
     extra_steps: how many times as many steps it needs because its gradients are quantized.
+    drift_steps: the same because the workers' models differ; None if this was never measured.
     """
 
     candidate: Candidate
@@ -59,6 +60,19 @@ class Estimate:
     transient_steps: Transient | None
     work: Work
     extra_steps: float = 1.0
+    drift_steps: float | None = 1.0
+
+    @property
+    def progress_s(self) -> float:
+        """The seconds in which it lowers the loss as much as one step of DDP does."""
+        return self.discounted_step_s * (self.drift_steps or 1.0)
+
+    @property
+    def seconds_to_loss(self) -> float | None:
+        """The seconds to the loss that DDP reaches in the given steps, or for the given epochs."""
+        if self.work.epochs or self.seconds is None:
+            return self.seconds
+        return None if self.drift_steps is None else self.seconds * self.drift_steps
 
     @property
     def discounted_step_s(self) -> float:
@@ -95,26 +109,18 @@ class Estimate:
 
 
 def rank(estimates: Sequence[Estimate]) -> list[Estimate]:
-    """Sort the estimates, the best first.
+    """Sort the estimates by their time to the same loss, the best first.
 
-    By total time if it is known. Methods whose transient stage is longer than the steps come later,
-    and methods without a number of epochs after them. If no total time is known: first the methods
-    whose step is at most 10% longer than the shortest, by their transient stage; then the others by
-    the time of a step; then methods without a theory.
+    Methods with a known number of epochs come first, and methods whose extra steps are unknown come
+    last. Exact Parallel SGD comes before all methods that save less than 5% of its time.
     """
-    fastest = min(
-        (e.discounted_step_s for e in estimates if e.transient_steps is not None), default=0.0
-    )
 
     def key(estimate: Estimate) -> tuple[float, ...]:
-        seconds, stage = estimate.seconds, estimate.transient_stage
-        if seconds is not None:
-            return float(estimate.too_short), seconds, stage
-        if estimate.transient_steps is None:
-            return 2, 2, estimate.discounted_step_s
-        if estimate.discounted_step_s <= (1 + NEARLY) * fastest:
-            return 2, 0, stage, estimate.discounted_step_s
-        return 2, 1, estimate.discounted_step_s, stage
+        if estimate.work.epochs and estimate.seconds is not None:
+            return 0, estimate.seconds, estimate.transient_stage
+        bonus = 1 + MILDER if estimate.candidate.is_ddp else 1
+        tier = 2 if estimate.drift_steps is None else 1
+        return tier, estimate.progress_s / bonus, estimate.transient_stage
 
     return sorted(estimates, key=key)
 
@@ -163,8 +169,11 @@ def estimate(
         name = "gossip_pga" if candidate.method == "gossip_aga" else candidate.method
         transient = topologies.transient_steps(norm, n, period, graphs).get(name)
     total_s = step_s("compute", "latency", "neighbours", "everyone", "direct")
-    extra = extra_steps(candidate, n).typical if candidate.bits else 1.0
-    return Estimate(candidate, total_s, sent, terms, beta, transient, work, extra)
+    extra = extra_steps(candidate, n).typical if candidate.quantizes_gradients else 1.0
+    drift = None
+    if not experiment.algorithm.rule.asynchronous:
+        drift = drift_steps(candidate, n, work.data, c_beta(norm, period, graphs))
+    return Estimate(candidate, total_s, sent, terms, beta, transient, work, extra, drift)
 
 
 def events_of(candidate: Candidate, step: int, workers: int, size: float) -> Iterator[Event]:
@@ -179,7 +188,7 @@ def events_of(candidate: Candidate, step: int, workers: int, size: float) -> Ite
         """Whether an exchange ends now that belongs to a fragment sent `lag` steps ago."""
         return every > 0 and step + 1 - lag >= every and (step + 1 - lag) % every == 0
 
-    if candidate.bits is not None:
+    if candidate.quantizes_gradients:
         pieces = count_pieces(workers)
         yield from [Event("direct", step, round(size / pieces))] * min(pieces, 2)
     elif candidate.code is not None:

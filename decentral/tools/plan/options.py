@@ -7,7 +7,16 @@ from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationEr
 
 from decentral.errors import UserError
 
-METHODS = ("parallel_sgd", "local_sgd", "gossip_sgd", "gossip_pga", "gossip_aga", "ad_psgd")
+METHODS = (
+    "parallel_sgd",
+    "local_sgd",
+    "gossip_sgd",
+    "gossip_pga",
+    "gossip_aga",
+    "ad_psgd",
+    "diloco",
+    "choco_sgd",
+)
 
 
 def _parse_epochs(given: Any) -> Any:

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from decentral.algorithms.compression import Rotated
 from decentral.algorithms.outer_advice import MOST_ROUNDS
 from decentral.algorithms.quantization import BITS
 from decentral.algorithms.quantized_mean import encoded_size, split_into_chunks
@@ -19,7 +20,13 @@ from decentral.tools.plan.buckets import (
     estimate_for_bucket,
     for_buckets,
 )
-from decentral.tools.plan.candidates import Candidate, candidates, candidates_for_hosts, quantized
+from decentral.tools.plan.candidates import (
+    CHOCO_BITS,
+    Candidate,
+    candidates,
+    candidates_for_hosts,
+    quantized,
+)
 from decentral.tools.plan.cluster import Cluster, count_workers, option_of
 from decentral.tools.plan.estimate import Estimate, estimate, rank
 from decentral.tools.plan.language_models import (
@@ -103,7 +110,7 @@ class Plan:
             found = [_pick(row.candidate, *candidate) | _pick(row, *names) for row in self.found]
             search = {**self.target._asdict(), "worker_steps": self.worker_steps, "found": found}
         names = "step_s", "bytes_per_worker_and_step", "terms_s", "dominated_by", "beta"
-        names += "transient_steps", "seconds", "too_short"
+        names += "transient_steps", "seconds", "too_short", "seconds_to_loss"
         return {
             "workers": self.cluster.workers,
             "network": self.cluster.section,
@@ -186,7 +193,15 @@ def _plan(options: PlanOptions, say: Callable[[str], None]) -> Plan:
         encoded = {bits: encoded_size(split_into_chunks(shapes, bits), workers) for bits in BITS}
     cluster, codec_s = Cluster.build(options, size), options.codec_ms * 1e-3
     these = candidates(workers, cluster.file, options.method, options.topology, options.period)
-    estimates = [estimate(candidate, cluster, size, options) for candidate in these]
+    rotated = Rotated(CHOCO_BITS).quantizer
+    numbers = size / DTYPES[options.dtype].itemsize
+    choco_size = math.ceil(numbers / rotated.size) * rotated.record_bytes
+    estimates = [
+        estimate(each.tuned(options.steps, workers), cluster, size, options)
+        if each.bits is None
+        else estimate(each, cluster, choco_size, options, codec_s)
+        for each in these
+    ]
     for exact in [each for each in estimates if each.candidate.is_ddp]:
         variants = [exact] + [
             estimate(each, cluster, encoded[each.bits], options, codec_s)

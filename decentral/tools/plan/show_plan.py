@@ -34,10 +34,18 @@ def tables(plan: Plan, top: int) -> list[RenderableType]:
         return [*shown, _found_table(plan, top)]
     if not plan.cluster.compute_s:
         return shown
-    # No method learns more in a step than exact gradients do.
-    best_s = min(e.discounted_step_s for e in plan.estimates)
-    at_best = _time_over_one(plan, Candidate("parallel_sgd"), best_s)
-    return [*one_machine_first(at_best), *shown, *_parallel_sgd(plan)]
+    return [*one_machine_first(_best_over_one(plan)), *shown, *_parallel_sgd(plan)]
+
+
+def prefers_one_machine(plan: Plan) -> bool:
+    """Return whether a plan advises to train on one machine."""
+    return one_machine_is_as_good(_best_over_one(plan))
+
+
+def _best_over_one(plan: Plan) -> Range:
+    """Return the time that the best candidate needs for a loss, divided by that of one machine."""
+    best_s = plan.estimates[0].progress_s
+    return _time_over_one(plan, Candidate("parallel_sgd"), best_s)
 
 
 def one_machine_first(time_over_one: Range) -> Iterator[Text]:
@@ -94,7 +102,7 @@ def _estimates_table(plan: Plan, top: int) -> Table:
     if len(rows) > top:
         caption += f"\n{len(rows) - top} more candidates: --top {len(rows)}"
     timed = any(e.seconds is not None for e in rows)
-    columns = [*NAMES, "time of\na step", "total\ntime" if timed else "sent in\na step"]
+    columns = [*NAMES, "time of\na step", "time to\nthe loss" if timed else "sent in\na step"]
     columns += ["mostly\nspent on", "steps to\nspeed-up"]
     table = empty_table(f"{n} workers, a model of {plan.size / 1e6:.3g} MB", caption, columns)
     for e in rows[:top]:
@@ -102,7 +110,7 @@ def _estimates_table(plan: Plan, top: int) -> Table:
         table.add_row(
             *_names(e.candidate),
             _time(e.step_s),
-            _time(e.seconds) if timed else f"{e.bytes_per_worker_and_step / 1e6:.3g} MB",
+            _time(e.seconds_to_loss) if timed else f"{e.bytes_per_worker_and_step / 1e6:.3g} MB",
             SPENT_ON[e.dominated_by],
             ("unknown" if e.transient_steps is None else _order(e.transient_stage)) + mark,
         )
@@ -143,7 +151,11 @@ def _names(candidate: Candidate) -> tuple[str, str, str]:
     every = {"gossip_aga": "varies", "parallel_sgd": "step"}.get(candidate.method)
     if every is None:
         every = "never" if candidate.period is None else f"{candidate.period} steps"
-    return candidate.method, candidate.topology_name or candidate.precision, every
+    return (
+        candidate.method,
+        ", ".join(filter(None, (candidate.topology_name, candidate.precision))),
+        every,
+    )
 
 
 def _order(value: float) -> str:

@@ -6,7 +6,7 @@ than more steps do. A remedy for a slow network keeps a share of DDP's gain:
 
     worth = 1 + kept * (worth of DDP - 1)
 
-The ranges here are those of benchmarks/equal_steps.py, whose models are small.
+The ranges here are those of benchmarks/results/equal_steps.json, whose models are small.
 """
 
 import math
@@ -60,6 +60,34 @@ KEPT: dict[int, dict[int | str, Range]] = {
         "diloco": Range(0.16, 0.94),
     },
 }
+
+
+# The extra steps that each further worker causes by drifting apart, fitted to the runs of
+# configs/compare/map.yaml. They grow with Local SGD's period, and with the square root of DiLoCo's.
+LOCAL_DRIFT, DILOCO_DRIFT = 0.0065, 0.028
+NON_IID_FACTOR = {"periodic": 3.0, "gossip": 6.0}
+
+
+def drift_steps(candidate: Candidate, workers: int, data: str, memory: float = 1.0) -> float:
+    """Return how many times as many steps as DDP a candidate needs because its models differ.
+
+        1 + (workers - 1) * drift
+
+    Args:
+        candidate: A synchronous method.
+        workers: The number of workers.
+        data: `iid` or `non_iid`.
+        memory: For gossip, the steps that a disagreement lasts: `topology.theory.c_beta`.
+    """
+    if candidate.topology is not None:
+        drift, factor = LOCAL_DRIFT * (math.sqrt(memory) - 1), NON_IID_FACTOR["gossip"]
+    else:
+        period = candidate.period or 1
+        drift = LOCAL_DRIFT * (period - 1)
+        if candidate.method == "diloco":
+            drift = DILOCO_DRIFT * math.sqrt(period)
+        factor = NON_IID_FACTOR["periodic"] * (workers - 1) / workers
+    return 1 + (workers - 1) * drift * (factor if data == "non_iid" else 1)
 
 
 def ddp_worth(workers: int) -> Range:
