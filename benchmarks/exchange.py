@@ -185,7 +185,7 @@ def measure(rank: int, n: int, floats: int, rounds: int, near: bool) -> dict[str
     from decentral.network.mixing import Mixing
     from decentral.network.peer import PeerComm
     from decentral.network.transport import Transport
-    from decentral.wrapper.replica_groups import find_replica_groups, open_exchange_group
+    from decentral.wrapper.core.replica_groups import find_replica_groups, open_exchange_group
 
     ranks.join(rank, n)
     x = torch.ones(floats)

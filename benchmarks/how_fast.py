@@ -53,7 +53,7 @@ CONFIG: dict[str, Any] = {
     "algorithm": {"name": "gossip_sgd"},
     "topology": {"name": "ring"},
 }
-MOST_PROCESSES = 8  # that Decent-DP may start
+MAX_PROCESSES = 8  # that Decent-DP may start
 TURN_S = 0.3
 
 Steps = Callable[[], None]  # trains all workers for so many steps
@@ -72,7 +72,7 @@ def main(
         for n in workers or [8, 64, 256]:
             for used in dict.fromkeys([1, len(cores)]):
                 rates = measure(model, n, cores[:used], seconds)
-                if n <= MOST_PROCESSES and is_installed("decent_dp"):
+                if n <= MAX_PROCESSES and is_installed("decent_dp"):
                     rates["Decent-DP"] = rate_of_processes(model, n, cores[:used], seconds)
                 cell = {"model": model, "workers": n, "cores": used}
                 rows += [cell | {"system": of, "steps_per_s": rate} for of, rate in rates.items()]

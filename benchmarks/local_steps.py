@@ -41,7 +41,7 @@ import decentral
 import decentral.hf
 import decentral.lightning
 from decentral.network.transport import Transport
-from decentral.wrapper.peers import Peers
+from decentral.wrapper.peers.peers import Peers
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
 
@@ -98,7 +98,7 @@ def work(rank: int, hosts: distance.FarHosts, folder: Path, steps: int, results:
         write_model(folder / "base", write_text(folder / "text"))
     dist.init_process_group("gloo", init_method=f"file://{folder}/store", rank=rank, world_size=2)
     agrees = mock.patch.object(Peers, "_is_alone_in_step", return_value=False)
-    gathers = mock.patch("decentral.wrapper.trl_metrics.ONLY_METRICS", ())
+    gathers = mock.patch("decentral.wrapper.trainers.trl_metrics.ONLY_METRICS", ())
     trainers = {
         "GradScaler": (with_scaler, agrees),
         "Lightning": (in_lightning, mock.patch.object(decentral.lightning.Average, "setup")),

@@ -41,7 +41,7 @@ NAMED: dict[str, dict[str, Any]] = {
     "random_matchings": {"graph": "torus"},
 }
 SHORT = ("ring", "torus", "exp", "4-reg", "1-peer", "match", "file")  # in the table
-LEAST_S = 2e-3  # that a half of a pair takes
+MIN_S = 2e-3  # that a half of a pair takes
 
 
 def main(
@@ -138,10 +138,10 @@ def paired(
 ) -> list[tuple[Times, Times]]:
     """Of each pair, the times of a call of each.
 
-    Each half of a pair is repeated for LEAST_S, and a multiple of `least` times.
+    Each half of a pair is repeated for MIN_S, and a multiple of `least` times.
     """
     halves = (act, copy)
-    repeats = [least * max(1, round(LEAST_S / (least * seconds(half, 3)[0]))) for half in halves]
+    repeats = [least * max(1, round(MIN_S / (least * seconds(half, 3)[0]))) for half in halves]
     taken = []
     for pair in range(pairs):
         times = {}

@@ -11,7 +11,8 @@ decentral's workers average with both neighbours at a step and decent-dp's with 
 
 All take turns; a ratio is the median over rounds of decentral's time over the other's, by the clock
 and in processor time, which other programs on the machine touch less. decentral has gloo's threads
-give way to the worker's, see decentral/network/gloo.py. The others are timed with these threads as
+give way to the worker's, see decentral/network/tcp/gloo.py. The others are timed with these
+threads as
 torch starts them, and once more with threads that give way to theirs as well.
 """
 
@@ -41,7 +42,7 @@ from torch.distributed.algorithms.model_averaging.averagers import PeriodicModel
 import decentral
 from decentral.config.reading import load
 from decentral.experiment import Experiment, build
-from decentral.network import gloo
+from decentral.network.tcp import gloo
 from decentral.tasks import fetch
 
 IN_A_ROW = 8  # steps a timing: whole periods of all that is compared

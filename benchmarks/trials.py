@@ -13,8 +13,8 @@ from scipy.sparse import block_diag, csr_array
 from torch import Tensor
 
 from decentral.algorithms import Algorithm, Averaging
-from decentral.algorithms.adapt_then_combine import AdaptThenCombine
-from decentral.algorithms.parallel import Parallel
+from decentral.algorithms.rules.adapt_then_combine import AdaptThenCombine
+from decentral.algorithms.rules.parallel import Parallel
 from decentral.algorithms.schedules import Every, Hierarchical, Never, Schedule
 from decentral.config.schema import Config
 from decentral.experiment import build

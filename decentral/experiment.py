@@ -67,7 +67,7 @@ from decentral.validation import (
 )
 
 DTYPES = {"float32": torch.float32, "float64": torch.float64, "bfloat16": torch.bfloat16}
-LEAST_TRAIN_SAMPLES = 2000
+MIN_TRAIN_SAMPLES = 2000
 _TRAIN_SAMPLES = int.from_bytes(b"train", "little")  # apart from other uses of the same seed
 
 
@@ -167,7 +167,7 @@ class Experiment:
         """The workers' samples that give the training loss of the averaged model, as indices: all,
         or always the same draw from them. A stream has none."""
         samples, test = torch.cat(self.shards), self.task.test
-        most = max(LEAST_TRAIN_SAMPLES, 0 if test is None else length(test))
+        most = max(MIN_TRAIN_SAMPLES, 0 if test is None else length(test))
         most = self.config.record.train_samples or most
         if len(samples) > most and not self.knows_optimum:
             drawn = np.random.default_rng([self.config.seed, _TRAIN_SAMPLES])

@@ -18,11 +18,16 @@ from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState,
 
 from decentral.errors import UserError, set_existing
 from decentral.wrapper.accelerated import leave_alone
-from decentral.wrapper.checkpoint_folder import FOLDER
 from decentral.wrapper.replaced import Replaced
-from decentral.wrapper.site_trainer import TrainerJob, not_dealt
-from decentral.wrapper.training import Arguments, Training, has_user_hook, optimizer_was_replaced
-from decentral.wrapper.trl_metrics import LocalMetrics
+from decentral.wrapper.saving.folder import FOLDER
+from decentral.wrapper.trainers.site_trainer import TrainerJob, not_dealt
+from decentral.wrapper.trainers.training import (
+    Arguments,
+    Training,
+    has_user_hook,
+    optimizer_was_replaced,
+)
+from decentral.wrapper.trainers.trl_metrics import LocalMetrics
 
 log = logging.getLogger(__name__)
 

@@ -187,14 +187,14 @@ def _execute(
     check_callbacks(callbacks)
     experiment = prepare(config)
     warnings: list[str] = []
-    say = _recording_warnings(watcher.say, warnings)
+    notify = _recording_warnings(watcher.say, warnings)
     if experiment.task.description is not None:
-        say(experiment.task.description)
+        notify(experiment.task.description)
     for warning in experiment.task.warnings:
-        say(f"warning: {warning}")
+        notify(f"warning: {warning}")
     steps = config.algorithm.options.get("steps") if config.algorithm.name in PRESETS else None
     if steps not in (None, config.steps):
-        say(
+        notify(
             f"warning: {config.algorithm.name} turns from fast learning to a slow average over"
             f" algorithm.steps={steps}, but the run has {config.steps}; set them to the same number"
         )
@@ -202,7 +202,7 @@ def _execute(
     if found and resumes:  # a resumed run keeps its settings, so only its summary says it
         warnings.append(f"{found.reason}; set {found.keys}")
     elif found:
-        say(f"warning: {found.reason}; set {found.keys}")
+        notify(f"warning: {found.reason}; set {found.keys}")
     if experiment.topology is not None and not experiment.algorithm.needs_topology:
         watcher.say(
             f"{config.algorithm.name} does not use the topology; {experiment.topology.name} is only"
@@ -213,9 +213,9 @@ def _execute(
             "idle workers take part in each all-reduce, with the weight 0; bytes_sent and"
             " sim_time_s count only the drawn workers and a server"
         )
-    output = Output(config, say) if out is None else WrittenOutput(config, say, out, resumes)
+    output = Output(config, notify) if out is None else WrittenOutput(config, notify, out, resumes)
     with forked_generators(config.sim.device), closing(_engine(experiment, watcher)) as engine:
-        coordinator = Coordinator(experiment, engine, say, programs.evaluate_of(watcher))
+        coordinator = Coordinator(experiment, engine, notify, programs.evaluate_of(watcher))
         status = "failed"
         try:
             output.start(experiment, coordinator, engine)
@@ -252,14 +252,16 @@ def _execute(
     )
 
 
-def _recording_warnings(say: Callable[[str], None], warnings: list[str]) -> Callable[[str], None]:
-    """Return a function like `say` that also appends each new warning to `warnings`."""
+def _recording_warnings(
+    notify: Callable[[str], None], warnings: list[str]
+) -> Callable[[str], None]:
+    """Return a function like `notify` that also appends each new warning to `warnings`."""
 
     def record(line: str) -> None:
         warning = line.removeprefix("warning: ")
         if warning != line and warning not in warnings and len(warnings) < MAX_WARNINGS:
             warnings.append(warning)
-        say(line)
+        notify(line)
 
     return record
 

@@ -23,11 +23,11 @@ import psutil
 import torch
 import torch.distributed as dist
 
-from decentral.network.sockets import LOCAL, open_store
+from decentral.network.tcp.sockets import LOCAL, open_store
 
 PATIENCE_S = 120.0
 CLEAN_S = 3.0  # for a process to collect the garbage of a call
-MOST_THREADS = 12  # of a process that stays: a group that is left over has three
+MAX_THREADS = 12  # of a process that stays: a group that is left over has three
 IMPORTED = ["pytest", "pandas", "torch._dynamo", "decentral.cluster.worker", "decentral.wrapper"]
 
 
@@ -51,7 +51,7 @@ class _Process:
 
     def is_worn(self) -> bool:
         """Whether a new fork costs less than the threads of the groups that torch keeps alive."""
-        return self._is_forked and psutil.Process(self._process.pid).num_threads() > MOST_THREADS
+        return self._is_forked and psutil.Process(self._process.pid).num_threads() > MAX_THREADS
 
     def end(self) -> None:
         self._process.kill()

@@ -13,7 +13,7 @@ from decentral.elastic.control_channel import ControlChannel
 from decentral.elastic.rendezvous import RendezvousClient
 from decentral.elastic.rendezvous_server import Participant, RendezvousServer
 from decentral.experiment import build
-from decentral.network.sockets import open_store
+from decentral.network.tcp.sockets import open_store
 
 LOCAL = "127.0.0.1"
 

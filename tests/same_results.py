@@ -2,7 +2,7 @@
 
 OLD and NEW are commits; NEW is the working tree by default. Each runs in the simulator, on Ray, in
 `wrap`, in `launch` and through a bucket, by the public interface alone. The hashes of records and
-final weights must be equal, and so must those of --help, keys and signatures. Rounding differs
+final weights must be equal, and so must those of options, keys and signatures. Rounding differs
 between machines, so both commits run here. The hashes of a commit are kept in build/hashes.
 """
 
@@ -124,9 +124,8 @@ def launched(worker):
 
 
 def interface():
-    """The help of each command, and keys and signatures without the texts that describe them."""
+    """The options of each command, keys and signatures, without the texts that describe them."""
     import typer
-    from typer.testing import CliRunner
 
     import decentral
     from decentral.cli import app
@@ -136,8 +135,9 @@ def interface():
             return {key: without_texts(v) for key, v in schema.items() if key != "description"}
         return [*map(without_texts, schema)] if isinstance(schema, list) else schema
 
-    def help_of(command):
-        return digest(CliRunner().invoke(app, [command, "--help"], env={"COLUMNS": "200"}).output)
+    def options_of(command):
+        options = commands[command].params
+        return digest([[o.opts, o.secondary_opts, o.required, repr(o.default)] for o in options])
 
     def parameters(thing):
         found = inspect.signature(thing).parameters.values()
@@ -146,7 +146,7 @@ def interface():
     commands = typer.main.get_command(app).commands
     public = {name: getattr(decentral, name) for name in decentral.__all__}
     return {
-        **{f"{command} --help": help_of(command) for command in commands},
+        **{f"options of {command}": options_of(command) for command in commands},
         "schema": digest(without_texts(decentral.Config.model_json_schema())),
         "signatures": digest(
             {name: parameters(thing) for name, thing in public.items() if "Error" not in name}

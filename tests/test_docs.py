@@ -15,13 +15,13 @@ from pydantic import BaseModel
 import decentral
 from decentral import topology as topologies
 from decentral.algorithms import PRESETS, typical
-from decentral.config.schema import MOST_WORKERS, Config
+from decentral.config.schema import MAX_WORKERS, Config
 from decentral.tasks import table_files
-from decentral.tasks.text import MOST_BYTES as MOST_TEXT
-from decentral.tools.compare.spec import MOST_POINTS, CompareConfig
+from decentral.tasks.text import MAX_BYTES as MAX_TEXT
+from decentral.tools.compare.spec import MAX_POINTS, CompareConfig
 from decentral.topology import GENERATORS
-from decentral.topology.files import MOST_BYTES, MOST_NODES
-from decentral.topology.random_graphs import MOST_LINKS
+from decentral.topology.files import MAX_BYTES, MAX_NODES
+from decentral.topology.random_graphs import MAX_LINKS
 from decentral.training.replica import Replica
 
 DOCS = ROOT / "docs"
@@ -128,8 +128,8 @@ def schemas(kind):
 
 
 def test_the_page_on_the_config_has_the_limits_of_the_code():
-    limits = [MOST_WORKERS, MOST_LINKS, MOST_NODES, MOST_BYTES, MOST_TEXT]
-    limits += [table_files.MOST_BYTES, table_files.MOST_NUMBERS, MOST_POINTS]
+    limits = [MAX_WORKERS, MAX_LINKS, MAX_NODES, MAX_BYTES, MAX_TEXT]
+    limits += [table_files.MAX_BYTES, table_files.MAX_NUMBERS, MAX_POINTS]
     _, _, table = (DOCS / "config.md").read_text().partition("| | at most |")
     numbers = re.findall(r"\| ([\d,]+) \|", table.partition("\n\n")[0])
     assert numbers == [f"{limit:,}" for limit in limits]
@@ -188,7 +188,7 @@ def test_the_pages_name_all_methods_that_cannot_do_something():
 def test_the_page_of_own_methods_has_all_that_a_rule_may_use_of_a_replica():
     for_rules = inspect.getsource(Replica).split("# For step rules.")[1].split("# For the loop")[0]
     offered = {*re.findall(r"    def ([a-z]\w*)", for_rules)}
-    rules = "".join(file.read_text() for file in (ROOT / "decentral/algorithms").glob("*.py"))
+    rules = "".join(file.read_text() for file in (ROOT / "decentral/algorithms").rglob("*.py"))
     used = {*re.findall(r"(?<![.\w])replica\.(\w+)", rules)} - {"run"}  # stability.py runs one
     listed = re.findall(r"`replica\.(\w+)", (DOCS / "own_method.md").read_text())
     assert (offered | used) - {*listed} == set()

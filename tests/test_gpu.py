@@ -31,7 +31,7 @@ from decentral.network.stacked import StackedComm
 from decentral.network.transport import Transport
 from decentral.runs.coordinator import Coordinator
 from decentral.simulator.engine import Simulator
-from decentral.simulator.fast.cuda_graph import MOST_GRAPHS, CudaGraphs
+from decentral.simulator.fast.cuda_graph import MAX_GRAPHS, CudaGraphs
 from decentral.simulator.stacked_gradient import StackedGradient
 from decentral.training.segment import Averaging, Segment
 from decentral.wrapper import wrap
@@ -299,7 +299,7 @@ def test_arguments_of_many_shapes_make_few_graphs():
                 graphs(lambda tensors: tensors[0].square().cumsum(0), (x,), "set"),
                 x.square().cumsum(0),
             )
-    assert len(graphs._graphs) == MOST_GRAPHS
+    assert len(graphs._graphs) == MAX_GRAPHS
 
 
 OPTIMIZERS = {

@@ -25,9 +25,9 @@ from decentral.algorithms.quantized_mean import average_in_stages, split_into_ch
 from decentral.comm_hook.exchanges import MachineExchanges
 from decentral.config.reading import load
 from decentral.network.comm import PeerError
-from decentral.network.groups import open_group
 from decentral.network.mixing import Mixing
 from decentral.network.peer import PeerComm
+from decentral.network.tcp.groups import open_group
 from decentral.network.timeout import FixedTimeout
 from decentral.network.transport import Transport
 from decentral.tools.plan.candidates import Candidate

@@ -23,13 +23,13 @@ ALLOWED = {
     "runs/state_files.py": "pytree",
     "evaluation/averaged_model.py": "the base class of BatchNorm",
     "hf.py": "the folder of a trial of the Trainer, and its random states",
-    "wrapper/trl_metrics.py": "the metrics that TRL has not logged yet",
+    "wrapper/trainers/trl_metrics.py": "the metrics that TRL has not logged yet",
     "lightning/callback.py": "parts of Lightning's loop that callbacks do not reach",
     "lightning/checks.py": "the same",
     "lightning/position.py": "the same",
     "lightning/sigterm.py": "the same",
     "network/agreement.py": "the default store",
-    "network/groups.py": "groups of our own, with several connections",
+    "network/tcp/groups.py": "groups of our own, with several connections",
     "network/transport.py": "starts messages together, as NCCL needs",
     "records/loggers/tensorboard.py": "hyperparameters in the run's own file",
     "states.py": "pytree",
@@ -43,15 +43,15 @@ ALLOWED = {
     "simulator/fast/replay.py": "a trick for speed, with a fallback",
     "training/snapshot.py": "notices writes into large tensors",
     "wrapper/accelerated.py": "what an Accelerator saves",
-    "wrapper/checkpoint_state.py": "pytree",
-    "wrapper/collectives.py": "counts the collectives of each group",
-    "wrapper/ddp.py": "turns DDP off",
-    "wrapper/replica_groups.py": "the names of process groups",
-    "wrapper/model.py": "shards, and buffers that are not persistent",
+    "wrapper/saving/state.py": "pytree",
+    "wrapper/core/collectives.py": "counts the collectives of each group",
+    "wrapper/core/ddp.py": "turns DDP off",
+    "wrapper/core/replica_groups.py": "the names of process groups",
+    "wrapper/core/model.py": "shards, and buffers that are not persistent",
     "wrapper/optimizer.py": "unscales gradients",
-    "wrapper/site_schedule.py": "resets a scheduler and its parts",
-    "wrapper/site_start.py": "buffers that are not persistent",
-    "wrapper/user_optimizers.py": "the optimizer of Lightning",
+    "wrapper/site/schedule.py": "resets a scheduler and its parts",
+    "wrapper/site/start.py": "buffers that are not persistent",
+    "wrapper/core/user_optimizers.py": "the optimizer of Lightning",
 }
 # The functions that take the name of an attribute as their second argument, or as a keyword.
 BY_NAME = ("getattr", "hasattr", "setattr", "require_attribute", "set_existing", "replaced.add")
@@ -110,7 +110,7 @@ def test_private_attributes_of_other_libraries_are_assigned_with_a_check():
             is_assigned = isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store)
             if is_assigned and is_private(node.attr) and node.attr not in own:
                 unchecked.add(f"{path.relative_to(PACKAGE)}: {ast.unparse(node.value)}")
-    assert unchecked == {"network/groups.py: options"}  # a C++ object, which refuses new names
+    assert unchecked == {"network/tcp/groups.py: options"}  # a C++ object, which refuses new names
 
 
 def test_a_renamed_attribute_is_an_error_and_nothing_is_assigned():

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from decentral.algorithms.adapt_then_combine import AdaptThenCombine
+from decentral.algorithms.rules.adapt_then_combine import AdaptThenCombine
 from decentral.algorithms.schedules import Every, Never, Schedule
 from decentral.network.faults import Faults
 from decentral.network.mixing import Mixing

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from decentral.algorithms.with_everyone import diloco
 
-MOST_ROUNDS = 300  # that were measured
+MAX_ROUNDS = 300  # that were measured
 OWN_CHOICES = ("lr", "momentum", "outer", "schedule")  # with one of these, a user gets no warning
 
 
@@ -65,7 +65,7 @@ def against_defaults(method: Mapping[str, Any], steps: float, workers: int) -> O
         return None
     period = method.get("period") or inspect.signature(diloco).parameters["period"].default
     rounds = int(steps // period)
-    if not 0 < rounds <= MOST_ROUNDS:
+    if not 0 < rounds <= MAX_ROUNDS:
         return None
     averages = "1 round" if rounds == 1 else f"{rounds} rounds"
     reason = f"diloco has {averages}, for which its default outer momentum is too high"

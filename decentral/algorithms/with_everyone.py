@@ -7,14 +7,14 @@ from typing import Any
 
 from decentral.algorithms.algorithm import Algorithm, local
 from decentral.algorithms.compression import COMPRESSORS, TopKTwoBits
-from decentral.algorithms.fedprox import FedProx
 from decentral.algorithms.outer import IsoLoCo, SlowMo, choose_outer
 from decentral.algorithms.outer import diloco as diloco_step
-from decentral.algorithms.outer_steps import OuterSteps
-from decentral.algorithms.parallel import Parallel, QuantizedParallel
-from decentral.algorithms.proxskip import ProxSkip
 from decentral.algorithms.quantization import Bits
-from decentral.algorithms.scaffold import Scaffold
+from decentral.algorithms.rules.fedprox import FedProx
+from decentral.algorithms.rules.outer_steps import OuterSteps
+from decentral.algorithms.rules.parallel import Parallel, QuantizedParallel
+from decentral.algorithms.rules.proxskip import ProxSkip
+from decentral.algorithms.rules.scaffold import Scaffold
 from decentral.algorithms.schedules import (
     AtRandom,
     Every,

@@ -5,32 +5,32 @@ from typing import Annotated, Any
 
 from pydantic import Field
 
-from decentral.algorithms.a2cid2 import A2CiD2
-from decentral.algorithms.ad_psgd import ADPSGD
-from decentral.algorithms.adapt_then_combine import AdaptThenCombine
 from decentral.algorithms.algorithm import Algorithm, gossip
-from decentral.algorithms.choco import Choco
-from decentral.algorithms.combine_then_adapt import CombineThenAdapt
 from decentral.algorithms.compression import COMPRESSORS, WIRE
-from decentral.algorithms.consensus_based import ConsensusBased
-from decentral.algorithms.d2 import D2
-from decentral.algorithms.decentlam import DecentLaM
-from decentral.algorithms.extra import Extra
-from decentral.algorithms.global_update_tracking import (
+from decentral.algorithms.outer import GASLoC
+from decentral.algorithms.outer import diloco as diloco_step
+from decentral.algorithms.rules.a2cid2 import A2CiD2
+from decentral.algorithms.rules.ad_psgd import ADPSGD
+from decentral.algorithms.rules.adapt_then_combine import AdaptThenCombine
+from decentral.algorithms.rules.choco import Choco
+from decentral.algorithms.rules.combine_then_adapt import CombineThenAdapt
+from decentral.algorithms.rules.consensus_based import ConsensusBased
+from decentral.algorithms.rules.d2 import D2
+from decentral.algorithms.rules.decentlam import DecentLaM
+from decentral.algorithms.rules.extra import Extra
+from decentral.algorithms.rules.global_update_tracking import (
     GlobalUpdateTracking,
     QuasiGlobalUpdateTracking,
 )
-from decentral.algorithms.gradient_tracking import GradientTracking
-from decentral.algorithms.momentum_tracking import MomentumTracking
-from decentral.algorithms.outer import GASLoC
-from decentral.algorithms.outer import diloco as diloco_step
-from decentral.algorithms.outer_steps import OuterSteps
-from decentral.algorithms.primal_averaging import PrimalAveraging
-from decentral.algorithms.push_sum import PushSum
-from decentral.algorithms.quasi_global_momentum import QuasiGlobalMomentum
-from decentral.algorithms.relay import Relay
+from decentral.algorithms.rules.gradient_tracking import GradientTracking
+from decentral.algorithms.rules.momentum_tracking import MomentumTracking
+from decentral.algorithms.rules.outer_steps import OuterSteps
+from decentral.algorithms.rules.primal_averaging import PrimalAveraging
+from decentral.algorithms.rules.push_sum import PushSum
+from decentral.algorithms.rules.quasi_global_momentum import QuasiGlobalMomentum
+from decentral.algorithms.rules.relay import Relay
+from decentral.algorithms.rules.zeroth_order import ZerothOrder
 from decentral.algorithms.schedules import Adaptive, ConsensusControl, Every, Never
-from decentral.algorithms.zeroth_order import ZerothOrder
 from decentral.config.options import call_chosen
 from decentral.config.types import Count, Fraction, NonNegative, Positive, PositiveInt, Share
 from decentral.training.interfaces import Outer

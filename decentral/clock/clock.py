@@ -16,8 +16,8 @@ from decentral.clock.jitter import Variation
 from decentral.clock.links import RING, AllReduce, GossipStep, Links, Nodes
 from decentral.clock.timeline import Slice, Timeline
 from decentral.network.comm import Event, consecutive_groups
-from decentral.network.distance import halvings
 from decentral.network.faults import Faults, MessageFaults
+from decentral.network.tcp.distance import halvings
 from decentral.topology import Topology
 from decentral.training.pace import trains
 from decentral.training.weighting import Participation

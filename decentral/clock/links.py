@@ -10,7 +10,7 @@ import networkx as nx
 import numpy as np
 
 from decentral.clock.paths import Link, Pair, Paths
-from decentral.network.distance import (
+from decentral.network.tcp.distance import (
     IDLE_S,
     carried,
     connections_for,
@@ -66,7 +66,8 @@ class Links:
 
     cluster: the cables between workers. Without it every two workers have a `default` link.
 
-    Between nodes, TCP connections carry only so much in a round trip: see network/distance.py. A
+    Between nodes, TCP connections carry only so much in a round trip: see
+    network/tcp/distance.py. A
     graph with the bandwidth of an all-reduce was measured, so its links have what they carry.
     """
 
@@ -184,7 +185,7 @@ class Links:
     def pipelined_s(
         self, size: float, ring: list[int], reached: float | None, is_direct: bool, halved: int
     ) -> float:
-        """Seconds of the all-reduce of distant workers, which network/pipelined.py has.
+        """Seconds of the all-reduce of distant workers, which network/tcp/pipelined.py has.
 
         is_direct: in two stages, each with a message to all others. Else in 2 (n-1), around `ring`.
         A piece travels on when it has arrived. So the links decide, which send without a pause, or

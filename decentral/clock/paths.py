@@ -21,11 +21,11 @@ Link = tuple[float, float]  # seconds of latency, and bytes a second
 Pair = tuple[int, int]
 
 FEW_CABLES = 2_000  # with at most this many, networkx searches each path by itself
-# A search from both ends gives up after this many hops. It may always look at LEAST_CABLES.
-MOST_HOPS, LEAST_CABLES = 32, 300
+# A search from both ends gives up after this many hops. It may always look at MIN_CABLES.
+MAX_HOPS, MIN_CABLES = 32, 300
 CABLES_AT_ONCE = 2**23  # limits the memory of the searches from both ends that run together
 # Each cable gets at least this latency, so that no path takes a detour that costs nothing.
-LEAST_LATENCY_S = 1e-12
+MIN_LATENCY_S = 1e-12
 
 
 class Paths:
@@ -44,7 +44,7 @@ class Paths:
         searches = min(2 * len(cables.separator), len(pairs))
         # One such search takes as long as a search from both ends needs for this many cables.
         cost = 2 * cables.n + len(cables) // 20
-        most = LEAST_CABLES + searches * cost // len(pairs)
+        most = MIN_CABLES + searches * cost // len(pairs)
         at_once = self._bidirectional.pairs_at_once
         batches = (ends[k : k + at_once] for k in range(0, len(ends), at_once))
         links = np.concatenate([self._bidirectional.search(batch, most) for batch in batches])
@@ -62,7 +62,7 @@ class Paths:
     @cached_property
     def _arrays(self) -> Cables:
         ends, links = np.array(list(self._cables)), np.array(list(self._cables.values()), float)
-        links[:, 0] = np.maximum(links[:, 0], LEAST_LATENCY_S)
+        links[:, 0] = np.maximum(links[:, 0], MIN_LATENCY_S)
         return Cables(len(self._graph), ends, links, not self._graph.is_directed())
 
     @cached_property
@@ -91,7 +91,7 @@ class _Bidirectional:
         self._latency[places], self._last_cable[places] = 0, -1
         least, met_at, looked_at = np.full(k, np.inf), np.zeros(k, dtype=np.int64), np.zeros(k)
         reached = [places]
-        while len(places) and len(reached) <= MOST_HOPS:
+        while len(places) and len(reached) <= MAX_HOPS:
             pair, latency = places // width, self._latency[places]
             total = latency + self._latency[places ^ 1]
             met = np.flatnonzero(total < least[pair])

@@ -16,8 +16,8 @@ from decentral.config.user_code import user_traceback
 from decentral.elastic.control_channel import PATIENCE, ControlChannel
 from decentral.elastic.rendezvous import RendezvousClient
 from decentral.errors import NodeError, StepError
-from decentral.network.keepalive import be_watched
-from decentral.network.sockets import use_interface_of
+from decentral.network.tcp.keepalive import be_watched
+from decentral.network.tcp.sockets import use_interface_of
 
 START_S = 300.0  # for the other processes of a worker to start
 NETWORK = ("gloo/", "NCCL", "Connection reset", "Connection closed", "Broken pipe", "TCPStore")

@@ -49,7 +49,7 @@ Parts = tuple[Config, Topology | None]  # what a worker is built from
 
 
 class RayEngine(Engine):
-    """`say` is told what is being started, and what happens to workers.
+    """`notify` is told what is being started, and what happens to workers.
 
     clock: by which the driver decides that a worker is overdue.
     """
@@ -57,12 +57,12 @@ class RayEngine(Engine):
     def __init__(
         self,
         experiment: Experiment,
-        say: Callable[[str], None] = log.info,
+        notify: Callable[[str], None] = log.info,
         clock: WallClock = REAL_TIME,
     ):
         config = experiment.config
         self.ahead_s = config.ray.ahead_s
-        self._experiment, self._clock, self._say = experiment, clock, say
+        self._experiment, self._clock, self._notify = experiment, clock, notify
         self._reports: deque[Report] = deque()  # that `run` has yet to return
         self._error: WorkerError | None = None  # that comes after these reports
         self._sent: dict[int, int] = {}  # bytes, by each worker
@@ -75,15 +75,15 @@ class RayEngine(Engine):
         self._saving: tuple[int, ...] = ()  # the workers of the last checkpoint
         self._poison_samples = PoisonSamples(experiment, self._repeat)
         stays = ray.is_initialized()
-        self._cluster = connect(config.ray, config.workers, say=say)
+        self._cluster = connect(config.ray, config.workers, notify=notify)
         try:
             workers = workers_to_start(config)
             self._parts = ray.put(Shipped(_parts_of(experiment)))
             self._worker_group = WorkerGroup(
-                _needs_of(experiment), workers, self._begin, say, self._stopped, stays, clock
+                _needs_of(experiment), workers, self._begin, notify, self._stopped, stays, clock
             )
             self._cluster.callback(self._worker_group.close)
-            self._start(workers, say)
+            self._start(workers, notify)
         except BaseException:
             self.close()
             raise
@@ -158,7 +158,7 @@ class RayEngine(Engine):
         self, worker: int, steps: Sequence[int], members: Sequence[int], batches: Batches
     ) -> int | None:
         """The first of these steps of a worker that kills another process that repeats them."""
-        self._say(f"repeating the last steps of worker {worker}, to look for a poison sample")
+        self._notify(f"repeating the last steps of worker {worker}, to look for a poison sample")
         timeout_s, actor = self._experiment.config.ray.timeout_s, self._worker_group.spare(worker)
         try:
             ray.get(actor.call.remote(join, self._parts, worker, False), timeout=timeout_s)
@@ -271,7 +271,7 @@ class RayEngine(Engine):
 
     # The workers.
 
-    def _start(self, count: int, say: Callable[[str], None]) -> None:
+    def _start(self, count: int, notify: Callable[[str], None]) -> None:
         """Start the first workers. Neighbours share a node if possible."""
         worker_group, experiment = self._worker_group, self._experiment
         algorithm, config = experiment.algorithm, experiment.config.ray
@@ -295,14 +295,14 @@ class RayEngine(Engine):
         line = f"{count} workers on {nodes} node{'s' if nodes > 1 else ''} of the Ray cluster"
         if nodes > 1 and topology is not None and algorithm.needs_topology:
             line += f"; {placement.crossing(topology, addresses)}"
-        say(line)
+        notify(line)
         if config.gpus_per_worker and config.backend == "gloo":
             why = "some workers share a GPU"
             if config.cpu_workers:
                 why = "some workers have no GPU"
             elif config.processes_per_worker > 1:
                 why = "workers have several processes"
-            say(f"{why}, so all exchange through gloo and host memory, not NCCL")
+            notify(f"{why}, so all exchange through gloo and host memory, not NCCL")
         self._rendezvous(range(count))
 
     def _begin(self, handle: WorkerHandle) -> None:

@@ -29,7 +29,7 @@ from decentral.cluster.fork_server import WORKER, fork_server, remove_folder, si
 from decentral.cluster.room import as_equal
 from decentral.config.schema import RayConfig
 from decentral.errors import RunError, UserError, WorkerError, require_attribute, set_existing
-from decentral.network.sockets import GIVE_ADDRESS, unreachable
+from decentral.network.tcp.sockets import GIVE_ADDRESS, unreachable
 from decentral.network.wall_clock import REAL_TIME, WallClock
 from decentral.records.progress import delayed_signals
 
@@ -50,14 +50,14 @@ def connect(
     config: RayConfig,
     workers: int,
     logs: bool = True,
-    say: Callable[[str], None] = log.warning,
+    notify: Callable[[str], None] = log.warning,
     module: str = WORKER,
     check: bool = True,
 ) -> ExitStack:
     """Join the cluster of the config, or start a local one for so many workers.
 
     logs    whether Ray prints the output of its processes
-    say     is called with a line that names the cluster, if one is joined
+    notify     is called with a line that names the cluster, if one is joined
     module  what the workers of a local cluster have imported when they start
     check   whether to refuse a cluster whose nodes cannot reach each other's addresses
 
@@ -72,7 +72,7 @@ def connect(
                 _check_address(config.address)
                 # A cluster can run code here, and a config may come from a stranger.
                 named = config.address == "auto" and os.environ.get("RAY_ADDRESS")
-                say(f"joining the Ray cluster at {named or config.address}")
+                notify(f"joining the Ray cluster at {named or config.address}")
                 ray.init(address=config.address, logging_level=logging.ERROR, log_to_driver=logs)
             except (OSError, ValueError, RayError) as error:
                 raise UserError(

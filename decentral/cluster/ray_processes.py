@@ -24,11 +24,11 @@ from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 from decentral.cluster.actor import DriverPaths, Place, Process
 from decentral.cluster.ray_cluster import CHECK_S, ClusterHead
-from decentral.network.keepalive import Watcher
-from decentral.network.sockets import open_store
+from decentral.network.tcp.keepalive import Watcher
+from decentral.network.tcp.sockets import open_store
 
 ROOM_S = 5.0  # in which Ray finds room for a worker, if there is some
-MOVE_S, MOST_TRIED = 1.0, 4  # for a place on another node, and on how many nodes it is looked for
+MOVE_S, MAX_TRIED = 1.0, 4  # for a place on another node, and on how many nodes it is looked for
 
 
 @dataclass(frozen=True)
@@ -98,7 +98,7 @@ class RayProcesses:
     def move(self, worker: int, avoided: Collection[str]) -> bool:
         """Let a worker's next start be on a node with another address, if one has room."""
         nodes = {node["NodeManagerAddress"] for node in ray.nodes() if node["Alive"]} - {*avoided}
-        for node in random.Random().sample(sorted(nodes), min(len(nodes), MOST_TRIED)):
+        for node in random.Random().sample(sorted(nodes), min(len(nodes), MAX_TRIED)):
             bundles = [each | {f"node:{node}": 0.001} for each in self._bundles(worker)]
             place = placement_group(bundles, strategy="PACK")
             if self._are_placed([place], MOVE_S):

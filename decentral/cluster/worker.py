@@ -25,8 +25,8 @@ from decentral.evaluation.diagnostics import diagnostics_of
 from decentral.evaluation.own_models import own_metrics
 from decentral.experiment import Experiment
 from decentral.network.comm import consecutive_groups
-from decentral.network.groups import group_of_one
 from decentral.network.peer import PeerComm
+from decentral.network.tcp.groups import group_of_one
 from decentral.network.timeout import AdaptiveTimeout
 from decentral.network.transport import Transport
 from decentral.records.storage import Storage, StorageError, Written

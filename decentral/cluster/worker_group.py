@@ -26,7 +26,7 @@ CALLED_S = 10.0  # that a worker whose answer is overdue has to come to a rendez
 RETRIES = 10  # worker failures in a row without a step
 NOBODY = "nobody is left"
 SETTLED_S = 60.0  # after which a worker that has joined no longer counts as a failed replacement
-MOST_PAUSE_S = 300.0  # before another replacement starts; it doubles with each that fails
+MAX_PAUSE_S = 300.0  # before another replacement starts; it doubles with each that fails
 STALL_S = 3600.0  # that all workers may stand still together
 ON_ALL_NODES = (
     "install it on all machines, start from a folder that they share, or let Ray send this folder:"
@@ -127,13 +127,13 @@ class WorkerGroup:
         needs: Needs,
         expected: int,
         begin: Callable[[WorkerHandle], None],
-        say: Callable[[str], None],
+        notify: Callable[[str], None],
         ending: Callable[[], str] = str,
         stays: bool = False,
         clock: WallClock = REAL_TIME,
         processes: RayProcesses | None = None,
     ):
-        self._needs, self._begin, self._say, self._ending = needs, begin, say, ending
+        self._needs, self._begin, self._notify, self._ending = needs, begin, notify, ending
         self._clock, self._processes = clock, processes or RayProcesses(needs, stays)
         store = self._processes.open_store()
         self.server = RendezvousServer[WorkerHandle](store, expected, self._tell, clock)
@@ -230,7 +230,7 @@ class WorkerGroup:
             if now > end and not answered and not any(handle.asks for handle in asked):
                 # Nobody waits for anybody, so nobody has failed.
                 if not stalls:
-                    self._say(
+                    self._notify(
                         f"no worker has answered for {now - began:.0f} s, perhaps because"
                         f" their storage stalls; waiting up to {STALL_S / 60:.0f} minutes"
                     )
@@ -344,13 +344,13 @@ class WorkerGroup:
             avoided = [node for node, count in self._bad_nodes.items() if count > 1]
             if handle.node in avoided and self._processes.move(worker, avoided):
                 where, setbacks = " on another machine", 0
-        pause_s = min(2.0 ** min(setbacks - 1, 20), MOST_PAUSE_S)
+        pause_s = min(2.0 ** min(setbacks - 1, 20), MAX_PAUSE_S)
         pause_s = pause_s if self._has_begun and setbacks > 1 else 0.0
         self._due[worker] = now + pause_s
         self.start(worker)
         if not handle.has_state:
             when = f" in {pause_s:.0f} s" if pause_s else ""
-            self._say(f"{what}; another will be tried{where}{when}")
+            self._notify(f"{what}; another will be tried{where}{when}")
 
     def _tell(self, result: RendezvousResult) -> None:
         """Say who trains together now, and why they needed a rendezvous."""
@@ -369,9 +369,9 @@ class WorkerGroup:
             failure = {"step": step, "lost": sorted(failed.workers), "what": what, "left": left}
             self.failures.append(failure | {"recovery_s": seconds})
             outcome = f"{left} workers continue" if failed.workers else "reconnected"
-            self._say(f"{what}; {outcome} from step {step} after {seconds:.1f} s")
+            self._notify(f"{what}; {outcome} from step {step} after {seconds:.1f} s")
         if result.new and step:
-            self._say(f"worker {_names(result.new)} joined at step {step} with the others' mean")
+            self._notify(f"worker {_names(result.new)} joined at step {step} with the others' mean")
 
     def _what_failed(self, result: RendezvousResult) -> str:
         worker, failure = min(result.failures, key=lambda of: of[1]["step"])
@@ -405,7 +405,7 @@ class WorkerGroup:
         free = self._processes.free_resources()
         needed = " and ".join(f"{need:g} {name}" for name, need in needs.items() if need)
         left = " and ".join(f"{free.get(name, 0):g}" for name, need in needs.items() if need)
-        self._say(
+        self._notify(
             f"waiting for room for worker {_names(workers)}: each worker needs {needed}, and {left}"
             " are free; add machines"
         )

@@ -17,9 +17,9 @@ from decentral.commands.shared import (
     errors,
     find_user_code,
     print_result,
-    say_on_stderr,
+    print_to_stderr,
 )
-from decentral.records.progress import say
+from decentral.records.progress import print_line
 
 app = typer.Typer()
 
@@ -64,7 +64,7 @@ def topology(
     print_result(as_json, facts, facts_table(facts), methods_table(facts))
     if plot is not None:
         topologies.plot(made, plot)
-        say(errors if as_json else console, f"drawn to {plot}")
+        print_line(errors if as_json else console, f"drawn to {plot}")
 
 
 @app.command(
@@ -86,10 +86,10 @@ def measure(
     find_user_code()
     from decentral.tools import measure as tool  # its workers inherit the import path
 
-    cluster = tool.measure_command(checked, out, partial(say, console), seconds, used)
+    cluster = tool.measure_command(checked, out, partial(print_line, console), seconds, used)
     console.print(tool.cluster_table(cluster))
-    say(console, f"written to {out}; to use it in a run, add")
-    say(console, " ".join(tool.overrides(cluster, out)))
+    print_line(console, f"written to {out}; to use it in a run, add")
+    print_line(console, " ".join(tool.overrides(cluster, out)))
 
 
 @app.command(epilog="Example: decentral doctor configs/quickstart.yaml")
@@ -119,7 +119,7 @@ def doctor(
     if address is not None:
         cluster = cluster.model_copy(update={"address": address})
     with redirect_stdout(sys.stderr):  # Ray prints there when a node dies, which spoils --json
-        seen = probes.diagnose(cluster, say_on_stderr, seconds, timeout)
+        seen = probes.diagnose(cluster, print_to_stderr, seconds, timeout)
     found = findings.findings(seen)
     print_result(as_json, show.as_json(seen, found), *show.tables(seen), show.text(found))
     if any(finding.wrong for finding in found):

@@ -8,7 +8,7 @@ import typer
 from typer import Argument, Option
 
 from decentral.commands.shared import console
-from decentral.records.progress import say
+from decentral.records.progress import print_line
 
 app = typer.Typer()
 
@@ -26,7 +26,7 @@ def export(
     """Write the common model of sites, under the names of its parameters."""
     from decentral.tools import bucket_models
 
-    bucket_models.export(url, out, number, partial(say, console))
+    bucket_models.export(url, out, number, partial(print_line, console))
 
 
 @app.command(epilog="Example: decentral rollback s3://bucket/run --round 40")
@@ -36,4 +36,4 @@ def rollback(
     """Take the run of sites back to an earlier round, also while they train."""
     from decentral.tools import bucket_models
 
-    bucket_models.rollback(url, number, partial(say, console))
+    bucket_models.rollback(url, number, partial(print_line, console))

@@ -5,7 +5,7 @@ from typing import Annotated
 
 from typer import Argument, Option
 
-from decentral.commands.shared import AsJson, errors, find_user_code, print_result, say_on_stderr
+from decentral.commands.shared import AsJson, errors, find_user_code, print_result, print_to_stderr
 
 OF_THE_COMMAND = "words", "measure_config", "top", "as_json"  # the others are options of the plan
 
@@ -178,13 +178,13 @@ def plan(
         from decentral.tools.measure import measure_for_plan
 
         planning.check(options)  # before the measurement, which takes a minute
-        measure_for_plan(measure_config, options.cluster, say_on_stderr)
+        measure_for_plan(measure_config, options.cluster, print_to_stderr)
     with errors.status("planning"):  # shown on a terminal only
-        made = planning.plan(options, say_on_stderr)
+        made = planning.plan(options, print_to_stderr)
     if isinstance(made, planning.HostPlan):
         print_result(as_json, made.json(), *show_hosts.tables(made, top))
         return
     print_result(as_json, made.json(), *show_plan.tables(made, top))
     if options.write is not None:
         made.write(options.write)
-        say_on_stderr(f"written to {options.write}")
+        print_to_stderr(f"written to {options.write}")

@@ -6,9 +6,9 @@ from typing import Annotated
 
 from typer import Argument, Option
 
-from decentral.commands.shared import console, find_user_code, say_on_stderr
+from decentral.commands.shared import console, find_user_code, print_to_stderr
 from decentral.errors import UserError
-from decentral.records.progress import say
+from decentral.records.progress import print_line
 
 
 def profile(
@@ -50,10 +50,10 @@ def profile(
 
     if is_module:
         find_user_code()
-    measured = script.profile(words[0], words[1:], is_module, steps, say_on_stderr)
+    measured = script.profile(words[0], words[1:], is_module, steps, print_to_stderr)
     script.close_group()
     if script.is_first_of_machine():
         verdict = decide(measured)
-        say(console, f"\n{show.report(measured, verdict)}")
+        print_line(console, f"\n{show.report(measured, verdict)}")
         if out is not None:
             out.write_text(json.dumps(show.as_json(measured, verdict), indent=2) + "\n")

@@ -6,8 +6,8 @@ from typing import Annotated
 import typer
 from typer import Argument, Option
 
-from decentral.commands.shared import AsJson, console, find_user_code, print_result, say_on_stderr
-from decentral.records.progress import say
+from decentral.commands.shared import AsJson, console, find_user_code, print_result, print_to_stderr
+from decentral.records.progress import print_line
 
 app = typer.Typer()
 
@@ -118,7 +118,7 @@ def report(
     page = write(
         directories,
         out,
-        say=say_on_stderr,
+        say=print_to_stderr,
         only=only,
         where=where,
         baseline=baseline,
@@ -127,7 +127,7 @@ def report(
         columns=columns,
         figures=figures,
     )
-    say(console, f"written to {page}")
+    print_line(console, f"written to {page}")
 
 
 @app.command(
@@ -235,7 +235,7 @@ def figure(
     write(
         directories,
         out,
-        say=say_on_stderr,
+        say=print_to_stderr,
         x=x,
         y=y,
         group=group,
@@ -251,4 +251,4 @@ def figure(
         size=size,
         style=style,
     )
-    say(console, f"drawn to {out}")
+    print_line(console, f"drawn to {out}")

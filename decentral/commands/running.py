@@ -14,14 +14,14 @@ from decentral.commands.shared import (
     console,
     find_user_code,
     parse,
-    say_on_stderr,
+    print_to_stderr,
 )
 from decentral.errors import UserError
 from decentral.imports import without_garbage_collection
 from decentral.records.progress import (
     Terminal,
     ignoring_closed_output,
-    say,
+    print_line,
     summary_rows,
     summary_title,
 )
@@ -43,12 +43,14 @@ def run(
     with Terminal(console) as watcher:
         result = _run(words or [], out, resume, watcher)
         console.print(_summary_table(result.summary))
-        say(console, f"written to {result.directory}")
+        print_line(console, f"written to {result.directory}")
         if result.summary["status"] == "stopped":
             if "checkpoint_error" not in result.summary:
                 ray = result.config.ray.address if result.config.engine == "ray" else None
                 address = f" ray.address={ray}" if ray is not None else ""
-                say(console, f"continue with: decentral run --resume {result.directory}{address}")
+                print_line(
+                    console, f"continue with: decentral run --resume {result.directory}{address}"
+                )
             raise typer.Exit(130)
 
 
@@ -207,11 +209,11 @@ def launch(
     try:
         launch(partial(function, **arguments), **given, out=folder, resume=resume is not None)
     except KeyboardInterrupt as stop:
-        say(console, str(stop) or "stopped")
+        print_line(console, str(stop) or "stopped")
         if (folder / "checkpoint/checkpoint.json").exists():
-            say(console, f"to continue: decentral launch --resume {folder}")
+            print_line(console, f"to continue: decentral launch --resume {folder}")
         raise typer.Exit(130) from None
-    say(console, f"written to {folder}")
+    print_line(console, f"written to {folder}")
 
 
 @app.command(
@@ -264,12 +266,12 @@ def compare(
         directory = out or Path("runs") / sweep.name
         comparison = driver.conduct(sweep, directory, show_sweep.Terminal(console))
     except KeyboardInterrupt:
-        say(console, "stopped; the same command continues, and keeps the finished runs")
+        print_line(console, "stopped; the same command continues, and keeps the finished runs")
         raise typer.Exit(130) from None
     if len(comparison.failed) < len(comparison.table):
         console.print(show_sweep.results_table(comparison))
-        say(console, f"report in {comparison.report(figures=figures, say=say_on_stderr)}")
-    say(console, f"written to {comparison.directory}")
+        print_line(console, f"report in {comparison.report(figures=figures, say=print_to_stderr)}")
+    print_line(console, f"written to {comparison.directory}")
     if len(comparison.failed):
         console.print(show_sweep.failures_table(comparison))
         raise typer.Exit(1)
@@ -292,7 +294,7 @@ def watch(
                 raise UserError("shows one bucket at a time; name one", "DIR")
             from decentral.tools.watch_sites import watch_sites  # it imports torch
 
-            watch_sites(directories[0], partial(say, console))
+            watch_sites(directories[0], partial(print_line, console))
         follow([Path(place) for place in directories], console)
     except KeyboardInterrupt:
         raise typer.Exit(130) from None

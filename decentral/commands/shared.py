@@ -9,11 +9,11 @@ from typing import Annotated, Any
 from rich.console import RenderableType
 from typer import Argument, Option
 
-from decentral.records.progress import SafeConsole, say
+from decentral.records.progress import SafeConsole, print_line
 
 console = SafeConsole()
 errors = SafeConsole(stderr=True)
-say_on_stderr = partial(say, errors)  # with --json, standard output must be JSON only
+print_to_stderr = partial(print_line, errors)  # with --json, standard output must be JSON only
 
 Words = Annotated[
     list[str] | None,

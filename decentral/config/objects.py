@@ -17,6 +17,8 @@ from typing import Any
 import numpy as np
 from pydantic import BaseModel, ValidatorFunctionWrapHandler
 
+from decentral.released.programs import STORED_MODULES
+
 _DATA = (
     *(str, bytes, int, float, complex, list, tuple, set, date, type(None)),
     *(Mapping, np.generic, BaseModel),
@@ -52,7 +54,7 @@ def name_of(value: Any) -> str:
     """`module:function` if that can be imported, otherwise an ObjectName."""
     attribute = getattr(value, "__qualname__", None)  # functions and classes have one
     module = (attribute and value.__module__) or "__main__"
-    path = f"{module}:{attribute or _description(value)}"
+    path = f"{STORED_MODULES.get(module, module)}:{attribute or _description(value)}"
     imported = sys.modules.get(module) if module != "__main__" else None
     if attribute is not None and getattr(imported, attribute, None) is value:
         return path

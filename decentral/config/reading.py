@@ -21,10 +21,10 @@ from decentral.config.shipped import shipped_config, shipped_graph
 from decentral.errors import UserError
 
 # With YAML's aliases, a few lines can stand for millions of values.
-MOST_BYTES = 2**18
-MOST_VALUES = 100_000
-MOST_CHARACTERS = 4096  # of a text: the longest path on Linux
-MOST_LEVELS = 32
+MAX_BYTES = 2**18
+MAX_VALUES = 100_000
+MAX_CHARACTERS = 4096  # of a text: the longest path on Linux
+MAX_LEVELS = 32
 
 IPV6 = re.compile(r"\[[0-9a-fA-F:.]+\]:\d+")  # with a port: for YAML it would be a broken list
 
@@ -197,12 +197,12 @@ def read(path: Path) -> dict[str, Any]:
     """The mapping in a YAML file, not yet checked against a schema. Raises UserError."""
     try:
         with open(path, "rb") as file:
-            content = file.read(MOST_BYTES + 1)
+            content = file.read(MAX_BYTES + 1)
     except (OSError, ValueError) as error:  # ValueError: a path with a null character
         reason = getattr(error, "strerror", None) or error
         raise UserError(f"cannot read the config {path}: {reason}") from None
-    if len(content) > MOST_BYTES:
-        raise UserError(f"{path} is not a config: it has more than {MOST_BYTES} bytes")
+    if len(content) > MAX_BYTES:
+        raise UserError(f"{path} is not a config: it has more than {MAX_BYTES} bytes")
     try:
         raw = _parse(decode(content))
     except ValueError as error:
@@ -275,17 +275,17 @@ def _check_size(value: Any, key: str | None = None) -> None:
     while waiting:
         item, path, depth = waiting.pop()
         seen += 1
-        if seen > MOST_VALUES or depth > MOST_LEVELS:
+        if seen > MAX_VALUES or depth > MAX_LEVELS:
             raise UserError(
-                f"a config has at most {MOST_VALUES} values, nested {MOST_LEVELS} deep; this one"
+                f"a config has at most {MAX_VALUES} values, nested {MAX_LEVELS} deep; this one"
                 " has more, perhaps through aliases (*name)",
                 None if path is None else path[:80],
             )
         if isinstance(item, int) and not -(2**63) <= item < 2**63:
             raise UserError("an integer has at most 64 bits; use a smaller one", path)
-        if isinstance(item, str) and (len(item) > MOST_CHARACTERS or not _is_text(item)):
+        if isinstance(item, str) and (len(item) > MAX_CHARACTERS or not _is_text(item)):
             raise UserError(
-                f"a text has at most {MOST_CHARACTERS} characters, all of them valid; got"
+                f"a text has at most {MAX_CHARACTERS} characters, all of them valid; got"
                 f" {item!r:.80}",
                 path,
             )

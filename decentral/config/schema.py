@@ -43,9 +43,9 @@ if TYPE_CHECKING:
     from decentral.tasks import Task
     from decentral.training.rule import Rule
 
-MOST_WORKERS = 100_000
-MOST_BATCHES = 1_000_000  # a step
-MOST_READERS = 256  # of a worker
+MAX_WORKERS = 100_000
+MAX_BATCHES = 1_000_000  # a step
+MAX_READERS = 256  # of a worker
 Seed = Annotated[int, Field(ge=0, lt=2**63)]
 
 
@@ -138,7 +138,7 @@ class NormTestConfig(Keys):
     """The most noise that a gradient may have, as a multiple of its norm."""
     every: PositiveInt = 10
     """Steps between tests."""
-    max_accumulate: Annotated[int, Field(gt=0, le=MOST_BATCHES)]
+    max_accumulate: Annotated[int, Field(gt=0, le=MAX_BATCHES)]
     """The most batches that a step may take."""
 
 
@@ -147,7 +147,7 @@ class GradientConfig(Keys):
 
     clip_norm: Positive | None = None
     """A gradient with a larger norm is scaled down to this norm."""
-    accumulate: Annotated[int, Field(gt=0, le=MOST_BATCHES)] = 1
+    accumulate: Annotated[int, Field(gt=0, le=MAX_BATCHES)] = 1
     """Batches that are averaged into the gradient of one step."""
     autocast: Literal["bfloat16"] | None = None
     """The precision of matrix products in the forward and backward pass."""
@@ -253,7 +253,7 @@ class RecordConfig(Keys):
 class GradientNormsConfig(Keys):
     """Measure the gradient and its noise."""
 
-    batches: Annotated[int, Field(ge=2, le=MOST_BATCHES)] = 16
+    batches: Annotated[int, Field(ge=2, le=MAX_BATCHES)] = 16
     """Independent gradients that the estimate takes."""
 
 
@@ -267,7 +267,7 @@ class SharpnessConfig(Keys):
 class TraceConfig(Keys):
     """Estimate the trace of the loss's Hessian."""
 
-    vectors: Annotated[int, Field(ge=2, le=MOST_BATCHES)] = 16
+    vectors: Annotated[int, Field(ge=2, le=MAX_BATCHES)] = 16
     """Random vectors that the estimate takes."""
 
 
@@ -339,7 +339,7 @@ class RayConfig(Keys):
     """How many workers have no GPU, while the others have `gpus_per_worker`."""
     compile: bool = False
     """Whether `torch.compile` compiles the model."""
-    readers: Annotated[int, Field(ge=0, le=MOST_READERS)] = 0
+    readers: Annotated[int, Field(ge=0, le=MAX_READERS)] = 0
     """Processes of each worker that load its batches ahead of time."""
     placement: Literal["neighbours", "rank"] = "neighbours"
     """`neighbours` puts neighbours on one machine where it can; `rank` keeps Ray's order."""
@@ -379,7 +379,7 @@ class Config(Keys):
     """The run's name, which begins the name of its directory."""
     seed: Seed = 0
     """The seed of all random numbers."""
-    workers: Section[Annotated[int, Field(gt=0, le=MOST_WORKERS)], None]
+    workers: Section[Annotated[int, Field(gt=0, le=MAX_WORKERS)], None]
     """How many workers train; `{min: 4, max: 16}` takes as many as the cluster has room for."""
     min_workers: PositiveInt | None = None
     """The run ends when fewer workers are left; `workers: {min: 4, max: 16}` sets it."""

@@ -17,10 +17,10 @@ import numpy as np
 import torch.distributed as dist
 
 from decentral.elastic.control_channel import ControlChannel
-from decentral.network.groups import for_distance, open_groups
-from decentral.network.own_sockets import OwnSockets
 from decentral.network.peer import Left, PeerComm
-from decentral.network.sockets import LOCAL, listen, why_unreachable
+from decentral.network.tcp.gloo_sockets import OwnSockets
+from decentral.network.tcp.groups import for_distance, open_groups
+from decentral.network.tcp.sockets import LOCAL, listen, why_unreachable
 from decentral.network.wall_clock import REAL_TIME, WallClock
 
 log = logging.getLogger(__name__)

@@ -39,10 +39,10 @@ class Optimality:
         return evaluate(self._model, self._task, x, self._model.b, self._samples, ())["loss"]
 
 
-def optimality_of(experiment: Experiment, say: Callable[[str], None]) -> Optimality | None:
+def optimality_of(experiment: Experiment, notify: Callable[[str], None]) -> Optimality | None:
     """Solves the pooled problem if the task can. None if the optimum is not known.
 
-    `say` is told if there is no optimum, or if the run does not aim at it.
+    `notify` is told if there is no optimum, or if the run does not aim at it.
     """
     if not experiment.knows_optimum:
         return None
@@ -51,20 +51,20 @@ def optimality_of(experiment: Experiment, say: Callable[[str], None]) -> Optimal
     if task.solve is not None:
         optimum = task.solve(*_pooled(experiment, samples))
     if optimum is None:
-        say(
+        notify(
             f"warning: no optimum was found, so the run records no {GAP}. Logistic regression has"
             " none if the classes can be separated; add an L2 term, such as task.l2=0.001"
         )
         return None
     size = sum(part.numel() for part in trained_parts(task.model).values())
     if (given := torch.as_tensor(optimum).numel()) != size:
-        say(
+        notify(
             f"warning: the task's optimum has {given} numbers, and its model trains {size}, so the"
             f" run records no {GAP}"
         )
         return None
     for warning in _other_objectives(experiment):
-        say(f"warning: {warning}")
+        notify(f"warning: {warning}")
     return Optimality(experiment, optimum)
 
 

@@ -7,7 +7,7 @@ is its own. So no batch is taken twice, whoever fails or joins.
 from collections.abc import Iterator
 from itertools import count
 
-from decentral.wrapper.loaders import Data, order_of_epoch
+from decentral.wrapper.core.loaders import Data, order_of_epoch
 
 
 def samples_of_batches(data: Data, first: int, stride: int, seed: int) -> Iterator[list[int]]:

@@ -26,12 +26,12 @@ class Driver:
         self._results: dict[int, Any] = {}
 
     def __enter__(self) -> "Driver":
-        config, say = self._request.config, self._watcher.say
+        config, notify = self._request.config, self._watcher.say
         with ExitStack() as stack:
             stays = ray.is_initialized()
             with naming_arguments():
                 # Without Ray, which reads the environment when it is imported.
-                stack.push(connect(config.ray, config.workers, say=say, module=LAUNCHED))
+                stack.push(connect(config.ray, config.workers, notify=notify, module=LAUNCHED))
                 expected = workers_to_start(config)
             saves = config.checkpoint.every is not None
             remedy = "continue from the last checkpoint with resume" if saves else ""
@@ -42,7 +42,7 @@ class Driver:
                 handle.call(train, shipped)
 
             self._worker_group = WorkerGroup(
-                needs_of(config), expected, begin, say, lambda: remedy, stays
+                needs_of(config), expected, begin, notify, lambda: remedy, stays
             )
             stack.callback(self._worker_group.close)
             self._stack = stack.pop_all()

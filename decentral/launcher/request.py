@@ -14,7 +14,7 @@ from decentral.config.schema import Config, as_name
 from decentral.errors import UserError
 from decentral.records import run_directory
 from decentral.records.loggers import build
-from decentral.wrapper import checkpoint_folder
+from decentral.wrapper.saving import folder as checkpoint_folder
 
 ARGUMENTS = {  # of `launch`, by the key of a config
     "workers": "workers",

@@ -15,8 +15,8 @@ from decentral.launcher.batches import samples_of_batches
 from decentral.launcher.request import Request, written_out
 from decentral.wrapper.advice import warn_of_short_training
 from decentral.wrapper.checkpoint import Stateful, load_peers, save_peers
+from decentral.wrapper.core.loaders import IDLE, Data, Source
 from decentral.wrapper.elastic import ElasticPeers, Launched
-from decentral.wrapper.loaders import IDLE, Data, Source
 
 LOOKS = 10  # into the run directory, a second apart: a shared file system may be late
 

@@ -17,9 +17,14 @@ from decentral.lightning.position import DataPosition
 from decentral.lightning.sigterm import stop_broadcasts
 from decentral.wrapper import AveragingOptimizer
 from decentral.wrapper.replaced import Replaced
-from decentral.wrapper.site import SiteStrategy
-from decentral.wrapper.site_trainer import TrainerJob, not_dealt
-from decentral.wrapper.training import Arguments, Training, has_user_hook, optimizer_was_replaced
+from decentral.wrapper.site.site import SiteStrategy
+from decentral.wrapper.trainers.site_trainer import TrainerJob, not_dealt
+from decentral.wrapper.trainers.training import (
+    Arguments,
+    Training,
+    has_user_hook,
+    optimizer_was_replaced,
+)
 
 if TYPE_CHECKING or find_spec("lightning") or not find_spec("pytorch_lightning"):
     from lightning.pytorch import Callback

@@ -17,9 +17,9 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
 
-from decentral.wrapper.checkpoint_folder import FOLDER, find
 from decentral.wrapper.replaced import Replaced
-from decentral.wrapper.training import Training
+from decentral.wrapper.saving.folder import FOLDER, find
+from decentral.wrapper.trainers.training import Training
 
 log = logging.getLogger(__name__)
 

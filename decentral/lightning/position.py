@@ -8,8 +8,8 @@ import warnings
 from collections.abc import Callable
 from typing import Any
 
-from decentral.wrapper.checkpoint_state import random_state, set_random_state
 from decentral.wrapper.replaced import Replaced
+from decentral.wrapper.saving.state import random_state, set_random_state
 
 
 class DataPosition:

@@ -14,7 +14,7 @@ import torch.distributed as dist
 
 from decentral.errors import UserError
 
-MOST_LISTED = 4  # differences, and ranks with the same value, in one message
+MAX_LISTED = 4  # differences, and ranks with the same value, in one message
 LEAVING_S = 5.0  # how long rank 0 waits for the others to read the answer
 
 
@@ -124,5 +124,5 @@ def _ranks(ranks: list[int]) -> str:
 
 
 def _listed(parts: list[str], separator: str) -> str:
-    more = [f"{len(parts) - MOST_LISTED} more"] if len(parts) > MOST_LISTED else []
-    return separator.join(parts[:MOST_LISTED] + more)
+    more = [f"{len(parts) - MAX_LISTED} more"] if len(parts) > MAX_LISTED else []
+    return separator.join(parts[:MAX_LISTED] + more)

@@ -1,6 +1,6 @@
 """Exchanges of a worker in which only some processes, its leader ranks, talk to other workers.
 
-wrapper/resharding.py says why there are such workers, and moves their shards.
+wrapper/core/resharding.py says why there are such workers, and moves their shards.
 """
 
 from collections.abc import Callable, Sequence

@@ -31,13 +31,13 @@ from decentral.network.comm import (
     summed_bytes,
 )
 from decentral.network.headers import Header
-from decentral.network.messages import ends
 from decentral.network.mixing import Mixing, PerMatrix
+from decentral.network.tcp.messages import ends
 from decentral.network.transport import Exchange, Transport, TransportError
 from decentral.states import load_safely
 
 # Large messages travel in pieces of at least so many bytes.
-PIECE_BYTES, MOST_PIECES = 2**20, 16
+PIECE_BYTES, MAX_PIECES = 2**20, 16
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -119,7 +119,7 @@ class PeerComm(Comm):
 
     def start_mix_(self, x: Tensor, step: int) -> Finish:
         # A piece is averaged while the next ones are on their way.
-        pieces = max(1, min(MOST_PIECES, nbytes(x) // PIECE_BYTES)) if x.is_cpu else 1
+        pieces = max(1, min(MAX_PIECES, nbytes(x) // PIECE_BYTES)) if x.is_cpu else 1
         parts = [*pairwise([0, *ends(len(x), pieces)])]
         own_weight, weights, receive = self._start_messages(x, step, pieces)
 

@@ -27,7 +27,7 @@ from decentral.network.mixing import Mixing, PerMatrix
 from decentral.network.products import Product
 
 # Of each row in a block: shorter pieces of memory, far apart, are slow to read.
-LEAST_ROW_BYTES = 2**10
+MIN_ROW_BYTES = 2**10
 
 # What is smaller is mixed whole: blocks would be copied twice. The system maps the pages of larger
 # tensors anew each time (see simulator/fast/freed_memory.py), which takes longer.
@@ -131,7 +131,7 @@ class StackedComm(Comm):
 
     @cached_property
     def _block_columns(self) -> int:
-        block, row = BLOCK_BYTES[self._device], LEAST_ROW_BYTES
+        block, row = BLOCK_BYTES[self._device], MIN_ROW_BYTES
         return max(row, block // self.n) // self._dtype.itemsize
 
     @cached_property

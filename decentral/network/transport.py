@@ -11,11 +11,11 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from decentral.network import gloo, pipelined
 from decentral.network.comm import accumulation_dtype, all_finite, is_finite
-from decentral.network.groups import connections_of, sends_from_host
-from decentral.network.messages import HEADER, cut, first_tag, parts
 from decentral.network.stopwatch import Stopwatch
+from decentral.network.tcp import gloo, pipelined
+from decentral.network.tcp.groups import connections_of, sends_from_host
+from decentral.network.tcp.messages import HEADER, cut, first_tag, parts
 from decentral.network.timeout import AdaptiveTimeout
 
 P = ParamSpec("P")

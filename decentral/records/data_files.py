@@ -17,7 +17,7 @@ from decentral.errors import UserError
 from decentral.records.run_directory import open_file
 
 BLOCK = 2**20  # bytes that are read at a time
-MOST_READ = 2**32  # bytes: of more than that, only names and sizes count, or reading takes minutes
+MAX_READ = 2**32  # bytes: of more than that, only names and sizes count, or reading takes minutes
 
 
 def replace(value: Any, by: Callable[[str], str], is_own: bool = False) -> Any:
@@ -113,7 +113,7 @@ def content(path: str) -> str:
     try:
         files = [*_files(path)]
         sizes = [os.path.getsize(file) for file in files]
-        if sum(sizes) > MOST_READ:
+        if sum(sizes) > MAX_READ:
             names = [os.path.relpath(file, path) for file in files]
             digest.update(repr([*zip(names, sizes, strict=True)]).encode())
             return f"sizes:{digest.hexdigest()}"

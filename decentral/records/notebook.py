@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from decentral.records.run_directory import Record
 
 REDRAW_S = 0.5  # between two pictures of a run's progress
-MOST_POINTS = 200  # of a curve: a notebook keeps every picture
+MAX_POINTS = 200  # of a curve: a notebook keeps every picture
 WIDTH, HEIGHT, LEFT, RIGHT, TOP, BOTTOM = 440, 220, 52, 20, 24, 34  # pixels
 LOG_RATIO = 10.0  # a curve that spans more than this gets a logarithmic axis
 LOSSES = {"loss": ("training loss", "#0077bb"), "eval_loss": ("test loss", "#ee7733")}
@@ -154,11 +154,11 @@ def loss_chart(records: Sequence[Mapping[str, Any]]) -> str:
 
 
 def _curve(records: Sequence[Mapping[str, Any]], name: str) -> np.ndarray:
-    """The finite values of a column with their steps, [points, 2]: at most MOST_POINTS of them,
+    """The finite values of a column with their steps, [points, 2]: at most MAX_POINTS of them,
     with both ends."""
     points = np.array([(row["step"], row.get(name)) for row in records], float).reshape(-1, 2)
     points = points[np.isfinite(points).all(axis=1)]
-    count = min(len(points), MOST_POINTS)
+    count = min(len(points), MAX_POINTS)
     return points[np.linspace(0, len(points) - 1, count).round().astype(int)]
 
 

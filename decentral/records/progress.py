@@ -122,7 +122,7 @@ class RunDisplay(Watcher):
         self._long_evaluation = Timer(0, lambda: None)
 
     def say(self, line: str) -> None:
-        say(self._bars.console, self._name + line)
+        print_line(self._bars.console, self._name + line)
 
     def begin(self, steps: int, step: int) -> None:
         self._steps, self._next_line = steps, step
@@ -256,7 +256,7 @@ class _NeverFailing:
             os.close(nowhere)
 
 
-def say(console: Console, line: str) -> None:
+def print_line(console: Console, line: str) -> None:
     """Print a line as it is. Without a terminal use `print`, which is faster than rich."""
     if console.is_terminal:
         console.print(line, highlight=False, markup=False, soft_wrap=True)

@@ -61,10 +61,10 @@ INITIAL = "initial.json"
 FORMAT = 1
 LOCK = ".lock"
 CODE = "code"
-MOST_FILES = 1000  # of the user's code
+MAX_FILES = 1000  # of the user's code
 DISK_FULL = (errno.ENOSPC, errno.EDQUOT)
-MOST_BYTES = 2**24  # of a small file, such as summary.json
-MOST_METRICS = 2**29  # bytes of metrics.jsonl: two million records
+MAX_BYTES = 2**24  # of a small file, such as summary.json
+MAX_METRICS = 2**29  # bytes of metrics.jsonl: two million records
 LONGEST_LINE = 2**16
 LONGEST_EVALUATION = 2**25  # a line of workers.jsonl: a million metrics
 NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP)  # the file system has no locks
@@ -243,10 +243,10 @@ class RunDirectory:
     All methods raise RunError if a file cannot be written, or if the directory was removed.
     """
 
-    def __init__(self, path: Path, say: Callable[[str], None] = log.warning):
+    def __init__(self, path: Path, notify: Callable[[str], None] = log.warning):
         self.path = path
         self.started = False
-        self._say = say
+        self._notify = notify
         self._metrics, self._workers = Lines(path / "metrics.jsonl"), Lines(path / "workers.jsonl")
         self._was_full = False
 
@@ -335,7 +335,8 @@ class RunDirectory:
 
     def append(self, record: Record, own: Mapping[str, Any] | None = None) -> None:
         """Write a line of metrics.jsonl, and one of workers.jsonl if there are metrics of each
-        worker. If the disk is full, `say` is told once. The lines are written later, when there is
+        worker. If the disk is full, `notify` is told once. The lines are written later, when
+        there is
         room."""
         self._metrics.add(record)
         if own is not None:
@@ -348,7 +349,7 @@ class RunDirectory:
                     raise
                 if not self._was_full:
                     self._was_full = True
-                    self._say(
+                    self._notify(
                         f"warning: the disk of {self.path} is full; training continues, and records"
                         " are written when there is room"
                     )
@@ -395,7 +396,7 @@ def read_code(directory: Path) -> dict[str, str]:
     that cannot be read are left out."""
     top, texts = directory / CODE, {}
     for folder, _, files in () if top.is_symlink() else os.walk(top):
-        for name in sorted(files)[: MOST_FILES - len(texts)]:
+        for name in sorted(files)[: MAX_FILES - len(texts)]:
             path = Path(folder, name)
             with suppress(OSError, ValueError), open_file(path) as file:
                 texts[path.relative_to(top).as_posix()] = file.read().decode()
@@ -404,7 +405,7 @@ def read_code(directory: Path) -> dict[str, str]:
 
 def read(metrics: Path) -> list[dict[str, Any]]:
     """The records in a metrics.jsonl. Raises OSError if it cannot be read or is too long."""
-    with open_file(metrics, MOST_METRICS) as file:
+    with open_file(metrics, MAX_METRICS) as file:
         return list(parse(file))
 
 
@@ -427,7 +428,7 @@ def read_workers(run: Path) -> list[dict[str, Any]]:
     metric, with None where it was not finite. Invalid lines are skipped. Raises OSError if the file
     cannot be read."""
     try:
-        with open_file(run / "workers.jsonl", MOST_METRICS) as file:
+        with open_file(run / "workers.jsonl", MAX_METRICS) as file:
             lines = [*iter(lambda: file.readline(LONGEST_EVALUATION), b"")]
     except FileNotFoundError:
         return []
@@ -471,7 +472,7 @@ def parse(file: IO[bytes]) -> Iterator[dict[str, Any]]:
             yield row
 
 
-def open_file(path: Path, most: int = MOST_BYTES) -> IO[bytes]:
+def open_file(path: Path, most: int = MAX_BYTES) -> IO[bytes]:
     """Open a file of a run directory to read it. Raises OSError if it has more than `most` bytes,
     or if it is a pipe or a device, which may never end."""
     file = open(  # noqa: SIM115

@@ -18,16 +18,16 @@ class RecordWriter:
     records: all so far, with those from before the run was resumed.
     """
 
-    def __init__(self, path: Path | None, say: Callable[[str], None]):
-        self.directory = None if path is None else RunDirectory(path, say)
+    def __init__(self, path: Path | None, notify: Callable[[str], None]):
+        self.directory = None if path is None else RunDirectory(path, notify)
         self.records: list[Record] = []
         self._failures: list[Any] = []  # from before the run was resumed
         self._lost = 0  # workers, by then
-        self._path, self._say, self._loggers = path, say, Loggers({}, say)
+        self._path, self._notify, self._loggers = path, notify, Loggers({}, notify)
 
     def open_loggers(self, config: Config) -> None:
         """Make the loggers that the config names. Raises UserError if one cannot work."""
-        self._loggers = Loggers(build(config, self._path), self._say)
+        self._loggers = Loggers(build(config, self._path), self._notify)
 
     def start(self, config: Config, step: int, *about: Any) -> None:
         """Begin with the records after `step`. `about`: see `RunDirectory.start`."""

@@ -39,6 +39,10 @@ GONE = (
     "decentral.training.lr_schedules",
     "decentral.training.optimizers",
 )
+# Modules that have moved, by the name under which configs store their classes.
+STORED_MODULES = {
+    "decentral.algorithms.rules.adapt_then_combine": "decentral.algorithms.adapt_then_combine",
+}
 # The texts of figures by which `--label` knew them.
 OLD_TITLES = {"workers' loss on their own batches": "training loss"}
 

@@ -75,30 +75,30 @@ class Checkpoints:
     """Writes the checkpoints of a run, and keeps the newest `keep` of them.
 
     At most one is being written at a time. If one cannot be written, or its model is not finite,
-    `say` is told, and `failure` has the reason until a later checkpoint is complete. Older
+    `notify` is told, and `failure` has the reason until a later checkpoint is complete. Older
     checkpoints stay.
     """
 
     def __init__(
-        self, storage: Storage, keep: int, say: Callable[[str], None] = lambda line: None
+        self, storage: Storage, keep: int, notify: Callable[[str], None] = lambda line: None
     ) -> None:
         self.storage = storage
         self.failure: str | None = None
         self.last: str | None = None  # the newest complete checkpoint
         self._keep = keep
-        self._say = say
+        self._notify = notify
         self._unfinished: _Unfinished | None = None
         self._has_waited = False
 
     @classmethod
     def of(
-        cls, config: CheckpointConfig, run: Path, say: Callable[[str], None] = lambda line: None
+        cls, config: CheckpointConfig, run: Path, notify: Callable[[str], None] = lambda line: None
     ) -> "Checkpoints":
         """The checkpoints of the run directory `run`, where the config puts them."""
         own = run / "checkpoints"
         if config.path is None and own.is_symlink():  # in a stranger's directory: to any run
             raise UserError(f"{own} is a link; name the folder that it leads to", KEY)
-        return cls(Storage(config.path or own), config.keep, say)
+        return cls(Storage(config.path or own), config.keep, notify)
 
     def check(self, new: bool) -> None:
         """Raise UserError if the storage cannot be written, or a `new` run would find others."""
@@ -113,12 +113,12 @@ class Checkpoints:
 
     def begin(self, coordinator: Coordinator, engine: Engine) -> None:
         """Begin a checkpoint of the present step. When this returns, the workers may continue. If
-        the last checkpoint is still being written, wait for it. `say` is told the first time."""
+        the last checkpoint is still being written, wait for it. `notify` is told the first time."""
         self.finish(engine, wait=False)
         if self._unfinished is not None:
             if not self._has_waited:
                 self._has_waited = True
-                self._say("a checkpoint is due before the last one is written; waiting for it")
+                self._notify("a checkpoint is due before the last one is written; waiting for it")
             self.finish(engine)
         folder = _folder(coordinator.step)
         about = {
@@ -150,7 +150,7 @@ class Checkpoints:
             again = self.failure is not None and self.failure.endswith(f": {error}")
             self.failure = f"no checkpoint {unfinished.folder}: {error}"
             if not again:
-                self._say(f"warning: {self.failure}")
+                self._notify(f"warning: {self.failure}")
             with suppress(StorageError):  # make room for the next one
                 self.storage.remove(unfinished.folder)
 
@@ -162,7 +162,7 @@ class Checkpoints:
         return self._first_sound(lambda found: None)
 
     def restore(self, coordinator: Coordinator, engine: Engine) -> None:
-        """Load the newest undamaged checkpoint. `say` is told of damaged newer ones.
+        """Load the newest undamaged checkpoint. `notify` is told of damaged newer ones.
 
         Raises UserError if there is none, or if another version wrote it in another format. The
         engine cannot be used after that.
@@ -175,10 +175,10 @@ class Checkpoints:
                 found.state, lambda: engine.load(self.storage, found.folder, found.files)
             )
 
-        self._first_sound(load, self._say)
+        self._first_sound(load, self._notify)
 
     def _first_sound(
-        self, use: Callable[[Checkpoint], None], say: Callable[[str], None] = lambda line: None
+        self, use: Callable[[Checkpoint], None], notify: Callable[[str], None] = lambda line: None
     ) -> Checkpoint:
         """The newest checkpoint that can be read, and that `use` takes without a StorageError."""
         damaged = []
@@ -190,7 +190,7 @@ class Checkpoints:
                 damaged.append(f"checkpoint {folder} is damaged: {error}")
                 continue
             for line in damaged:
-                say(f"{line}; taking {folder}")
+                notify(f"{line}; taking {folder}")
             return found
         if damaged:
             why = f"no sound checkpoint: {'; '.join(damaged)}. Start the run again"
@@ -216,7 +216,7 @@ class Checkpoints:
                     storage.remove(f"{other}/{CHECKSUMS}")
                     storage.remove(other)
         except StorageError as error:
-            self._say(f"warning: an old checkpoint stays: {error}")
+            self._notify(f"warning: an old checkpoint stays: {error}")
 
     def _folders(self) -> list[str]:
         """The folders of all checkpoints, the newest first, complete or not."""

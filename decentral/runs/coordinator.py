@@ -48,7 +48,7 @@ class Coordinator:
     """Runs an experiment on an engine. `step` counts the finished steps. `own` has the metrics of
     each worker at the last evaluation.
 
-    `say` is told what happens to workers, and `on_evaluation` is called before each evaluation.
+    `notify` is told what happens to workers, and `on_evaluation` is called before each evaluation.
     `not_finite` names the first loss or model that is not finite. `evaluation_s` counts the seconds
     of evaluations.
     """
@@ -57,7 +57,7 @@ class Coordinator:
         self,
         experiment: Experiment,
         engine: Engine,
-        say: Callable[[str], None] = log.info,
+        notify: Callable[[str], None] = log.info,
         on_evaluation: Callable[[], None] = lambda: None,
         wall_clock: WallClock = REAL_TIME,
     ):
@@ -68,16 +68,16 @@ class Coordinator:
         self.own: dict[str, Any] | None = None
         self._on_evaluation = on_evaluation
         self.not_finite: str | None = None
-        self._experiment, self._engine, self._say = experiment, engine, say
+        self._experiment, self._engine, self._notify = experiment, engine, notify
         self._clock = clock_of(experiment, _compute_s(experiment, engine))
-        self._optimality = optimality_of(experiment, say)
+        self._optimality = optimality_of(experiment, notify)
         self._queue = _queue(experiment, self._clock, engine)
         self._planner = Planner(
             experiment.config, experiment.algorithm, experiment.faults, experiment.initial_lr
         )
         if experiment.config.pace == "by_speed":
             self._set_pace(pace_of(self._clock.usual_s))
-        self._membership = Membership(experiment, engine, self._clock, say)
+        self._membership = Membership(experiment, engine, self._clock, notify)
         self._segments: deque[Segment] = deque()  # planned, and not yet reported
         self._step_s = math.inf  # seconds of a step, measured whenever a plan is finished
         self._loss = MeanLoss()  # since the last record
@@ -114,7 +114,7 @@ class Coordinator:
         self._planner.pace = self._clock.pace = pace
         if min(pace) < 1:
             slow = ", ".join(f"{i}: {share:.0%}" for i, share in enumerate(pace) if share < 1)
-            self._say(f"slow workers and the share of steps in which they train: {slow}")
+            self._notify(f"slow workers and the share of steps in which they train: {slow}")
 
     @property
     def may_stop(self) -> bool:
@@ -170,7 +170,7 @@ class Coordinator:
         if self.not_finite is None:
             self.not_finite = what
             if self.config.on_not_finite == "warn":  # otherwise an error says it
-                self._say(f"warning: {what}; set on_not_finite=stop to end such runs")
+                self._notify(f"warning: {what}; set on_not_finite=stop to end such runs")
 
     def _record(self, report: Report) -> Record:
         assert report.deviation is not None, "a segment that records measures the deviation"

@@ -12,13 +12,18 @@ from decentral.runs.engine import Engine
 class Membership:
     """Changes the workers of `engine`, and keeps `clock` in step with them, also if some fail.
 
-    `say` is told of each change.
+    `notify` is told of each change.
     """
 
     def __init__(
-        self, experiment: Experiment, engine: Engine, clock: Clock, say: Callable[[str], None]
+        self, experiment: Experiment, engine: Engine, clock: Clock, notify: Callable[[str], None]
     ):
-        self._experiment, self._engine, self._clock, self._say = experiment, engine, clock, say
+        self._experiment, self._engine, self._clock, self._notify = (
+            experiment,
+            engine,
+            clock,
+            notify,
+        )
         self._away: set[int] = set()  # workers that stay away until config.faults has them back
         self._members = engine.members  # as the clock knows them
 
@@ -54,7 +59,7 @@ class Membership:
                 raise WorkerError(what)
             if not stay:
                 raise WorkerError(f"{what}; nobody is left")
-            self._say(what)
+            self._notify(what)
         replaced = killed if policy == "replace" else ()
         new = sorted({*replaced, *changes.joined})
         self._away = (self._away | {*killed, *changes.left}) - set(new)
@@ -95,10 +100,10 @@ class Membership:
         self._clock.now[: min(before, workers)] = state["clock"][:workers]
         self._move_clock()
         if before != workers or len(members) < len(state["members"]):
-            self._say(f"{len(members)} of {len(state['members'])} workers continue")
+            self._notify(f"{len(members)} of {len(state['members'])} workers continue")
         if before < workers:
             self._regroup([*members, *range(before, workers)], range(before, workers))
-            self._say(f"{workers - before} new workers start from their mean")
+            self._notify(f"{workers - before} new workers start from their mean")
         elif len(members) < len(state["members"]):
             self._regroup(members)  # reset the state that depends on who takes part
 

@@ -21,10 +21,10 @@ from decentral.runs.engine import Engine
 class Output:
     """Keeps the records of a run without a directory. Raises UserError if loggers cannot work."""
 
-    def __init__(self, config: Config, say: Callable[[str], None], path: Path | None = None):
+    def __init__(self, config: Config, notify: Callable[[str], None], path: Path | None = None):
         self.resumes = False
         self.of_workers: list[dict[str, Any]] = []  # at each evaluation, see RunDirectory
-        self.writer = RecordWriter(path, say)
+        self.writer = RecordWriter(path, notify)
         self.writer.open_loggers(config)
 
     def start(self, experiment: Experiment, coordinator: Coordinator, engine: Engine) -> None:
@@ -62,10 +62,10 @@ class WrittenOutput(Output):
     Raises UserError if that cannot work, or if a new run would overwrite an old one.
     """
 
-    def __init__(self, config: Config, say: Callable[[str], None], path: Path, resumes: bool):
-        super().__init__(config, say, path)
-        self._checkpoints = Checkpoints.of(config.checkpoint, path, say)
-        self.resumes, self._say = resumes, say
+    def __init__(self, config: Config, notify: Callable[[str], None], path: Path, resumes: bool):
+        super().__init__(config, notify, path)
+        self._checkpoints = Checkpoints.of(config.checkpoint, path, notify)
+        self.resumes, self._notify = resumes, notify
         if not resumes:
             run_directory.check(path)
         self._checkpoints.check(new=not resumes)
@@ -106,7 +106,7 @@ class WrittenOutput(Output):
         now = data_files.marks(self._marks)
         written = [path for path, mark in self._marks.items() if now.get(path) != mark]
         for path in written:
-            self._say(f"{path} changes during the run, so --resume will not compare it")
+            self._notify(f"{path} changes during the run, so --resume will not compare it")
             del self._marks[path], self._files[path]
         if written:
             with suppress(OSError):  # the checkpoint will say what is wrong with the disk

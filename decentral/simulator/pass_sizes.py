@@ -14,8 +14,8 @@ from decentral.training.flat_model import FlatModel
 PASS_BYTES = {"cpu": 2**27, "cuda": 2**33}
 TENSOR_BYTES = {"cpu": 5 * 2**22, "cuda": 2**33}
 # A recorded pass starts fast, so there may be more of them: each takes as many workers as fit into
-# the processor's caches, but at least LEAST_RECORDED.
-RECORDED_BYTES, LEAST_RECORDED = 2**23, 16
+# the processor's caches, but at least MIN_RECORDED.
+RECORDED_BYTES, MIN_RECORDED = 2**23, 16
 # Memory that a pass needs for each thread. With less work, threads mostly wait for each other. If
 # another program needs a core, the run then takes three times as long.
 THREAD_BYTES = 2**22
@@ -41,7 +41,7 @@ def workers_at_once(model: FlatModel, n: int, records: bool = False) -> int:
     if has_convolutions(model):
         most = min(most, CHUNK_WORKERS_WITH_CONVOLUTIONS[device])
     if records:
-        most = min(most, max(LEAST_RECORDED, RECORDED_BYTES // max(1, model.pass_bytes)))
+        most = min(most, max(MIN_RECORDED, RECORDED_BYTES // max(1, model.pass_bytes)))
     return math.ceil(n / math.ceil(n / max(1, most)))
 
 

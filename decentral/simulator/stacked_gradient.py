@@ -31,7 +31,7 @@ log = logging.getLogger(__name__)
 Mode = Literal["set", "add", "none"]  # what to do with the gradient of a micro-batch
 NOTHING_FIXED = Fixed()
 # More passes keep a GPU busy without a CUDA graph, and a graph's memory grows with each.
-MOST_PASSES_OF_A_GRAPH = 64
+MAX_PASSES_OF_A_GRAPH = 64
 
 
 class StackedGradient:
@@ -113,7 +113,7 @@ class StackedGradient:
         log.info(
             "%d of %d workers at once: each keeps %.3g MB", self.chunk, n, model.pass_bytes / 1e6
         )
-        if cuda_graph and n <= MOST_PASSES_OF_A_GRAPH * self.chunk and model.device != "cpu":
+        if cuda_graph and n <= MAX_PASSES_OF_A_GRAPH * self.chunk and model.device != "cpu":
             self._graphs = CudaGraphs(model.module)
         if records and self.chunk > 1:
             self._recorded = RecordedPasses()

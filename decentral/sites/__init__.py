@@ -14,7 +14,7 @@ Nobody needs an address, and nobody waits for one that is gone.
     history.py     the outer model of any round, for sites that join, export and rollback
     files.py       where the files are; manifests.py says what is in them
     store.py       the storage; simulated_store.py stands for it in the simulator and in tests
-    threads.py     runs a real site (wrapper/site.py); stacked.py runs simulated ones
+    threads.py     runs a real site (wrapper/site/site.py); stacked.py runs simulated ones
     format_1/      the buckets and simulated runs of release 0.2
 """
 

@@ -16,13 +16,13 @@ from decentral.sites.manifests import Order
 from decentral.sites.store import Store
 
 AHEAD = 2  # blocks that a site has claimed and not begun, to train on while the bucket is away
-LEAST_BLOCKS = 64  # of an epoch, so that few samples are skipped
+MIN_BLOCKS = 64  # of an epoch, so that few samples are skipped
 COMPARE_EVERY = 16  # claims between two checks for sites with other data
 
 
 def block_size(samples: int | None, in_step: int, period: int) -> int:
     """Samples of a period, or fewer if an epoch is short. samples: None if there is no end."""
-    steps = period if samples is None else min(period, samples // (LEAST_BLOCKS * in_step))
+    steps = period if samples is None else min(period, samples // (MIN_BLOCKS * in_step))
     return max(1, steps) * in_step
 
 

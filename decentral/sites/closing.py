@@ -12,7 +12,7 @@ from decentral.sites.manifests import Closed, Contribution, Head, Heartbeat
 from decentral.sites.transfers import fits
 
 RECENT = 10  # rounds with which a pseudo-gradient is compared
-LEAST_WAIT_S = 10.0  # for a site that is alive, beside what it has measured
+MIN_WAIT_S = 10.0  # for a site that is alive, beside what it has measured
 
 
 def wait_s(over: Bucket, heartbeat: Heartbeat, has_begun: bool) -> float:
@@ -21,7 +21,7 @@ def wait_s(over: Bucket, heartbeat: Heartbeat, has_begun: bool) -> float:
         return max(over.patience_s, over.grace_s or 0)
     if over.grace_s is not None:
         return over.grace_s
-    return min(over.patience_s, LEAST_WAIT_S + 2 * heartbeat.needs_s)
+    return min(over.patience_s, MIN_WAIT_S + 2 * heartbeat.needs_s)
 
 
 def merges(sites: int, message: int, mean: int) -> bool:

@@ -34,7 +34,7 @@ from decentral.sites.store import Store
 
 M = TypeVar("M", bound=Manifest)
 RUN, UPGRADE = "run.json", "upgrade.json"  # the second has the `Run` in a bucket of format 1
-MOST_JSON = 2**24  # bytes
+MAX_JSON = 2**24  # bytes
 OF_SITE = re.compile(r"([0-9a-f]{12})\.(json|comes)")
 NUMBERED = re.compile(r"(\d{1,15})(\.json)?")
 
@@ -50,7 +50,7 @@ def buffers_file(run: str) -> str:
 
 def read(store: Store, name: str, kind: type[M]) -> M | None:
     """The manifest in a file, or None if there is no file. Raises Damaged if it has no such one."""
-    content = store.get(name, MOST_JSON)
+    content = store.get(name, MAX_JSON)
     try:
         return None if content is None else _parsed(content, kind)
     except ValidationError:
@@ -69,7 +69,7 @@ def create(store: Store, name: str, manifest: Manifest) -> bool:
 
 def read_json(store: Store, name: str) -> Any:
     """The content of a JSON file, or None if there is no file."""
-    content = store.get(name, MOST_JSON)
+    content = store.get(name, MAX_JSON)
     try:
         return None if content is None else json.loads(content)
     except (ValueError, RecursionError):

@@ -22,7 +22,7 @@ from decentral.sites.store import Store
 from decentral.training.flat_model import Layout
 
 WRAPPERS = re.compile(r"^module\.")  # DDP's, which a site with one GPU does not have
-MOST_PIECES = 2**20
+MAX_PIECES = 2**20
 
 
 class Gone(StorageError):
@@ -136,7 +136,7 @@ def plan_for(run: Run, algorithm: Algorithm) -> Plan:
 
 def fragments_of(run: Run, plan: Plan) -> list[Fragment]:
     """The fragments of the run's model, which have no numbers yet."""
-    if plan.places[-1].stop > MOST_PIECES * run.piece:
+    if plan.places[-1].stop > MAX_PIECES * run.piece:
         raise UserError("the run has too many pieces to be one of sites; use another place")
     dtype, *others = {*dtypes_of(run).values()}
     for other in others:

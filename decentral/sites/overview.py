@@ -16,7 +16,7 @@ from decentral.sites.joining import open_run
 from decentral.sites.manifests import FORMAT, NOBODY, Closed, Contribution, Head, Heartbeat
 from decentral.sites.store import BucketStore, Patient
 
-MOST_ROUNDS = 10**6
+MAX_ROUNDS = 10**6
 
 
 class Overview:
@@ -57,8 +57,8 @@ class Overview:
 
         if fragment not in self._is_listed:
             numbers = range(len(rounds), files.open_round() or 0)
-            if len(numbers) > MOST_ROUNDS:
-                raise Damaged(f"{files.folder} names more than {MOST_ROUNDS:,} rounds")
+            if len(numbers) > MAX_ROUNDS:
+                raise Damaged(f"{files.folder} names more than {MAX_ROUNDS:,} rounds")
             rounds += self.store.each([partial(closed, number) for number in numbers])
             self._is_listed.add(fragment)
         while (found := closed(len(rounds))) is not None:

@@ -10,7 +10,7 @@ from torch import Tensor
 from decentral.algorithms import Algorithm
 from decentral.algorithms.fragments import cut_between_tensors
 from decentral.algorithms.outer import diloco
-from decentral.algorithms.outer_steps import OuterSteps
+from decentral.algorithms.rules.outer_steps import OuterSteps
 from decentral.training.clipping import Clipping
 from decentral.training.flat_model import Layout
 from decentral.training.interfaces import Compressor, Outer

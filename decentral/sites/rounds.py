@@ -24,7 +24,7 @@ from decentral.sites.manifests import Closed, Head
 from decentral.sites.transfers import Copying, Merging, Sending
 
 BEHIND = 5  # rounds, from which on a site takes a saved model in place of the rounds
-MOST_PAUSE_S, MOST_LISTING_S = 2.0, 15.0  # between two requests for a file, and two listings
+MAX_PAUSE_S, MAX_LISTING_S = 2.0, 15.0  # between two requests for a file, and two listings
 
 
 @dataclass
@@ -108,7 +108,7 @@ class Rounds:
             return math.inf
         if self.saving is not None or self._uploads or now.phase not in ("look", "fetch"):
             return -math.inf
-        pause = min(max((now.looked_s - now.event_s) / 10, 0.01), MOST_PAUSE_S)
+        pause = min(max((now.looked_s - now.event_s) / 10, 0.01), MAX_PAUSE_S)
         if now.has_written and now.phase == "look":
             return min(now.looked_s + pause, now.list_s)
         if self._over.grace_s:
@@ -126,7 +126,7 @@ class Rounds:
             "jump": self._jump,
             "hand over": self._hand_over,
         }
-        is_stale = self._time() >= self.now.looked_s + MOST_PAUSE_S
+        is_stale = self._time() >= self.now.looked_s + MAX_PAUSE_S
         if self.saving is not None and not (self._uploads or (self._looks and is_stale)):
             self.save()
         else:
@@ -180,7 +180,7 @@ class Rounds:
         now, files, number = self.now, self.files, self.now.head.number
         written, begun = files.senders(number)
         time = self._time()
-        now.list_s = time + min(max((time - now.event_s) / 2, 0.25), MOST_LISTING_S)
+        now.list_s = time + min(max((time - now.event_s) / 2, 0.25), MAX_LISTING_S)
         now.lacks = self._lacks(written)
         if now.lacks:
             return None

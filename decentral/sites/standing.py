@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 
 from decentral.records.storage import StorageError
 from decentral.sites import Bucket
-from decentral.sites.closing import LEAST_WAIT_S, usual_norm
+from decentral.sites.closing import MIN_WAIT_S, usual_norm
 from decentral.sites.files import Damaged
 from decentral.sites.heartbeats import Clock
 from decentral.sites.joining import Gone
@@ -138,7 +138,7 @@ class Standing:
         if (stuck := self._stuck(rounds)) is not None:
             since_s, why = stuck
             lasted_s = self._now() - since_s
-            if lasted_s >= REPEAT_S or (periods >= ROUNDS and lasted_s >= LEAST_WAIT_S):
+            if lasted_s >= REPEAT_S or (periods >= ROUNDS and lasted_s >= MIN_WAIT_S):
                 self._complain(f"No work of this site has counted for {lasted_s:.0f} s: {why}.")
 
     def hopeless(self, rounds: Sequence[Round], has_open_steps: bool) -> str | None:
@@ -151,7 +151,7 @@ class Standing:
             since_s, why = stuck
             wait_s = self._over.patience_s
             if not self._failures and not any(each.has_company for each in rounds if each.lacks):
-                wait_s = LEAST_WAIT_S if self._over.grace_s is None else self._over.grace_s
+                wait_s = MIN_WAIT_S if self._over.grace_s is None else self._over.grace_s
             return why if self._now() > max(since_s, self.leaving_s) + wait_s else None
         has_tried = self._now() > self.leaving_s + self._over.patience_s
         return self._late if misses >= ROUNDS and has_tried else None

@@ -14,8 +14,8 @@ from scipy.sparse.linalg import LinearOperator, cg
 from torch import Tensor
 from torch.nn import functional
 
-MOST_STEPS = 60
-MOST_DENSE = 1500  # parameters up to which the Hessian is a matrix; beyond, conjugate gradients
+MAX_STEPS = 60
+MAX_DENSE = 1500  # parameters up to which the Hessian is a matrix; beyond, conjugate gradients
 BLOCK = 2**21  # numbers of the features that are in float64 at a time
 SINGULAR = 1e-13  # eigenvalues of the Hessian that are this much smaller than the largest are 0
 
@@ -33,11 +33,11 @@ def optimum(
     """
     problem = _Problem(features, targets, loss, l2, bias)
     x = torch.zeros(outputs, features.shape[1] + bias, dtype=torch.float64)
-    is_dense = x.numel() <= MOST_DENSE
+    is_dense = x.numel() <= MAX_DENSE
     if not (is_dense or l2 or loss == "squares"):
         return None  # only the rank of the Hessian tells whether there is one
     first_rank, last_gain = None, math.inf
-    for _ in range(MOST_STEPS):
+    for _ in range(MAX_STEPS):
         value, gradient = problem.value_and_gradient(x)
         step, rank = (_dense_step if is_dense else _iterated_step)(problem, x, gradient)
         first_rank = first_rank or rank

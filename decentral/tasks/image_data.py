@@ -17,7 +17,7 @@ CIFAR_SHAPE = (3, 32, 32)
 CIFAR_TRAIN = [f"data_batch_{number}.bin" for number in range(1, 6)]
 CIFAR_TEST = "test_batch.bin"
 ARRAYS = ("train_x", "train_y", "test_x", "test_y")
-MOST_CHANNELS = 4
+MAX_CHANNELS = 4
 Channels = Literal["first", "last"]
 
 # Where the authors publish the data, and the MD5 sums that they give.
@@ -188,7 +188,7 @@ def _arrays(file: Path, channels: Channels | None) -> Images:
             raise ValueError(f"images {list(shape)} have no channels; remove task.channels")
         train_x, test_x = train_x[:, None], test_x[:, None]
     else:
-        first, last = (size <= MOST_CHANNELS for size in (shape[0], shape[-1]))
+        first, last = (size <= MAX_CHANNELS for size in (shape[0], shape[-1]))
         if channels is None and first == last:
             raise ValueError(
                 f"it has images of shape {list(shape)}, which does not say where the channels are."

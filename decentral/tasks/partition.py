@@ -17,7 +17,7 @@ from decentral.config.types import Probability
 from decentral.errors import UserError
 
 _HELD_OUT = int.from_bytes(b"held out", "little")  # apart from other uses of the same seed
-MOST_COUNTS = 2**20  # 4 MiB
+MAX_COUNTS = 2**20  # 4 MiB
 MAX_DRAWS = 1000  # attempts to draw a split in which every worker has enough samples
 
 
@@ -214,9 +214,9 @@ def hold_out_of_each(
 
 def label_counts(labels: Tensor, shards: Sequence[Tensor]) -> tuple[Tensor, Tensor] | None:
     """The classes, int64 [classes], and how many samples of each are in each shard, int32
-    [workers, classes]. None if that would be more than MOST_COUNTS numbers."""
+    [workers, classes]. None if that would be more than MAX_COUNTS numbers."""
     classes, number = torch.unique(labels, return_inverse=True)
-    if len(shards) * len(classes) > MOST_COUNTS:
+    if len(shards) * len(classes) > MAX_COUNTS:
         return None
     counts = [torch.bincount(number[shard], minlength=len(classes)) for shard in shards]
     return classes, torch.stack(counts).to(torch.int32)

@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader, Dataset
 from decentral.counter_random import SHUFFLE_BLOCK, hash64, shuffled, uniform_index
 from decentral.errors import UserError
 from decentral.tasks.generators import seed_generators
-from decentral.tasks.stream import MOST_SAMPLES
+from decentral.tasks.stream import MAX_SAMPLES
 from decentral.tasks.task import Data, fetch, in_memory
 
 # These keep draws independent of other uses of the same seed.
@@ -114,7 +114,7 @@ class StreamSampler(Sampler):
         local_rank: tuple[int, int] = (0, 1),
     ):
         self._set_seeds(seed, workers, local_rank)
-        self._first = torch.tensor(workers)[:, None] * MOST_SAMPLES + torch.arange(batch_size)
+        self._first = torch.tensor(workers)[:, None] * MAX_SAMPLES + torch.arange(batch_size)
 
     def indices(self, step: int) -> Tensor:
         return self._own(self._first + step * self._first.shape[1])

@@ -16,7 +16,7 @@ from decentral.tasks.generators import (
     set_generator_states,
 )
 
-MOST_SAMPLES = 2**40  # of one worker; sample k of worker i has the index i * MOST_SAMPLES + k
+MAX_SAMPLES = 2**40  # of one worker; sample k of worker i has the index i * MAX_SAMPLES + k
 _EPOCHS = int.from_bytes(b"streams", "little")  # apart from other uses of the same seed
 
 
@@ -58,8 +58,8 @@ class Stream(Dataset[Any]):
     def samples(self, indices: Sequence[int]) -> list[Sequence[Any]]:
         """The samples at these indices. Only successive ones are read fast."""
         found = []
-        for worker, group in itertools.groupby(indices, lambda index: index // MOST_SAMPLES):
-            places = [index % MOST_SAMPLES for index in group]
+        for worker, group in itertools.groupby(indices, lambda index: index // MAX_SAMPLES):
+            places = [index % MAX_SAMPLES for index in group]
             reading = self._open.get(worker)
             if reading is None or places[0] < reading.place:
                 reading = self._open[worker] = _Reading(self._endless(worker))
@@ -69,7 +69,7 @@ class Stream(Dataset[Any]):
     @staticmethod
     def name(index: int) -> str:
         """What a message calls this sample."""
-        worker, place = divmod(index, MOST_SAMPLES)
+        worker, place = divmod(index, MAX_SAMPLES)
         return f"number {place} of worker {worker}"
 
     def _endless(self, worker: int) -> Iterator[Sequence[Any]]:

@@ -27,7 +27,7 @@ from decentral.tasks.task import Task, top1
 if TYPE_CHECKING:
     from decentral.tasks.table_columns import Samples
 
-MOST_CLASSES = 1000
+MAX_CLASSES = 1000
 MAX_LISTED = 12  # classes or columns in the description of a table
 _ROWS_SEED = 0  # so runs with different seeds have the same rows
 
@@ -279,9 +279,9 @@ def _known_classes(train: "Samples") -> np.ndarray:
     """Return the sorted distinct labels. Raise UserError if they cannot be classes."""
     known = np.unique(train.labels.values)
     is_whole = known.dtype.kind == "U" or (known == known.round()).all()
-    if not (2 <= len(known) <= MOST_CLASSES and (is_whole or len(known) == 2)):
+    if not (2 <= len(known) <= MAX_CLASSES and (is_whole or len(known) == 2)):
         raise UserError(
-            f"classes need 2 to {MOST_CLASSES} labels, which are words or whole numbers, but"
+            f"classes need 2 to {MAX_CLASSES} labels, which are words or whole numbers, but"
             f" {train.labels.name} of {train.source} has {len(known)}: {_listed(known)}. To learn"
             " numbers, set task.model=linear; task.label names another column",
             "task.model",

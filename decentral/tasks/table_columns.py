@@ -205,14 +205,14 @@ def _vectors(table: Table, name: str) -> np.ndarray:
     """Convert a column of lists of numbers, or of Spark ML vectors, to float64 [rows, length]."""
     vectors = None
     for row, value in enumerate(table.frame[name]):
-        vector = _vector(value, table_files.MOST_NUMBERS // len(table.frame))
+        vector = _vector(value, table_files.MAX_NUMBERS // len(table.frame))
         if vector is not None and vectors is None:
             vectors = np.empty((len(table.frame), len(vector)))
         if vector is None or vectors is None or len(vector) != vectors.shape[1]:
             raise UserError(
                 f"{table.row_word} {table.frame.index[row]} of {table.source}: the column {name}"
                 f" needs lists of finite numbers, all of one length, and at most"
-                f" {table_files.MOST_NUMBERS:,} numbers in all; got {value!s:.60}. Correct it, or"
+                f" {table_files.MAX_NUMBERS:,} numbers in all; got {value!s:.60}. Correct it, or"
                 " leave the column out with task.ignore",
                 table.key,
             )

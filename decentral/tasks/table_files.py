@@ -28,8 +28,8 @@ from decentral.errors import UserError
 from decentral.imports import install_command
 from decentral.tasks.table_text import SAMPLE, Hints, layout_of
 
-MOST_BYTES = 2**30  # of a file, unpacked
-MOST_NUMBERS = 2**28  # rows times columns, with the zeros that a LIBSVM file leaves out
+MAX_BYTES = 2**30  # of a file, unpacked
+MAX_NUMBERS = 2**28  # rows times columns, with the zeros that a LIBSVM file leaves out
 BLOCK = 2**24  # bytes that are read at a time
 PACKED: dict[bytes, Any] = {b"\x1f\x8b": gzip.open, b"BZh": bz2.open, b"\xfd7zXZ": lzma.open}
 LIBSVM_LINE = re.compile(r"[^\s;,]+(\s+qid:\S+)?\s+\d+:[^\s,;]+(?!\S)")
@@ -80,7 +80,7 @@ def read(path: str, key: str, hints: Hints) -> Table:
         The table.
 
     Raises:
-        UserError: if the file is unreadable or ambiguous, or exceeds MOST_BYTES or MOST_NUMBERS.
+        UserError: if the file is unreadable or ambiguous, or exceeds MAX_BYTES or MAX_NUMBERS.
     """
     table = Table(Path(path).name, key, pd.DataFrame())
     if os.path.isdir(path):
@@ -168,16 +168,16 @@ def _only_member(file: IO[bytes]) -> IO[bytes]:
 
 
 def _check_bytes(size: int) -> None:
-    if size > MOST_BYTES:
+    if size > MAX_BYTES:
         raise ValueError(
-            f"a table has at most {MOST_BYTES:,} bytes, unpacked; use a part of its rows"
+            f"a table has at most {MAX_BYTES:,} bytes, unpacked; use a part of its rows"
         )
 
 
 def _check_numbers(rows: int, columns: int) -> None:
-    if rows * columns > MOST_NUMBERS:
+    if rows * columns > MAX_NUMBERS:
         raise ValueError(
-            f"a table has at most {MOST_NUMBERS:,} numbers, zeros included, and this one has"
+            f"a table has at most {MAX_NUMBERS:,} numbers, zeros included, and this one has"
             f" {rows:,} rows or more with {columns:,} columns; use a part of it"
         )
 
@@ -244,7 +244,7 @@ def _csv(text: IO[str], sample: str, table: Table, hints: Hints) -> Table:
         "keep_default_na": False,
         "na_values": [""],
     }
-    if os.fstat(text.fileno()).st_size > 2 * MOST_NUMBERS:  # or else there is no room for them
+    if os.fstat(text.fileno()).st_size > 2 * MAX_NUMBERS:  # or else there is no room for them
         _check_numbers(
             sum(block.count("\n") for block in iter(lambda: text.read(BLOCK), "")), width
         )

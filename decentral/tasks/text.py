@@ -21,7 +21,7 @@ from decentral.tasks.models import build_model
 from decentral.tasks.task import Task
 
 STD = 0.02  # of initial weights, as in GPT-2
-MOST_BYTES = 2**30
+MAX_BYTES = 2**30
 BLOCK = 2**22  # characters that are numbered at once
 
 
@@ -119,8 +119,8 @@ TEXTS: dict[str, Callable[..., str]] = {"huggingface": huggingface}
 def _read(file: str) -> str:
     try:
         with open(file, "rb") as source:
-            content = source.read(MOST_BYTES + 1)
-        if len(content) > MOST_BYTES:
+            content = source.read(MAX_BYTES + 1)
+        if len(content) > MAX_BYTES:
             raise UserError(f"a text has at most 1 GiB; {Path(file).name} is larger", "task.file")
         return decode(content)
     except (OSError, ValueError) as error:  # ValueError: no UTF-8, or a null character in the path

@@ -30,7 +30,7 @@ MODELS = 4  # in memory: the outer one, its momentum, the mean of a round, and t
 MAX_NAMES = 12  # of buffers in a warning; the metadata of the file lists all
 
 
-def export(url: str, out: Path, number: int | None = None, say: Say = print) -> None:
+def export(url: str, out: Path, number: int | None = None, notify: Say = print) -> None:
     """Write the common model after the round `number`, by default the newest, as safetensors.
 
     Only reads the bucket. Raises UserError if it does not have that model.
@@ -45,7 +45,7 @@ def export(url: str, out: Path, number: int | None = None, say: Say = print) -> 
     run, head = models.run, heads[0]
     if models.has_guessed:
         names = ", ".join(each.name for each in run.parameters if each.is_matrix)
-        say(
+        notify(
             "warning: this bucket of decentral 0.2 does not say which parameters are hidden"
             f" matrices, so they are taken to be {names or 'none'}. To be sure, let a site of this"
             " version join once, and export again"
@@ -57,23 +57,23 @@ def export(url: str, out: Path, number: int | None = None, say: Say = print) -> 
         write_model(out, run, flat, about)
     except OSError as error:
         raise UserError(f"cannot write {out}: {error.strerror or error}", "--out") from None
-    say(f"the model of round {head.number}, with {head.steps:,} steps of all sites, is in {out}")
-    say("load it before torch.compile or DistributedDataParallel, which rename the parameters")
+    notify(f"the model of round {head.number}, with {head.steps:,} steps of all sites, is in {out}")
+    notify("load it before torch.compile or DistributedDataParallel, which rename the parameters")
     if buffers is None:
-        say(
+        notify(
             "the file has no buffers, such as the statistics of BatchNorm. This bucket does not"
             " record whether the model has any: see the missing_keys of load_state_dict"
         )
     elif buffers:
         more = f" and {len(buffers) - MAX_NAMES} more" if len(buffers) > MAX_NAMES else ""
-        say(
+        notify(
             f"warning: the file lacks the buffers {', '.join(buffers[:MAX_NAMES])}{more}, which"
             " stay at each site. If training changes them, the model is wrong without them: save"
             " model.state_dict() at a site after its loop"
         )
 
 
-def rollback(url: str, number: int, say: Say = print) -> None:
+def rollback(url: str, number: int, notify: Say = print) -> None:
     """Let the run go on from its model after the round `number`. Sites may be running.
 
     Raises UserError if the bucket does not have that model.
@@ -92,7 +92,7 @@ def rollback(url: str, number: int, say: Say = print) -> None:
         ]
     except StorageError as error:
         raise RunError(f"{error}; mend that, and repeat this command") from None
-    say(
+    notify(
         f"round {rounds[0]} takes the run back to round {number}, with {heads[0].steps:,} steps of"
         " all sites. Sites that are running follow, and give up what they have trained since"
     )

@@ -24,8 +24,8 @@ from decentral.cluster.worker import ClusterWorker
 from decentral.config.reading import load
 from decentral.config.schema import Config
 from decentral.errors import UserError
-from decentral.network.distance import carried, send_buffer
 from decentral.network.peer import PeerComm
+from decentral.network.tcp.distance import carried, send_buffer
 from decentral.runs.preflight import prepare
 from decentral.topology import Topology
 
@@ -41,7 +41,9 @@ FILLED = 8  # latencies that a large message takes at least: far connections sta
 FIRST, LARGEST = 2**18, 2**26  # bytes of a large message, doubled until it takes long enough
 
 
-def measure(config: Config, say: Callable[[str], None] = log.info, seconds: float = 60) -> nx.Graph:
+def measure(
+    config: Config, notify: Callable[[str], None] = log.info, seconds: float = 60
+) -> nx.Graph:
     """Measure the workers of a config in about `seconds`. Returns a complete graph.
 
     nodes  `compute_scale`: time of a step, relative to the fastest worker; `node`: the machine
@@ -60,12 +62,12 @@ def measure(config: Config, say: Callable[[str], None] = log.info, seconds: floa
         key = "ray.processes_per_worker"
         raise UserError(f"must be 1 to measure; got {processes}", key)
     experiment = prepare(config)
-    engine = RayEngine(experiment, say)
+    engine = RayEngine(experiment, notify)
     try:
         nodes = engine.addresses
         rounds = rounds_of(nodes)
         each = min(ROUND_S, seconds / (len(rounds) + 1))
-        say(f"measuring {math.comb(n, 2)} links, about {each * len(rounds):.0f} s")
+        notify(f"measuring {math.comb(n, 2)} links, about {each * len(rounds):.0f} s")
         began = time.monotonic()
         steps_s, distances = engine.ask(_step_s), engine.ask(_distances)
         links: dict[Pair, tuple[float, float]] = {}
@@ -73,7 +75,7 @@ def measure(config: Config, say: Callable[[str], None] = log.info, seconds: floa
             for own in engine.ask(_links, pairs, each):
                 links |= own
         mean_bandwidth = statistics.median(engine.ask(_all_reduce, each))
-        say(f"measured in {time.monotonic() - began:.0f} s")
+        notify(f"measured in {time.monotonic() - began:.0f} s")
     finally:
         engine.close()
     fastest = min(steps_s)
@@ -117,7 +119,7 @@ def thin(cluster: nx.Graph, topology: Topology) -> nx.Graph:
 def measure_command(
     config: Config,
     out: Path,
-    say: Callable[[str], None] = log.info,
+    notify: Callable[[str], None] = log.info,
     seconds: float = 60,
     used: bool = False,
 ) -> nx.Graph:
@@ -133,14 +135,14 @@ def measure_command(
     topology = prepare(config).topology if used else None
     if used and topology is None:
         raise UserError("--used needs a topology; set one, or remove --used", "topology")
-    cluster = measure(config, say, seconds)
+    cluster = measure(config, notify, seconds)
     if topology is not None:
         cluster = thin(cluster, topology)
     nx.write_gml(cluster, out)
     return cluster
 
 
-def measure_for_plan(config: Path, out: Path | None, say: Callable[[str], None]) -> None:
+def measure_for_plan(config: Path, out: Path | None, notify: Callable[[str], None]) -> None:
     """Measure the cluster with a config's workers, and write it to `out`, for `decentral plan`."""
     if out is None:
         raise UserError("needs a graph file to write to; add --cluster FILE.gml", "--measure")
@@ -148,8 +150,8 @@ def measure_for_plan(config: Path, out: Path | None, say: Callable[[str], None])
         raise UserError(
             f"{out} exists already; choose another name, or remove --measure to use it", "--cluster"
         )
-    measure_command(load(config), out, say)
-    say(f"written to {out}")
+    measure_command(load(config), out, notify)
+    notify(f"written to {out}")
 
 
 def overrides(cluster: nx.Graph, out: Path) -> list[str]:

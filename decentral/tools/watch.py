@@ -12,7 +12,7 @@ from rich.console import Console
 from decentral.errors import UserError
 from decentral.records.progress import Bars, RunDisplay
 from decentral.records.run_directory import (
-    MOST_METRICS,
+    MAX_METRICS,
     has_ended,
     is_run,
     open_file,
@@ -84,7 +84,7 @@ class _Run:
         """
         metrics = self._directory / "metrics.jsonl"
         try:
-            with open_file(metrics, MOST_METRICS) as file:
+            with open_file(metrics, MAX_METRICS) as file:
                 number = os.fstat(file.fileno()).st_ino
                 if number != self._file:
                     self._file, self._position = number, 0

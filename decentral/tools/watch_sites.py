@@ -15,7 +15,7 @@ TABLE_EVERY = 10  # rounds between two tables, unless the state of a site change
 
 
 def watch_sites(
-    url: str, say: Callable[[str], None], wait: Callable[[], None] = lambda: time.sleep(POLL_S)
+    url: str, notify: Callable[[str], None], wait: Callable[[], None] = lambda: time.sleep(POLL_S)
 ) -> None:
     """Show the rounds of the first fragment of the model, and the sites, until the user stops.
 
@@ -29,7 +29,7 @@ def watch_sites(
             overview.update(None if looks % SITES_EVERY == 0 else 1)
             rounds = overview.rounds[0] if overview.rounds else []
             for number, closed in enumerate(rounds[shown:], shown + 1):
-                say(line(number, closed, before))
+                notify(line(number, closed, before))
                 before = {each.site for each in closed.counted} if closed else before
             shown = len(rounds)
             if looks % SITES_EVERY == 0:
@@ -39,13 +39,13 @@ def watch_sites(
                 if rows and (states != old or shown >= tabled + TABLE_EVERY):
                     tabled, progress = shown, overview.progress()
                     for text in (*_table(rows), *troubles_of(sites)):
-                        say(text)
+                        notify(text)
                     if progress is not None:
-                        say(f"the run has {progress}")
+                        notify(f"the run has {progress}")
         except StorageError as error:
             if not looks:
                 raise UserError(f"{error}; check the URL and the keys", "DIR") from None
-            say(f"warning: {error}")
+            notify(f"warning: {error}")
         looks += 1
         wait()
 

@@ -6,7 +6,7 @@ from typing import Any
 import networkx as nx
 
 from decentral.config.options import call, choose
-from decentral.config.schema import MOST_WORKERS
+from decentral.config.schema import MAX_WORKERS
 from decentral.config.shipped import shipped_graph
 from decentral.errors import UserError
 from decentral.topology.check import check, require, require_damped
@@ -55,9 +55,9 @@ def build(
             f" use name: ring (or {', '.join(GENERATORS)}), or file: PATH",
             key="topology",
         )
-    if n is not None and not 1 <= n <= MOST_WORKERS:
+    if n is not None and not 1 <= n <= MAX_WORKERS:
         raise UserError(
-            f"a topology needs at least one worker and at most {MOST_WORKERS}, but n is {n}",
+            f"a topology needs at least one worker and at most {MAX_WORKERS}, but n is {n}",
             key="workers",
         )
     if name is not None and name not in GENERATORS:

@@ -26,8 +26,8 @@ PANELS, COLUMNS = 6, 3  # graphs of a sequence that are drawn
 WIDTH, PANEL = 640.0, 400.0  # pixels of a picture, and of one of several
 HISTOGRAM, FRAME = (46.0, 26.0), (54.0, 34.0)  # width and height
 RADIUS = 11.0  # of a worker; smaller ones if there are many
-MOST_NAMED = 128  # workers; with more, their numbers and names cannot be read
-MOST_LINK_LABELS, MOST_ARROWS = 48, 500  # links
+MAX_NAMED = 128  # workers; with more, their numbers and names cannot be read
+MAX_LINK_LABELS, MAX_ARROWS = 48, 500  # links
 LONGEST = 24  # characters of a worker's name
 LETTER, LINE = 6.5, 14.0  # pixels of a name
 DOTS, POINT = 100, 0.72  # pixels in an inch, and points in a pixel
@@ -90,7 +90,7 @@ def picture(
     Raises UserError if workers of a graph file are too far apart.
     """
     graph, n, has_bars = nx.compose_all(topology.graphs), topology.n, counts is not None
-    names = [_name(graph, i, has_bars) if n <= MOST_NAMED else "" for i in range(n)]
+    names = [_name(graph, i, has_bars) if n <= MAX_NAMED else "" for i in range(n)]
     radius = min(RADIUS, RADIUS * 8 / math.sqrt(n) * width / WIDTH)
     wide, tall = FRAME if has_bars else (2 * radius, 2 * radius)
     boxes = [(max(wide, LETTER * len(name)) + 6, tall + LINE * bool(name) + 6) for name in names]
@@ -100,7 +100,7 @@ def picture(
             x,
             y,
             math.hypot(*HISTOGRAM) / 2 if has_bars else radius,
-            str(i) if n <= MOST_NAMED and not has_bars else "",
+            str(i) if n <= MAX_NAMED and not has_bars else "",
             names[i],
             y + (tall + LINE) / 2 + 1,
             _bars(x, y, counts[i]) if counts is not None else [],
@@ -144,11 +144,11 @@ def _links(graph: nx.Graph, cables: nx.Graph, workers: Sequence[Worker]) -> list
         thickness = 1.4 if len(places) <= 40 else 0.7
         if bandwidth:
             thickness = 1 + 4 * math.sqrt(bandwidth / most)
-        has_label = bandwidth and graph.number_of_edges() <= MOST_LINK_LABELS
+        has_label = bandwidth and graph.number_of_edges() <= MAX_LINK_LABELS
         free = _free_place(start, end, places, links) if has_label else None
         label, (x, y) = ("", start) if free is None else (f"{bandwidth:g}", free)
         x1, y1, x2, y2 = map(float, (*start, *end))
-        arrow = one_way and graph.number_of_edges() <= MOST_ARROWS
+        arrow = one_way and graph.number_of_edges() <= MAX_ARROWS
         links.append(Link(x1, y1, x2, y2, thickness, label, float(x), float(y), arrow))
     return links
 

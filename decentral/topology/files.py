@@ -28,8 +28,8 @@ EDGE_ATTRIBUTES = ("latency_ms", "bandwidth_gbps", "mixing")  # finite numbers a
 NODE_ATTRIBUTES = ("compute_scale",)
 MAY_BE_ZERO = ("latency_ms",)
 
-MOST_BYTES = 2**26  # of a file, unpacked: a million links
-MOST_NODES = 100_000
+MAX_BYTES = 2**26  # of a file, unpacked: a million links
+MAX_NODES = 100_000
 
 
 def read(path: str | Path, key: str = "topology.file", workers: int | None = None) -> nx.Graph:
@@ -103,11 +103,11 @@ def _warn(text: str) -> None:
 
 
 def _text(path: Path) -> str:
-    """The text in a file, unpacked. Raises ValueError if it is empty or longer than MOST_BYTES."""
+    """The text in a file, unpacked. Raises ValueError if it is empty or longer than MAX_BYTES."""
     with gzip.open(path) if path.suffix.lower() == ".gz" else path.open("rb") as stream:
-        content = stream.read(MOST_BYTES + 1)
-    if len(content) > MOST_BYTES:
-        raise ValueError(f"it is longer than {MOST_BYTES} bytes, unpacked")
+        content = stream.read(MAX_BYTES + 1)
+    if len(content) > MAX_BYTES:
+        raise ValueError(f"it is longer than {MAX_BYTES} bytes, unpacked")
     # XML names its encoding. If the file is saved again in UTF-8 or UTF-16, the name may be wrong.
     declared = re.match(rb"<\?xml[^>]*encoding=.(?!utf)([\w-]+)", content, re.IGNORECASE)
     text = content.decode(declared[1].decode()) if declared else decode(content)
@@ -118,8 +118,8 @@ def _text(path: Path) -> str:
 
 def _check_size(nodes: int) -> None:
     """Parsers call it early, because networkx takes half a minute for a graph that is too large."""
-    if nodes > MOST_NODES:
-        raise ValueError(f"it may have {MOST_NODES} nodes, but has {nodes}")
+    if nodes > MAX_NODES:
+        raise ValueError(f"it may have {MAX_NODES} nodes, but has {nodes}")
 
 
 # Formats

@@ -16,7 +16,7 @@ ON_A_CIRCLE = {
 SMALL = 64  # workers of a picture in which boxes get room
 TALLEST, LOWEST, MARGIN = 640.0, 260.0, 52.0  # of a picture, in pixels
 ROUNDS = 400
-MOST_LINKS = 3  # for each worker; with more, some link runs through everything
+MAX_LINKS = 3  # for each worker; with more, some link runs through everything
 STEP = 0.25  # part of an overlap that a round removes
 
 
@@ -90,7 +90,7 @@ def spread_out(
     """
     places = places.astype(float)
     one, other = np.triu_indices(len(places), 1)
-    ends = np.array(links if len(links) <= MOST_LINKS * len(places) else [], int).reshape(-1, 2)
+    ends = np.array(links if len(links) <= MAX_LINKS * len(places) else [], int).reshape(-1, 2)
     room = (boxes[one] + boxes[other]) / 2
     for _ in range(ROUNDS):
         between = places[other] - places[one]

@@ -13,7 +13,7 @@ import networkx as nx
 from decentral.config.types import PositiveInt, Probability
 from decentral.errors import UserError
 
-MOST_LINKS = 5_000_000  # about 2 GB as a networkx graph
+MAX_LINKS = 5_000_000  # about 2 GB as a networkx graph
 DRAWS = 100  # attempts to draw a connected graph
 ETA = 0.5  # the share of a one-peer EquiTopo step that is mixed (Song et al. 2022)
 
@@ -202,9 +202,9 @@ def connected_sequence(
 
 def require_links(name: str, links: int, key: str) -> None:
     """Raise UserError for graphs that would fill the memory."""
-    if links > MOST_LINKS:
+    if links > MAX_LINKS:
         raise UserError(
-            f"a topology may have {MOST_LINKS} links, but {name} would have {links}; use a sparser"
+            f"a topology may have {MAX_LINKS} links, but {name} would have {links}; use a sparser"
             " one, such as exponential, or fewer workers",
             key=key,
         )

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 from torch import Tensor
 
-LEAST_PACE = 0.01  # of a worker that has batches
+MIN_PACE = 0.01  # of a worker that has batches
 ROUNDING = 1e-6  # 100 steps with pace 0.29 are 29, and not 29 and a bit
 
 
@@ -20,7 +20,7 @@ def pace_of(step_s: np.ndarray) -> tuple[float, ...]:
     """The share of steps in which each worker trains, from the seconds that it needs for one."""
     fastest = float(min(step_s))
     shares = (fastest / float(seconds) if seconds > 0 else 1.0 for seconds in step_s)
-    return tuple(max(LEAST_PACE, round(share, 2)) for share in shares)
+    return tuple(max(MIN_PACE, round(share, 2)) for share in shares)
 
 
 def trains(pace: Sequence[float], step: int) -> np.ndarray:

@@ -7,7 +7,7 @@ from torch import Tensor
 from decentral.network.comm import Comm
 from decentral.training.interfaces import Gradient
 from decentral.training.measurements import Measurements, squared_norm
-from decentral.training.pace import LEAST_PACE, trains
+from decentral.training.pace import MIN_PACE, trains
 from decentral.training.segment import Segment
 
 
@@ -36,7 +36,7 @@ class Passes:
         self.measured.choose(segment, step == segment.stop - 1)
         self.weights, x = activity, self.gradient.parameters
         if segment.pace is not None:
-            pace = np.maximum(segment.pace, LEAST_PACE)
+            pace = np.maximum(segment.pace, MIN_PACE)
             weights = torch.from_numpy(trains(segment.pace, step) / pace)
             self.weights = weights.to(x).reshape(x.shape[:-1])
 

@@ -23,7 +23,7 @@ GENERATORS = (random.Random, np.random.Generator, np.random.RandomState, torch.G
 NOT_STATE = (type, FunctionType, ModuleType)
 OF_A_MODULE = ("_modules", "_parameters", "_buffers")  # their entries count as its attributes
 # A snapshot stays quick: it looks into no longer containers, and copies no larger arrays.
-MOST_ITEMS, MOST_BYTES = 2**10, 2**20
+MAX_ITEMS, MAX_BYTES = 2**10, 2**20
 _ABSENT = object()
 
 
@@ -76,14 +76,14 @@ class Snapshot:
         self._seen.add(id(thing))
         if isinstance(thing, dict):
             self._mappings.append((name, thing, copied := dict(thing)))
-            for key, value in copied.items() if len(thing) <= MOST_ITEMS else ():
+            for key, value in copied.items() if len(thing) <= MAX_ITEMS else ():
                 self._visit(value, name if key in OF_A_MODULE else f"{name}.{key}")
         elif isinstance(thing, (Tensor, np.ndarray, *GENERATORS)):
             self._contents.append((name, thing, _content(thing)))
         elif isinstance(thing, list | deque | set | tuple):
             if not isinstance(thing, tuple):
                 self._contents.append((name, thing, _content(thing)))
-            for number, value in enumerate(thing if len(thing) <= MOST_ITEMS else ()):
+            for number, value in enumerate(thing if len(thing) <= MAX_ITEMS else ()):
                 self._visit(value, f"{name}.{number}")
         elif isinstance(thing, nn.Module) or not _is_of_a_library(type(thing)):
             self._visit(getattr(thing, "__dict__", None), name)
@@ -116,11 +116,11 @@ def _content(thing: Any) -> Any:
     if isinstance(thing, Tensor):
         # The version counts writes, but not those through `.data`. Reading a GPU would wait for it.
         is_plain = type(thing) in (Tensor, nn.Parameter) and thing.layout is torch.strided
-        is_cheap = is_plain and thing.is_cpu and thing.nbytes <= MOST_BYTES
+        is_cheap = is_plain and thing.is_cpu and thing.nbytes <= MAX_BYTES
         version = 0 if thing.is_inference() else thing._version
         return version, thing.detach().clone() if is_cheap else None
     if isinstance(thing, np.ndarray):
-        return thing.copy() if thing.nbytes <= MOST_BYTES else None
+        return thing.copy() if thing.nbytes <= MAX_BYTES else None
     if isinstance(thing, torch.Generator):
         return thing.get_state().numpy().tobytes()
     return pickle.dumps(thing) if isinstance(thing, GENERATORS) else [*thing]

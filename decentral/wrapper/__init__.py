@@ -34,21 +34,21 @@ from decentral.sites import Bucket
 from decentral.wrapper.accelerated import follow_accelerators
 from decentral.wrapper.advice import warn_of_short_job, warn_of_traffic
 from decentral.wrapper.arguments import Checked, check
-from decentral.wrapper.checks import replace_different
-from decentral.wrapper.ddp import turn_off
-from decentral.wrapper.elastic import ElasticPeers, Launched
-from decentral.wrapper.model import UserModel
-from decentral.wrapper.optimizer import AveragingOptimizer
-from decentral.wrapper.peers import Peers
-from decentral.wrapper.replica_groups import (
+from decentral.wrapper.core.checks import replace_different
+from decentral.wrapper.core.ddp import turn_off
+from decentral.wrapper.core.model import UserModel
+from decentral.wrapper.core.replica_groups import (
     comm_of,
     open_exchange_group,
     open_group,
     open_header_group,
 )
-from decentral.wrapper.site import SiteStrategy
-from decentral.wrapper.site_start import be_alone
-from decentral.wrapper.user_optimizers import UserOptimizers
+from decentral.wrapper.core.user_optimizers import UserOptimizers
+from decentral.wrapper.elastic import ElasticPeers, Launched
+from decentral.wrapper.optimizer import AveragingOptimizer
+from decentral.wrapper.peers.peers import Peers
+from decentral.wrapper.site.site import SiteStrategy
+from decentral.wrapper.site.start import be_alone
 
 __all__ = ["AveragingOptimizer", "turn_off", "wrap"]
 

@@ -18,13 +18,13 @@ import torch.distributed as dist
 
 from decentral.errors import UserError
 from decentral.wrapper.checkpoint import Part, load_source, never_trained
-from decentral.wrapper.checkpoint_disks import find_source
-from decentral.wrapper.checkpoint_folder import FOLDER, write_alone
-from decentral.wrapper.checkpoint_state import check_states
-from decentral.wrapper.model import unwrapped
+from decentral.wrapper.core.model import unwrapped
 from decentral.wrapper.optimizer import AveragingOptimizer
-from decentral.wrapper.peers import Peers
+from decentral.wrapper.peers.peers import Peers
 from decentral.wrapper.replaced import Replaced
+from decentral.wrapper.saving.disks import find_source
+from decentral.wrapper.saving.folder import FOLDER, write_alone
+from decentral.wrapper.saving.state import check_states
 
 log = logging.getLogger(__name__)
 

@@ -19,9 +19,9 @@ from decentral.config.choices import Choices
 from decentral.network.comm import all_reduce_bytes
 from decentral.sites import Bucket
 from decentral.topology import Topology
+from decentral.wrapper.core.replica_groups import ReplicaGroups
 from decentral.wrapper.optimizer import AveragingOptimizer
-from decentral.wrapper.replica_groups import ReplicaGroups
-from decentral.wrapper.site import SiteStrategy
+from decentral.wrapper.site.site import SiteStrategy
 
 log = logging.getLogger(__name__)
 

@@ -27,20 +27,20 @@ from decentral.network.agreement import find_disagreement, gather
 from decentral.topology import Topology
 from decentral.training.flat_model import local
 from decentral.validation import method_errors, refuse, site_errors, wrap_errors
-from decentral.wrapper.collectives import Collectives
-from decentral.wrapper.ddp import DataParallel
-from decentral.wrapper.elastic import Launched
-from decentral.wrapper.model import averaged_buffers, plain_name, trained_parameters
-from decentral.wrapper.optimizer import AveragingOptimizer
-from decentral.wrapper.position import steps_of
-from decentral.wrapper.replica_groups import (
+from decentral.wrapper.core.collectives import Collectives
+from decentral.wrapper.core.ddp import DataParallel
+from decentral.wrapper.core.model import averaged_buffers, plain_name, trained_parameters
+from decentral.wrapper.core.position import steps_of
+from decentral.wrapper.core.replica_groups import (
     ReplicaGroups,
     find_replica_groups,
     launched_replica_groups,
     replica_group_of_site,
 )
-from decentral.wrapper.state import loaded_progress
-from decentral.wrapper.user_optimizers import innermost, is_schedule_free, scaler_of
+from decentral.wrapper.core.state import loaded_progress
+from decentral.wrapper.core.user_optimizers import innermost, is_schedule_free, scaler_of
+from decentral.wrapper.elastic import Launched
+from decentral.wrapper.optimizer import AveragingOptimizer
 
 SET_DEVICE = (
     'add torch.cuda.set_device(int(os.environ["LOCAL_RANK"])) before you create the model, or use'

@@ -35,9 +35,14 @@ from decentral.network.comm import all_finite
 from decentral.records.run_directory import atomic
 from decentral.states import copy_to_host, load_safely, save_state
 from decentral.training.flat_model import local
-from decentral.wrapper.checkpoint_disks import Source, find_disks, find_source
-from decentral.wrapper.checkpoint_folder import Disks, NotWrittenError, Unfinished
-from decentral.wrapper.checkpoint_state import (
+from decentral.wrapper.core.checks import same_on_all
+from decentral.wrapper.core.model import is_counted_here, offset_of, plain_name, unwrapped
+from decentral.wrapper.core.user_optimizers import innermost
+from decentral.wrapper.optimizer import AveragingOptimizer
+from decentral.wrapper.peers.peers import Peers
+from decentral.wrapper.saving.disks import Source, find_disks, find_source
+from decentral.wrapper.saving.folder import Disks, NotWrittenError, Unfinished
+from decentral.wrapper.saving.state import (
     add_tensors,
     check_states,
     random_state,
@@ -45,11 +50,6 @@ from decentral.wrapper.checkpoint_state import (
     split_state,
     state_of,
 )
-from decentral.wrapper.checks import same_on_all
-from decentral.wrapper.model import is_counted_here, offset_of, plain_name, unwrapped
-from decentral.wrapper.optimizer import AveragingOptimizer
-from decentral.wrapper.peers import Peers
-from decentral.wrapper.user_optimizers import innermost
 
 log = logging.getLogger(__name__)
 

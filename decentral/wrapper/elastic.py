@@ -23,22 +23,22 @@ from decentral.elastic.group import ElasticGroup
 from decentral.elastic.rendezvous import Assignment, RendezvousClient
 from decentral.errors import UserError
 from decentral.network.comm import consecutive_groups
-from decentral.network.groups import group_of_one
 from decentral.network.peer import PeerComm
+from decentral.network.tcp.groups import group_of_one
 from decentral.network.timeout import FixedTimeout
 from decentral.network.transport import Transport
 from decentral.topology import Topology
 from decentral.training.recovery import change_workers
 from decentral.training.segment import Segment
 from decentral.wrapper.checkpoint import Stateful
-from decentral.wrapper.checkpoint_folder import NotWrittenError, WorkersChanged
-from decentral.wrapper.checkpoint_state import add_tensors, check_states, load_extra_state, state_of
-from decentral.wrapper.checks import replace_different
-from decentral.wrapper.model import UserModel, averaged_buffers, unwrapped
-from decentral.wrapper.pace import MeasuredPace
-from decentral.wrapper.peers import Peers
-from decentral.wrapper.replica_groups import ReplicaGroups, comm_of
-from decentral.wrapper.user_optimizers import UserOptimizers
+from decentral.wrapper.core.checks import replace_different
+from decentral.wrapper.core.model import UserModel, averaged_buffers, unwrapped
+from decentral.wrapper.core.replica_groups import ReplicaGroups, comm_of
+from decentral.wrapper.core.user_optimizers import UserOptimizers
+from decentral.wrapper.peers.pace import MeasuredPace
+from decentral.wrapper.peers.peers import Peers
+from decentral.wrapper.saving.folder import NotWrittenError, WorkersChanged
+from decentral.wrapper.saving.state import add_tensors, check_states, load_extra_state, state_of
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")

@@ -10,20 +10,20 @@ import torch
 from torch import Tensor
 
 from decentral.errors import UserError
-from decentral.wrapper.checks import (
+from decentral.wrapper.core.checks import (
     check_no_master_weights,
     check_scale,
     only_creates_state,
     trains_apart,
 )
-from decentral.wrapper.ddp import DataParallel
-from decentral.wrapper.loaders import Source
-from decentral.wrapper.mean import Copy, Mean
-from decentral.wrapper.peers import Peers
-from decentral.wrapper.site import SiteStrategy
-from decentral.wrapper.site_schedule import Scheduler
-from decentral.wrapper.state import add_step_zero
-from decentral.wrapper.strategy import Strategy
+from decentral.wrapper.core.ddp import DataParallel
+from decentral.wrapper.core.loaders import Source
+from decentral.wrapper.core.mean import Copy, Mean
+from decentral.wrapper.core.state import add_step_zero
+from decentral.wrapper.core.strategy import Strategy
+from decentral.wrapper.peers.peers import Peers
+from decentral.wrapper.site.schedule import Scheduler
+from decentral.wrapper.site.site import SiteStrategy
 
 log = logging.getLogger(__name__)
 

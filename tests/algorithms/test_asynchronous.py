@@ -19,7 +19,7 @@ from processes import run_on_ranks
 import decentral
 from decentral import topology as topologies
 from decentral.algorithms import PRESETS
-from decentral.algorithms.a2cid2 import A2CiD2
+from decentral.algorithms.rules.a2cid2 import A2CiD2
 from decentral.clock.event_queue import EventQueue
 from decentral.clock.timeline import Timeline
 from decentral.network.matchings import Matchings, acceleration, rounds

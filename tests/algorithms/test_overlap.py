@@ -17,9 +17,9 @@ from decentral.algorithms import COMPRESSORS, PRESETS
 from decentral.algorithms.schedules import Every, Hierarchical
 from decentral.counter_random import hash64
 from decentral.network.comm import consecutive_groups
-from decentral.network.groups import open_groups
 from decentral.network.mixing import Mixing
 from decentral.network.peer import PeerComm
+from decentral.network.tcp.groups import open_groups
 from decentral.network.timeout import AdaptiveTimeout
 from decentral.network.transport import Transport
 from decentral.optim.optimizers import optimizer

@@ -25,7 +25,7 @@ from decentral.clock.links import AllReduce, Nodes, bytes_per_second
 from decentral.config.reading import load
 from decentral.experiment import build
 from decentral.network.comm import Event
-from decentral.network.distance import halvings, slow_start_s
+from decentral.network.tcp.distance import halvings, slow_start_s
 
 LATENCY_S = 1e-3
 BANDWIDTH = 1e6  # bytes a second

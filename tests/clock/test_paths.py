@@ -22,10 +22,10 @@ GRAPHS = {
 }
 # The limits of the search from both ends, which decide how many pairs are left for the other way.
 WAYS = {
-    "bidirectional": {"MOST_HOPS": 1000, "LEAST_CABLES": 10**6},
-    "separators": {"MOST_HOPS": 0},
-    "few hops": {"MOST_HOPS": 4},
-    "few cables": {"LEAST_CABLES": 40},
+    "bidirectional": {"MAX_HOPS": 1000, "MIN_CABLES": 10**6},
+    "separators": {"MAX_HOPS": 0},
+    "few hops": {"MAX_HOPS": 4},
+    "few cables": {"MIN_CABLES": 40},
 }
 
 

@@ -24,7 +24,7 @@ from sharing import CPUS
 import decentral
 from decentral.cluster.ray_processes import Needs, RayProcesses
 from decentral.errors import UserError, WorkerError
-from decentral.network.own_sockets import OwnSockets
+from decentral.network.tcp.gloo_sockets import OwnSockets
 from decentral.records.storage import Storage
 
 
@@ -131,7 +131,7 @@ def test_workers_get_the_whole_url_of_a_storage(url):
 
 WATCHES = """
 import sys, time
-from decentral.network import keepalive
+from decentral.network.tcp import keepalive
 keepalive.IDLE_S, keepalive.EVERY_S, keepalive.PROBES = 1, 1, 3
 watcher = keepalive.Watcher(sys.argv[1])
 print(watcher.port, flush=True)
@@ -141,7 +141,7 @@ print(*found, flush=True)
 """
 IS_WATCHED = """
 import sys, time
-from decentral.network import keepalive
+from decentral.network.tcp import keepalive
 kept = keepalive.be_watched((sys.argv[1], int(sys.argv[2])), sys.argv[3])
 print(kept is not None, flush=True)
 time.sleep(1000)
@@ -172,8 +172,8 @@ time.sleep(1000)
 """
 EXCHANGES = """
 import select, socket, sys, time
-from decentral.network import keepalive
-from decentral.network.own_sockets import OwnSockets
+from decentral.network.tcp import keepalive
+from decentral.network.tcp.gloo_sockets import OwnSockets
 keepalive.IDLE_S, keepalive.EVERY_S, keepalive.CUT_S = 1, 1, 3
 with OwnSockets() as sockets:
     peers = {socket.create_connection((there, 5000)): there for there in sys.argv[1:] * 2}
@@ -252,8 +252,8 @@ def test_only_connections_between_workers_are_closed_after_a_failure():
 
 LISTENS = """
 import datetime, psutil, sys, torch.distributed as dist
-from decentral.network import sockets
-from decentral.network.groups import open_groups
+from decentral.network.tcp import sockets
+from decentral.network.tcp.groups import open_groups
 sockets.use_interface_of(sys.argv[1], lambda: True)
 dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
 limit = datetime.timedelta(seconds=60)

@@ -115,7 +115,7 @@ import os, sys
 import torch
 import torch.distributed as dist
 import decentral
-from decentral.network.groups import connections_of
+from decentral.network.tcp.groups import connections_of
 
 rank, os.environ["GLOO_SOCKET_IFNAME"] = int(sys.argv[1]), "eth0"
 store = dist.TCPStore("10.77.0.1", 5001, 2, is_master=rank == 0)

@@ -150,7 +150,7 @@ def test_a_new_worker_that_dies_while_it_joins_ends_the_wait_for_it():
 
 
 def test_replacements_that_die_are_tried_later_and_later_while_the_others_train(monkeypatch):
-    monkeypatch.setattr(worker_group, "MOST_PAUSE_S", 8)
+    monkeypatch.setattr(worker_group, "MAX_PAUSE_S", 8)
     with scripted(("die", 1, "step", 2), workers=2) as cluster:
         cluster.train(1)
         cluster.faults += [("die", 1, "start", 0)] * (RETRIES + 2)

@@ -36,7 +36,7 @@ from decentral.config.reading import load
 from decentral.config.schema import RayConfig
 from decentral.errors import RunError
 from decentral.experiment import build
-from decentral.network.sockets import interface_of
+from decentral.network.tcp.sockets import interface_of
 
 pytestmark = pytest.mark.usefixtures("alone")  # tokens are of the process
 

@@ -14,7 +14,7 @@ from decentral.cluster.room import check_resources
 from decentral.config.reading import load
 from decentral.config.schema import RayConfig
 from decentral.experiment import build
-from decentral.network.sockets import LOCAL, interface_of, use_interface_of
+from decentral.network.tcp.sockets import LOCAL, interface_of, use_interface_of
 from decentral.simulator.engine import Simulator
 from decentral.tasks import fetch
 from decentral.training.replica import Replica

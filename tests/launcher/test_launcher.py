@@ -30,7 +30,7 @@ from decentral.errors import UserError, WorkerError
 from decentral.launcher.batches import samples_of_batches
 from decentral.tools.report import runs
 from decentral.wrapper import checkpoint
-from decentral.wrapper.loaders import Data
+from decentral.wrapper.core.loaders import Data
 
 PERIOD = 4
 

@@ -10,15 +10,16 @@ import torch.distributed as dist
 from processes import run_on_ranks
 
 from decentral import topology as topologies
-from decentral.network import messages, peer, pipelined, stacked
+from decentral.network import peer, stacked
 from decentral.network.agreement import default_store
 from decentral.network.comm import BLOCK_BYTES, all_reduce_bytes
-from decentral.network.groups import open_group
 from decentral.network.headers import Header
-from decentral.network.messages import HEADER, cut
 from decentral.network.mixing import Mixing
 from decentral.network.peer import PeerComm
 from decentral.network.stacked import StackedComm
+from decentral.network.tcp import messages, pipelined
+from decentral.network.tcp.groups import open_group
+from decentral.network.tcp.messages import HEADER, cut
 from decentral.network.timeout import AdaptiveTimeout
 from decentral.network.transport import Transport
 from decentral.training.measurements import squared_distance
@@ -60,7 +61,7 @@ def mixed(comm, x, step):
 
 def in_pieces(rank, piece_bytes, function, *arguments):
     """`function(rank, *arguments)`, with messages in pieces of so many bytes."""
-    least = mock.patch.object(messages, "LEAST_BYTES", 8)
+    least = mock.patch.object(messages, "MIN_BYTES", 8)
     with mock.patch.object(peer, "PIECE_BYTES", piece_bytes), least:
         return function(rank, *arguments)
 
@@ -185,7 +186,7 @@ def test_averaging_in_place_does_not_depend_on_the_block_size(name, dtype, monke
     for whole, block, row in BLOCKS:
         monkeypatch.setattr(stacked, "WHOLE_BYTES", whole)
         monkeypatch.setitem(BLOCK_BYTES, "cpu", block)
-        monkeypatch.setattr(stacked, "LEAST_ROW_BYTES", row)
+        monkeypatch.setattr(stacked, "MIN_ROW_BYTES", row)
         comm = StackedComm(6, Mixing(topology), dtype)
         other = StackedComm(6, Mixing(topology), dtype)
         x, expected = start(6, dtype), start(6, dtype)

@@ -11,10 +11,10 @@ import torch
 import torch.distributed as dist
 from processes import run_on_ranks
 
-from decentral.network import gloo
 from decentral.network.agreement import default_store
-from decentral.network.groups import connections_of, for_distance, open_group
-from decentral.network.own_sockets import SO_MAX_PACING_RATE, OwnSockets
+from decentral.network.tcp import gloo
+from decentral.network.tcp.gloo_sockets import SO_MAX_PACING_RATE, OwnSockets
+from decentral.network.tcp.groups import connections_of, for_distance, open_group
 from decentral.network.transport import Transport
 
 pytestmark = pytest.mark.skipif(

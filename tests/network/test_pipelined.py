@@ -10,10 +10,10 @@ import torch.distributed as dist
 from processes import run_on_ranks
 
 from decentral.errors import PeerError, UserError
-from decentral.network import distance, messages, pipelined
 from decentral.network.agreement import default_store
-from decentral.network.groups import for_distance
 from decentral.network.peer import PeerComm
+from decentral.network.tcp import distance, messages, pipelined
+from decentral.network.tcp.groups import for_distance
 from decentral.network.timeout import FixedTimeout
 from decentral.network.transport import Transport
 
@@ -36,7 +36,7 @@ def averages(rank, n, round_trips_s):
     comm = connected(round_trips_s)
     in_pieces = mock.patch.object(distance, "PIECE_BYTES", 100)
     no_gloo = mock.patch.object(dist.ProcessGroup, "allreduce", None)
-    with in_pieces, mock.patch.object(messages, "LEAST_BYTES", 8), no_gloo:
+    with in_pieces, mock.patch.object(messages, "MIN_BYTES", 8), no_gloo:
         sent = [numbers(n, size, turn)[rank] for turn in range(2) for size in SIZES]
         pending = [comm.start_mean(x, 0) for x in sent]
         found = [finish() for finish in pending]

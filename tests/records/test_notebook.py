@@ -107,6 +107,6 @@ def test_a_chart_leaves_out_what_is_not_finite_and_most_points_of_long_curves():
     lines, _ = chart([(0, 1), (1, float("nan")), (2, 2), (3, float("inf"))])
     assert len(lines[0]) == 2
     lines, _ = chart([(step, step) for step in range(100_000)])
-    assert len(lines[0]) == notebook.MOST_POINTS
+    assert len(lines[0]) == notebook.MAX_POINTS
     assert notebook.loss_chart(records([(1, 2)])) == ""
     assert notebook.loss_chart([]) == ""

@@ -25,7 +25,7 @@ import decentral
 from decentral import Bucket, RunError, UserError
 from decentral.sites.overview import Overview
 from decentral.tools.watch_sites import watch_sites
-from decentral.wrapper.site_start import be_alone
+from decentral.wrapper.site.start import be_alone
 
 pytestmark = pytest.mark.slow
 

@@ -7,7 +7,7 @@ import pytest
 import torch
 from torch.optim import lr_scheduler as lrs
 
-from decentral.wrapper.site_schedule import Follower
+from decentral.wrapper.site.schedule import Follower
 
 TOTAL = 450
 PATH = [310, 311, 305, 449, 0, 1, 199, 200, 40, 401, 400]  # estimates, rollbacks and jumps

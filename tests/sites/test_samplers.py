@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader, RandomSampler, SequentialSampler
 
 import decentral
 from decentral import UserError
-from decentral.wrapper.site_trainer import TrainerJob
+from decentral.wrapper.trainers.site_trainer import TrainerJob
 
 pytestmark = pytest.mark.slow
 ALL, PART = range(100, 140), range(24)

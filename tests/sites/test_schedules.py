@@ -9,7 +9,7 @@ import torch
 from site_schedules import SIZE, World
 
 from decentral import Bucket
-from decentral.wrapper.site_schedule import Follower
+from decentral.wrapper.site.schedule import Follower
 
 TOTAL = 150  # steps of a run with a learning rate schedule
 

@@ -13,7 +13,7 @@ from decentral import Stream
 from decentral.config.reading import load
 from decentral.experiment import build
 from decentral.tasks import Reader, StreamSampler, fetch
-from decentral.tasks.stream import MOST_SAMPLES
+from decentral.tasks.stream import MAX_SAMPLES
 
 SOURCE = '''
 import random
@@ -88,11 +88,11 @@ def test_random_numbers_depend_on_seed_worker_and_place_only():
     batches = {}
     for place in range(0, 12, 2):
         for worker in (0, 1):
-            first = worker * MOST_SAMPLES + place
+            first = worker * MAX_SAMPLES + place
             batches[first] = in_order.samples([first, first + 1])
             for elsewhere in (random.random, np.random.rand, lambda: torch.rand(3)):
                 elsewhere()
-    for first in (MOST_SAMPLES + 6, 2, 10, 4, MOST_SAMPLES):
+    for first in (MAX_SAMPLES + 6, 2, 10, 4, MAX_SAMPLES):
         assert jumping.samples([first, first + 1]) == batches[first]
     assert len({float(part) for batch in batches.values() for s in batch for part in s}) == 72
     jumping.begin(6)

@@ -245,14 +245,14 @@ def test_files_without_a_header_need_the_same_number_of_columns(saved):
 
 @pytest.mark.parametrize("pack", [bytes, gzip.compress])
 def test_a_file_beyond_the_limit_is_refused_before_it_is_parsed(pack, saved, monkeypatch):
-    monkeypatch.setattr(table_files, "MOST_BYTES", 1000)
+    monkeypatch.setattr(table_files, "MAX_BYTES", 1000)
     monkeypatch.delattr(table_files, "_text")
     with pytest.raises(UserError, match="at most 1,000 bytes, unpacked"):
         table(2, 0, file=saved(pack(LIBSVM.encode() * 100)))
 
 
 def test_too_many_numbers_are_refused_before_they_are_parsed(saved, monkeypatch):
-    monkeypatch.setattr(table_files, "MOST_NUMBERS", 10)
+    monkeypatch.setattr(table_files, "MAX_NUMBERS", 10)
     monkeypatch.delattr(pd, "read_csv")
     with pytest.raises(UserError, match="at most 10 numbers"):
         table(2, 0, file=saved(CSV))
@@ -314,7 +314,7 @@ def autograd_gradient(task, x):
     return torch.cat([g.flatten() for g in torch.autograd.grad(loss, [*model.parameters()])])
 
 
-@pytest.mark.parametrize("dense", [convex.MOST_DENSE, 0])
+@pytest.mark.parametrize("dense", [convex.MAX_DENSE, 0])
 @pytest.mark.parametrize(
     ("name", "model", "l2"),
     [
@@ -325,7 +325,7 @@ def autograd_gradient(task, x):
     ],
 )
 def test_the_gradient_of_the_task_is_zero_at_the_optimum(name, model, l2, dense, monkeypatch):
-    monkeypatch.setattr(convex, "MOST_DENSE", dense)
+    monkeypatch.setattr(convex, "MAX_DENSE", dense)
     task = table(2, 0, sklearn=name, model=model, l2=l2, standardize=True)
     assert autograd_gradient(task, task.solve(*task.train.tensors)).norm() < 1e-11
 

@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 
 from decentral.cli import app
 from decentral.config.schema import RayConfig
-from decentral.network.sockets import why_unreachable
+from decentral.network.tcp.sockets import why_unreachable
 from decentral.tools.doctor import probes
 from decentral.tools.doctor.findings import Finding, findings
 from decentral.tools.doctor.probes import Clock, Node, Seen, clock

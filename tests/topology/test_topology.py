@@ -575,7 +575,7 @@ def test_the_name_of_a_file_is_refused_with_the_key_for_files():
 def test_a_file_with_too_many_nodes_is_refused_before_networkx_reads_it(
     name, text, tmp_path, monkeypatch
 ):
-    monkeypatch.setattr(files, "MOST_NODES", 2)
+    monkeypatch.setattr(files, "MAX_NODES", 2)
     for reader in ("parse_gml", "read_graphml", "node_link_graph", "parse_pajek", "read_sparse6"):
         monkeypatch.delattr(nx, reader)
     (tmp_path / name).write_text(text)

@@ -124,7 +124,7 @@ def resumed_elsewhere(rank, folder):
     good, checkpoint = diloco("good"), folder / "good/checkpoint-6"
     ends = [trained(good)]
     trained(diloco("used", learning_rate=0.5))  # has left another checkpoint-6
-    with mock.patch("decentral.wrapper.training.log") as log:
+    with mock.patch("decentral.wrapper.trainers.training.log") as log:
         ends.append(trained(diloco("new"), str(checkpoint)))
         ends.append(trained(good, str(checkpoint)))  # whose optimizer is wrapped already
         ends.append(trained(diloco("used"), str(checkpoint)))
@@ -209,7 +209,9 @@ def with_trl(rank, folder, kind, is_local):
         callbacks=[Average(**local_sgd()), Counting()],
     )
     with (
-        nullcontext() if is_local else mock.patch("decentral.wrapper.trl_metrics.ONLY_METRICS", ())
+        nullcontext()
+        if is_local
+        else mock.patch("decentral.wrapper.trainers.trl_metrics.ONLY_METRICS", ())
     ):
         one.train()
     adapters = [p.tolist() for p in one.model.parameters() if p.requires_grad]

@@ -177,7 +177,7 @@ def stops_and_resumes(folder, average, optimizers, options, saves, step):
     assert "val_check_interval" in options or whole[1] == same(validated)
     file = folder / f"step={step * (optimizers or 1)}.ckpt"
     assert numbers(torch.load(file)["state_dict"]) == same(means[step])
-    with mock.patch("decentral.wrapper.training.log") as log:
+    with mock.patch("decentral.wrapper.trainers.training.log") as log:
         resumed = fitted(trainer(average, **options), module(optimizers), file)
     assert not log.warning.called
     assert resumed[0] == same(end)
@@ -343,7 +343,7 @@ def collectives_in_local_steps():
             counts.append(collectives.between_workers())
 
     local = {"algorithm": "local_sgd", "period": 100}
-    with mock.patch("decentral.wrapper.training.log") as log:
+    with mock.patch("decentral.wrapper.trainers.training.log") as log:
         fitted(trainer(local, Counting(), max_epochs=4))
         assert counts[1] == counts[BATCHES - 1]
         assert not log.warning.called

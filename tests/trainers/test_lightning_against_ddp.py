@@ -252,7 +252,7 @@ def pruned_from_local_weights(folder):
         if self.global_step == 2:
             prune.custom_from_mask(self.head, "weight", torch.eye(6)[None, self.global_rank])
 
-    with mock.patch("decentral.wrapper.mean.log") as log:
+    with mock.patch("decentral.wrapper.core.mean.log") as log:
         module = make_module(on_train_batch_end=on_train_batch_end)
         fit(folder, DILOCO, module, enable_checkpointing=False)
     return log.warning.call_args.args[1]

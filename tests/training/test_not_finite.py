@@ -18,10 +18,10 @@ from decentral import topology as topologies
 from decentral.algorithms import PRESETS
 from decentral.network.agreement import default_store
 from decentral.network.comm import consecutive_groups
-from decentral.network.groups import open_group, open_groups
 from decentral.network.mixing import Mixing
 from decentral.network.peer import PeerComm
 from decentral.network.stacked import StackedComm
+from decentral.network.tcp.groups import open_group, open_groups
 from decentral.network.transport import Transport
 from decentral.training.segment import Segment
 

@@ -12,7 +12,7 @@ from decentral import PeerError, UserError
 from decentral.algorithms import PRESETS
 from decentral.training.pace import pace_of, trains
 from decentral.training.segment import Averaging, Segment
-from decentral.wrapper.pace import StepTimer
+from decentral.wrapper.peers.pace import StepTimer
 
 PACE = 1.0, 0.5, 0.3, 1.0, 0.75
 

@@ -14,7 +14,7 @@ from torch.distributed.fsdp import fully_shard
 
 import decentral
 from decentral.training.flat_model import local
-from decentral.wrapper.checkpoint_folder import NotWrittenError, Unfinished
+from decentral.wrapper.saving.folder import NotWrittenError, Unfinished
 
 pytestmark = pytest.mark.slow
 
@@ -70,7 +70,7 @@ def with_other_ranks(rank, folder):
     assert workers_on(folder / "b") == ["worker-2"], "nothing had to be sent"
     assert len([*before.glob("last/*")]) == 2, "checkpoint.json and one folder"
     dist.barrier()
-    with mock.patch("decentral.wrapper.checkpoint_disks.PIECE_BYTES", 1000):
+    with mock.patch("decentral.wrapper.saving.disks.PIECE_BYTES", 1000):
         assert Run(1).load(after).to(9).weights == whole
 
 
@@ -119,7 +119,7 @@ def interrupted(rank, folder):
     run = Run().to(7)
     with suppress(NotWrittenError), working_in(disk):
         if rank == 0:
-            mock.patch("decentral.wrapper.checkpoint_folder.describe", side_effect=OSError).start()
+            mock.patch("decentral.wrapper.saving.folder.describe", side_effect=OSError).start()
         decentral.save("last", run.model, run.optimizer).result()
     mock.patch.stopall()
     assert Run(1).load(disk).to(9).weights == whole

@@ -11,9 +11,9 @@ import decentral
 from decentral import topology as topologies
 from decentral.errors import UserError
 from decentral.network import transport
-from decentral.network.groups import sends_from_host
 from decentral.network.headers import Header
-from decentral.wrapper import replica_groups
+from decentral.network.tcp.groups import sends_from_host
+from decentral.wrapper.core import replica_groups
 
 pytestmark = pytest.mark.slow
 

@@ -245,7 +245,7 @@ def save_too_slowly(rank: int, folder: str) -> None:
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     optimizer = decentral.wrap(model, optimizer, "local_sgd", period=2, timeout_s=3)
     with (
-        mock.patch("decentral.wrapper.checkpoint_folder.places_in", return_value=set()),
+        mock.patch("decentral.wrapper.saving.folder.places_in", return_value=set()),
         pytest.raises(TimeoutError, match=r"after 3 s, .* is still incomplete"),
     ):
         decentral.save(Path(folder, "last"), model, optimizer).result()

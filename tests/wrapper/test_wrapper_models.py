@@ -14,7 +14,7 @@ from torch.distributed.fsdp import fully_shard
 
 import decentral
 from decentral.network import peer
-from decentral.wrapper.model import fingerprint
+from decentral.wrapper.core.model import fingerprint
 
 pytestmark = pytest.mark.slow
 

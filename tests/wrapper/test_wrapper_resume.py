@@ -23,7 +23,7 @@ import decentral
 from decentral.algorithms import COMPRESSORS, OUTER, PRESETS, SCHEDULES, typical
 from decentral.algorithms.selection import PARTS, SHARED
 from decentral.wrapper.elastic import Launched
-from decentral.wrapper.pace import StepTimer
+from decentral.wrapper.peers.pace import StepTimer
 
 pytestmark = pytest.mark.slow
 

@@ -69,10 +69,10 @@ def build(config: Config, directory: Path | None) -> dict[str, Logger]:
 
 
 class Loggers:
-    """The loggers of a run. `say` is told where to look, and which logger fails."""
+    """The loggers of a run. `notify` is told where to look, and which logger fails."""
 
-    def __init__(self, loggers: Mapping[str, Logger], say: Callable[[str], None]):
-        self._loggers, self._say = loggers, say
+    def __init__(self, loggers: Mapping[str, Logger], notify: Callable[[str], None]):
+        self._loggers, self._notify = loggers, notify
         self._threads: list[_Thread] = []
 
     def start(self, step: int) -> None:
@@ -84,8 +84,8 @@ class Loggers:
             except Exception as error:
                 told = f"{name} cannot start: {_first_line(error)}; correct that, or remove {name}"
                 raise UserError(told, "loggers") from error
-            self._say(f"{name}: {where}")
-            self._threads.append(_Thread(name, logger, self._say))
+            self._notify(f"{name}: {where}")
+            self._threads.append(_Thread(name, logger, self._notify))
 
     def log(self, record: Record) -> None:
         for thread in self._threads:
@@ -99,7 +99,7 @@ class Loggers:
         for thread in threads:
             thread.join(CLOSE_S)
             if thread.is_alive():
-                self._say(
+                self._notify(
                     f"{thread.name} has not ended after {CLOSE_S:g} s; its last records may"
                     " be missing"
                 )
@@ -108,9 +108,9 @@ class Loggers:
 class _Thread(threading.Thread):
     """Logs records one after the other. A status instead of a record ends it."""
 
-    def __init__(self, name: str, logger: Logger, say: Callable[[str], None]):
+    def __init__(self, name: str, logger: Logger, notify: Callable[[str], None]):
         super().__init__(name=name, daemon=True)
-        self._logger, self._say = logger, say
+        self._logger, self._notify = logger, notify
         self._items: queue.SimpleQueue[Record | str] = queue.SimpleQueue()
         self.start()
 
@@ -124,7 +124,9 @@ class _Thread(threading.Thread):
                 self._logger.log(item)
             self._logger.close(item)
         except Exception as error:
-            self._say(f"{self.name} failed, and the run continues without it: {_first_line(error)}")
+            self._notify(
+                f"{self.name} failed, and the run continues without it: {_first_line(error)}"
+            )
 
 
 def scalars(record: Record) -> dict[str, float]:

@@ -20,7 +20,7 @@ from decentral.training.snapshot import Snapshot
 log = logging.getLogger(__name__)
 
 # Each graph keeps memory for its arguments. Intermediate results share memory.
-MOST_GRAPHS = 8
+MAX_GRAPHS = 8
 
 
 Do = Callable[[tuple[Tensor, ...]], Tensor]
@@ -65,7 +65,7 @@ class CudaGraphs:
         if key not in self._seen:
             self._seen.add(key)
             return self._watched(do, arguments)
-        if len(self._graphs) < MOST_GRAPHS and self._record(do, arguments, key):
+        if len(self._graphs) < MAX_GRAPHS and self._record(do, arguments, key):
             return self._replay(key, arguments)
         return do(arguments)
 

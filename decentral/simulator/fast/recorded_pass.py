@@ -20,7 +20,7 @@ from decentral.training.snapshot import Snapshot
 log = logging.getLogger(__name__)
 
 CALLS_BEFORE = 50  # of a kind: to record one takes as long as about 40 calls save
-MOST_RECORDINGS = 8
+MAX_RECORDINGS = 8
 
 Function = Callable[..., Tensors]
 
@@ -78,7 +78,7 @@ class RecordedPasses:
         # A recording works on copies, so this does too: the address can change the rounding.
         others = tuple(tensor.clone() for tensor in others)
         self._calls[kind] += 1
-        if self._calls[kind] == CALLS_BEFORE and len(self._recorded) < MOST_RECORDINGS:
+        if self._calls[kind] == CALLS_BEFORE and len(self._recorded) < MAX_RECORDINGS:
             self._recorded[kind] = _record(do, fixed, others)
         return fixed.call(do, others)
 

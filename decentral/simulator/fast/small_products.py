@@ -23,9 +23,9 @@ Product: TypeAlias = Callable[[Tensor, Tensor, Tensor], list[Call]]
 # Whether OpenBLAS has fast kernels for small matrices on this processor.
 HAS_KERNELS = torch.backends.cpu.get_cpu_capability() == "AVX512"
 # Multiplications in a batch. With fewer there is little to gain, and ways could agree by chance.
-LEAST_WORK = 2**15
+MIN_WORK = 2**15
 # Multiplications in the product of two matrices. With more, OpenBLAS starts threads of its own.
-MOST_WORK = 100**3 if HAS_KERNELS else 2**18
+MAX_WORK = 100**3 if HAS_KERNELS else 2**18
 TRIALS = 4
 # New tensors start at a multiple of this many bytes. MKL may round differently at other addresses.
 ALIGNMENT = 64
@@ -44,7 +44,7 @@ def fastest_product(a: Tensor, b: Tensor, out: Tensor) -> Product:
     """
     plain = partial(_with_torch, out.new_empty(out.shape))
     work = a.shape[1] * a.shape[2] * b.shape[2]
-    is_worth_trying = len(a) * work >= LEAST_WORK and work <= MOST_WORK
+    is_worth_trying = len(a) * work >= MIN_WORK and work <= MAX_WORK
     if not is_worth_trying or a.dtype not in (torch.float32, torch.float64):
         return plain
     a, b, out = map(_like, (a, b, out))

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
-LEAST_CHANNELS_LAST = 4  # channels from which a CPU pools faster with the channels last in memory
+MIN_CHANNELS_LAST = 4  # channels from which a CPU pools faster with the channels last in memory
 RELUS = (nn.functional.relu, torch.relu, Tensor.relu)
 PRODUCTS = (torch.matmul, Tensor.matmul, Tensor.__matmul__)
 VIEWS = (Tensor.view, Tensor.view_as, torch.view_as_complex)
@@ -115,7 +115,7 @@ def _is_plain_with_few_classes(args: tuple[Any, ...], options: dict[str, Any]) -
 
 def _has_channels(x: Tensor) -> bool:
     """Whether x are images that pool faster with the channels last in memory."""
-    return x.is_cpu and x.dim() == 4 and x.shape[1] >= LEAST_CHANNELS_LAST
+    return x.is_cpu and x.dim() == 4 and x.shape[1] >= MIN_CHANNELS_LAST
 
 
 def _max_pool2d(x: Tensor, *window: Any, **options: Any) -> Tensor:

@@ -129,7 +129,7 @@ def _probe_costs(experiment: Experiment, budget: Budget) -> np.ndarray:
     costs = []
     sent: set[float | None] = {0}
     with forked_generators(config.sim.device), closing(Simulator(experiment)) as engine:
-        for record in Coordinator(experiment, engine, say=lambda line: None).run():
+        for record in Coordinator(experiment, engine, notify=lambda line: None).run():
             assert record is not None, "the probe records every step"
             costs.append(record[budget.column])
             sent.add(record["bytes_sent"])

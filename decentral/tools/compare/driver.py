@@ -114,21 +114,21 @@ def conduct(sweep: Sweep, directory: Path, observer: Observer) -> Comparison:
     _check(unfinished, sweep.compare.pick)
     warnings: list[str] = []
 
-    def say(line: str) -> None:
+    def notify(line: str) -> None:
         if line.startswith("warning: "):
             warnings.append(line.removeprefix("warning: "))
         log.warning(line)
 
     with locked(directory):
         write_atomically(directory / "compare.yaml", sweep.dump().encode())
-        update(sweep.points, places, say)
+        update(sweep.points, places, notify)
         jobs = [Job(point, places[point.identity]) for point in sweep.points]
         if outdated:
             paths = [path for job in outdated for path in data_files.paths(job.point.config)]
             files = " or ".join(sorted({Path(path).name for path in paths})) or "a topology file"
             log.warning("%s has changed: %d runs start again", files, len(outdated))
         # Another process may have finished some in the meantime.
-        if jobs := _unfinished(jobs, say):
+        if jobs := _unfinished(jobs, notify):
             observer.begin(len(sweep.points), len(sweep.points) - len(jobs))
             runner = _runner(sweep)
             try:
@@ -138,7 +138,7 @@ def conduct(sweep: Sweep, directory: Path, observer: Observer) -> Comparison:
                 observer.end()
             content = cache(data_files.content)
             if any(job.point.identify(content) != job.point.identity for job in jobs):
-                say(
+                notify(
                     "warning: a file of this sweep has changed while it ran; the same command runs"
                     " the points with that file again"
                 )
@@ -162,7 +162,7 @@ def conduct(sweep: Sweep, directory: Path, observer: Observer) -> Comparison:
             ]
             write_atomically(directory / "picked.yaml", to_yaml({"picked": rows}).encode())
         for warning in _budget_warnings(comparison):
-            say(f"warning: {warning}")
+            notify(f"warning: {warning}")
         warnings += _result_warnings(comparison)
         (directory / "warnings.yaml").unlink(missing_ok=True)
         if warnings:
@@ -198,10 +198,12 @@ def _budget_warnings(comparison: Comparison) -> Iterator[str]:
             )
 
 
-def _unfinished(jobs: Sequence[Job], say: Callable[[str], None] = lambda line: None) -> list[Job]:
+def _unfinished(
+    jobs: Sequence[Job], notify: Callable[[str], None] = lambda line: None
+) -> list[Job]:
     """The jobs that must run: those without a result, and those whose own code has changed since.
 
-    `say` hears of the latter, and of results without a copy of their code, which stay.
+    `notify` hears of the latter, and of results without a copy of their code, which stay.
     """
     read = cache(own_code.read)
     waiting, again, unknown, names = [], 0, 0, {}
@@ -217,9 +219,9 @@ def _unfinished(jobs: Sequence[Job], say: Callable[[str], None] = lambda line: N
                 again += 1
                 names |= dict.fromkeys(changed)
     if again:
-        say(f"the code of {', '.join(names)} has changed: {again} finished runs start again")
+        notify(f"the code of {', '.join(names)} has changed: {again} finished runs start again")
     if unknown:
-        say(
+        notify(
             f"warning: {unknown} finished runs have no copy of your code, so it may have changed"
             " since; to run them again, delete their folders in points/"
         )

@@ -153,7 +153,7 @@ def _is_known(point: Point) -> bool:
     return point.identity != point.identify(str)
 
 
-def update(points: Sequence[Point], places: dict[str, Path], say: Callable[[str], None]) -> None:
+def update(points: Sequence[Point], places: dict[str, Path], notify: Callable[[str], None]) -> None:
     """Give the runs of an earlier release names with the content of their files, and let configs
     name the files where they are now."""
     renamed = 0
@@ -174,7 +174,7 @@ def update(points: Sequence[Point], places: dict[str, Path], say: Callable[[str]
                 config = with_steps(config, load(place / "config.yaml").steps)
             write_atomically(place / "config.yaml", dump(config).encode())
     if renamed:
-        say(
+        notify(
             f"warning: {renamed} runs of an earlier release do not tell the content of their files,"
             " which may have changed since; to run them again, delete their folders in points/"
         )

@@ -10,7 +10,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
 from rich.table import Table
 
 from decentral.records.notebook import Picture, bar_of
-from decentral.records.progress import PLAIN_LINES, say
+from decentral.records.progress import PLAIN_LINES, print_line
 from decentral.records.run_directory import GAP, TRAIN_LOSS, higher_is_better
 from decentral.tools.compare.observer import Observer
 from decentral.tools.compare.one_machine import loss_column
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from decentral.tools.compare.driver import Comparison
 
 COLUMNS = {"eval_loss": "test\nloss", "eval_accuracy": "test\naccuracy", GAP: "optimality\ngap"}
-MOST_ROWS = 60
+MAX_ROWS = 60
 # Rows that differ in other sections, such as the network or the task, are in different races.
 METHOD_SECTIONS = ("algorithm", "topology", "optimizer", "lr_schedule")
 
@@ -42,7 +42,7 @@ class Terminal(Observer):
 
     def begin(self, points: int, done: int) -> None:
         self._points, self._next_line = points, done + 1
-        say(self._console, f"{points} runs, {done} finished before")
+        print_line(self._console, f"{points} runs, {done} finished before")
         self._bar = self._bars.add_task("", total=points, completed=done)
         self._bars.start()
 
@@ -50,11 +50,11 @@ class Terminal(Observer):
         line = _line(running, failed, left_s)
         self._bars.update(self._bar, completed=done + failed, description=line)
         if self._bars.disable and done + failed >= self._next_line:
-            say(self._console, f"{done}/{self._points} runs done  {line}")
+            print_line(self._console, f"{done}/{self._points} runs done  {line}")
             self._next_line = done + failed + max(1, self._points // PLAIN_LINES)
 
     def failure(self, point: Point, error: str) -> None:
-        say(self._console, f"failed: {point.label}: {error}")
+        print_line(self._console, f"failed: {point.label}: {error}")
 
     def end(self) -> None:
         if not self._bars.disable:
@@ -124,7 +124,7 @@ def results_table(comparison: "Comparison") -> Table:
     cells = done.loc[:, keys].astype(object).map(_text)
     for key in keys:
         cells[key] = without_folders(cells[key])
-    for names, rows in list(done.groupby([cells[key] for key in keys], sort=False))[:MOST_ROWS]:
+    for names, rows in list(done.groupby([cells[key] for key in keys], sort=False))[:MAX_ROWS]:
         results = [_spread(rows[column].astype(float)) for column in columns]
         if budget is not None:
             results.insert(0, f"{rows.step.mean():,.0f}")

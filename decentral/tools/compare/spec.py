@@ -31,7 +31,7 @@ from decentral.records.budget import Budget, applies_to_one_machine
 from decentral.tools.compare import one_machine
 from decentral.tools.compare.length import length_keys, with_steps
 
-MOST_POINTS = 10_000
+MAX_POINTS = 10_000
 PLACEHOLDER_STEPS = 1000  # of a config that has a budget and no `steps`
 NOT_IN_IDENTITY = {"name", "loggers", "checkpoint", "ray"}
 LONGEST_NAME = 120  # of a point's directory, without the identity
@@ -39,7 +39,7 @@ DOTTED = re.compile(r"(compare\.grid|compare\.methods\.[^.]+)\.(.+)")
 
 
 def _first_seeds(seeds: object) -> object:
-    return list(range(seeds)) if type(seeds) is int and 0 < seeds <= MOST_POINTS else seeds
+    return list(range(seeds)) if type(seeds) is int and 0 < seeds <= MAX_POINTS else seeds
 
 
 class PickConfig(Keys):
@@ -260,8 +260,8 @@ def _expand(raw: Mapping[str, Any], compare: CompareConfig) -> list[Point]:
     cells = product(compare.methods or [None], product(*compare.grid.values()), compare.seeds)
     of_file = cache(data_files.content), cache(describes_network)
     for count, (method, values, seed) in enumerate(cells):
-        if count >= MOST_POINTS:
-            raise UserError(f"a sweep has at most {MOST_POINTS} points; try fewer", "compare.grid")
+        if count >= MAX_POINTS:
+            raise UserError(f"a sweep has at most {MAX_POINTS} points; try fewer", "compare.grid")
         own = compare.methods[method] if method is not None else {}
         changes = {k: v for k, v in zip(compare.grid, values, strict=True) if k not in own} | own
         changes["seed"] = seed

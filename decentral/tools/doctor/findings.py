@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from ipaddress import ip_address
 
-from decentral.network.distance import DATA, LINK_RATE
-from decentral.network.sockets import GIVE_ADDRESS, is_loopback, unreachable
+from decentral.network.tcp.distance import DATA, LINK_RATE
+from decentral.network.tcp.sockets import GIVE_ADDRESS, is_loopback, unreachable
 from decentral.tools.doctor.probes import PACKAGES, Seen, ip_of
 
 CLOCK_S = 0.5  # clocks may differ by this much

@@ -22,17 +22,17 @@ import torch.distributed as dist
 from torch.cuda import nccl
 
 from decentral.config.schema import RayConfig
-from decentral.network.distance import (
+from decentral.network.peer import PeerComm
+from decentral.network.tcp.distance import (
     USUAL_BUFFER,
     carried,
     is_far,
     send_buffer,
     setting,
 )
-from decentral.network.groups import open_group
-from decentral.network.own_sockets import OwnSockets
-from decentral.network.peer import PeerComm
-from decentral.network.sockets import interface_of, open_store, why_unreachable
+from decentral.network.tcp.gloo_sockets import OwnSockets
+from decentral.network.tcp.groups import open_group
+from decentral.network.tcp.sockets import interface_of, open_store, why_unreachable
 from decentral.network.timeout import AdaptiveTimeout
 from decentral.network.transport import Transport
 from decentral.tools.measure import ROUND_S, link, tournament
@@ -115,7 +115,7 @@ class Seen:
 
 
 def diagnose(
-    config: RayConfig, say: Callable[[str], None], seconds: float = 20, timeout_s: float = 60
+    config: RayConfig, notify: Callable[[str], None], seconds: float = 20, timeout_s: float = 60
 ) -> Seen:
     """Look at all nodes of the cluster that `config` names.
 
@@ -130,7 +130,7 @@ def diagnose(
     from decentral.cluster.ray_cluster import connect
 
     # Logs would mix with --json.
-    with connect(config, workers=1, logs=False, say=say, check=False):
+    with connect(config, workers=1, logs=False, notify=notify, check=False):
         probes, silent = {}, {}
         for node in ray.nodes():
             address = node["NodeManagerAddress"]
@@ -144,9 +144,9 @@ def diagnose(
                 why = node.get("DeathReasonMessage") or "no reason given"
                 silent[address] = f"Ray reports it as dead ({why})"
         silent = {address: why for address, why in silent.items() if address not in probes}
-        say(f"looking at all nodes: {len(probes) + len(silent)}")
+        notify(f"looking at all nodes: {len(probes) + len(silent)}")
         try:
-            return _look(probes, silent, say, seconds, timeout_s)
+            return _look(probes, silent, notify, seconds, timeout_s)
         finally:
             for probe in probes.values():
                 ray.kill(probe)
@@ -155,7 +155,7 @@ def diagnose(
 def _look(
     probes: Mapping[str, Any],
     silent: dict[str, str],
-    say: Callable[[str], None],
+    notify: Callable[[str], None],
     seconds: float,
     timeout_s: float,
 ) -> Seen:
@@ -184,7 +184,7 @@ def _look(
     rounds = tournament(range(len(there))) if len(there) > 1 else []
     each = min(ROUND_S, seconds / max(1, len(rounds)))
     if rounds:
-        say(f"measuring the links between them, at most {len(rounds) * each:.0f} s")
+        notify(f"measuring the links between them, at most {len(rounds) * each:.0f} s")
     for numbers in rounds:  # no two links of a round share a node
         pairs = [(there[i], there[j]) for i, j in numbers]
         pairs = [pair for pair in pairs if frozenset(pair) not in apart]

@@ -11,7 +11,7 @@ from rich.text import Text
 from decentral.tools.doctor.findings import Finding, gbps
 from decentral.tools.doctor.probes import Pair, Seen
 
-MOST_LINKS = 12
+MAX_LINKS = 12
 
 
 def as_json(seen: Seen, found: list[Finding]) -> dict[str, Any]:
@@ -50,9 +50,9 @@ def tables(seen: Seen) -> list[Table]:
     if seen.far:
         links.add_column("round trip, ms")
         links.add_column("one connection\ncarries, Gbit/s")
-    if len(seen.links) > MOST_LINKS:
-        links.caption = f"the {MOST_LINKS} slowest; --json shows all"
-    slowest = sorted(seen.links.items(), key=lambda link: link[1][1])[:MOST_LINKS]
+    if len(seen.links) > MAX_LINKS:
+        links.caption = f"the {MAX_LINKS} slowest; --json shows all"
+    slowest = sorted(seen.links.items(), key=lambda link: link[1][1])[:MAX_LINKS]
     for pair, (latency_s, bandwidth) in slowest:
         far = (
             [f"{seen.distances[pair] * 1e3:.3g}", gbps(seen.far[pair])] if pair in seen.far else []

@@ -68,7 +68,7 @@ TABLES = {"tex": tables.latex, "md": tables.markdown}
 WORKER = "worker"  # as a horizontal axis
 SIZES = {"column": plot.COLUMN, "page": plot.PAGE}
 NUMBER = r"(\d+(?:\.\d+)?(?:e[-+]\d+)?)"  # in a label
-MOST_TICKS = 10  # an axis of a key with more values has the ticks that matplotlib chooses
+MAX_TICKS = 10  # an axis of a key with more values has the ticks that matplotlib chooses
 
 Points = list[tuple[float, np.ndarray]]  # of a curve: a place, and the values of the seeds there
 
@@ -288,7 +288,7 @@ def _scale_of_key(
     if log is None:
         log = bool(min(places) > 0 and max(places) >= curves.LOG_RATIO * min(places))
     ticks = {float(place): groups.short(place) for place in places}
-    scale = plot.Scale(axis, log, ticks if len(places) <= MOST_TICKS else None)
+    scale = plot.Scale(axis, log, ticks if len(places) <= MAX_TICKS else None)
     return scale, {place: float(place) for place in places}
 
 

@@ -32,7 +32,7 @@ def choose_runs(
     only: Sequence[str],
     where: Sequence[str],
     asked: Collection[str],
-    say: Callable[[str], None],
+    notify: Callable[[str], None],
 ) -> Chosen:
     wanted: dict[str, list[str]] = defaultdict(list)
     keys = {*asked}
@@ -41,11 +41,11 @@ def choose_runs(
         keys.add(key)
         for name in {key, key.removesuffix(".name")}:  # a section stands for its name
             wanted[name].append(value)
-    every_run = runs.read_all(directories, say)
-    chosen = choice.choose(every_run, only, where, say)
+    every_run = runs.read_all(directories, notify)
+    chosen = choice.choose(every_run, only, where, notify)
     best, picked = sweeps.without_others(chosen, keys)
     best, _ = sweeps.split_references(best, only)
-    return Chosen(every_run, groups.group(best, say), picked, wanted)
+    return Chosen(every_run, groups.group(best, notify), picked, wanted)
 
 
 class Texts:

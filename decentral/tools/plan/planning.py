@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from decentral.algorithms.compression import Rotated
-from decentral.algorithms.outer_advice import MOST_ROUNDS
+from decentral.algorithms.outer_advice import MAX_ROUNDS
 from decentral.algorithms.quantization import BITS
 from decentral.algorithms.quantized_mean import encoded_size, split_into_chunks
 from decentral.config.reading import dump, override
@@ -164,16 +164,16 @@ def _pick(source: object, *names: str) -> dict[str, Any]:
     return {k: v._asdict() if hasattr(v, "_asdict") else v for k, v in values.items()}
 
 
-def plan(options: PlanOptions, say: Callable[[str], None] = print) -> Plan | HostPlan:
+def plan(options: PlanOptions, notify: Callable[[str], None] = print) -> Plan | HostPlan:
     """Estimate every candidate, and search if there is a target.
 
     Raises UserError if options are missing or contradict each other.
     """
     check(options)
-    return _plan(options, say) if options.hosts is None else _plan_for_hosts(options)
+    return _plan(options, notify) if options.hosts is None else _plan_for_hosts(options)
 
 
-def _plan(options: PlanOptions, say: Callable[[str], None]) -> Plan:
+def _plan(options: PlanOptions, notify: Callable[[str], None]) -> Plan:
     target = None if options.target is None else Target.parse(options.target)
     workers = count_workers(options)
     base = {"workers": workers, "task": {"name": options.task}, "dtype": options.dtype}
@@ -217,7 +217,7 @@ def _plan(options: PlanOptions, say: Callable[[str], None]) -> Plan:
     if target is None:
         best = config(ranked[0].candidate, lr, steps)
         return Plan(cluster, size, codec_s, options, ranked, best)
-    found, run_steps = Search(base, target, options).fastest(ranked, say)
+    found, run_steps = Search(base, target, options).fastest(ranked, notify)
     best = None
     if found[0].time_s is not None:
         best = config(found[0].candidate, found[0].lr, options.max_steps)
@@ -239,7 +239,7 @@ def _plan_for_hosts(options: PlanOptions) -> HostPlan:
     network = {"latency_ms": latency_ms, "bandwidth_gbps": options.wan_gbps}
     cluster = Cluster(hosts, compute_s, network)
     these = [  # longer runs keep the momentum with which the reported losses were reached
-        each.tuned(steps, hosts) if steps <= MOST_ROUNDS * (each.period or 1) else each
+        each.tuned(steps, hosts) if steps <= MAX_ROUNDS * (each.period or 1) else each
         for each in candidates_for_hosts(options.method, options.period)
     ]
     ranked = rank_for_hosts([estimate_for_hosts(c, cluster, options, steps) for c in these])

@@ -131,7 +131,7 @@ Advance = Callable[[Sequence[A], float], list[ArmProgress]]  # runs arms up to a
 
 
 def race(
-    arms: Sequence[A], advance: Advance[A], budget_s: float, say: Callable[[str], None] = print
+    arms: Sequence[A], advance: Advance[A], budget_s: float, notify: Callable[[str], None] = print
 ) -> dict[A, ArmProgress]:
     """Successive halving on the simulated clock, until an arm reaches the target or all are over.
 
@@ -144,7 +144,7 @@ def race(
     while alive:
         latest.update(zip(alive, advance(alive, budget_s), strict=True))
         arrived = sum(latest[arm].reached_s is not None for arm in alive)
-        say(f"up to {budget_s:.3g} s simulated: {len(alive)} runs, {arrived} reached the target")
+        notify(f"up to {budget_s:.3g} s simulated: {len(alive)} runs, {arrived} reached the target")
         if arrived:
             break
         running = [arm for arm in alive if not latest[arm].over]
@@ -173,7 +173,7 @@ class Search:
     options: PlanOptions
 
     def fastest(
-        self, estimates: Sequence[Estimate], say: Callable[[str], None] = print
+        self, estimates: Sequence[Estimate], notify: Callable[[str], None] = print
     ) -> tuple[list[Found], int]:
         """Find the first to reach the target, by a race between the candidates.
 
@@ -181,19 +181,19 @@ class Search:
         """
         lrs, seeds, every = self.options.lr, self.options.seeds, self.options.every
         kept = undominated(estimates)
-        say(f"{len(kept)} of {len(estimates)} candidates, {len(lrs)} learning rates each")
+        notify(f"{len(kept)} of {len(estimates)} candidates, {len(lrs)} learning rates each")
         arms = [Arm(e.candidate, lr, 0, e.step_s) for e in kept for lr in lrs]
         first_steps = max(FIRST_SHARE * self.options.max_steps, every)
         first_s = first_steps * min(arm.step_s for arm in arms)
         with self.runs() as advance:
-            latest = race(arms, advance, first_s, say)
+            latest = race(arms, advance, first_s, notify)
             reached = {a: t for a in arms if (t := latest[a].reached_s) is not None}
             if reached:
                 best = min(reached.values())
                 order = sorted(reached, key=lambda arm: reached[arm])[:FINALISTS]
                 close = [arm for arm in order if reached[arm] <= CLOSE * best]
                 more = [arm._replace(seed=seed) for arm in close for seed in range(1, seeds)]
-                say(f"trying the best {len(close)} with {seeds - 1} more seeds")
+                notify(f"trying the best {len(close)} with {seeds - 1} more seeds")
                 latest |= zip(more, advance(more, 2 * CLOSE * best), strict=True)
         return results(latest)
 

@@ -23,8 +23,8 @@ from torch.optim.optimizer import (
 from decentral.errors import UserError
 from decentral.wrapper.optimizer import AveragingOptimizer
 
-MOST_STEPS_WITHOUT_DDP = 5
-MOST_PASSES = 4096  # in one step
+MAX_STEPS_WITHOUT_DDP = 5
+MAX_PASSES = 4096  # in one step
 
 
 class Ended(BaseException):
@@ -91,10 +91,10 @@ class Hooks:
                 " or time a step on one machine and give that to `decentral plan`"
             )
         self.ddp, self._passes = ddp, self._passes + 1
-        if self._passes > MOST_PASSES:
+        if self._passes > MAX_PASSES:
             self._refuse(
                 "profile counts the steps of a torch.optim.Optimizer, but the script has taken none"
-                f" in {MOST_PASSES} forward passes. decentral needs such an optimizer too"
+                f" in {MAX_PASSES} forward passes. decentral needs such an optimizer too"
             )
         if self._has_stepped:
             self._next_step()
@@ -135,10 +135,10 @@ class Hooks:
                 " machine can take a step without the others. Time a step on one machine, and give"
                 " that to `decentral plan --hosts`, which prints the lines for such a model"
             )
-        if self._steps_without_ddp == MOST_STEPS_WITHOUT_DDP:
+        if self._steps_without_ddp == MAX_STEPS_WITHOUT_DDP:
             self._refuse(
                 "profile measures a script that trains with DistributedDataParallel, but this one"
-                f" has taken {MOST_STEPS_WITHOUT_DDP} steps without a forward pass of it. Call the"
+                f" has taken {MAX_STEPS_WITHOUT_DDP} steps without a forward pass of it. Call the"
                 " model that DDP returns. Without GPUs, the Trainer needs use_cpu=True for DDP, and"
                 " Accelerate cpu=True"
             )

@@ -8,9 +8,9 @@ import torch.distributed as dist
 from decentral.network.timeout import FixedTimeout
 from decentral.network.transport import Transport
 from decentral.tools.profile.measurements import Link
-from decentral.wrapper.replica_groups import ReplicaGroups, comm_of, open_exchange_group
+from decentral.wrapper.core.replica_groups import ReplicaGroups, comm_of, open_exchange_group
 
-FIRST_BYTES, MOST_BYTES = 2**18, 2**26  # of a probe; the script may leave little memory free
+FIRST_BYTES, MAX_BYTES = 2**18, 2**26  # of a probe; the script may leave little memory free
 LONG_ENOUGH_S = 1.0
 TRIES = 3
 
@@ -34,7 +34,7 @@ def measure_link(
         dist.all_reduce(slowest, dist.ReduceOp.MAX)
         return float(slowest.median())
 
-    least_s, largest = seconds(0), min(size, MOST_BYTES)
+    least_s, largest = seconds(0), min(size, MAX_BYTES)
     probe = min(FIRST_BYTES, largest)
     while (probe_s := seconds(probe)) < least_s + LONG_ENOUGH_S and probe < largest:
         probe = min(4 * probe, largest)

@@ -10,7 +10,7 @@ from decentral.errors import set_existing
 from decentral.tools.plan.candidates import Candidate
 from decentral.tools.profile.measurements import Kind, Loop, Measurements
 from decentral.wrapper.replaced import Replaced
-from decentral.wrapper.trl_metrics import LocalMetrics
+from decentral.wrapper.trainers.trl_metrics import LocalMetrics
 
 # The package and the name of a class, one of whose methods is running during a forward pass.
 CALLERS: dict[tuple[str, str], Kind] = {

@@ -34,17 +34,20 @@ def profile(
     arguments: Sequence[str],
     is_module: bool,
     steps: int | None,
-    say: Callable[[str], None],
+    notify: Callable[[str], None],
 ) -> Measurements:
     """Run the script with its arguments, measure it, and end it. All processes must call this.
 
     steps: of the whole training, if the user knows them.
 
-    Raises UserError if the script cannot be measured, and RunError if it fails. In any case, `say`
+    Raises UserError if the script cannot be measured, and RunError if it fails. In any case,
+    `notify`
     first gets the files that the script has left behind.
     """
     _check(script, is_module)
-    timing = Timing(steps, lambda line: say(f"profile: {line}") if is_first_of_machine() else None)
+    timing = Timing(
+        steps, lambda line: notify(f"profile: {line}") if is_first_of_machine() else None
+    )
     hooks, files = Hooks(timing.begin_step), Files()
     failure = None
     try:
@@ -57,7 +60,7 @@ def profile(
         failure = f"the {type(error).__name__} above"
     finally:
         if note := left_behind(files.created, files.changed, files.removed, timing.apart_from):
-            say(note)
+            notify(note)
     if timing.measured is not None:
         return timing.measured
     if hooks.refusal is not None:

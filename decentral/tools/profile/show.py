@@ -17,7 +17,7 @@ from decentral.tools.profile.verdict import MIN_WAITING_SHARE, Option, Verdict
 from decentral.tools.units import written
 
 WIDTH = 80
-MOST_PATHS = 6  # in one list
+MAX_PATHS = 6  # in one list
 DDP_COPIES = 4  # of the model: parameters, gradients and AdamW's two moments
 NOTICEABLE = 0.05  # of a step
 UNEQUAL = 1.2  # a worker whose step takes so many times as long as another's is worth a note
@@ -237,10 +237,10 @@ def _notes(measured: Measurements, verdict: Verdict) -> Iterator[str]:
 def _listed(paths: Sequence[Path]) -> str:
     """The paths, or their folders if they are many."""
     names = [_short(path) for path in paths]
-    if len(names) > MOST_PATHS:
+    if len(names) > MAX_PATHS:
         names = [*dict.fromkeys(f"files in {_short(path.parent)}" for path in paths)]
-    more = [f"{len(names) - MOST_PATHS} more"] if len(names) > MOST_PATHS else []
-    return ", ".join(names[:MOST_PATHS] + more)
+    more = [f"{len(names) - MAX_PATHS} more"] if len(names) > MAX_PATHS else []
+    return ", ".join(names[:MAX_PATHS] + more)
 
 
 def _short(path: Path) -> str:

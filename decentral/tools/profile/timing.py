@@ -29,14 +29,14 @@ from decentral.tools.profile.loops import (
 )
 from decentral.tools.profile.measurements import Measurements
 from decentral.wrapper.arguments import check
-from decentral.wrapper.collectives import Collectives
-from decentral.wrapper.ddp import DataParallel
-from decentral.wrapper.model import averaged_buffers
-from decentral.wrapper.replica_groups import ReplicaGroups, find_replica_groups
+from decentral.wrapper.core.collectives import Collectives
+from decentral.wrapper.core.ddp import DataParallel
+from decentral.wrapper.core.model import averaged_buffers
+from decentral.wrapper.core.replica_groups import ReplicaGroups, find_replica_groups
 
 WARM_UP = 4  # steps; DDP sorts its buckets in the second
 FEWEST, MOST = 3, 30  # steps that are timed, with DDP and without
-MOST_LOCAL = 150  # without DDP, if the training is known to have them: a few seconds are noisy
+MAX_LOCAL = 150  # without DDP, if the training is known to have them: a few seconds are noisy
 PHASE_S = 15.0  # how long they should take
 UNTIMED = WARM_UP + 3  # other steps: DDP sorts again inside a machine, and the last only begins
 LONGEST = 2 * MOST + UNTIMED
@@ -55,10 +55,10 @@ class Timing:
     apart_from: the number of steps after which the workers' models differ; None until then.
     """
 
-    def __init__(self, steps: int | None, say: Callable[[str], None]):
+    def __init__(self, steps: int | None, notify: Callable[[str], None]):
         self.measured: Measurements | None = None
         self.apart_from: int | None = None
-        self._steps, self._say = steps, say
+        self._steps, self._notify = steps, notify
         self._phases: Steps | None = None
 
     def begin_step(self, hooks: Hooks) -> bool:
@@ -82,7 +82,7 @@ class Timing:
         loop = loop_of(trainer, self._steps, len(hooks.optimizers), hooks.has_scaler)
 
         count = min(_of_all(steps_to_time(min(warm_up), loop.steps)))
-        self._say(f"timing {count} steps with DDP")
+        self._notify(f"timing {count} steps with DDP")
         before = hooks.averages
         ddp_s = max(_of_all(typical((yield from _time(count, device)))))
         averages = (hooks.averages - before) / count
@@ -92,14 +92,14 @@ class Timing:
         stop_messages(trainer)
         first = yield from _time(2, device)
         count = min(_of_all(local_steps_to_time(min(first), loop.steps, count)))
-        self._say(f"timing {count} steps without averages")
+        self._notify(f"timing {count} steps without averages")
         before = watcher.between_workers()
         own_s = typical((yield from _time(count, device)))
         collectives = (watcher.between_workers() - before) / count
         of_ranks = _of_all((replica_groups.number, own_s, collectives))
         workers = range(len(replica_groups.workers))
 
-        self._say("measuring the codec and the network")
+        self._notify("measuring the codec and the network")
         codecs = _codecs(hooks.ddp, machines, device)
         size = _size(model)
         self.measured = Measurements(
@@ -127,7 +127,7 @@ def steps_to_time(step_s: float, steps: int | None) -> int:
 def local_steps_to_time(step_s: float, steps: int | None, with_ddp: int) -> int:
     """How many steps without DDP to time, after `with_ddp` steps with it."""
     room = 0 if steps is None else steps - UNTIMED - with_ddp
-    return max(with_ddp, min(MOST_LOCAL, room // 2, round(PHASE_S / step_s)))
+    return max(with_ddp, min(MAX_LOCAL, room // 2, round(PHASE_S / step_s)))
 
 
 def typical(seconds: Sequence[float]) -> float:

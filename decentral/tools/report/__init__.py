@@ -27,8 +27,8 @@ from decentral.tools.report.columns import parse_targets, warn_of_own_models
 
 __all__ = ["write"]
 
-MOST_CURVES = 8  # that the page shows at first
-MOST_DRAWN = 24  # in a PNG or SVG file; with 80, its layout takes minutes
+MAX_CURVES = 8  # that the page shows at first
+MAX_DRAWN = 24  # in a PNG or SVG file; with 80, its layout takes minutes
 
 
 def write(
@@ -102,7 +102,7 @@ def write(
     if results.is_main_chosen:
         charts.sort(key=lambda chart: chart.column != results.main.name)
     for_papers = tables.for_papers(results, columns)
-    visible = range(min(MOST_CURVES, len(made)))
+    visible = range(min(MAX_CURVES, len(made)))
     drawn = networks.networks(made, note, runs_code=runs_code)
     out = Path(out)
     for folder in (out, out / "figures"):
@@ -119,10 +119,10 @@ def write(
                     f" {install_command('plot')}"
                 )
             else:
-                if len(made) > MOST_DRAWN:
-                    best = f"the baseline and the {MOST_DRAWN - 1} best of {len(made)} groups"
+                if len(made) > MAX_DRAWN:
+                    best = f"the baseline and the {MAX_DRAWN - 1} best of {len(made)} groups"
                     note(f"the files in figures/ show {best}; report.html has all")
-                plot.write(out / "figures", made[:MOST_DRAWN], charts, axes, drawn)
+                plot.write(out / "figures", made[:MAX_DRAWN], charts, axes, drawn)
         crossed = grids.of_report(made, picked, results.main)
         alone = tables.one_machine(groups.group(references, note))
         shown = [tables.finals(results), *crossed, *alone]

@@ -17,7 +17,7 @@ def choose(
     runs: Sequence[Run],
     only: Sequence[str],
     where: Sequence[str],
-    say: Callable[[str], None] = print,
+    notify: Callable[[str], None] = print,
 ) -> list[Run]:
     """The runs that a user wants to see.
 
@@ -25,7 +25,7 @@ def choose(
            directory. One of them must fit.
     where  `KEY=VALUE` of the config, such as `algorithm.name=gossip*` or `optimizer.lr=0.1`. Each
            key must have one of its values; null means that the config does not have the key.
-    say    is told which methods are left out because they do not have a key
+    notify    is told which methods are left out because they do not have a key
 
     Raises UserError for a key that no run has, and if no run is left.
     """
@@ -59,7 +59,9 @@ def choose(
         without = [run for run in left_out if value_of(flat(run.config), key) is None]
         if without:
             names = _listed(sweeps.names(without))
-            say(f"{names}: left out, because there is no {key}; to see all, add --where {key}=null")
+            notify(
+                f"{names}: left out, because there is no {key}; to see all, add --where {key}=null"
+            )
         chosen = [run for run, fits in zip(chosen, fitting, strict=True) if fits]
     return chosen
 

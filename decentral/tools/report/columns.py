@@ -107,7 +107,7 @@ def quantity(column: str) -> str:
 
 
 def warn_of_own_models(
-    groups: Sequence[Group], shown: Collection[str], say: Callable[[str], None]
+    groups: Sequence[Group], shown: Collection[str], notify: Callable[[str], None]
 ) -> None:
     """Say if workers' own models are evaluated just after an average of all workers, when they are
     the same. shown: the columns that the user has asked for."""
@@ -119,13 +119,13 @@ def warn_of_own_models(
         if any(evaluations):
             (always if all(evaluations) else sometimes).append(group.label)
     if always:
-        say(
+        notify(
             f"{', '.join(always)}: each evaluation comes just after an average of all workers, so"
             " the worst worker is as good as the mean model. To see the workers before this"
             " average, end the run one step earlier"
         )
     if sometimes:
-        say(
+        notify(
             f"{', '.join(sometimes)}: some evaluations come just after an average of all workers,"
             " when all have the same model, and some do not. So their curves jump"
         )

@@ -10,7 +10,7 @@ import numpy as np
 
 LEVEL = 0.05  # two-sided
 POWER = 0.8
-MOST_SEEDS = 10_000
+MAX_SEEDS = 10_000
 
 
 @dataclass(frozen=True)
@@ -21,7 +21,7 @@ class Comparison:
     p          the p-value, not corrected for other comparisons
     paired     whether the test is paired by seed; otherwise it is Welch's test
     needed     seeds that each group needs to show this difference, if it is real, in 80 of 100
-               experiments; None: more than MOST_SEEDS
+               experiments; None: more than MAX_SEEDS
     """
 
     difference: float
@@ -78,7 +78,7 @@ def holm(p: Sequence[float], weights: Sequence[float] | None = None) -> list[flo
 
 
 def seeds_needed(effect: float, freedom: float) -> int | None:
-    """The fewest seeds n with which a test has the power; None if they are more than MOST_SEEDS.
+    """The fewest seeds n with which a test has the power; None if they are more than MAX_SEEDS.
 
     The t statistic has (n-1) * freedom degrees of freedom, and is centred at effect * sqrt(n).
     """
@@ -90,5 +90,5 @@ def seeds_needed(effect: float, freedom: float) -> int | None:
         # scipy's distribution fails for larger centres, where the power is 1.
         return bool(centre > 30 + critical or stats.nct.sf(critical, degrees, centre) >= POWER)
 
-    n = 2 + bisect_left(range(2, MOST_SEEDS + 1), True, key=is_enough)
-    return n if n <= MOST_SEEDS else None
+    n = 2 + bisect_left(range(2, MAX_SEEDS + 1), True, key=is_enough)
+    return n if n <= MAX_SEEDS else None

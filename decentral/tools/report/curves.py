@@ -10,7 +10,7 @@ from decentral.tools.report import columns as names
 from decentral.tools.report.groups import Group
 from decentral.tools.report.runs import Run
 
-MOST_POINTS = 300  # of a curve; a screen cannot show more
+MAX_POINTS = 300  # of a curve; a screen cannot show more
 LOG_RATIO = 10.0  # a curve that spans more than this gets a logarithmic axis
 EARLY_SHARE = 0.5  # of a curve's steps; their accuracies may be below the axis
 
@@ -102,8 +102,8 @@ def over_seeds(
     for run in runs:
         known = np.all([np.isfinite(run.columns[column]) for column in columns], axis=0)
         steps = np.intersect1d(steps, run.columns["step"][known], assume_unique=True)
-    if len(steps) > MOST_POINTS:
-        steps = steps[np.linspace(0, len(steps) - 1, MOST_POINTS).round().astype(int)]
+    if len(steps) > MAX_POINTS:
+        steps = steps[np.linspace(0, len(steps) - 1, MAX_POINTS).round().astype(int)]
     rows = [np.searchsorted(run.columns["step"], steps) for run in runs]
     if len({run.steps for run in runs}) > 1 and all(run.budget and run.finished for run in runs):
         ends = [run.columns[column][-1] for run in runs for column in columns]

@@ -96,11 +96,12 @@ def with_sections(keys: Iterable[str]) -> dict[str, None]:
 
 
 def group(
-    runs: Sequence[Run], say: Callable[[str], None], methods: Iterable[str] = ()
+    runs: Sequence[Run], notify: Callable[[str], None], methods: Iterable[str] = ()
 ) -> list[Group]:
     """The groups of these runs, in the order of their first runs.
 
-    If two runs have the same config and seed, the one with more steps is taken, and `say` is told.
+    If two runs have the same config and seed, the one with more steps is taken, and `notify`
+    is told.
     `methods`: others that keep their colours.
     """
     found: dict[str, tuple[str, dict[str, Any], dict[int, Run]]] = {}
@@ -118,7 +119,7 @@ def group(
         if same is not run:
             worse, better = sorted((run, same), key=lambda one: (one.finished, one.steps))
             seeds[run.config.seed] = better
-            say(f"{worse.path}: left out, because {better.path} has the same config and seed")
+            notify(f"{worse.path}: left out, because {better.path} has the same config and seed")
     labels = name([(method, config) for method, config, _ in found.values()])
     looks = choose_looks(
         [(own[0], label) for label, own in zip(labels, found.values(), strict=True)], methods

@@ -4,7 +4,7 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-MOST_KEYS = 4  # that all labels show, if no more differ
+MAX_KEYS = 4  # that all labels show, if no more differ
 FIRST = ("algorithm", "topology", "task", "optimizer", "workers", "lr_schedule", "gradient")
 LAST = ("steps", "engine", "network", "on_worker_failure", "record", "ray", "sim")
 
@@ -15,7 +15,7 @@ def shortened(configs: Sequence[Mapping[str, Any]], keys: Sequence[str]) -> list
     The most important key divides the configs, then another key divides each part, and so on. A
     label needs the keys that have divided its parts.
     """
-    if len(keys) <= MOST_KEYS:
+    if len(keys) <= MAX_KEYS:
         return [dict(config) for config in configs]
     keys = sorted(keys, key=_importance)
     needed: list[dict[str, Any]] = [{} for _ in configs]

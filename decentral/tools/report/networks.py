@@ -9,10 +9,10 @@ from decentral.errors import UserError
 from decentral.tools.report.groups import Group
 from decentral.topology.draw import Picture, picture
 
-MOST_PICTURES = 8
-MOST_WORKERS = 128
-MOST_HISTOGRAMS = 32  # workers
-MOST_CLASSES = 30
+MAX_PICTURES = 8
+MAX_WORKERS = 128
+MAX_HISTOGRAMS = 32  # workers
+MAX_CLASSES = 30
 SAME_SPLIT = ("task.batch_size", "task.sampling", "task.model")  # do not change a picture
 
 
@@ -29,9 +29,9 @@ class Network:
 
 
 def networks(
-    groups: Sequence[Group], say: Callable[[str], None], *, runs_code: bool = False
+    groups: Sequence[Group], notify: Callable[[str], None], *, runs_code: bool = False
 ) -> list[Network]:
-    """One for each different topology and split of the data; `say` hears of missing ones.
+    """One for each different topology and split of the data; `notify` hears of missing ones.
 
     runs_code: whether to call the functions that the configs name. They may be a stranger's.
     """
@@ -45,14 +45,14 @@ def networks(
         }
         if group.shown[0].config.topology is not None:
             kinds.setdefault(repr(sorted(shown.items())), []).append(group)
-    if len(kinds) > MOST_PICTURES:
-        say(f"only {MOST_PICTURES} of {len(kinds)} topologies have a picture")
+    if len(kinds) > MAX_PICTURES:
+        notify(f"only {MAX_PICTURES} of {len(kinds)} topologies have a picture")
     made = []
-    for same in list(kinds.values())[:MOST_PICTURES]:
+    for same in list(kinds.values())[:MAX_PICTURES]:
         try:
             made.append(network(same, runs_code))
         except UserError as error:
-            say(f"the topology of {same[0].label} has no picture: {error}")
+            notify(f"the topology of {same[0].label} has no picture: {error}")
     return made
 
 
@@ -63,8 +63,8 @@ def network(groups: Sequence[Group], runs_code: bool) -> Network:
     """
     run = groups[0].shown[0]
     config, n = run.config, run.config.workers
-    if n > MOST_WORKERS:
-        raise UserError(f"it has {n} workers, more than {MOST_WORKERS}")
+    if n > MAX_WORKERS:
+        raise UserError(f"it has {n} workers, more than {MAX_WORKERS}")
     chosen, cluster = config.topology, config.network.file
     assert chosen is not None
     if ":" in (chosen.name or "") and not runs_code:
@@ -75,14 +75,14 @@ def network(groups: Sequence[Group], runs_code: bool) -> Network:
     # The picture has no weights, so the default ones will do.
     topology = topologies.build(n, chosen.name, chosen.file, **chosen.options)
     classes, counts = run.labels or ((), None)
-    has_bars = n <= MOST_HISTOGRAMS and 0 < len(classes) <= MOST_CLASSES
+    has_bars = n <= MAX_HISTOGRAMS and 0 < len(classes) <= MAX_CLASSES
     cables = None if cluster is None else topologies.read(cluster, workers=n)
     drawn = picture(topology, cables, counts if has_bars else None)
     held = ["worker " + f"{worker.number} {worker.name}".strip() for worker in drawn.workers]
     for i, own in enumerate([] if counts is None else counts):
         words = [f"{k} of class {c}" for c, k in zip(classes, own, strict=True) if k]
-        if len(words) > MOST_CLASSES:
-            words[MOST_CLASSES:] = [f"{len(words) - MOST_CLASSES} more classes"]
+        if len(words) > MAX_CLASSES:
+            words[MAX_CLASSES:] = [f"{len(words) - MAX_CLASSES} more classes"]
         held[i] += f"; {own.sum()} samples: {', '.join(words)}" if words else ""
     captions = []
     if topology.period > 1:

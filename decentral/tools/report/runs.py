@@ -22,8 +22,8 @@ from decentral.records.budget import Budget, read_budget
 from decentral.tools.report import workers
 from decentral.tools.watch import is_bucket
 
-MOST_COLUMNS = 200
-MOST_SPLIT = 2**30  # bytes of split.npz, also unpacked: 130 million samples
+MAX_COLUMNS = 200
+MAX_SPLIT = 2**30  # bytes of split.npz, also unpacked: 130 million samples
 LARGEST = 1e100  # a run with larger numbers has diverged, and their squares would overflow
 STATUSES = ("done", "stopped", "failed")
 # Where all workers have the same model, the consensus distance is the rounding error of their mean:
@@ -103,8 +103,9 @@ def find(directories: Sequence[Path]) -> list[Path]:
     return list(found.values())
 
 
-def read_all(directories: Sequence[str | Path], say: Callable[[str], None]) -> list[Run]:
-    """The runs at and below some directories, and those at URLs of sites' buckets. `say` hears of
+def read_all(directories: Sequence[str | Path], notify: Callable[[str], None]) -> list[Run]:
+    """The runs at and below some directories, and those at URLs of sites' buckets. `notify`
+    hears of
     damaged directories, which are left out.
 
     Raises UserError if there is no readable run.
@@ -115,7 +116,7 @@ def read_all(directories: Sequence[str | Path], say: Callable[[str], None]) -> l
         try:
             found.append(read(path))
         except UserError as error:
-            say(f"{path}: left out; {error}")
+            notify(f"{path}: left out; {error}")
     found += [read_sites(url) for url in buckets]
     if not found:
         raise UserError("none of the runs can be read", "DIR")
@@ -190,8 +191,8 @@ def _columns(rows: Sequence[dict[str, Any]]) -> dict[str, np.ndarray]:
         name for row in rows for name, value in row.items() if value is None or is_number(value)
     )
     names = dict.fromkeys(["step", *numeric])
-    if len(names) > MOST_COLUMNS:
-        raise UserError(f"metrics.jsonl has {len(names)} columns, more than {MOST_COLUMNS}")
+    if len(names) > MAX_COLUMNS:
+        raise UserError(f"metrics.jsonl has {len(names)} columns, more than {MAX_COLUMNS}")
     columns = {
         name: np.array([number(row[name]) if name in row else math.nan for row in rows], float)
         for name in names
@@ -224,11 +225,11 @@ def _summary(path: Path) -> tuple[str, str | None, list[str]]:
 def _labels(split: Path, workers: int) -> tuple[np.ndarray, np.ndarray] | None:
     try:
         with (
-            records.open_file(split, MOST_SPLIT) as file,
+            records.open_file(split, MAX_SPLIT) as file,
             np.load(file, allow_pickle=False) as content,
         ):
-            if sum(entry.file_size for entry in content.zip.infolist()) > MOST_SPLIT:
-                raise UserError(f"split.npz holds more than {MOST_SPLIT} bytes")
+            if sum(entry.file_size for entry in content.zip.infolist()) > MAX_SPLIT:
+                raise UserError(f"split.npz holds more than {MAX_SPLIT} bytes")
             if "label_counts" not in content:
                 return None
             classes, counts = content["classes"], content["label_counts"]

@@ -16,14 +16,14 @@ from decentral.config.options import choose
 from decentral.records.run_directory import GAP, OF_TRAINING, TRAIN_LOSS, higher_is_better
 from decentral.tools.report import columns as names
 from decentral.tools.report import sweeps
-from decentral.tools.report.comparison import MOST_SEEDS, Comparison, compare, holm
+from decentral.tools.report.comparison import MAX_SEEDS, Comparison, compare, holm
 from decentral.tools.report.groups import Group, short, value_of
 from decentral.tools.report.runs import Run
 from decentral.tools.units import scale, written_with_spread
 
 MAIN = ("eval_accuracy", "eval_loss", GAP, TRAIN_LOSS, "loss")  # see `main_column`
 LONGEST_HEAD = 16  # characters in a line of a column's title in LaTeX
-MOST_ROWS = 500  # of the table of sites
+MAX_ROWS = 500  # of the table of sites
 MAIN_WEIGHT = 0.8  # of the main column in the correction of p-values; the others share the rest
 
 
@@ -343,7 +343,7 @@ def differences(results: Results, column: Column) -> Table:
             row = [f"{difference} {unit}".strip(), f"{low} to {high} {unit}".strip()]
             row += ["< 0.001" if p < 0.001 else f"{p:.3f}" for p in (found.p, cell.holm)]
             row.append("paired" if found.paired else "Welch")
-            row.append(f"> {MOST_SEEDS}" if found.needed is None else str(found.needed))
+            row.append(f"> {MAX_SEEDS}" if found.needed is None else str(found.needed))
         elif cell.difference is not None:
             factor, unit = scale(abs(cell.difference), column.unit)
             row[0] = f"{cell.difference / factor:+.3g} {unit}".strip() if cell.difference else "0"
@@ -363,9 +363,9 @@ def attendance(run: Run) -> Table:
         cells = [_range([of[site] for of in steps]) if site in present else "–" for site in sites]
         rows.append([_range(numbers), *cells])
     caption = f"Steps of each site in a round of {run.url}. A dash: it did not take part."
-    if len(rows) > MOST_ROWS:
-        caption += f" These are the last {MOST_ROWS} of {len(rows)} rows."
-    return Table(caption, ["round", *sites], rows[-MOST_ROWS:])
+    if len(rows) > MAX_ROWS:
+        caption += f" These are the last {MAX_ROWS} of {len(rows)} rows."
+    return Table(caption, ["round", *sites], rows[-MAX_ROWS:])
 
 
 def _range(values: Sequence[int]) -> str:
@@ -482,7 +482,7 @@ def comma_separated(results: Results) -> str:
             if (found := cell.comparison) is not None:
                 row |= {name: getattr(found, name) for name in ("low", "high", "p")}
                 row |= {"p_holm": cell.holm, "test": "paired" if found.paired else "welch"}
-                row["seeds_needed"] = found.needed or f">{MOST_SEEDS}"
+                row["seeds_needed"] = found.needed or f">{MAX_SEEDS}"
             rows.append(row)
     head = ["group", "figure", "runs", "finite", "mean", "sd", "baseline"]
     head += ["difference", "low", "high", "p", "p_holm", "test", "seeds_needed"]

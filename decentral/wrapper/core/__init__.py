@@ -1,0 +1,1 @@
+"""What all strategies of `wrap` share: the user's model and optimizers, replica groups, checks."""

@@ -1,0 +1,1 @@
+"""The strategy of `wrap` for workers that are connected through torch.distributed."""

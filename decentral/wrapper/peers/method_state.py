@@ -1,0 +1,156 @@
+"""What a method remembers in a user's loop, and how that is saved and loaded with the optimizer."""
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, cast
+
+import torch
+from torch import Tensor
+
+from decentral.algorithms import Algorithm
+from decentral.network.peer import PeerComm
+from decentral.released import data
+from decentral.training.asynchronous import AsynchronousRule
+from decentral.training.clipping import Clipping
+from decentral.training.host_threads import own_cores
+from decentral.training.keys import common_key, worker_keys
+from decentral.training.recovery import Repair
+from decentral.training.replica import Replica
+from decentral.wrapper.core.model import UserModel
+from decentral.wrapper.core.position import Position, has_begun
+from decentral.wrapper.core.state import (
+    ANCHOR,
+    PROGRESS,
+    State,
+    by_parameter,
+    exact_numbers,
+    load,
+    restored,
+    split,
+)
+from decentral.wrapper.core.user_optimizers import UserOptimizers
+from decentral.wrapper.peers.pace import MeasuredPace
+
+
+class ReshardingRepair(Repair):
+    """Repairs a worker that reshards: all its processes move what its optimizers remember."""
+
+    def __init__(self, workers: Sequence[int], model: UserModel, optimizers: UserOptimizers):
+        super().__init__(workers, model.layout.name_at)
+        self._sum, self._optimizers = model.replica_groups.sum, optimizers
+
+    def __call__(self, replica: Replica) -> None:
+        found = replica.comm.left_out is not None or replica.comm.masked is not None
+        if self._sum(torch.tensor(float(found), device=replica.x.device)) > 0:
+            with self._optimizers.exchanging():
+                super().__call__(replica)
+
+
+class MethodState:
+    """The replica of the parameters that are averaged, the position in the run, and the pace.
+
+    has_moved: whether a loaded state is that of another worker, until all have told each other.
+        None if that does not matter.
+    """
+
+    def __init__(
+        self,
+        model: UserModel,
+        optimizers: UserOptimizers,
+        algorithm: Algorithm,
+        comm: PeerComm,
+        *,
+        seed: int,
+        average_buffers: bool,
+        outer_device: torch.device | str | None,
+        by_speed: bool,
+    ):
+        assert not isinstance(algorithm.rule, AsynchronousRule), "refused by wrap"
+        self._model, self._optimizers, self._algorithm = model, optimizers, algorithm
+        device, replica_groups = model.parameters.device, model.replica_groups
+        self._make_replica: Callable[..., Replica] = partial(
+            Replica,
+            model,
+            algorithm.rule,
+            make_optimizer=lambda flat: cast(torch.optim.Optimizer, optimizers),
+            make_scheduler=None,
+            key=worker_keys(seed, torch.tensor(replica_groups.number)).to(device),
+            shared_key=common_key(seed).to(device),
+            outer_device=outer_device,
+            outer_threads=None if outer_device is None else own_cores(),
+            wire=algorithm.wire,
+            gossip_period=algorithm.gossip_period,
+            group_period=algorithm.schedule.group_period,
+            average_buffers=average_buffers,
+        )
+        self.renew_replica(comm)
+        self.position = Position(algorithm.schedule, device)
+        self.pace = MeasuredPace(comm, replica_groups, device) if by_speed else None
+        self.has_moved: bool | None = None
+
+    def renew_replica(self, comm: PeerComm) -> None:
+        """Make a replica of the parameters that are averaged now, which remembers nothing yet."""
+        model, outer, limit = self._model, self._algorithm.outer, self._algorithm.clip_changes
+        model.gather()
+        workers = [model.replica_groups.number]
+        repair = Repair(workers, model.layout.name_at)
+        if model.reshards:
+            repair = ReshardingRepair(workers, model, self._optimizers)
+        self.replica = self._make_replica(
+            comm=comm,
+            outer=None if outer is None else outer.for_model(model.module),
+            counted=model.counted,
+            clips=None if limit is None else Clipping(limit, model.layout),
+            repair=repair,
+        )
+
+    def by_parameter(self, comm: PeerComm, is_new: bool) -> dict[Tensor, State]:
+        """All of it, as the state of an optimizer. is_new: whether nobody has taken a step."""
+        replica, rule = self.replica, self._algorithm.rule
+        remembered = dict(replica.state)
+        if is_new:  # what it will have, for torch.distributed.checkpoint to load into
+            remembered |= {name: torch.zeros_like(replica.x) for name in rule.remembers}
+        elif replica.anchor is not None and rule.plain_average:
+            remembered[ANCHOR] = replica.anchor
+        progress = self.position.tensor(comm.n, comm.rank, comm.bytes_sent)
+        states = by_parameter(remembered, progress, self._model)
+        if not is_new:  # or torch.distributed.checkpoint would miss them in older files
+            pace = {} if self.pace is None else self.pace.numbers()
+            next(iter(states.values())).update(exact_numbers(remembered, progress, pace))
+        return states
+
+    def load(self, state_dict: dict[str, Any], comm: PeerComm) -> bool:
+        """Let the user's optimizers and the method go on from a `state_dict`.
+
+        Returns whether it is that of a run with steps.
+        """
+        model, groups, rule = self._model, self._optimizers.param_groups, self._algorithm.rule
+        state_dict = data.optimizer_state(state_dict, groups, model, self.replica)
+        of_optimizers, of_method = split(state_dict, groups)
+        self._optimizers.load_state_dict(of_optimizers)
+        named = model.module.named_parameters()
+        saved = {name: p for name, p in named if PROGRESS in of_method.get(p, {})}
+        if saved and saved.keys() != model.named.keys():  # others trained then
+            model.average_only(saved)
+            self.renew_replica(comm)
+        progress, numbers, states = restored([of_method[p] for p in model.named.values()])
+        if progress is None or not has_begun(progress):
+            self.replica.remember_start()
+            return False
+        workers, number, sent = self.position.load(progress)
+        comm.continue_from(sent)
+        moved = (workers, number) != (comm.n, comm.rank)
+        if self.pace is not None:
+            self.pace.load(numbers, is_own=not moved)
+        model.gather()  # a state that has no anchor for clipping starts from these weights
+        load([{}] if moved and rule.starts_anew else states, self.replica, model)
+        self.has_moved = moved if rule.starts_anew or rule.of_place else None
+        if moved:
+            self.forget_place()
+        return True
+
+    def forget_place(self) -> None:
+        """Forget what depends on the worker's place among the others."""
+        rule, state = self._algorithm.rule, self.replica.state
+        for name in [*state] if rule.starts_anew else rule.of_place:
+            state.pop(name, None)

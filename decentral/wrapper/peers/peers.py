@@ -1,0 +1,428 @@
+"""The strategy of workers that are connected: each step is a step of a `Replica`."""
+
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import Future
+from contextlib import contextmanager
+from dataclasses import replace
+from functools import partial
+from typing import Any, ClassVar, TypeVar
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.utils.hooks import RemovableHandle
+
+from decentral.algorithms import Algorithm
+from decentral.algorithms.segments import next_segment, show_distance
+from decentral.errors import UserError
+from decentral.network.peer import PeerComm
+from decentral.topology import Topology
+from decentral.training.measurements import squared_distance
+from decentral.training.pace import trains
+from decentral.training.recovery import change_workers
+from decentral.training.replica import Replica
+from decentral.training.segment import Averaging, Segment
+from decentral.training.steps import run_step, start_average_early
+from decentral.wrapper.core.checks import check_arguments, check_first_step, find_different
+from decentral.wrapper.core.model import UserModel, number_of, trained_parameters
+from decentral.wrapper.core.state import State
+from decentral.wrapper.core.strategy import Strategy
+from decentral.wrapper.core.user_optimizers import UserOptimizers
+from decentral.wrapper.peers.changes import carry_over, make_equal, parts_by_parameter
+from decentral.wrapper.peers.method_state import MethodState
+from decentral.wrapper.peers.pace import StepTimer
+from decentral.wrapper.peers.uneven_inputs import (
+    announce_batch,
+    check_join,
+    only_averages_models,
+    take_part,
+)
+
+T = TypeVar("T")
+
+
+class Peers(Strategy):
+    """Workers that take their steps together, and exchange over `comm`.
+
+    options: of `MethodState`.
+    """
+
+    refuses: ClassVar[Mapping[str, str]] = {
+        "tokens": "only sites with a bucket count by their tokens; remove tokens= from step",
+        "close": "only sites with a bucket need close(); end the training with average()",
+        "batches": "only sites with a bucket share a job; loop over a DataLoader with a"
+        " DistributedSampler",
+    }
+    has_one_group: ClassVar[bool] = True
+    """Whether the default process group has the processes of all workers."""
+
+    def __init__(
+        self,
+        model: UserModel,
+        optimizers: UserOptimizers,
+        algorithm: Algorithm,
+        comm: PeerComm,
+        topology: Topology | None,
+        **options: Any,
+    ):
+        super().__init__(model, optimizers)
+        self.algorithm, self.comm, self._topology = algorithm, comm, topology
+        self.method = MethodState(model, optimizers, algorithm, comm, **options)
+        self.position, self.keeps_one_model = self.method.position, algorithm.rule.one_model
+        self._begun: Segment | None = None  # the next step, if its averaging is in flight
+        self._has_lost_average = False  # whether a loaded state was saved with one in flight
+        self._timer = StepTimer(algorithm.rule.delay)
+        self._is_joined = False  # whether workers may run out of batches: see `join`
+        self._hooks: list[RemovableHandle] = []  # that notice a `backward` after the average
+
+    @property
+    def replica(self) -> Replica:
+        return self.method.replica
+
+    @property
+    def steps(self) -> int:
+        return self.position.steps
+
+    @property
+    def period(self) -> int | None:
+        return self.algorithm.schedule.period
+
+    @property
+    def bytes_sent(self) -> int:
+        return self.comm.bytes_sent
+
+    @property
+    def only_averages_models(self) -> bool:
+        return only_averages_models(self.algorithm)
+
+    @property
+    def timeout_s(self) -> float:
+        """How long this worker waits for the others."""
+        return self.comm.transport.timeout.next().total_seconds()
+
+    # A step.
+
+    def check_ready(self) -> None:
+        """Raise the PeerError of an exchange that has failed."""
+        if self.comm.failure is not None:
+            raise self.comm.failure
+
+    def begin_step(self, loss: float | Tensor | None) -> None:
+        if not self._trains_next():
+            raise UserError(
+                "this worker is slow and skips this step; put the gradient and optimizer.step()"
+                " under `if not optimizer.rests():`",
+                "pace",
+            )
+        check_arguments(self.algorithm, loss, self.optimizers.param_groups)
+        if self.is_new or not self.replica.state:
+            self.loaded_weights.forget()
+        self._prepare_step()
+        self.model.begin_step()
+        while self._hooks:
+            self._hooks.pop().remove()
+
+    def _prepare_step(self) -> None:
+        self.loaded_weights.check()
+        self._follow_changes()
+        if self._is_joined:
+            announce_batch(self)
+
+    def any_overflows(self, own: bool) -> bool:
+        if not self._is_alone_in_step():
+            return super().any_overflows(own)
+        found = torch.tensor(float(own), device=self.model.parameters.device)
+        return bool(self.replica_groups.sum(found) > 0)
+
+    def skip_step(self) -> None:
+        self.replica.has_mean_gradient = False
+        if self._is_alone_in_step():  # the others go on, so it counts
+            self.run_step(self.next_segment(), skips=True)
+
+    def _is_alone_in_step(self) -> bool:
+        """Whether there are other workers, and the coming step has no exchange with them."""
+        if self.is_new or self.comm.n == 1 or self.algorithm.rule.overlaps:
+            return False
+        return not self.exchanges(self.next_segment())
+
+    def begin_run(self) -> None:
+        if not self.replica.has_mean_gradient:  # or `average_gradients` has checked it
+            check_first_step(self.model, self.comm)
+        self.restart()
+
+    def step(self, loss: float | Tensor | None, tokens: float | Tensor) -> None:
+        if loss is not None:
+            self.position.add_loss(loss)
+        if self._has_lost_average:  # it has the buffers from before this step's forward pass
+            self._has_lost_average = False
+            self.model.gather(buffers=False)
+            self._start_next_average()
+        segment, self._begun = self._begun or self.next_segment(), None
+        self.run_step(segment)
+        self._start_next_average()
+
+    def next_segment(self) -> Segment:
+        self.position.tell_schedule(self.replica.common_lr)
+        return next_segment(self.algorithm, self.steps, stops=[self.steps + 1])
+
+    def run_step(self, segment: Segment, skips: bool = False) -> None:
+        stopwatch = self.comm.transport.stopwatch
+        stopwatch.reset()  # forget waits outside steps
+        step, replica, rule = segment.start, self.replica, self.algorithm.rule
+        if skips:
+            segment = replace(segment, pace=(0.0,))
+        if not self.exchanges(segment):  # without a copy of the model
+            if not skips:
+                self.optimizers.run()
+        else:
+            # The local step gathers the parameters itself, but there is none if this worker skips
+            # it.
+            self.model.gather(parameters=skips or not rule.plain_average)
+            if segment.watch:
+                report = replica.run(segment)
+                if report.moved is not None:
+                    self._show_distance(step, report.moved, report.gradient_square)
+            else:
+                run_step(replica, segment, step)
+            self.model.scatter()
+            self.optimizers.average_remembered(replica.mix_)
+        self.comm.take_events()  # only the simulated clock reads them
+        if (
+            self.method.pace is not None or rule.delay
+        ):  # on a GPU, reading the stopwatch takes a wait
+            step_s = self._timer.end_step(stopwatch.take())
+            if self.method.pace is not None:
+                if not skips:
+                    self.method.pace.add(step_s)
+                if segment.global_average or (rule.period and (step + 1) % rule.period == 0):
+                    self.method.pace.share(step)
+        self.position.end_step(not skips, segment.global_average, self.mean_of_all)
+
+    def exchanges(self, segment: Segment) -> bool:
+        """Whether workers send each other something in the one step of `segment`."""
+        step, rule = segment.start, self.algorithm.rule
+        alone = self.replica.periods.averaging_at(step, segment) is Averaging.NOBODY
+        return not (alone and (rule.plain_average or rule.is_local(step)))
+
+    def _start_next_average(self) -> None:
+        """Start to send the flat copies for the next step, if the method averages before it."""
+        # After a global average, the schedule first needs the learning rate of the next step.
+        # In `join`, nobody knows yet whether there is a next step.
+        overlaps = self.algorithm.rule.overlaps and not self._is_joined
+        if overlaps and not self.position.has_news:
+            self._begun = self.next_segment()
+            start_average_early(self.replica, self._begun)
+
+    def _discard_begun(self) -> None:
+        self.replica.discard_pending_average()
+        self._begun = None
+
+    def _show_distance(self, step: int, moved: np.ndarray, square: np.ndarray | None) -> None:
+        assert square is not None, "measured with `moved`"
+        assert self._topology is not None, "the models moved along its links"
+        of_this_process = torch.from_numpy(np.concatenate([moved, square]))
+        of_this_worker = self.replica_groups.sum(of_this_process.to(self.replica.x.device))
+        means = self.replica_groups.share(self.comm.mean(of_this_worker, step, counted=False))
+        moved_mean, square_mean = means.tolist()
+        lr = self.replica.common_lr
+        show_distance(self.algorithm, self._topology, step, moved_mean, square_mean, lr)
+
+    def _follow_changes(self) -> None:
+        """If the loop has frozen, unfrozen or added parameters, average those that train now.
+
+        What it has frozen becomes the mean of all workers, and stays so. The other parameters train
+        on as before. But if messages may be in flight, because the method has a delay, all workers
+        average, and the method starts anew.
+        """
+        self._agree_on_state()
+        model, old = self.model, self.replica
+        if not model.has_changed(self.optimizers.param_groups):
+            return
+        now = trained_parameters(model.module, self.optimizers.param_groups)
+        self._discard_begun()
+        starts_anew = old.rule.delay > 0
+        trained = [p for name, p in model.named.items() if starts_anew or name not in now]
+        trained += self.optimizers.remembered_models(trained)
+        new = [p for name, p in now.items() if name not in model.named]
+        self.comm.expect_parameters(number_of(now))
+        self.together("parameters", lambda: make_equal(trained, new, self.comm, model, self.steps))
+        parts = parts_by_parameter(old, model)
+        model.average_only(now)
+        self.method.renew_replica(self.comm)
+        if not starts_anew:
+            carry_over(parts, old, self.replica, model)
+
+    def _trains_next(self) -> bool:
+        pace = self.method.pace
+        return pace is None or self.is_new or bool(trains((pace.own,), self.steps)[0])
+
+    # What else the loop may call.
+
+    @torch.no_grad()
+    def average_gradients(self) -> None:
+        if not self.algorithm.rule.averages_gradients or self.optimizers.accumulates:
+            return
+        self.check_ready()
+        self._follow_changes()
+        if self.replica.has_mean_gradient:
+            return
+        self.model.begin_step()
+        if self.is_new:
+            check_first_step(self.model, self.comm)
+        with self.comm.doing("gradients"):
+            self.replica.clip_(self.model.value)
+            self.replica.step, mean = self.steps, self.model.value.clone()
+            self.replica.rule.average_gradient_(self.replica, mean)
+            self.model.set_gradient(mean)
+        self.replica.has_mean_gradient = True
+        for parameter in self.model.named.values():
+            hook = parameter.register_post_accumulate_grad_hook(self._notice_backward)
+            self._hooks.append(hook)
+
+    def _notice_backward(self, _: Tensor) -> None:
+        """The gradient is no longer the mean. The mean of both parts is still right."""
+        self.replica.has_mean_gradient = False
+
+    @torch.no_grad()
+    def rests(self) -> bool:
+        self.check_ready()
+        if self._trains_next():
+            return False
+        if self.optimizers.accumulates:
+            return True
+        self._prepare_step()
+        self.idle()
+        return True
+
+    def idle(self) -> None:
+        """Take part in a step without a gradient, unless a GradScaler lets all workers skip it."""
+        if not (self.has_scaler and self.any_overflows(False)):
+            self.run_step(self.next_segment(), skips=True)
+
+    @contextmanager
+    def join(self) -> Iterator[None]:
+        check_join(self.algorithm)
+        self._agree_on_state()
+        self._discard_begun()
+        self._is_joined = True
+        try:
+            yield
+            take_part(self)
+        finally:
+            self._is_joined, self.replica.lr_of_all = False, None
+
+    @torch.no_grad()
+    def restart(self) -> None:
+        self._discard_begun()
+        self.loaded_weights.forget()
+        self.model.gather()
+        self.replica.remember_start()
+
+    @torch.no_grad()
+    def consensus_distance(self) -> float:
+        self.model.gather()
+
+        def measure() -> float:
+            x, counted = self.replica.x, self.model.counted
+            mean = self.comm.mean(x, self.steps, counted=False)
+            square = self.replica_groups.sum(squared_distance(x[counted], mean[counted]))
+            return float(
+                self.replica_groups.share(self.comm.mean(square, self.steps, counted=False))
+            )
+
+        return math.sqrt(self.together("distance", measure))
+
+    def means_of(self, own: Sequence[Tensor], purpose: str) -> list[Tensor]:
+        def exchange() -> list[Tensor]:
+            mean = partial(self.comm.mean, step=self.steps, counted=False)
+            of_buffers, n = self.replica.buffer_averages.mean, self.comm.n
+            pairs = zip(self.model.flat, own, strict=True)
+            return [
+                of_buffers(t, mean, n) if flat is self.model.buffers else mean(t)
+                for flat, t in pairs
+            ]
+
+        return self.together(purpose, exchange)
+
+    def means_of_different(self, tensors: Sequence[Tensor]) -> tuple[list[Tensor], list[Tensor]]:
+        def exchange() -> tuple[list[Tensor], list[Tensor]]:
+            different = find_different(tensors, self.comm, self.model, self.steps)
+            if not different:
+                return [], []
+            shards = self.replica_groups.shards(different)
+            own = shards.collect(different, shards.empty())  # a copy may be in host memory
+            mean = self.comm.mean(own.to(self.replica.x.device), self.steps, counted=False)
+            return different, shards.shards(mean.to(own.device))
+
+        return self.together("averaged", exchange) if tensors else ([], [])
+
+    def mean_of_all(self, value: Tensor) -> Tensor:
+        of_workers = partial(self.comm.mean, step=self.steps, counted=False)
+        return self.replica_groups.mean_of_all(value, of_workers)
+
+    def together(self, purpose: str, exchange: Callable[[], T]) -> T:
+        """What `exchange` returns, in which all workers take part for the same `purpose`."""
+        with self.comm.doing(purpose):
+            return exchange()
+
+    # Saving and loading.
+
+    def state_of_method(self) -> dict[Tensor, State]:
+        return self.method.by_parameter(self.comm, self.is_new)
+
+    @torch.no_grad()
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        self._discard_begun()
+        self.loaded_weights.forget()
+        self.is_new = not self.method.load(state_dict, self.comm)
+        if not self.is_new:
+            self.has_state, self._has_lost_average = True, self.algorithm.rule.overlaps
+
+    def take_loaded_state(self, state_dict: dict[str, Any]) -> None:
+        self.load_state_dict(state_dict)
+        self.loaded_weights.expect()
+        self._agree_on_state()
+
+    def _agree_on_state(self) -> None:
+        """If one worker has loaded the state of another, all forget what depends on their place.
+
+        Often all load the state of the first. That one cannot see it from its own state.
+        """
+        moved, self.method.has_moved = self.method.has_moved, None
+        if moved is not None:
+            own = torch.tensor(float(moved), device=self.replica.x.device)
+            if self.together("state", lambda: self.mean_of_all(own.clone())) > 0 and not moved:
+                self.method.forget_place()
+
+    @torch.no_grad()
+    def take_mean_of_others(self, is_new: bool) -> None:
+        """Give each new worker the mean of the others: of models, optimizers and method.
+
+        All workers must call this.
+        """
+        self.model.gather()
+        new = torch.tensor(is_new, device=self.replica.x.device)
+        with self.optimizers.exchanging():
+            self.together("state", lambda: change_workers(self.replica, self.comm, new))
+        self.model.scatter()
+
+    def shared(self, text: str) -> str:
+        """Wait until all workers call `save`.
+
+        Returns `text`, or that of the first worker if workers have no process group in common.
+        Raises UserError if a worker does something else.
+        """
+        self.meet("save", self.steps)
+        return text
+
+    def meet(self, purpose: str, step: int) -> None:
+        """Wait until all workers are here. Raises UserError if one does something else."""
+        here = torch.zeros(1, device=self.replica.x.device)
+        self.together(
+            purpose, lambda: self.replica_groups.share(self.comm.mean(here, step, counted=False))
+        )
+
+    def wait_for(self, saving: Future[None]) -> None:
+        """Wait until a checkpoint is written. Raises what went wrong."""
+        saving.result()

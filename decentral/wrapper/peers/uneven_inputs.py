@@ -1,0 +1,99 @@
+"""Workers with fewer batches than others: see `AveragingOptimizer.join`.
+
+Before each step with an exchange, all workers tell each other whether they still have a batch. A
+worker without one then takes part in the exchange. Once nobody has one, the loop is over for all.
+"""
+
+from itertools import count
+from typing import TYPE_CHECKING, NamedTuple
+
+import torch
+
+from decentral.algorithms import Algorithm
+from decentral.algorithms.segments import next_segment
+from decentral.errors import UserError
+from decentral.network.peer import PeerComm
+
+if TYPE_CHECKING:
+    from decentral.wrapper.peers.peers import Peers
+
+
+class JoinStatus(NamedTuple):
+    """What the workers have told each other.
+
+    anyone, everyone: whether one worker has a batch for the coming step, and whether all have.
+    steps: that the foremost worker has finished.
+    lr: the learning rate of the workers that have a batch.
+    """
+
+    anyone: bool
+    everyone: bool
+    steps: int
+    lr: float
+
+
+def gather_join_status(
+    comm: PeerComm, step: int, has_batch: bool, steps: int, lr: float
+) -> JoinStatus:
+    """All workers call this before the same `step`. `steps` is what this one has finished."""
+    own = [-has_batch, has_batch, -steps, -lr if has_batch else 0.0]
+    values = torch.tensor(own, dtype=torch.float64, device=comm.transport.device)
+    with comm.doing("join"):
+        anyone, everyone, most, highest = comm.minimum(values, step, counted=False).tolist()
+    return JoinStatus(anyone < 0, everyone > 0, int(-most), -highest)
+
+
+def only_averages_models(algorithm: Algorithm) -> bool:
+    """Whether the method needs no gradient of a worker, so that this one can skip a local step."""
+    rule = algorithm.rule
+    return not algorithm.schedule.needs_plain_average and (rule.plain_average or rule.has_schedule)
+
+
+def check_join(algorithm: Algorithm) -> None:
+    """Raise UserError if the method needs a gradient of each worker in each step."""
+    if not only_averages_models(algorithm):
+        raise UserError(
+            f"{algorithm.name} needs a gradient of each worker in each step; give all workers the"
+            " same number of batches, for example with a DistributedSampler, or use gossip_pga,"
+            " local_sgd or diloco"
+        )
+
+
+def announce_batch(peers: "Peers") -> None:
+    """Tell the others that this worker has a batch, if they exchange in this step."""
+    if _gathers_status_at(peers, peers.steps):
+        status = gather_join_status(peers.comm, peers.steps, True, peers.steps, peers.replica.lr)
+        _check_first_batch(peers, status)
+        peers.replica.lr_of_all = status.lr
+
+
+@torch.no_grad()
+def take_part(peers: "Peers") -> None:
+    """Skip steps, without a batch, until no worker has one."""
+    finished = peers.steps
+    while True:
+        step = next(step for step in count(peers.steps) if _gathers_status_at(peers, step))
+        status = gather_join_status(peers.comm, step, False, finished, peers.replica.lr)
+        _check_first_batch(peers, status)
+        while peers.steps < (step if status.anyone else status.steps):
+            peers.run_step(peers.next_segment(), skips=True)
+        if not status.anyone:
+            return
+        peers.replica.lr_of_all = status.lr
+        peers.idle()
+
+
+def _gathers_status_at(peers: "Peers", step: int) -> bool:
+    """Whether workers in `join` tell each other before `step` whether they have a batch.
+
+    They do so before an exchange. After a global average they do so because the schedule may
+    need the learning rate of all.
+    """
+    if peers.position.has_news:
+        return True
+    return peers.exchanges(next_segment(peers.algorithm, step, stops=[step + 1]))
+
+
+def _check_first_batch(peers: "Peers", status: JoinStatus) -> None:
+    if peers.is_new and status.anyone and not status.everyone:
+        raise UserError("each worker needs at least one batch before the first step")

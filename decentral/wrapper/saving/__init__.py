@@ -1,0 +1,1 @@
+"""The files behind `decentral.save` and `decentral.load`."""

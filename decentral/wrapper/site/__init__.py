@@ -1,0 +1,1 @@
+"""The strategy of `wrap` for sites, which share only a bucket."""

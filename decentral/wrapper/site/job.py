@@ -1,0 +1,57 @@
+"""The loop of a site that is part of a job: the run deals out its batches, sets its learning rate,
+and ends it. See `AveragingOptimizer.batches`."""
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+from decentral.errors import UserError
+from decentral.wrapper.core.loaders import IDLE, Data, order_of_epoch
+from decentral.wrapper.core.mean import Mean
+from decentral.wrapper.site.schedule import Follower
+
+if TYPE_CHECKING:
+    from decentral.wrapper.site.site import SiteStrategy
+
+
+def samples_of_batches(site: "SiteStrategy", data: Data, same_batch: bool) -> Iterator[list[int]]:
+    """The samples of this process's batches, for ever, from the blocks that the site claims."""
+    own = site.replica_groups.own
+    processes, process = (
+        (1, 0) if same_batch else (len(own), own.index(torch.distributed.get_rank()))
+    )
+    size, places, known, order = data.batch_size, list[int](), 0, None
+    seed = None
+    while True:
+        while len(places) < processes * size:
+            block, seed = site.claim(data, processes * size)
+            places += block
+        batch = places[process * size : (process + 1) * size]
+        del places[: processes * size]
+        for number, place in enumerate(batch if data.samples else ()):
+            assert data.samples is not None, "checked"
+            epoch, place = divmod(place, data.samples)
+            if order is None or epoch != known:
+                order, known = order_of_epoch(data.samples, seed, epoch).numpy(), epoch
+            batch[number] = int(order[place])
+        yield batch
+
+
+def batches(
+    site: "SiteStrategy", data: Data, follower: Follower | None, same_batch: bool
+) -> Iterator[Any]:
+    drawn, idle = None, 0
+    while (status := site.next_step()) is not None:
+        if follower is not None:
+            follower.check_untouched()
+            follower.move(int(status.steps), status.share)
+        if drawn is None:  # a run that is over needs no data
+            drawn = data.batches(samples_of_batches(site, data, same_batch))
+        steps = site.steps
+        yield next(drawn)
+        idle = 0 if site.steps > steps else idle + 1
+        if idle > IDLE:
+            raise UserError(f"no step in {IDLE} batches; call optimizer.step() in the loop")
+    site.close()
+    Mean(site)

@@ -1,0 +1,424 @@
+"""The strategy of `wrap(..., over=URL)`: connects a training loop to the state machine of a site.
+
+The first process of the site has the machine. The others learn from it what to do, in short
+collectives. So none of them waits long in one, whatever the bucket does.
+"""
+
+import logging
+import math
+import os
+import time
+import weakref
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, ClassVar, NamedTuple, NoReturn
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from decentral.algorithms import Algorithm
+from decentral.algorithms.schedules import Never
+from decentral.errors import RunError, UserError
+from decentral.records.storage import background
+from decentral.sites import Bucket
+from decentral.sites.claims import Claims, block_size
+from decentral.sites.manifests import Order
+from decentral.sites.model_file import write_model
+from decentral.sites.site import Site
+from decentral.sites.threads import Threads
+from decentral.training.host_threads import host_threads, own_cores
+from decentral.wrapper.core.checks import check_not_replaced
+from decentral.wrapper.core.loaders import Data, Source
+from decentral.wrapper.core.model import UserModel
+from decentral.wrapper.core.position import Position, has_begun
+from decentral.wrapper.core.state import State, by_parameter, exact_numbers, restored, split
+from decentral.wrapper.core.strategy import Strategy
+from decentral.wrapper.core.user_optimizers import UserOptimizers
+from decentral.wrapper.site import job as site_job
+from decentral.wrapper.site.schedule import Follower, Scheduler
+from decentral.wrapper.site.start import buffer_names, describe, join
+from decentral.wrapper.site.weights import FirstBatch, SiteWeights
+
+log = logging.getLogger(__name__)
+
+IN_BUCKET = (
+    "the bucket has the model, so there is nothing to save or load; call wrap again, and the site"
+    " goes on from there. `decentral export` writes the model to keep. Load the state of your"
+    " optimizer before wrap"
+)
+PAUSE_S = 0.005  # between two looks at what the threads have done
+
+
+class Status(NamedTuple):
+    """What the first process of a site tells the others. steps, share: of the run, estimated."""
+
+    has_failed: float = 0
+    has_news: float = 0
+    waits: float = 0
+    is_finished: float = 0
+    steps: float = 0
+    share: float = 0
+
+
+class SiteStrategy(Strategy):
+    """Trains at this site alone, and takes outer steps with the others through a bucket.
+
+    same: the arguments of `wrap` that must be the same on all workers.
+
+    `machine` is None on all processes but the first.
+    """
+
+    refuses: ClassVar[Mapping[str, str]] = {
+        "save": IN_BUCKET,
+        "load": IN_BUCKET,
+        "consensus_distance": "sites do not know each other's models; remove it",
+        "copies": "sites exchange only the parameters that train, so a copy of the model has no"
+        " mean; leave it out, and each site keeps its own",
+    }
+
+    def __init__(
+        self,
+        model: UserModel,
+        optimizers: UserOptimizers,
+        algorithm: Algorithm,
+        over: Bucket,
+        same: Mapping[str, Any],
+        seed: int,
+    ):
+        super().__init__(model, optimizers)
+        self._over, self._seed, self._weights = over, seed, SiteWeights(model)
+        self._position = Position(Never(), model.parameters.device)
+        self._period = algorithm.rule.period or algorithm.schedule.period
+        self._is_closed = self._is_leaving = self._keeps_own = self._averages_gradients = False
+        self._bytes_before, self._claimed_for = 0, None
+        self.machine: Site | None = None
+        self._threads: Threads | None = None
+        own, buffers = describe(model, same, over), buffer_names(model)
+        with self._weights.opened():
+            self.machine = self._on_first(
+                lambda: join(own, buffers, algorithm, over, self._weights)
+            )
+        if self.machine is not None:
+            self._threads = Threads(self.machine)
+            weakref.finalize(self, _let_go, self.machine, self._threads, os.getpid())
+            self._threads.start()
+        run = self.machine and self.machine.run
+        self.total_steps, self.total_tokens = self._from_first(
+            run and (run.total_steps, run.total_tokens)
+        )
+        self._first_batch = FirstBatch(model.module)
+        self._status = self._share_status()
+
+    @property
+    def steps(self) -> int:
+        return self._position.steps
+
+    @property
+    def period(self) -> int | None:
+        return self._period
+
+    @property
+    def bytes_sent(self) -> int:
+        return self._bytes_before + (0 if self.machine is None else self.machine.bytes_sent)
+
+    @property
+    def is_finished(self) -> bool:
+        return bool(self._status.is_finished)
+
+    @property
+    def has_end(self) -> bool:
+        """Whether the run has `total_steps` or `total_tokens`."""
+        return (self.total_steps, self.total_tokens) != (None, None)
+
+    # A step.
+
+    def check_ready(self) -> None:
+        if self.is_finished:
+            raise UserError(
+                "the run has reached its end, so no more steps count; loop over"
+                " optimizer.batches(loader), or end your loop when optimizer.is_finished"
+            )
+        if self._is_closed:
+            raise UserError(
+                "this site has left the run by close() or average(); call them after the last step,"
+                " and evaluate earlier inside `with optimizer.averaged():`"
+            )
+        self.restart()
+
+    def begin_step(self, loss: float | Tensor | None) -> None:
+        if self.model.has_changed(self.optimizers.param_groups):
+            raise UserError(
+                "all sites must train the same parameters from the first step to the last, but"
+                " some were frozen, unfrozen or added; start a new run for them, at another place",
+                "over",
+            )
+
+    def begin_run(self) -> None:
+        check_not_replaced(self.model)
+
+    def unite(self) -> bool:
+        self._averages_gradients = True
+        if self.machine is not None:
+            log.warning(
+                "The processes of this site have different gradients, so each step averages them."
+                " Share the model by DistributedDataParallel or fully_shard before wrap: that is"
+                " faster, and lets the loop clip the mean."
+            )
+        return True
+
+    def step(self, loss: float | Tensor | None, tokens: float | Tensor) -> None:
+        count = self._counted(tokens)
+        for parameter in self.model.named.values() if self._averages_gradients else ():
+            own = torch.zeros_like(parameter) if parameter.grad is None else parameter.grad
+            parameter.grad = self.replica_groups.mean(own.to_dense().contiguous())
+        self.optimizers.run()
+        self._position.end_step(True, False, self.mean_of_all)
+        first_batch = self._first_batch.take()
+        if self.machine is not None:
+            self.machine.first_batch = self.machine.first_batch or first_batch
+            loss = loss.detach().double().mean() if isinstance(loss, Tensor) else loss
+            lr = float(self.optimizers.param_groups[0].get("lr", 1))
+            self.machine.count_step(count, math.nan if loss is None else loss, lr)
+        self._synchronise()
+
+    def _counted(self, tokens: float | Tensor) -> int:
+        try:
+            count = float(tokens)
+        except (TypeError, ValueError, RuntimeError):
+            count = math.nan
+        if not 0 <= count < 1e15:
+            raise UserError(f"must be one number, at least 0; got {tokens!r:.80}", "tokens")
+        if self.total_tokens is not None and not count and self.machine and not self.machine.steps:
+            raise UserError(
+                "the run ends after total_tokens, so each step must tell its tokens; call"
+                " optimizer.step(tokens=...)"
+            )
+        return round(count)
+
+    @torch.no_grad()
+    def _synchronise(self) -> None:
+        """Take and send what is due, and wait while the site may not train on."""
+        while (status := self._share_status()).has_news or status.waits:
+            if not status.has_news:
+                time.sleep(PAUSE_S)
+                continue
+            with self._weights.opened(), host_threads(own_cores()):
+                is_finite = self.machine is None or self.machine.exchange()
+            if self._threads is not None:
+                self._threads.wake()
+            if self._sum([not is_finite])[0]:
+                self.optimizers.forget_not_finite()
+
+    def _share_status(self) -> Status:
+        """Raises RunError on all processes if the site cannot go on."""
+        machine, own, failure = self.machine, Status(), None
+        if machine is not None:
+            machine.watch()
+            failure = self._failure(machine)
+            waits = machine.open_steps > 0 if self._is_leaving else machine.must_wait
+            steps, tokens = machine.trained()
+            progress = steps, machine.run.share(steps, tokens)
+            own = Status(
+                failure is not None, machine.has_news, waits, machine.is_finished, *progress
+            )
+        self._status = Status(*self._sum(own))
+        if self._status.has_failed:
+            self._fail(self._from_first(failure))
+        return self._status
+
+    def _failure(self, machine: Site) -> str | None:
+        assert self._threads is not None, "the machine has them"
+        if (error := self._threads.error) is not None:
+            if not isinstance(error, RunError):
+                log.error("A thread of this site has failed", exc_info=error)
+            return str(error) or repr(error)
+        return machine.hopeless() if self._is_leaving else None
+
+    def _fail(self, why: str) -> NoReturn:
+        """Leave the run, keep this site's own model, and raise RunError."""
+        self._is_closed = self._keeps_own = True
+        own, kept = self.copy_model()[0], ""
+        if self.machine is not None and self._threads is not None:
+            self._threads.stop()
+            path = Path(f"{self.machine.label}-{self.machine.id}.safetensors").absolute()
+            try:
+                write_model(path, self.machine.run, own)
+                kept = f", which is also in {path}"
+            except OSError as error:
+                kept = f", which could not be written to {path}: {error}"
+        raise RunError(
+            f"the last work of this site is not in the common model: {why}. The site keeps its own"
+            f" model{kept}"
+        )
+
+    # The job, and its end.
+
+    def batches(self, data: Source, scheduler: Scheduler | None, same_batch: bool) -> Iterator[Any]:
+        if not self.has_end:
+            raise UserError(
+                "optimizer.batches needs a run with an end; begin one with"
+                " over=decentral.Bucket(URL, total_steps=...)"
+            )
+        groups = self.optimizers.param_groups
+        follower = None if scheduler is None else Follower(scheduler, groups)
+        return site_job.batches(self, Data.of(data, "optimizer.batches"), follower, same_batch)
+
+    def next_step(self) -> Status | None:
+        """Where the run is before this site's next step; None if it has ended.
+
+        If all sites together seem to have trained enough, it waits for the round that shows it.
+        """
+        if self._status.share >= 1 and not self.is_finished:
+            self._contribute_all()
+        return None if self.is_finished else self._status
+
+    def claim(self, data: Data, in_step: int) -> tuple[range, int | None]:
+        """The next block of places in the sequence of all epochs, and the seed of their orders."""
+        machine = self.machine
+        if machine is not None and (machine.claims is None or self._claimed_for != data.samples):
+            block = block_size(data.samples, in_step, machine.plan.period)
+            order = Order(seed=self._seed if data.shuffles else None, block=block)
+            machine.claims = Claims(
+                machine.store, machine.run.id, machine.id, data.samples, order, log.warning
+            )
+            self._claimed_for = data.samples
+        claims = machine and machine.claims
+        self._wait_until(lambda: claims is None or bool(claims.blocks), checks=True)
+        found = None
+        if claims is not None and self._threads is not None:
+            start = claims.blocks.popleft() * claims.order.block
+            found = range(start, start + claims.order.block), claims.order.seed
+            self._threads.wake()
+        return self._from_first(found)
+
+    def _contribute_all(self) -> None:
+        """Wait until the common model has all steps of this site. Raises RunError if it cannot."""
+        self._set_leaving(True)
+        self._synchronise()
+        self._set_leaving(False)
+
+    def _set_leaving(self, is_leaving: bool) -> None:
+        self._is_leaving = is_leaving
+        if self.machine is not None and self._threads is not None:
+            self.machine.set_leaving(is_leaving)
+            self._threads.wake()
+
+    def close(self) -> None:
+        if self._is_closed:
+            return
+        self._contribute_all()
+        self._is_closed, threads = True, self._threads
+        deadline = time.monotonic() + self._over.patience_s
+        if threads is not None:
+            threads.stop(saves=True)
+        self._wait_until(lambda: not threads or threads.have_ended() or time.monotonic() > deadline)
+        self._share_status()
+
+    def restart(self) -> None:
+        """Raise UserError if other weights were loaded: they would reach all sites."""
+        try:
+            self.loaded_weights.check()
+        except UserError:
+            raise UserError(f"other weights were loaded into the model, but {IN_BUCKET}") from None
+
+    # The processes of the site.
+
+    def _sum(self, values: Sequence[float]) -> list[float]:
+        """The sums over the processes of the site."""
+        if self.replica_groups.own_group is None:
+            return [float(value) for value in values]
+        own = torch.tensor(values, dtype=torch.float64, device=self.model.parameters.device)
+        return self.replica_groups.sum(own).tolist()
+
+    def _from_first(self, value: Any) -> Any:
+        values = [value]
+        if self.replica_groups.own_group is not None:
+            dist.broadcast_object_list(values, src=0, group=self.replica_groups.own_group)
+        return values[0]
+
+    def _wait_until(self, is_over: Callable[[], bool], checks: bool = False) -> None:
+        """Wait until it is true on all processes. checks: raise RunError if the site fails."""
+        while self._sum([not is_over()])[0]:
+            if checks:
+                self._share_status()
+            if self._threads is not None:
+                self._threads.wake()
+            time.sleep(PAUSE_S)
+
+    def _on_first(self, call: Callable[[], Site]) -> Site | None:
+        """What a long call returns on the first process. If it fails, it does so on all."""
+        if self.replica_groups.own_group is None:
+            return call()
+        running = background(call) if self.replica_groups.exchanges else None
+        self._wait_until(lambda: running is None or running.done())
+        error = running and running.exception()
+        if (told := self._from_first(error and str(error))) is not None:
+            raise error or UserError(told)
+        return running and running.result()
+
+    # The model and the state.
+
+    @torch.no_grad()
+    def copy_model(self) -> list[Tensor]:
+        own = torch.empty_like(self.model.parameters, device="cpu")
+        with self._weights.opened():
+            self._weights.read(slice(0, len(own)), own)
+        return [own]
+
+    @torch.no_grad()
+    def set_model(self, copies: Sequence[Tensor]) -> None:
+        """copies: of the whole model, or of each fragment."""
+        start = 0
+        with self._weights.opened():
+            for copy in copies:
+                self._weights.write(slice(start, start + len(copy)), copy)
+                start += len(copy)
+
+    def means_of(self, own: Sequence[Tensor], purpose: str) -> list[Tensor]:
+        """The outer model, which is the same at all sites."""
+        if self.machine is None or self._keeps_own:
+            return [*own]
+        return [rounds.fragment.phi for rounds in self.machine.rounds]
+
+    def state_of_method(self) -> dict[Tensor, State]:
+        progress = self._position.tensor(1, 0, self.bytes_sent)
+        states = by_parameter({}, progress, self.model)
+        if not self.is_new:
+            next(iter(states.values())).update(exact_numbers({}, progress, {}))
+        return states
+
+    def take_loaded_state(self, state_dict: dict[str, Any]) -> None:
+        """Keep what the user's optimizers have loaded before `wrap`, and count their steps on.
+
+        A site cannot load a state later, so here it warns where a worker refuses.
+        """
+        of_optimizers, of_method = split(state_dict, self.optimizers.param_groups)
+        self.optimizers.load_state_dict(of_optimizers)
+        try:
+            progress, _, states = restored([*of_method.values()])
+            if progress is None or not has_begun(progress):
+                return
+            *_, self._bytes_before = self._position.load(progress)
+            self.is_new, self.has_state, has_more = False, True, any(states)
+        except UserError:  # of another schedule, or rounded by torch
+            has_more = True
+        if has_more:
+            log.warning(
+                "This site keeps the state of your optimizer, but not what a method has stored in"
+                " it: the bucket has the outer model and its momentum"
+            )
+
+
+def _let_go(machine: Site, threads: Threads, process: int) -> None:
+    """End the threads of a site when its optimizer is gone, or its process ends."""
+    if os.getpid() != process or threads.is_stopped:
+        return
+    if steps := machine.open_steps:
+        log.warning(
+            "This site ends before it has left the run, so its last %d steps may not be in the"
+            " common model. After a loop over your own batches, call optimizer.close().",
+            steps,
+        )
+    threads.stop()
+    threads.have_ended(2.0)

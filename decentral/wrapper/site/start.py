@@ -1,0 +1,119 @@
+"""How a user's loop becomes a site: it describes its model, and begins a run or joins one."""
+
+import json
+import logging
+import secrets
+import socket
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from decentral.algorithms import Algorithm
+from decentral.errors import UserError
+from decentral.optim.parameter_groups import hidden_matrices
+from decentral.records.storage import StorageError
+from decentral.sites import SITE, Bucket, joining
+from decentral.sites.files import Damaged, buffers_file, create
+from decentral.sites.fragment import Weights
+from decentral.sites.heartbeats import Clock
+from decentral.sites.manifests import Buffers, Parameter, Run
+from decentral.sites.site import Site
+from decentral.sites.store import BucketStore, Patient
+from decentral.wrapper.core.model import UserModel, plain_name, unwrapped
+
+log = logging.getLogger(__name__)
+
+
+def be_alone() -> None:
+    """Open a process group of this process alone, if there is none."""
+    if not dist.is_initialized():
+        dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+
+
+def _bare(model: UserModel) -> torch.nn.Module:
+    """Return the user's module without DDP, also if the DDP wrapper is compiled."""
+    return unwrapped(getattr(model.module, "_orig_mod", model.module))
+
+
+def describe(model: UserModel, same: Mapping[str, Any], over: Bucket) -> Run:
+    """The run that this site would begin. All its processes must call this."""
+    method = {key: value for key, value in same.items() if key.startswith("algorithm")}
+    frozen = [p for p in model.module.parameters() if not p.requires_grad]
+    method["the checksum of the frozen weights"] = int(model.whole_fingerprints(frozen).sum())
+    module = _bare(model)
+    names, matrices = {p: name for name, p in module.named_parameters()}, hidden_matrices(module)
+    parameters = [
+        Parameter(
+            name=plain_name(names[p]),
+            shape=[*p.shape],
+            dtype=str(p.dtype),
+            is_matrix=id(p) in matrices,
+        )
+        for p in model.named.values()
+    ]
+    return Run(
+        id=secrets.token_hex(6),
+        same=json.loads(json.dumps(method, default=str)),
+        parameters=parameters,
+        total_steps=over.total_steps,
+        total_tokens=over.total_tokens,
+    )
+
+
+def buffer_names(model: UserModel) -> list[str]:
+    """List the buffers in the model's `state_dict`. They stay at each site."""
+    return [
+        plain_name(name)
+        for prefix, part in _bare(model).named_modules()
+        for name, _ in part.named_buffers(prefix, recurse=False)
+        if name.rpartition(".")[2] not in part._non_persistent_buffers_set
+    ]
+
+
+def join(
+    own: Run, buffers: list[str], algorithm: Algorithm, over: Bucket, weights: Weights
+) -> Site:
+    """Begin the run, or give `weights` its newest outer model. Raises UserError if that fails."""
+    # After a fork, torch renews its thread pool at the next use, and fails if two threads do that
+    # at once, as those of a download would. This call renews it now.
+    torch.set_num_threads(torch.get_num_threads())
+    store, id = BucketStore(over.url), secrets.token_hex(6)
+    may_remove = store.check()
+    if not may_remove:
+        log.warning(
+            "The keys may not delete files in %s, so the bucket grows with each round. Give them"
+            " that right.",
+            over.url,
+        )
+    patient, clock = Patient(store), Clock()
+    began_s = clock.now()
+    try:
+        run = joining.begin_or_join(patient, own)
+        create(patient, buffers_file(run.id), Buffers(names=buffers))
+        plan = joining.plan_for(run, algorithm)
+        fragments = joining.fragments_of(run, plan)
+        heads = [
+            joining.take_model(patient, run, number, fragment, weights, id)
+            for number, fragment in enumerate(fragments)
+        ]
+    except Damaged as error:
+        raise UserError(
+            f"cannot join the run at {over.url}: {error}; put that file back, or go back to an"
+            " earlier round with decentral rollback",
+            "over",
+        ) from None
+    except StorageError as error:
+        raise UserError(f"cannot join the run at {over.url}: {error}", "over") from None
+    for fragment in fragments:
+        fragment.restart(weights)
+    host = socket.gethostname().lower().partition(".")[0][:40]
+    label = over.site or f"{host if SITE.fullmatch(host) else 'site'}-{id[:6]}"
+    parts = store, run, plan, over, weights, fragments, heads
+    site = Site(
+        *parts, id=id, label=label, clock=clock, warn=log.warning, joined_s=clock.now() - began_s
+    )
+    for rounds in site.rounds:
+        rounds.may_remove = may_remove
+    return site

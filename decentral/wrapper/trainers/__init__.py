@@ -1,0 +1,1 @@
+"""What the callbacks for the trainers of transformers and Lightning share."""

@@ -1,0 +1,257 @@
+"""One training of a trainer: what the callbacks for transformers and for Lightning share.
+
+It wraps the trainer's optimizer, resumes the workers, and puts the mean of all workers into the
+model while the trainer evaluates or saves it.
+"""
+
+import logging
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+
+from decentral.errors import UserError
+from decentral.network.agreement import find_disagreement, gather
+from decentral.wrapper import AveragingOptimizer, wrap
+from decentral.wrapper.advice import warn_of_outer_defaults
+from decentral.wrapper.checkpoint import Stateful, load_source, save
+from decentral.wrapper.core.mean import Copy, Mean
+from decentral.wrapper.core.state import forget_method
+from decentral.wrapper.saving.disks import find_source
+from decentral.wrapper.saving.folder import find
+from decentral.wrapper.site.site import SiteStrategy
+
+log = logging.getLogger(__name__)
+
+IN_LOCK_STEP = 20  # local steps in a row with a collective, after which the user hears of it
+TRAINER_PACKAGES = ("decentral", "lightning", "pytorch_lightning", "transformers")
+
+
+class Arguments(NamedTuple):
+    """Those of `wrap`, as a callback has got them."""
+
+    algorithm: str | Mapping[str, Any]
+    topology: str | Mapping[str, Any] | None
+    options: Mapping[str, Any]
+
+    @classmethod
+    def checked(cls, algorithm: Any, topology: Any, options: Mapping[str, Any]) -> "Arguments":
+        if options.get("pace", "equal") != "equal":
+            raise UserError("the trainer's loop cannot skip steps; remove it", "pace")
+        return cls(algorithm, topology, options)
+
+    @property
+    def is_site(self) -> bool:
+        return self.options.get("over") is not None
+
+    @property
+    def timeout_s(self) -> float:
+        return {**(wrap.__kwdefaults__ or {}), **self.options}["timeout_s"]
+
+    def wrap(self, model: nn.Module, optimizers: Sequence[Any]) -> AveragingOptimizer:
+        options = {**self.options}
+        if callable(options.get("mesh")):  # a trainer may open the process group late
+            options["mesh"] = options["mesh"]()
+        return wrap(model, optimizers, self.algorithm, self.topology, **options)
+
+
+class Training:
+    """Begins the training of `model`. All processes must make one.
+
+    optimizers: the trainer's. If it resumes, they have loaded the state of the first worker.
+    step: from which the trainer goes on. steps: at which it ends, if that is known.
+    folder: where the checkpoint from which it resumes should have the workers' states.
+
+    `states` has what this process has saved of other objects; None if the workers have not resumed.
+    """
+
+    def __init__(
+        self,
+        arguments: Arguments,
+        model: nn.Module,
+        optimizers: Sequence[Any],
+        step: int,
+        steps: float,
+        folder: Path | None,
+    ):
+        self._model, self._mean = model, None
+        self.states: dict[str, Any] | None = None
+        has_workers = not arguments.is_site and _has_workers(folder, step, arguments.timeout_s)
+        if isinstance(wrapped := optimizers[0], AveragingOptimizer):  # by an earlier training
+            self.optimizer = wrapped
+            wrapped.confine_ddp()
+            wrapped.restart()
+        else:
+            for optimizer in optimizers if has_workers else ():
+                forget_method(optimizer)
+            self.optimizer = arguments.wrap(model, optimizers)
+        self.strategy = strategy = self.optimizer.strategy
+        self.site = strategy if isinstance(strategy, SiteStrategy) else None
+        self.has_others = len(strategy.replica_groups.workers) > 1
+        warn_of_outer_defaults(self.optimizer, arguments.algorithm, arguments.options, steps)
+        if folder is not None and has_workers:
+            self._load_workers(folder)
+        elif folder is not None and self.site is None:
+            log.warning(
+                "%s has no checkpoint of the workers; all go on from the model that the trainer has"
+                " loaded",
+                folder,
+            )
+        self._sent, self._collectives, self._in_lock_step = strategy.bytes_sent, 0, 0
+
+    def _load_workers(self, folder: Path) -> None:
+        """Load the workers in `folder`. Warn if their mean is not what the trainer has loaded."""
+        peers = self.optimizer.peers("load")
+        loaded, *_ = peers.copy_model()
+        source = find_source(folder, peers)
+        assert source is not None, "a machine has it"
+        self.states = load_source(source, self._model, peers)
+        if source.lost or source.about["workers"] != len(peers.replica_groups.workers):
+            return
+        with self.optimizer.averaged():
+            mean, *_ = peers.copy_model()
+        if mean.shape != loaded.shape:  # other layers trained then
+            return
+        rounding = 8 * max(torch.finfo(p.dtype).eps for p in peers.model.named.values())
+        if (mean - loaded).norm() > rounding * loaded.norm():
+            log.warning(
+                "Training goes on from the workers in %s, but their mean is not the model beside"
+                " them. If they are left from another run, remove that folder and resume again",
+                folder,
+            )
+
+    def restore(self, others: Mapping[str, Stateful]) -> None:
+        """Give objects the states that this process has saved, if it has."""
+        for name, other in others.items():
+            if self.states is not None and name in self.states:
+                other.load_state_dict(self.states[name])
+
+    # A step.
+
+    def tell(self, loss: float | Tensor = 0.0, tokens: int = 0) -> None:
+        """Add the share of one batch to the loss and the tokens of the coming step."""
+        before = self.strategy.told or (0.0, 0)
+        own = loss.detach().mean() if isinstance(loss, Tensor) else loss
+        self.strategy.told = before[0] + own, before[1] + tokens
+
+    def end_step(self) -> None:
+        """Warn once if something else makes the workers wait for each other in every step."""
+        if not self.has_others or self._in_lock_step == IN_LOCK_STEP:
+            return
+        before, sent = self._collectives, self._sent
+        self._collectives = self.strategy.optimizers.collectives.between_workers()
+        self._sent = self.strategy.bytes_sent
+        if self._sent == sent:
+            self._in_lock_step = self._in_lock_step + 1 if self._collectives > before else 0
+        if self._in_lock_step == IN_LOCK_STEP and dist.get_rank() == 0:
+            log.warning(
+                "The method sends nothing in these steps, but the trainer or the model makes %d"
+                " collective(s) between workers in each. Every one costs a round trip, and lets"
+                " fast workers wait for slow ones. Log and gather metrics less often.",
+                self._collectives - before,
+            )
+
+    # The mean.
+
+    def take_mean(self, is_over: bool) -> None:
+        """Replace the model by the mean, unless it is that. is_over: whether no step follows."""
+        if self._mean is None:
+            self.optimizer.eval()
+            self._replace(is_over, ())
+
+    def _replace(self, is_over: bool, copies: Sequence[Copy]) -> None:
+        if is_over and self.site is not None:
+            self.optimizer.close()  # so that the model of all sites has the last steps
+        self._mean = Mean(self.strategy, copies)
+
+    def take_own(self) -> None:
+        """Restore the worker's local model, except for tensors that user code has modified."""
+        mean, self._mean = self._mean, None
+        if mean is not None:
+            self._adopt_changes(mean)
+            mean.undo(keep_modified=True)
+
+    def _adopt_changes(self, mean: Mean) -> None:
+        """Restart the method if user code has modified parameters while they held the mean.
+
+        An outer optimizer would otherwise take the change for progress, and add it to its momentum.
+        """
+        if not mean.has_modified_parameters():
+            return
+        if self.site is not None:
+            raise UserError(
+                "a callback has modified the parameters while they held the model of all sites,"
+                " which one site cannot change; modify a copy of the model instead"
+            )
+        again = Mean(self.strategy)  # the method must start from the same weights on all workers
+        self.optimizer.restart()
+        again.undo()
+
+    @contextmanager
+    def averaged(self, is_over: bool, copies: Sequence[Copy]) -> Iterator[None]:
+        """As `take_mean`, for a block."""
+        if self._mean is not None:
+            yield
+            return
+        with self.strategy.optimizers.evaluating():
+            self._replace(is_over, copies)
+            try:
+                yield
+            except BaseException:  # the other workers may not be here, so do not communicate
+                mean, self._mean = self._mean, None
+                if mean is not None:
+                    mean.undo()
+                raise
+            self.take_own()
+
+    def save(self, folder: Path, others: Mapping[str, Any]) -> None:
+        """Save the workers, while the trainer has the mean. It saves the frozen layers itself."""
+        assert self._mean is not None, "the trainer saves the mean"
+        self._adopt_changes(self._mean)
+        with self._mean.undone(keep_modified=True):
+            save(folder, self._model, self.optimizer, frozen=False, **others).result()
+
+    def end(self, keeps_model: bool = False, copies: Sequence[Copy] = ()) -> None:
+        """End with the mean. keeps_model: whether the trainer has loaded a better model."""
+        if self._mean is None:
+            self.optimizer.average(*copies)
+        elif self.site is not None:  # it may have stopped early
+            keeps_model |= self._mean.has_modified_parameters()
+            present = self.site.copy_model()
+            self._mean.undo()
+            self.optimizer.average()  # which contributes the last steps
+            if keeps_model:
+                self.site.set_model(present)
+        # Otherwise the model stays the mean, or the best one, which the trainer has loaded.
+        self._mean = None
+
+
+def has_user_hook(owners: Iterable[Any], name: str) -> bool:
+    """Return whether any of `owners` has a hook `name` that is not from a trainer's own library."""
+    hooks = [getattr(owner, name, None) for owner in owners]
+    modules = [getattr(hook, "__module__", None) or "" for hook in hooks if hook is not None]
+    return any(module.partition(".")[0] not in TRAINER_PACKAGES for module in modules)
+
+
+def optimizer_was_replaced() -> UserError:
+    """Return the error for a trainer that no longer steps the optimizer that was wrapped."""
+    return UserError(
+        "Average wraps the trainer's optimizer when training starts, but that optimizer has been"
+        " replaced; end the training there, and start another one with the new optimizer"
+    )
+
+
+def _has_workers(folder: Path | None, step: int, timeout_s: float) -> bool:
+    """Whether any machine has workers in `folder`. Raises UserError if they resume differently."""
+    if not dist.is_initialized():  # `wrap` says so
+        return False
+    if (difference := find_disagreement({"the step": step}, timeout_s)) is not None:
+        raise UserError(
+            f"all processes must resume from the same checkpoint, but {difference}; name one that"
+            " all machines have, or copy the newest to the others"
+        )
+    return any(gather(folder is not None and find(folder) is not None, timeout_s))
