@@ -4,7 +4,9 @@ A batch depends only on (seed, worker, step), also if a Dataset draws random num
 of torch, numpy and Python are seeded before each worker's samples are read.
 """
 
+import atexit
 import itertools
+import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Literal
 
@@ -243,8 +245,18 @@ class Reader:
                 prefetch_factor=AHEAD,
                 pin_memory=self._pin,
                 multiprocessing_context="spawn",  # after a fork, locks may stay locked for ever
+                worker_init_fn=_skip_finalization,
             )
         )
+
+
+def _skip_finalization(_index: int) -> None:
+    """Make a reader process exit like a forked one, without finalizing the interpreter.
+
+    A reader is usually still sending a prefetched batch when it is stopped. Finalization would
+    cancel the sending thread inside torch's C++ code, which aborts the process.
+    """
+    atexit.register(os._exit, 0)
 
 
 class _Batches(Dataset[tuple[Tensor, ...]]):

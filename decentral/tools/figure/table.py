@@ -30,7 +30,7 @@ def table(
     where: Sequence[str] = (),
     target: str | None = None,
     labels: Sequence[str] = (),
-    notify: Callable[[str], None] = print,
+    say: Callable[[str], None] = print,
     **others: Any,
 ) -> Table:
     """What `figure` would draw with a key as x: a row for each curve, and a column for each value.
@@ -41,13 +41,13 @@ def table(
         if given != defaults[name]:
             raise UserError("is for pictures; remove it", f"--{name.replace('_', '-')}")
     y = y or default_y(directories)
-    found = choose_runs(directories, only, where, {x, *group}, notify)
+    found = choose_runs(directories, only, where, {x, *group}, say)
     keys, known = parts.keys(found.groups), known_columns(found.groups)
     for key, option in (*((key, "--group") for key in group), (x, "--x")):
         if key not in keys:
             choose(parts.differing(found.groups), key, option, "key")
     result = result_of(choose(known, y, "--y", "column"), target, found.groups)
-    columns.warn_of_own_models(found.groups, [result.name], notify)
+    columns.warn_of_own_models(found.groups, [result.name], say)
     arranged = parts.arrange(found.groups, group, None, x, found.picked)
     order = [*only, *sweeps.order(found.every_run)]
     arranged.sort(key=lambda part: parts.place_in(order, part.group.method))
