@@ -1,8 +1,8 @@
-"""The methods: presets over a step rule, an averaging schedule and what may go with them.
+"""The training methods. Each is a preset of a step rule, an averaging schedule and optional parts.
 
-A step rule is a class in a file of its own here, written against a `Replica`, so that the same
-lines run on stacked workers in the simulator and on one worker of a cluster. Rules are
-stateless: what they remember lives in `replica.state`.
+A step rule is a class in rules/. It is written against a `Replica`, so the same code runs on
+stacked workers in the simulator and on one worker of a cluster. Rules are stateless: they keep
+their tensors in `replica.state`.
 """
 
 import inspect
@@ -99,7 +99,7 @@ SCHEDULES: dict[str, Callable[..., Schedule]] = {
     "consensus_control": ConsensusControl,
 }
 
-# What a required option is set to where a method or a part is only described or tried.
+# Example values of required options, for describing or trying out a method or one of its parts.
 _TYPICAL: dict[str, Any] = {
     "period": 8,
     "probability": 0.125,
@@ -114,21 +114,25 @@ _TYPICAL: dict[str, Any] = {
 
 
 def typical(make: Callable[..., Any]) -> dict[str, Any]:
-    """Values for the options that a method or a part of one must be given."""
+    """Return example values for the required options of a preset, schedule or codec `make`."""
     parameters = inspect.signature(make).parameters.values()
     return {p.name: _TYPICAL[p.name] for p in parameters if p.default is p.empty}
 
 
 def describe() -> list[dict[str, str]]:
-    """The table of methods for people, a row each: name, summary, options, equation, source, what
-    a step sends, what it requires of W, and the floats that a worker holds from step to step
-    beside its parameters, their gradient and what the local optimizer remembers."""
+    """Return the table of methods that `decentral methods` shows.
+
+    Returns:
+        One row per preset, with the keys `name`, `summary`, `options`, `equation`, `source`,
+        `sends` (floats sent per step), `requires` (the condition on the mixing matrix W) and
+        `holds` (floats kept between steps, besides parameters, gradient and optimizer state).
+    """
     rows = []
     for name, preset in PRESETS.items():
         parameters = inspect.signature(preset).parameters.values()
         algorithm = preset(**typical(preset))
         averages = algorithm.schedule.averages
-        held = len((algorithm.outer or algorithm.rule).remembers)
+        state_tensors = len((algorithm.outer or algorithm.rule).remembers)
         sends = [algorithm.rule.sends] if algorithm.needs_topology or not averages else []
         if algorithm.schedule.groups is not None:
             sends.append("all-reduce of D within each group at an average of the groups")
@@ -148,13 +152,15 @@ def describe() -> list[dict[str, str]]:
                 "requires": (algorithm.rule.requires or "nothing")
                 if algorithm.needs_topology
                 else "nothing",
-                "holds": algorithm.rule.holds or {0: "nothing", 1: "D"}.get(held, f"{held} D"),
+                "holds": algorithm.rule.holds
+                or {0: "nothing", 1: "D"}.get(state_tensors, f"{state_tensors} D"),
             }
         )
     return rows
 
 
 def _equation(algorithm: Algorithm) -> str:
+    """Return the update equation of a method, as text."""
     if algorithm.needs_topology or not algorithm.rule.plain_average:
         return algorithm.rule.equation
     after = algorithm.outer.equation if algorithm.outer is not None else "x <- xbar"

@@ -1,4 +1,4 @@
-"""A method: the object that a name in a config stands for."""
+"""`Algorithm`, the object that `algorithm.name` in a config selects."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -17,14 +17,22 @@ from decentral.training.segment import Averaging
 
 @dataclass(frozen=True)
 class Algorithm:
-    """A method: a step rule, who averages between global averages, and a schedule for these.
+    """A training method: a step rule, a schedule of global averages, and optional parts.
 
-    outer: takes a step along each global average, instead of taking over the average itself.
-    wire: the format in which neighbours send their models.
-    gossip_period: neighbours average at every so many steps.
-    source: the paper, if it is another one than the step rule's.
-    clip_changes: what a worker has changed since the last average of all is scaled down to the
-        median of all workers if it is more than so many times as large, tensor by tensor.
+    Attributes:
+        rule: Defines what a worker does in one step.
+        between: Whom a worker averages with between global averages: `Averaging.NEIGHBOURS` or
+            `Averaging.NOBODY`.
+        schedule: Decides which steps end in a global average.
+        outer: The outer optimizer, which steps towards each global average. If None, workers
+            adopt the average itself.
+        wire: The codec with which neighbours send their models. If None, they are not encoded.
+        gossip_period: Number of steps between two averages with neighbours.
+        source: The paper of the method, if it differs from the step rule's.
+        name: The name of the method, for messages.
+        clip_changes: Limits a worker's change since the last global average, tensor by tensor. A
+            change whose norm exceeds this multiple of the median over all workers is scaled down
+            to the median. If None, nothing is clipped.
     """
 
     rule: StepRule | AsynchronousRule
@@ -42,6 +50,7 @@ class Algorithm:
 
     @property
     def needs_topology(self) -> bool:
+        """Whether workers average with their neighbours."""
         return self.between is Averaging.NEIGHBOURS
 
     def mixing(
@@ -50,8 +59,16 @@ class Algorithm:
         faults: Faults | None = None,
         members: Sequence[int] | None = None,
     ) -> Mixing | None:
-        """Who of `members`, by default all, averages with whom at each step; None without a
-        topology, which is that of the members."""
+        """Build the mixing matrices that this method uses at each step.
+
+        Args:
+            topology: The topology of `members`, or None.
+            faults: The faults that lose or delay messages.
+            members: Sorted ids of the workers that are present. Defaults to all workers.
+
+        Returns:
+            The mixing matrices, or None if there is no topology.
+        """
         if topology is None:
             return None
         return Mixing(
@@ -60,24 +77,24 @@ class Algorithm:
             members,
             turn_steps=self.gossip_period,
             sender_keeps=self.rule.requires == "column-stochastic",
-            # Other rules remember sums that must be kept, or take a gradient at the broken model.
+            # Other rules must conserve sums in their state, or take a gradient before averaging.
             masks_non_finite=self.rule.plain_average,
         )
 
     @property
     def evaluations(self) -> int:
-        """Losses that a step computes in place of a gradient."""
+        """Number of loss evaluations that a step uses in place of a gradient."""
         return self.rule.evaluations
 
     @property
     def takes_weights(self) -> bool:
-        """Whether averages may weigh workers by their samples. If not, their losses are scaled."""
+        """Whether averages can weight workers by their samples. Otherwise losses are scaled."""
         rule = self.rule
         return not self.needs_topology and (rule.plain_average or rule.takes_weights)
 
     @property
     def may_idle(self) -> bool:
-        """Whether only some workers may take part in a round. Rounds must have one length."""
+        """Whether the method supports partial participation, which requires a fixed period."""
         has_rounds = not self.needs_topology and type(self.schedule) is Every
         return has_rounds and (self.rule.plain_average or self.rule.may_idle)
 
@@ -92,10 +109,10 @@ class Algorithm:
 
 
 def gossip(rule: StepRule | AsynchronousRule, schedule: Schedule | None = None) -> Algorithm:
-    """A method whose workers average with their neighbours."""
+    """Build a method whose workers average with their neighbours."""
     return Algorithm(rule, Averaging.NEIGHBOURS, schedule or Never())
 
 
 def local(schedule: Schedule, source: str, outer: Outer | None = None) -> Algorithm:
-    """A method whose workers train alone between averages of all."""
+    """Build a method whose workers train alone between global averages."""
     return Algorithm(AdaptThenCombine(), Averaging.NOBODY, schedule, outer, source=source)

@@ -1,9 +1,8 @@
-"""Compressors, or codecs: they turn what workers send into fewer bytes, by quantization or
-sparsification.
+"""Codecs (compressors), which shrink messages by quantization or sparsification.
 
-`encode` turns floats [..., D] into bytes, uint8 [..., M], and `decode` turns them back to Q(x). All
-of them contract, in expectation where Q is random: ||x - Q(x)||^2 <= (1 - delta) ||x||^2 with a
-delta > 0, for which CHOCO converges (Koloskova et al. 2019, assumption 1).
+`encode` turns floats [..., D] into bytes, uint8 [..., M], and `decode` turns them back to Q(x).
+Every codec is a contraction, in expectation if Q is random: ||x - Q(x)||^2 <= (1 - delta) ||x||^2
+with delta > 0. CHOCO converges under this condition (Koloskova et al. 2019, assumption 1).
 """
 
 from collections.abc import Callable
@@ -18,7 +17,7 @@ from decentral.training.interfaces import Compressor
 
 
 class Identity(Compressor):
-    """Send each number as it is."""
+    """Send each number without compression."""
 
     def encode(self, x: Tensor, key: Tensor) -> Tensor:
         return _bytes(x)
@@ -38,26 +37,27 @@ class BFloat16(Compressor):
 
 
 class _Levels(Compressor):
-    """Quantize each number to a level from -m to m, m the largest magnitude in its block.
+    """Base of codecs that round to evenly spaced levels between -m and m, block by block.
 
-    With one m for the whole model, layers with small numbers would lose all of them.
+    m is the largest magnitude in the block. With a single m for the whole model, layers with small
+    values would be rounded to zero.
     """
 
-    block: int
-    top: int  # levels above 0
+    block: int  # numbers that share a scale
+    top: int  # number of levels above 0
 
     def _quantize(self, x: Tensor) -> tuple[Tensor, Tensor]:
-        """For each number its level + top + 1, uint8 [..., D], and the scales, [..., blocks]."""
+        """Return the codes (level + top + 1), uint8 [..., D], and the scales, [..., blocks]."""
         size = x.shape[-1]
         whole = size - size % self.block
-        if 0 < whole < size:  # only the last block needs a longer copy
+        if 0 < whole < size:  # copy only the last block for padding
             first, last = self._quantize(x[..., :whole]), self._quantize(x[..., whole:])
             return torch.cat([first[0], last[0]], dim=-1), torch.cat([first[1], last[1]], dim=-1)
         blocks = torch.nn.functional.pad(x, (0, -size % self.block)).unflatten(-1, (-1, self.block))
         largest = torch.maximum(blocks.amax(-1, keepdim=True), -blocks.amin(-1, keepdim=True))
         scale = largest.to(torch.float32) / self.top
         inverse = torch.where(scale > 0, 1 / scale, 0).to(x.dtype)
-        # Adding a half and cutting the fraction off rounds to the nearest level.
+        # Adding a half and truncating rounds to the nearest level.
         quantized = (blocks * inverse).add_(self.top + 1.5).to(torch.uint8)
         return quantized.flatten(-2)[..., :size], scale.squeeze(-1)
 
@@ -71,7 +71,8 @@ class _Levels(Compressor):
 class Int8(_Levels):
     """Send each number in one byte, and one scale for each block of 1,024 numbers."""
 
-    block, top = 1024, 127
+    block = 1024
+    top = 127
 
     def encode(self, x: Tensor, key: Tensor) -> Tensor:
         quantized, scale = self._quantize(x)
@@ -86,19 +87,20 @@ class Int8(_Levels):
 class Int4(_Levels):
     """Send each number in half a byte, and one scale for each block of 128 numbers."""
 
-    block, top = 128, 7
+    block = 128
+    top = 7
 
     def encode(self, x: Tensor, key: Tensor) -> Tensor:
         quantized, scale = self._quantize(x)
         quantized = torch.nn.functional.pad(quantized, (0, quantized.shape[-1] % 2)).contiguous()
-        two = quantized.view(torch.int16)  # several times as fast as every second element
-        return torch.cat([(two | two >> 4).to(torch.uint8), _bytes(scale)], dim=-1)
+        words = quantized.view(torch.int16)  # several times as fast as strided indexing
+        return torch.cat([(words | words >> 4).to(torch.uint8), _bytes(scale)], dim=-1)
 
     def decode(self, message: Tensor, like: Tensor) -> Tensor:
         size = like.shape[-1]
         pairs, scale = message[..., : (size + 1) // 2], message[..., (size + 1) // 2 :]
-        two = pairs.to(torch.int16)
-        quantized = ((two | two << 4) & 0x0F0F).view(torch.uint8)[..., :size]
+        words = pairs.to(torch.int16)
+        quantized = ((words | words << 4) & 0x0F0F).view(torch.uint8)[..., :size]
         return self._dequantize(quantized, _floats(scale, torch.float32), like)
 
 
@@ -156,8 +158,9 @@ class TopK(Compressor):
 class TopKTwoBits(Compressor):
     """Send the largest numbers of each block of 4,096, with two bits each, and their positions.
 
-    Two bits are the sign and one of two magnitudes: the mean of those above the average magnitude,
-    and the mean of the others. With positions, a number takes 14 bits, and a block 8 bytes more.
+    One bit is the sign. The other selects one of two magnitudes: the mean of the sent magnitudes
+    that are above their average, or the mean of the rest. With its position, a number takes 14
+    bits, and each block takes 8 more bytes.
     """
 
     sparse = True
@@ -192,13 +195,13 @@ class TopKTwoBits(Compressor):
         return whole.scatter_(-1, quantized % self.block, values).flatten(-2)[..., : like.shape[-1]]
 
     def _sizes(self, x: Tensor) -> tuple[int, int]:
-        """How many numbers are in a block, and how many of them are sent."""
+        """Return the block size for `x`, and the number of elements sent per block."""
         block = min(self.block, x.shape[-1])
         return block, _count(self.fraction, block)
 
 
 class RandomK(Compressor):
-    """Send k random numbers, and the key that their positions follow from: itemsize k + 8 bytes."""
+    """Send k random numbers, and the key that determines their positions: itemsize k + 8 bytes."""
 
     sparse = True
 
@@ -214,6 +217,7 @@ class RandomK(Compressor):
         return _scattered(_floats(message[..., :-8], like.dtype), places, like)
 
     def _places(self, key: Tensor, like: Tensor) -> Tensor:
+        """Return the random positions that `key` selects in a tensor shaped as `like`."""
         order = hash64(key, torch.arange(like.shape[-1], device=key.device))
         return order.topk(_count(self.fraction, like.shape[-1]), dim=-1).indices
 
@@ -232,15 +236,16 @@ COMPRESSORS: dict[str, Callable[..., Compressor]] = {
 
 
 WIRE = {name: COMPRESSORS[name] for name in ("bfloat16", "int8")}
-"""Formats for models, which neighbours average. The others are too coarse for that."""
+"""The codecs for models that neighbours average. The other codecs are too coarse for that."""
 
 
 def _count(fraction: float, size: int) -> int:
+    """Return how many of `size` numbers a sparse codec keeps, at least one."""
     return min(size, max(1, round(fraction * size)))
 
 
 def _packed(bits: Tensor) -> Tensor:
-    """Bits [..., M] in bytes, the lowest bit first."""
+    """Pack bits [..., M] into bytes, the lowest bit first."""
     bits = torch.nn.functional.pad(bits.to(torch.uint8), (0, -bits.shape[-1] % 8))
     weights = 2 ** torch.arange(8, dtype=torch.uint8, device=bits.device)
     return (bits.unflatten(-1, (-1, 8)) * weights).sum(dim=-1, dtype=torch.uint8)
@@ -260,9 +265,11 @@ def _bytes(x: Tensor) -> Tensor:
 
 
 def _floats(message: Tensor, dtype: torch.dtype) -> Tensor:
-    return message.clone(memory_format=torch.contiguous_format).view(dtype)  # at an aligned place
+    """Reinterpret bytes as `dtype`, in a copy so that the memory is aligned."""
+    return message.clone(memory_format=torch.contiguous_format).view(dtype)
 
 
 def _scattered(values: Tensor, places: Tensor, like: Tensor) -> Tensor:
+    """Return a dense tensor as long as `like`, with `values` at `places` and zeros elsewhere."""
     whole = torch.zeros(*values.shape[:-1], like.shape[-1], dtype=like.dtype, device=values.device)
     return whole.scatter_(-1, places, values)

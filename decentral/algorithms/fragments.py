@@ -9,8 +9,9 @@ quantizes or sparsifies the pseudo-gradient (compression.py):
     phi   <- outer step along the mean of all Q(d)        outer_step
     theta <- a merge of theta and phi                     blend_, or with_progress
 
-outer_steps.py and sites/outer.py say when this happens and how the mean is taken. Each chooses its
-cut into fragments and its merge. Checkpoints and buckets depend on the cut, so neither may change.
+rules/outer_steps.py and sites/outer.py decide when this happens and how the mean is taken. Each
+chooses its own fragments and merge. Checkpoints and buckets depend on the fragment boundaries, so
+neither way of cutting may change.
 """
 
 from collections.abc import Sequence
@@ -30,7 +31,9 @@ def cut_evenly(size: int, count: int) -> list[slice]:
 
 def cut_between_tensors(sizes: Sequence[int], count: int) -> list[slice]:
     """Cut a flat model into `count` fragments of similar size, between tensors of these sizes."""
-    total, place, fragments, begin = sum(sizes), 0, [], 0
+    total = sum(sizes)
+    fragments = []
+    begin = place = 0
     for size in sizes:
         place += size
         if place >= total * (len(fragments) + 1) / count:
@@ -40,31 +43,37 @@ def cut_between_tensors(sizes: Sequence[int], count: int) -> list[slice]:
 
 
 def pseudo_gradient(phi: Tensor, theta: Tensor) -> Tensor:
-    """What the outer optimizer takes as a worker's gradient, as a new tensor [..., M]."""
+    """Return phi - theta, the outer model minus the local model, as a new tensor [..., M]."""
     return phi - theta
 
 
 def add_error_(d: Tensor, error: Tensor, decay: float = 1.0) -> None:
-    """Error feedback: add to d what the codec has lost the last time, which is `Encoded.error`."""
+    """Add the codec's previous error (`Encoded.error`) to `d` in place, as error feedback."""
     d.add_(error, alpha=decay)
 
 
 class Encoded:
-    """A pseudo-gradient d, [..., M], as a codec sends it. `message` is uint8 [..., B].
+    """A pseudo-gradient and its encoded form, `message`, which is uint8 [..., B].
 
-    key: random bits for the codec, [...].
-    pieces: encode so many pieces of d, each by itself. Then `message` is [..., pieces, B].
+    Args:
+        codec: The codec to encode with.
+        d: The pseudo-gradient, [..., M].
+        key: Random bits for the codec, [...].
+        pieces: If given, `d` is cut into this number of pieces, which are encoded separately.
+            `message` is then [..., pieces, B].
     """
 
     def __init__(self, codec: Compressor, d: Tensor, key: Tensor, pieces: int | None = None):
-        self._codec, self._d, self._pieces = codec, d, pieces
+        self._codec = codec
+        self._d = d
+        self._pieces = pieces
         if pieces is not None:
             d = pad(d, (0, -d.shape[-1] % pieces)).unflatten(-1, (pieces, -1))
         self.message = codec.encode(d, key)
 
     @cached_property
     def decoded(self) -> Tensor:
-        """Q(d), which others read from the message. The message can be on its way meanwhile."""
+        """Q(d), as receivers decode it. It can be computed while the message is in flight."""
         if self._pieces is None:
             return self._codec.decode(self.message, self._d)
         pieces = self._codec.decode(self.message, piece_of(self._d, self._pieces))
@@ -72,31 +81,36 @@ class Encoded:
 
     @property
     def error(self) -> Tensor:
-        """What the codec has lost, d - Q(d), as a new tensor."""
+        """The compression error d - Q(d), as a new tensor."""
         return self._d - self.decoded
 
 
 def piece_of(d: Tensor, pieces: int) -> Tensor:
-    """An empty tensor as long as one of so many pieces of d, which a codec needs to decode it."""
+    """Return an empty tensor as long as one piece of `d`, as the `like` argument of `decode`."""
     return d.new_empty(-(-d.shape[-1] // pieces))
 
 
 def outer_step(outer: Outer, state: dict[str, Tensor], mean: Tensor, lr: float) -> Tensor:
-    """Step along the `mean` pseudo-gradient, change `state` in place, and return the new phi.
+    """Take an outer step on one fragment, and return its new outer model phi.
 
-    state: the outer optimizer's, of this fragment. lr: the local learning rate.
+    Args:
+        outer: The outer optimizer.
+        state: The outer optimizer's state for this fragment. It is updated in place.
+        mean: The mean pseudo-gradient.
+        lr: The local learning rate.
     """
     return outer.apply(state["outer_model"] - mean, state, lr)
 
 
 def blend_(theta: Tensor, phi: Tensor, keep: float) -> None:
-    """Merge as Streaming DiLoCo does: theta <- keep theta + (1 - keep) phi."""
+    """Blend phi into theta as Streaming DiLoCo does: theta <- keep theta + (1 - keep) phi."""
     theta.mul_(keep).add_(phi.to(theta.device), alpha=1 - keep)
 
 
 def with_progress(theta: Tensor, phi: Tensor, reference: Tensor, keep: float) -> Tensor:
-    """Merge so that what theta has learned since it was `reference` stays.
+    """Blend phi into theta, but keep the local progress that theta has made since `reference`.
 
-    Returns keep theta + (1 - keep) (phi + theta - reference).
+    Returns:
+        keep theta + (1 - keep) (phi + theta - reference), as a new tensor.
     """
     return torch.lerp(phi + (theta - reference), theta, keep)

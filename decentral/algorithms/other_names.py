@@ -1,4 +1,4 @@
-"""What papers call methods that have another name here. Errors and docs/methods.md show it."""
+"""Names from papers for methods that have another name here, for errors and docs/methods.md."""
 
 import re
 from typing import NamedTuple
@@ -7,7 +7,13 @@ from decentral.errors import UserError
 
 
 class OtherName(NamedTuple):
-    """names: in papers. keys: what to write in a config. note: what differs, or what to know."""
+    """The translation of a method's names in papers into config keys.
+
+    Attributes:
+        names: The names in papers.
+        keys: The `key=value` settings that select the method.
+        note: A remark on differences from the paper.
+    """
 
     names: tuple[str, ...]
     keys: tuple[str, ...]
@@ -52,13 +58,16 @@ OTHER_NAMES = (
 
 
 def refuse_other_name(name: str, key: str) -> None:
-    """Raise UserError, with what to write, if `name` is one of OTHER_NAMES, such as `D-PSGD`."""
+    """Raise UserError with the equivalent config keys if `name` is listed in OTHER_NAMES.
+
+    Case, hyphens, underscores and spaces are ignored, so `D-PSGD` matches.
+    """
     for other in OTHER_NAMES:
-        if _letters(name) in map(_letters, other.names):
+        if _normalize(name) in map(_normalize, other.names):
             keys = " ".join(f"'{word}'" if " " in word else word for word in other.keys)
-            told = f"{name} has another name here; in a config, write {keys}"
-            raise UserError(f"{told}. {other.note}" if other.note else told, key)
+            message = f"{name} has another name here; in a config, write {keys}"
+            raise UserError(f"{message}. {other.note}" if other.note else message, key)
 
 
-def _letters(name: str) -> str:
+def _normalize(name: str) -> str:
     return re.sub(r"[-_ ]", "", name.lower())

@@ -1,12 +1,12 @@
-"""Outer optimizers: they take a step along a global average instead of taking over the average.
+"""Outer optimizers, which step towards a global average instead of adopting the average itself.
 
-xbar is the global average, and x_old the outer model: that after the last average, at first the
-initial model. The optimizers take the pseudo-gradient d = x_old - xbar as their gradient:
+xbar is the global average. x_old is the outer model: the result of the last outer step, or the
+initial model. The optimizers use the pseudo-gradient d = x_old - xbar as their gradient:
 
     plain      x <- xbar
     SlowMo     u <- beta u + d / gamma;   x <- x_old - alpha gamma u
     DiLoCo     SGD with Nesterov momentum: u <- beta u + d;   x <- x_old - lr (d + beta u)
-    IsoLoCo    the same, after all singular values of each matrix in d have become equal
+    IsoLoCo    as DiLoCo, after equalizing the singular values of each matrix in d
     others     any element-wise optimizer of torch, such as adamw
 
 All workers have the same xbar and x_old, so nothing more is sent. GASLoC is for outer steps between
@@ -30,9 +30,8 @@ from decentral.training.interfaces import Outer
 class SlowMo(Outer):
     """Slow momentum on the global averages (Wang et al. 2020, arXiv 1910.00643).
 
-    Usual values are alpha 1 and beta 0.4 to 0.7.
-
-    With beta 0 and alpha 1 it is the plain average, and also where gamma is 0.
+    Usual values are alpha 1 and beta 0.4 to 0.7. The result is the plain average with beta 0 and
+    alpha 1, and whenever the local learning rate gamma is 0.
     """
 
     uses_lr = True
@@ -55,52 +54,64 @@ class TorchOptimizer(Outer):
     def __init__(self, name: str, options: dict[str, Any], key: str = "algorithm.outer"):
         self._make = optimizer(name, options, key)
         self.equation = f"x <- {name} step from x_old with the gradient x_old - xbar"
-        # Steps as a trial, to see which tensors like x and which single numbers it remembers.
-        first, held = self._step(torch.zeros(1), torch.ones(1), {})
-        zeros = {entry: torch.zeros_like(value) for entry, value in held.items()}
+        # Trial steps reveal which tensors and scalars the optimizer's state has.
+        first, torch_state = self._step(torch.zeros(1), torch.ones(1), {})
+        zeros = {entry: torch.zeros_like(value) for entry, value in torch_state.items()}
         self._starts_from_zeros = torch.equal(
             self._step(torch.zeros(1), torch.ones(1), zeros)[0], first
         )
-        self._tensors = [entry for entry, value in held.items() if value.dim()]
-        self._numbers = [entry for entry, value in held.items() if not value.dim()]
+        self._tensors = [entry for entry, value in torch_state.items() if value.dim()]
+        self._numbers = [entry for entry, value in torch_state.items() if not value.dim()]
         self.remembers = "outer_model", *(f"outer_{entry}" for entry in self._tensors)
         self.counts = tuple(f"outer_{entry}" for entry in self._numbers)
         if not self._starts_from_zeros:
             self.counts += ("outer_steps",)
 
     def step(self, x: Tensor, state: dict[str, Tensor], lr: float) -> None:
-        old, held = state["outer_model"], {}
+        old, torch_state = state["outer_model"], {}
         if self._starts_from_zeros or (state["outer_steps"] > 0).any():
-            held = {name: state[f"outer_{name}"] for name in self._tensors}
-            # Numbers are the same for all workers.
-            held |= {name: state[f"outer_{name}"].flatten()[0].clone() for name in self._numbers}
-        new, held = self._step(old, old - x, held)
-        for name, value in held.items():
+            torch_state = {name: state[f"outer_{name}"] for name in self._tensors}
+            # Scalars are the same for all workers.
+            torch_state |= {
+                name: state[f"outer_{name}"].flatten()[0].clone() for name in self._numbers
+            }
+        new, torch_state = self._step(old, old - x, torch_state)
+        for name, value in torch_state.items():
             state[f"outer_{name}"].copy_(value)
         if not self._starts_from_zeros:
             state["outer_steps"] += 1
         x.copy_(new)
 
     def _step(
-        self, x: Tensor, gradient: Tensor, held: dict[str, Tensor]
+        self, x: Tensor, gradient: Tensor, torch_state: dict[str, Tensor]
     ) -> tuple[Tensor, dict[str, Tensor]]:
-        """Take a step on x. `held` is what the optimizer remembers, empty before its first step."""
+        """Run one step of the torch optimizer on `x` in place, and return `x` and the new state.
+
+        `torch_state` is the optimizer's state for `x`, which is empty before the first step.
+        """
         stepper = self._make([x])
-        if held:
-            stepper.state[x] = held
+        if torch_state:
+            stepper.state[x] = torch_state
         x.grad = gradient
         stepper.step()
         x.grad = None
-        held = stepper.state[x]
-        return x, {name: value for name, value in held.items() if isinstance(value, Tensor)}
+        torch_state = stepper.state[x]
+        return x, {name: value for name, value in torch_state.items() if isinstance(value, Tensor)}
 
 
 def diloco(lr: Positive = 0.7, momentum: Fraction = 0.9, nesterov: bool = True) -> TorchOptimizer:
-    """Torch's SGD on the global averages: DiLoCo (Douillard et al. 2023, arXiv 2311.08105).
+    """Apply torch's SGD to the global averages: DiLoCo (Douillard et al. 2023, arXiv 2311.08105).
 
-    Usual values are lr 0.7, momentum 0.9 and a period of 50 to 500.
+    Usual values are lr 0.7, momentum 0.9 and a period of 50 to 500. With lr 1 and momentum 0 the
+    result is the plain average.
 
-    With lr 1 and momentum 0 it is the plain average.
+    Args:
+        lr: The outer learning rate.
+        momentum: The outer momentum.
+        nesterov: Whether to use Nesterov momentum instead of heavy-ball momentum.
+
+    Returns:
+        The outer optimizer.
     """
     options = {"lr": lr, "momentum": momentum, "nesterov": nesterov and momentum > 0}
     outer = TorchOptimizer("sgd", options)
@@ -109,10 +120,10 @@ def diloco(lr: Positive = 0.7, momentum: Fraction = 0.9, nesterov: bool = True) 
 
 
 class IsoLoCo(Outer):
-    """DiLoCo in which all directions of a matrix count alike (arXiv 2607.03011).
+    """DiLoCo with equalized singular values in each matrix's pseudo-gradient (arXiv 2607.03011).
 
-    The part of d that belongs to a matrix is U S V^T. It becomes mean(S) U V^T. Vectors, embeddings
-    and the last layer stay as they are, so a model without hidden matrices trains as with DiLoCo.
+    The part U S V^T of d that belongs to a matrix becomes mean(S) U V^T. Vectors, embeddings and
+    the last layer are unchanged, so a model without hidden matrices trains as with DiLoCo.
     """
 
     equation = "d = x_old - xbar = U S V^T;  DiLoCo's step with mean(S) U V^T"
@@ -127,9 +138,9 @@ class IsoLoCo(Outer):
         return self.for_matrices(places_of_matrices(model))
 
     def for_matrices(self, places: Sequence[tuple[slice, torch.Size]]) -> "IsoLoCo":
-        own = copy(self)
-        own._places = [*places]
-        return own
+        configured = copy(self)
+        configured._places = [*places]
+        return configured
 
     def step(self, x: Tensor, state: dict[str, Tensor], lr: float) -> None:
         pseudo_gradient = state["outer_model"] - x
@@ -141,15 +152,15 @@ class IsoLoCo(Outer):
 
 
 def with_equal_singular_values(matrices: Tensor) -> Tensor:
-    """U S V^T becomes mean(S) U V^T, for matrices [..., rows, columns].
+    """Map each matrix U S V^T of `matrices`, [..., rows, columns], to mean(S) U V^T.
 
-    Directions in which a matrix is zero except for rounding stay zero: there U and V are arbitrary,
-    and could differ between workers.
+    Singular values that are zero up to rounding stay zero, because their singular vectors are
+    arbitrary and could differ between workers.
     """
     dtype = torch.promote_types(matrices.dtype, torch.float32)
-    left, sizes, right = torch.linalg.svd(matrices.to(dtype), full_matrices=False)
-    tiny = max(matrices.shape[-2:]) * torch.finfo(dtype).eps * sizes[..., :1]
-    equal = sizes.mean(dim=-1, keepdim=True) * (sizes > tiny)
+    left, singular_values, right = torch.linalg.svd(matrices.to(dtype), full_matrices=False)
+    tiny = max(matrices.shape[-2:]) * torch.finfo(dtype).eps * singular_values[..., :1]
+    equal = singular_values.mean(dim=-1, keepdim=True) * (singular_values > tiny)
     return ((left * equal.unsqueeze(-2)) @ right).to(matrices.dtype)
 
 
@@ -191,7 +202,10 @@ OUTER: dict[str, Callable[..., Outer]] = {
 
 
 def choose_outer(chosen: Any, key: str) -> Outer:
-    """The outer optimizer of a config, {name: ..., options}: one of `OUTER`, or one of torch's."""
+    """Build the outer optimizer that a config selects: one of `OUTER`, or a torch optimizer.
+
+    `chosen` is the config's `{name: ..., options}`, and `key` is its config key, for errors.
+    """
     name, options = split_name(chosen, key, "slowmo")
     choose({**OUTER, **OPTIMIZERS}, name, f"{key}.name", "outer optimizer")
     if name in OUTER:

@@ -1,9 +1,9 @@
-"""Which outer learning rate and momentum suit a run of DiLoCo, by its rounds and workers.
+"""Recommends DiLoCo's outer learning rate and momentum for a number of rounds and workers.
 
 The defaults of `diloco` are those of its paper. They move the model up to lr / (1 - momentum) = 7
 times as far as the workers did. That overshoots in a short run with the inner learning rate of
 DDP. `decentral plan`, `decentral profile` and the warning about the defaults take better values
-from here. benchmarks/outer_settings.py has the measurements, which are of `diloco` alone.
+from here. benchmarks/outer_settings.py has the measurements, which cover only `diloco`.
 """
 
 import inspect
@@ -13,8 +13,9 @@ from typing import Any, NamedTuple
 
 from decentral.algorithms.with_everyone import diloco
 
-MAX_ROUNDS = 300  # that were measured
-OWN_CHOICES = ("lr", "momentum", "outer", "schedule")  # with one of these, a user gets no warning
+MAX_ROUNDS = 300  # the longest run that was measured
+# A user who sets one of these options gets no warning.
+OUTER_OPTIONS = ("lr", "momentum", "outer", "schedule")
 
 
 class OuterSettings(NamedTuple):
@@ -25,11 +26,11 @@ class OuterSettings(NamedTuple):
 
 
 def outer_settings(rounds: float | None, workers: int) -> OuterSettings:
-    """The settings for a run with so many global averages. None: their number is not known.
+    """Return the recommended outer settings for a run of `rounds` rounds (None if unknown).
 
-    The mean of many workers' changes is shorter than each of them, and momentum makes up for that
-    if it has the rounds. The limits lie between what was measured: 2 and 8 workers, and 10, 30, 100
-    and 300 rounds.
+    The mean of many workers' changes is shorter than each single change, and momentum compensates
+    for that if there are enough rounds. The thresholds lie between the measured cases: 2 and 8
+    workers, and 10, 30, 100 and 300 rounds.
     """
     if workers <= 4 or (rounds is not None and rounds < 20):
         return OuterSettings(0.7, 0.5)
@@ -37,7 +38,7 @@ def outer_settings(rounds: float | None, workers: int) -> OuterSettings:
 
 
 class Objection(NamedTuple):
-    """Why the default outer settings suit a run badly, and better ones."""
+    """The reason why the default outer settings do not suit a run, and the recommended settings."""
 
     reason: str
     better: OuterSettings
@@ -54,12 +55,17 @@ class Objection(NamedTuple):
 
 
 def against_defaults(method: Mapping[str, Any], steps: float, workers: int) -> Objection | None:
-    """What speaks against the outer settings of a run, if the user has left them at their defaults.
+    """Check whether a DiLoCo run uses default outer settings that do not suit its length.
 
-    method: its name, and the options that the user has given.
-    steps: of each worker. Not above 0, or infinite: they are not known.
+    Args:
+        method: The method's `name`, and the options that the user has set.
+        steps: Steps per worker. Zero, negative or infinite if unknown.
+        workers: Number of workers.
+
+    Returns:
+        The reason and the recommended settings, or None if there is nothing to warn about.
     """
-    if method["name"] != "diloco" or any(method.get(option) is not None for option in OWN_CHOICES):
+    if method["name"] != "diloco" or any(method.get(name) is not None for name in OUTER_OPTIONS):
         return None
     if workers < 2 or not 0 < steps < math.inf:
         return None

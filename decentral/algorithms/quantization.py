@@ -39,7 +39,7 @@ _STEPS = {1: 1.596, 2: 0.996, 4: 0.335, 8: 0.031}
 # Numbers are rounded to 1 / _GRID of a step before the rotation. Its sums are then exact, and do
 # not depend on the order in which a processor adds them.
 _GRID = 256
-# A type with one byte for each level that is packed into a byte, and one with a float32 for each.
+# Dtypes as wide as the levels of one packed byte: with a byte per level, and a float32 per level.
 _PACKING_DTYPES = {1: torch.int64, 2: torch.int32, 4: torch.int16}
 _LOOKUP_DTYPES = {2: torch.complex128, 4: torch.int64, 8: torch.int32}
 
@@ -123,11 +123,14 @@ class Quantizer(NamedTuple):
         return norm, norms.amax(dim=-1, keepdim=True) / self.block_size**0.5
 
     def _signs(self, seeds: Tensor, out: Tensor | None = None) -> Tensor:
+        """Return the random signs that `seeds` select, float32 [groups, size]."""
         table = _sign_table(self.size, seeds.device)
         return torch.index_select(table, 0, seeds.int().view(-1), out=out)
 
     def _rotate(self, x: Tensor, factor: float) -> Tensor:
-        matrix, result = _hadamard(self.block_size, factor, x.device), torch.empty_like(x)
+        """Multiply each block of `x` by the Hadamard matrix, and by `factor`."""
+        matrix = _hadamard(self.block_size, factor, x.device)
+        result = torch.empty_like(x)
         # Autocast does not change the precision of an operation with `out`.
         torch.mm(x.view(-1, self.block_size), matrix, out=result.view(-1, self.block_size))
         return result
@@ -167,7 +170,8 @@ def _level_table(bits: Bits, device: torch.device) -> Tensor:
     The levels of a byte are one element of a wider type where there is one: looking up elements is
     three times as fast as looking up rows.
     """
-    half, byte = 2 ** (bits - 1), torch.arange(256, device=device).unsqueeze(-1)
+    half = 2 ** (bits - 1)
+    byte = torch.arange(256, device=device).unsqueeze(-1)
     codes = (byte >> torch.arange(0, 8, bits, device=device)) & (2 * half - 1)
     levels = ((codes ^ half) - half).float() + 0.5  # codes are in two's complement
     return levels.view(_LOOKUP_DTYPES[bits]).view(-1) if bits in _LOOKUP_DTYPES else levels

@@ -1,4 +1,4 @@
-"""The mean of quantized gradients over workers, as DDP's hook and `parallel_sgd(bits)` take it.
+"""Averages quantized gradients over workers, for the DDP hook and `parallel_sgd(bits)`.
 
 Two workers send each other their quantized gradients. With more, each worker averages one piece of
 all gradients, and sends the quantized mean to the others. So no worker sends more than twice the
@@ -41,7 +41,7 @@ class Exchanges(Protocol):
 
 
 class _BFloat16(NamedTuple):
-    """Takes the place of a `Quantizer` for vectors, and for rows too short to gain from one."""
+    """A bfloat16 codec for vectors, and for rows that are too short to gain from a `Quantizer`."""
 
     size: int = 1
     record_bytes: int = 2
@@ -62,6 +62,7 @@ class _Rows(NamedTuple):
     width: int
 
     def of(self, flat: Tensor) -> Tensor:
+        """Return a view of these rows in the flat gradient, [..., height * width]."""
         return flat.narrow(-1, self.start, self.height * self.width)
 
 
@@ -79,18 +80,20 @@ class Chunk:
         self._sizes: list[int] = []  # of each entry of `_rows`, with its padding
 
     def add(self, rows: _Rows) -> None:
+        """Append `rows` to the chunk. Each row is padded to whole groups."""
         size = rows.height * round_up(rows.width, self.codec.size)
         self._rows.append(rows)
         self._sizes.append(size)
         self.groups += size // self.codec.size
 
     def piece_bytes(self, pieces: int) -> int:
-        """Return the size of one of `pieces` equal pieces of the encoded chunk."""
+        """Return the bytes per piece when the encoded chunk is cut into `pieces` equal pieces."""
         return round_up(self.groups, pieces) // pieces * self.codec.record_bytes
 
     def read(self, flat: Tensor, pieces: int) -> Tensor:
         """Return the rows as equal pieces of groups, float32 [..., pieces, groups, size]."""
-        size, parts = self.codec.size, []
+        size = self.codec.size
+        parts = []
         for rows in self._rows:
             part = rows.of(flat)
             if rows.width % size:
@@ -137,7 +140,8 @@ def split_into_chunks(
         if is_vector or codec.row_bytes(width) >= width * torch.bfloat16.itemsize:
             codec, width = _BFloat16(), 1
         same_codec = chunks.setdefault(codec, [Chunk(codec)])
-        count, max_rows = size // width, max(1, chunk_size // width)
+        count = size // width
+        max_rows = max(1, chunk_size // width)
         for first in range(0, count, max_rows):
             rows = _Rows(start + first * width, min(max_rows, count - first), width)
             used = same_codec[-1].groups * codec.size
@@ -149,7 +153,10 @@ def split_into_chunks(
 
 
 def count_pieces(workers: int) -> int:
-    """Return into how many pieces a gradient is cut. With one piece, a mean is one exchange."""
+    """Return the number of pieces that a gradient is cut into for averaging over `workers`.
+
+    With one piece, the mean takes one exchange instead of two.
+    """
     return 1 if workers <= 2 else workers
 
 

@@ -1,8 +1,8 @@
-"""Averaging schedules: who averages with whom at step k.
+"""Averaging schedules, which decide at which steps all workers, or groups of workers, average.
 
-Between two global averages a worker averages with nobody (Local SGD) or with its neighbours
-(gossip); a schedule says at which steps everyone, or its group, averages instead. The coordinator
-owns it: it asks `next_average`, runs the steps up to there, and tells the schedule what came.
+Between two global averages a worker trains alone (local SGD) or averages with its neighbours
+(gossip). The coordinator owns the schedule: it calls `next_average`, runs the steps up to the
+result, and reports the loss and the learning rate with `observe`.
 """
 
 import math
@@ -12,51 +12,64 @@ import torch
 from decentral.config.types import Chance, Count, Positive, PositiveInt
 from decentral.counter_random import hash64, uniform_float
 
-_COINS = int.from_bytes(b"coins", "little")  # apart from other uses of the same seed
+# Keeps the draws independent of other uses of the same seed.
+_COINS = int.from_bytes(b"coins", "little")
 
 
 class Schedule:
-    """When everyone averages. `state` holds all that a checkpoint needs, as plain numbers.
+    """Base class of schedules of global averages. By itself it never averages or measures.
 
-    What is here is a schedule that never averages and watches nothing.
+    Attributes:
+        state: Everything that a checkpoint must store, as plain numbers.
     """
 
-    groups: int | None = None  # into how many groups the workers fall
-    group_period: int | None = None  # every so many steps each group averages by itself
+    groups: int | None = None  # number of groups of workers
+    group_period: int | None = None  # steps between two averages within each group
     averages = True  # whether there are global averages at all
     needs_loss = False  # whether `observe` uses the loss
     needs_plain_average = False  # whether `watch` must see the effect of averaging alone
-    uses_lr = False  # whether the learning rate decides when everyone averages
-    follows_lr = False  # whether the period comes from the learning rate, for steps ahead
-    peak = 0  # the first step with the highest learning rate, if that is known beforehand
-    seed = 0  # of the run
+    uses_lr = False  # whether the steps of global averages depend on the learning rate
+    follows_lr = False  # whether the length of the next period is computed from the learning rate
+    peak = 0  # the first step with the highest learning rate, if known in advance
+    seed = 0  # the seed of the run
 
     def __init__(self) -> None:
         self.state: dict[str, float] = {}
 
     @property
     def period(self) -> int | None:
-        """H in force; None where nobody averages globally, or not after so many steps."""
+        """The current period H, or None if global averages are not periodic or never happen."""
         return None
 
     def next_average(self, step: int) -> int | None:
-        """The first step >= `step` that ends in a global average; None for never.
+        """Return the first step >= `step` that ends in a global average, or None.
 
-        Unless a schedule says otherwise, that is where (k+1) mod H = 0, k from 0.
+        By default these are the steps k with (k + 1) mod H = 0, counted from 0.
         """
         return None if self.period is None else step + (-(step + 1)) % self.period
 
     def observe(self, step: int, loss: float, lr: float) -> None:
-        """Step `step` ended in a global average; `loss` is the workers' mean since the last, `lr`
-        the learning rate of the next step. Called with step -1 before the first step."""
+        """Update the schedule after a global average.
+
+        Args:
+            step: The step that ended in the average, or -1 for the call before the first step.
+            loss: The workers' mean training loss since the previous global average.
+            lr: The learning rate of the next step.
+        """
 
     def next_watch(self, step: int) -> int | None:
-        """The first step >= `step` after which `watch` is to be called; None for never."""
+        """Return the first step >= `step` after which `watch` must be called, or None for never."""
         return None
 
     def watch(self, step: int, consensus_distance: float, gradient_norm: float, lr: float) -> None:
-        """What the workers saw at `step` without a message: an estimate of the consensus distance
-        before their averaging, their gradients' norm (root mean square), and the step's lr."""
+        """Update the schedule with the measurements of a step that `next_watch` requested.
+
+        Args:
+            step: The step that was measured.
+            consensus_distance: An estimate of the consensus distance before the step's gossip.
+            gradient_norm: The root mean square of the workers' gradient norms.
+            lr: The learning rate of the step.
+        """
 
 
 class Never(Schedule):
@@ -80,7 +93,7 @@ class Every(Schedule):
 class AtRandom(Schedule):
     """After each step, a global average with this `probability`.
 
-    The coin depends only on the seed and the step, so it is the same for all workers.
+    The random draw depends only on the seed and the step, so it is the same for all workers.
     """
 
     def __init__(self, probability: Chance):
@@ -88,7 +101,7 @@ class AtRandom(Schedule):
         self._probability = probability
 
     def next_average(self, step: int) -> int:
-        block = math.ceil(2 / self._probability)  # most have an average
+        block = math.ceil(2 / self._probability)  # most blocks of this length contain an average
         while True:
             coins = uniform_float(hash64(_COINS, self.seed, torch.arange(step, step + block)))
             if len(heads := (coins <= self._probability).nonzero()):
@@ -97,14 +110,14 @@ class AtRandom(Schedule):
 
 
 class Hierarchical(Every):
-    """Each group of workers averages every `group_period` steps, everyone every `period` steps.
+    """Each group of workers averages every `group_period` steps, all workers every `period` steps.
 
-    The workers 0 .. n-1 fall into `groups` blocks of neighbouring numbers, their sizes equal or
-    one apart; a block is meant to share a machine or a rack. H1 is `group_period`, H2 `period`,
-    both counted as in `Every`; where they meet everyone averages. With one group the group's
-    average is everyone's: a global average at every H1-th step.
+    The workers 0 .. n-1 are split into `groups` blocks of consecutive ids, whose sizes differ by at
+    most one. A block is meant to share a machine or a rack. Both periods are counted as in `Every`,
+    and a step at which both end has a global average. With a single group, there is a global
+    average every `group_period` steps.
 
-    Lin et al. 2020, arXiv 1808.07217 (hierarchical local SGD).
+    Source: Lin et al. 2020, arXiv 1808.07217 (hierarchical local SGD).
     """
 
     def __init__(self, period: PositiveInt, group_period: PositiveInt, groups: PositiveInt):
@@ -115,21 +128,22 @@ class Hierarchical(Every):
 class ConsensusControl(Schedule):
     """A global average whenever the workers' models are too far apart.
 
-    That is when the consensus distance passes a fraction of its critical value.
+    Every `every` steps, at step k, the consensus distance Xi is compared with the length of a step:
 
-    Kong et al. 2021 (arXiv 2102.04828) show that gossip converges as fast as all-reduce while
-    the consensus distance Xi stays below Gamma, Gamma^2 = ||grad f||^2 / (8 L^2) + gamma sigma^2
-    / (n L) but for constants, L the smoothness. Where gamma is of the order of 1/L, as it is when
-    training is at all fast, both terms are of the order of the local step: so, every `every`
-    steps k,
+        phi <- 3/4 phi + 1/4 sqrt((1/n) sum_i ||g_i||^2)        (phi starts as the first norm)
+        Xi > fraction * gamma * phi:  all workers average after step k + 1
 
-        phi <- 3/4 phi + 1/4 sqrt((1/n) sum_i ||g_i||^2)        (the first norm is phi itself)
-        Xi > fraction * gamma * phi:  everyone averages after step k + 1
+    Kong et al. 2021 (arXiv 2102.04828) show that gossip converges as fast as all-reduce while Xi
+    stays below Gamma. Up to constants, Gamma^2 = ||grad f||^2 / (8 L^2) + gamma sigma^2 / (n L),
+    where L is the smoothness. Fast training has gamma of the order of 1/L, and then both terms are
+    of the order of the local step. `fraction` stands for the unknown constants.
 
-    and `fraction` holds the constants that are not known. Xi is estimated without a message from
-    how far the gossip moved the models at step k: Xi^2 = (n-1) / ||I - W||_F^2 (1/n) sum_i
-    ||(W x)_i - x_i||^2, which is exact on the complete graph, right in expectation where the
-    disagreement lies in no particular direction, and too small where it lies in W's slow ones.
+    Xi is estimated without extra messages, from how far gossip moved the models at step k:
+
+        Xi^2 = (n-1) / ||I - W||_F^2 (1/n) sum_i ||(W x)_i - x_i||^2
+
+    This is exact on the complete graph, and unbiased if the disagreement has no preferred
+    direction. It is too small if the disagreement lies in the directions that W mixes slowly.
     """
 
     needs_plain_average = True
@@ -137,7 +151,8 @@ class ConsensusControl(Schedule):
 
     def __init__(self, fraction: Positive = 1.0, every: PositiveInt = 4):
         super().__init__()
-        self._fraction, self._every = fraction, every
+        self._fraction = fraction
+        self._every = every
         self.state = {"gradient_norm": math.nan, "average_at": -1}
 
     def next_average(self, step: int) -> int | None:
@@ -148,8 +163,8 @@ class ConsensusControl(Schedule):
         return step + (-(step + 1)) % self._every
 
     def watch(self, step: int, consensus_distance: float, gradient_norm: float, lr: float) -> None:
-        known = self.state["gradient_norm"]
-        smooth = gradient_norm if math.isnan(known) else 0.75 * known + 0.25 * gradient_norm
+        previous = self.state["gradient_norm"]
+        smooth = gradient_norm if math.isnan(previous) else 0.75 * previous + 0.25 * gradient_norm
         self.state["gradient_norm"] = smooth
         if consensus_distance > self._fraction * lr * smooth:
             self.state["average_at"] = step + 1
@@ -158,17 +173,17 @@ class ConsensusControl(Schedule):
 class Adaptive(Schedule):
     """The period grows as the loss falls.
 
-    Gossip-AGA: Chen et al. 2021, arXiv 2105.09080, section 5.
-
-    With F the workers' mean training loss since the last global average, at a global average
+    Let F be the workers' mean training loss since the last global average. At a global average
     after step k:
 
-        k < warmup:   F_init <- (F_init + F) / 2      (the first F is F_init itself)
+        k < warmup:   F_init <- (F_init + F) / 2      (F_init starts as the first F)
         otherwise:    H <- ceil(F_init / F * H_init)
 
-    The paper takes F at the last step alone; the mean over the period has less noise and costs
-    no message either. `max_period` caps H; where F is not positive, or the formula not
-    finite, H stays.
+    The paper uses the loss of the last step only. The mean over the period is less noisy, and also
+    needs no extra message. `max_period` limits H. If F is not positive or the result is not finite,
+    H is unchanged.
+
+    Source: Gossip-AGA, Chen et al. 2021, arXiv 2105.09080, section 5.
     """
 
     needs_loss = True
@@ -214,11 +229,11 @@ class Adaptive(Schedule):
 class PostLocal(Schedule):
     """A global average at every step at first, and every `period` steps later.
 
-    Post-local SGD: Lin et al. 2020, arXiv 1808.07217.
+    The switch happens at step `start`. By default it happens at the first decay of the learning
+    rate, that is, when the rate falls below its maximum so far, so a warm-up does not trigger it.
+    From then on, the steps k with (k + 1) mod H = 0 end in a global average.
 
-    It changes over at step `start`, or without one at the first decay of the learning rate: as soon
-    as it is below the highest so far, so that a warm-up is no decay. From then on everyone averages
-    where (k+1) mod H = 0.
+    Source: Post-local SGD, Lin et al. 2020, arXiv 1808.07217.
     """
 
     uses_lr = True
@@ -235,23 +250,25 @@ class PostLocal(Schedule):
 
     def observe(self, step: int, loss: float, lr: float) -> None:
         if self._start is not None:
-            changes = step + 1 >= self._start
+            switches = step + 1 >= self._start
         else:
-            changes = lr < self.state["highest_lr"]
+            switches = lr < self.state["highest_lr"]
         self.state["highest_lr"] = max(lr, self.state["highest_lr"])
-        if changes:
+        if switches:
             self.state["local"] = 1
 
 
 class QuadraticRule(Schedule):
     """The period grows as the learning rate falls: H = max(base_period, floor((alpha / lr)^2)).
 
-    QSR: set at each global average from the learning rate of the next step (Gu et al. 2024, arXiv
-    2310.14423).
+    H is set at each global average, from the learning rate of the next step.
 
-    While the learning rate warms up, H = H_base: for `warmup` steps, or by default until `peak` and
-    as long as each global average finds it higher than ever before. After that it must not rise
-    again: H is long by then, and the rise would be seen only after the next global average.
+    During warm-up, H is `base_period`. Warm-up lasts `warmup` steps. By default it lasts until step
+    `peak`, and for as long as the learning rate is at a new maximum at each global average. The
+    rate must not rise again later: H is long by then, and the schedule would notice the rise only
+    at the next global average.
+
+    Source: QSR, Gu et al. 2024, arXiv 2310.14423.
     """
 
     uses_lr = True
@@ -259,7 +276,9 @@ class QuadraticRule(Schedule):
 
     def __init__(self, base_period: PositiveInt, alpha: Positive, warmup: Count | None = None):
         super().__init__()
-        self._base, self._alpha, self._warmup = base_period, alpha, warmup
+        self._base = base_period
+        self._alpha = alpha
+        self._warmup = warmup
         self.state = {"period": base_period, "last": -1, "highest_lr": 0.0}
 
     @property
@@ -272,7 +291,8 @@ class QuadraticRule(Schedule):
     def observe(self, step: int, loss: float, lr: float) -> None:
         warms_up = step + 1 < (self.peak if self._warmup is None else self._warmup)
         if self._warmup is None and lr > self.state["highest_lr"]:
-            self.state["highest_lr"], warms_up = lr, True
+            self.state["highest_lr"] = lr
+            warms_up = True
         self.state["last"] = step
         if warms_up:
             self.state["period"] = self._base

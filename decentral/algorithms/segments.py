@@ -1,4 +1,4 @@
-"""Asks a method's schedule for the next segment, and tells it what workers have measured.
+"""Gets the next segment from a method's schedule, and passes the workers' measurements to it.
 
 The coordinator of a run and the optimizer of `wrap` both use these functions.
 """
@@ -12,7 +12,7 @@ from decentral.training.segment import Segment
 
 
 def next_segment(algorithm: Algorithm, start: int, stops: Collection[int]) -> Segment:
-    """The segment from step `start` to the first of `stops`, or to where the schedule acts."""
+    """Return the segment from step `start` to the first of `stops` or the schedule's next event."""
     schedule = algorithm.schedule
     average, watch = schedule.next_average(start), schedule.next_watch(start)
     stop = min([*stops, *(step + 1 for step in (average, watch) if step is not None)])
@@ -23,7 +23,7 @@ def next_segment(algorithm: Algorithm, start: int, stops: Collection[int]) -> Se
         between=algorithm.between,
         global_average=averages,
         record=False,
-        # A global average leaves no distance between the models to watch.
+        # After a global average the consensus distance is zero, so there is nothing to measure.
         watch=watch is not None and stop == watch + 1 and not averages,
     )
 
@@ -36,10 +36,15 @@ def show_distance(
     gradient_square: float,
     lr: float,
 ) -> None:
-    """Tell the schedule how far apart the models were at `step`.
+    """Estimate the consensus distance at `step`, and pass it to the method's schedule.
 
-    moved, gradient_square: how far averaging with neighbours moved the models, and the norm of
-    their gradients; mean squares over the workers.
+    Args:
+        algorithm: The method.
+        topology: The topology of the present workers.
+        step: The step that was measured.
+        moved: Squared distance that gossip moved a model, averaged over the workers.
+        gradient_square: Squared gradient norm, averaged over the workers.
+        lr: The learning rate of the step.
     """
     turn = step // algorithm.gossip_period
     distance = math.sqrt(moved) * topology.disagreement(turn)

@@ -32,27 +32,29 @@ PARTS: dict[str, Callable[[Any, str], Any]] = {
     "outer": choose_outer,
     "wire": lambda chosen, key: call_chosen(WIRE, chosen, key, "wire"),
 }
-"""The parts of a method that a config can replace, and what makes them. Some methods have options
-of the same names, and make these parts themselves."""
+"""The parts of a method that a config can replace, each with the function that builds it. A preset
+that has an option of the same name builds that part itself."""
 
 
 def choose_algorithm(config: Config | Choices) -> Algorithm:
-    """The method that a config names. Its options may replace some of its PARTS. Whether these fit
-    each other is for `method_errors` in validation.py."""
+    """Build the method that `config` selects, with any PARTS that its options replace.
+
+    `method_errors` in validation.py checks whether the parts are compatible.
+    """
     chosen = config.algorithm
     options = chosen.options
-    own = inspect.signature(PRESETS[chosen.name]).parameters if chosen.name in PRESETS else ()
-    parts = {part: options.pop(part) for part in PARTS if part in options and part not in own}
+    accepted = inspect.signature(PRESETS[chosen.name]).parameters if chosen.name in PRESETS else ()
+    parts = {part: options.pop(part) for part in PARTS if part in options and part not in accepted}
     shared = {name: options.pop(name) for name in SHARED if name in options}
     algorithm = _preset(chosen.name, options)
-    made = {part: PARTS[part](choice, f"algorithm.{part}") for part, choice in parts.items()}
-    algorithm = replace(algorithm, name=chosen.name, **made, **bind(_shared, shared, "algorithm"))
+    built = {part: PARTS[part](choice, f"algorithm.{part}") for part, choice in parts.items()}
+    algorithm = replace(algorithm, name=chosen.name, **built, **bind(_shared, shared, "algorithm"))
     algorithm.schedule.seed = config.seed
     return algorithm
 
 
 def participation_of(config: Config, algorithm: Algorithm) -> Participation | None:
-    """Who trains in which round; None if all workers do."""
+    """Return the sampler of the workers that train in each round, or None if all always train."""
     if config.participation == 1:
         return None
     assert algorithm.schedule.period is not None, "checked by weighting_errors"
@@ -60,8 +62,11 @@ def participation_of(config: Config, algorithm: Algorithm) -> Participation | No
 
 
 def choose_topology(config: Config | Choices, algorithm: Algorithm) -> Topology | None:
-    """The topology that a config names, if any. Raises UserError if there is no such topology, or
-    the method cannot use it."""
+    """Build the topology that `config` selects, or return None if it selects none.
+
+    Raises:
+        UserError: If the topology does not exist, or `algorithm` cannot use it.
+    """
     chosen = config.topology
     if chosen is None:
         return None
@@ -75,24 +80,27 @@ def choose_topology(config: Config | Choices, algorithm: Algorithm) -> Topology 
 def topology_of_members(
     config: Config | Choices, topology: Topology | None, algorithm: Algorithm
 ) -> Callable[[Sequence[int]], Topology | None]:
-    """A function from the workers that are present, sorted, to their topology; row r is the r-th of
-    them. `topology` is that of all workers."""
+    """Return a function that maps the sorted ids of the present workers to their topology.
+
+    `topology` is the topology of all workers. Row r of a result belongs to the r-th present worker.
+    """
     if topology is None:
         return lambda members: None
-    chosen, generate = config.topology, None
+    chosen = config.topology
+    generate = None
     if (
         chosen is not None
         and (name := chosen.name) is not None  # it is not from a file
-        and (not isinstance(name, ObjectName) or callable(name.object))  # and no graph
+        and (not isinstance(name, ObjectName) or callable(name.object))  # nor a graph object
     ):
         weights, options = chosen.weights, chosen.options
         generate = lru_cache(lambda n: topologies.build(n, name, None, weights, **options))
 
     @lru_cache(maxsize=1000)
     def repaired(members: tuple[int, ...]) -> Topology:
-        made = topologies.repair(topology, members, generate)
-        check_topology(made, algorithm)
-        return made
+        smaller = topologies.repair(topology, members, generate)
+        check_topology(smaller, algorithm)
+        return smaller
 
     return lambda members: topology if len(members) == topology.n else repaired(tuple(members))
 
@@ -110,20 +118,22 @@ def check_topology(topology: Topology, algorithm: Algorithm) -> None:
 
 
 def check_unset(config: Config | Choices, algorithm: Mapping[str, Any], topology: Any) -> None:
-    """Raise UnknownOption for a misspelt option whose value is None, which a config drops.
+    """Raise UnknownOption for a misspelt option whose value is None.
 
-    algorithm, topology: as they were given. None leaves an option out, also one of another method
-    or topology, so that one call can serve several of them.
+    A config drops such options, so `algorithm` and `topology` are the user's original arguments.
+    None is also allowed for an option of another method or topology, so that one call can serve
+    several of them.
     """
-    beside = "name", *SHARED, *PARTS
-    _check_unset(algorithm, "algorithm", config.algorithm.name, PRESETS, beside)
+    common_keys = "name", *SHARED, *PARTS
+    _check_unset(algorithm, "algorithm", config.algorithm.name, PRESETS, common_keys)
     parts = {**SCHEDULES, **OPTIMIZERS, **OUTER, **COMPRESSORS}
     for key, part in algorithm.items():
         if isinstance(part, Mapping) and key in (*PARTS, "compression"):
             _check_unset(part, f"algorithm.{key}", str(part.get("name")), parts, ("name",))
     if isinstance(topology, Mapping) and config.topology is not None:
-        name, beside = config.topology.name or "a graph file", [*TopologyConfig.model_fields]
-        _check_unset(topology, "topology", name, topologies.GENERATORS, beside)
+        name = config.topology.name or "a graph file"
+        common_keys = [*TopologyConfig.model_fields]
+        _check_unset(topology, "topology", name, topologies.GENERATORS, common_keys)
 
 
 def _check_unset(
@@ -131,55 +141,61 @@ def _check_unset(
     key: str,
     name: str,
     table: Mapping[str, Callable[..., Any]],
-    beside: Sequence[str],
+    common_keys: Sequence[str],
 ) -> None:
+    """Raise UnknownOption for an option set to None that no entry of `table` accepts."""
     for option in [option for option, value in options.items() if value is None]:
-        own = name.object if isinstance(name, ObjectName) else table.get(name)
-        if own is None and ":" in name:
-            own = import_function(name, f"{key}.name")
-        known = [*beside, *(inspect.signature(own).parameters if callable(own) else ())]
+        factory = name.object if isinstance(name, ObjectName) else table.get(name)
+        if factory is None and ":" in name:
+            factory = import_function(name, f"{key}.name")
+        known = [
+            *common_keys,
+            *(inspect.signature(factory).parameters if callable(factory) else ()),
+        ]
         of_others = (inspect.signature(make).parameters for make in table.values())
         if option not in known and not any(option in names for names in of_others):
             raise UnknownOption(name, option, known, f"{key}.{option}")
 
 
 def _shared(gossip_period: PositiveInt = 1, clip_changes: AtLeastOne | None = None) -> None:
-    """Its signature is the schema of options that many methods share."""
+    """Declare, by this signature, the options that all methods accept."""
 
 
 SHARED = tuple(inspect.signature(_shared).parameters)
 
 
 def _preset(name: str, options: dict[str, Any]) -> Algorithm:
-    """The method `name`, from the table or the user's own code."""
-    key, beside = "algorithm.name", ("name", *SHARED, *PARTS)
+    """Build the method `name` from PRESETS or from user code, and validate its step rule."""
+    key = "algorithm.name"
+    common_keys = "name", *SHARED, *PARTS
     refuse_other_name(name, key)
     # A copy, because schedules have a state, and an object may be used for several runs.
-    made = copy.deepcopy(call_named(PRESETS, name, options, "algorithm", beside))
-    if not isinstance(made, Algorithm | StepRule | AsynchronousRule):
+    built = copy.deepcopy(call_named(PRESETS, name, options, "algorithm", common_keys))
+    if not isinstance(built, Algorithm | StepRule | AsynchronousRule):
         raise UserError(
             f"{name} must be or return a decentral.algorithms.Algorithm or a step rule; got"
-            f" {made!r:.80}",
+            f" {built!r:.80}",
             key,
         )
-    algorithm = made if isinstance(made, Algorithm) else _method_of(made)
-    rule, wrong = algorithm.rule, None
+    algorithm = built if isinstance(built, Algorithm) else _method_of(built)
+    rule = algorithm.rule
+    unmet = None
     if not isinstance(rule, StepRule | AsynchronousRule):
-        wrong = f"be a subclass of decentral.algorithms.StepRule; got {type(rule).__name__}"
+        unmet = f"be a subclass of decentral.algorithms.StepRule; got {type(rule).__name__}"
     elif isinstance(rule, StepRule) and type(rule).step is StepRule.step:
-        wrong = "define step(self, replica)"
+        unmet = "define step(self, replica)"
     elif not hasattr(rule, "requires") or (
         algorithm.needs_topology and rule.requires not in get_args(Requirement)
     ):
         allowed = " or ".join(map(repr, get_args(Requirement)))
-        wrong = f"set requires to {allowed}; got {getattr(rule, 'requires', 'nothing')!r}"
-    if wrong is not None:
-        raise UserError(f"the step rule of {name} must {wrong}", key)
+        unmet = f"set requires to {allowed}; got {getattr(rule, 'requires', 'nothing')!r}"
+    if unmet is not None:
+        raise UserError(f"the step rule of {name} must {unmet}", key)
     return algorithm
 
 
 def _method_of(rule: StepRule | AsynchronousRule) -> Algorithm:
-    """The method that is only this rule, without global averages."""
+    """Wrap a bare step rule in an `Algorithm` without global averages."""
     has_neighbours = getattr(rule, "requires", "not set") is not None
     between = Averaging.NEIGHBOURS if has_neighbours else Averaging.NOBODY
     return Algorithm(rule, between, Never())

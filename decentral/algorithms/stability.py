@@ -1,7 +1,7 @@
-"""Whether workers come together under a step rule, which depends on the topology.
+"""Checks numerically whether a step rule reaches consensus on a given topology.
 
-Each mixing matrix draws the workers together, but a momentum that contains what averaging did can
-push them apart again, and faster each time.
+Each mixing matrix pulls the models together, but a momentum that includes the effect of averaging
+can push them apart again, at an exponential rate.
 """
 
 import math
@@ -19,15 +19,15 @@ from decentral.training.rule import StepRule
 from decentral.training.segment import Averaging, Batches, Segment
 from decentral.training.steps import run_step
 
-STEPS = 200  # at least, that growth is averaged over
-BLOCK = 10  # steps between two looks at the size
-ERROR = 2e-3  # of the growth
+MIN_STEPS = 200  # over which the growth is averaged
+BLOCK_STEPS = 10  # between two measurements of the disagreement
+TOLERANCE = 2e-3  # the error of the estimated growth factor
 
 
 def require_stable(rule: StepRule, topology: Topology, method: str) -> None:
     """Raise UserError if the workers of `method` would drift apart on this topology."""
     growth = growth_without_gradients(rule, topology)
-    if growth > 1 + ERROR:
+    if growth > 1 + TOLERANCE:
         raise UserError(
             f"with these options the workers of {method} drift apart on topology {topology.name},"
             f" by a factor of {growth:.3g} a step even without gradients; set"
@@ -37,15 +37,17 @@ def require_stable(rule: StepRule, topology: Topology, method: str) -> None:
 
 
 def growth_without_gradients(rule: StepRule, topology: Topology) -> float:
-    """By what factor the workers' disagreement grows in a step if all gradients are 0.
+    """Estimate the factor by which the workers' disagreement grows per step with zero gradients.
 
-    An estimate from some hundred steps of the rule itself. What the rule remembers counts too.
+    This is a power iteration over a few hundred steps of the rule. The disagreement includes the
+    rule's state.
     """
-    replica, growth = _replica(rule, topology), 0.0
-    whole = math.lcm(BLOCK, topology.period)
-    blocks = math.ceil(STEPS / whole) * whole // BLOCK
+    replica = _replica(rule, topology)
+    growth = 0.0
+    cycle = math.lcm(BLOCK_STEPS, topology.period)
+    blocks = math.ceil(MIN_STEPS / cycle) * cycle // BLOCK_STEPS
     for block in range(2 * blocks):
-        for step in range(block * BLOCK, (block + 1) * BLOCK):
+        for step in range(block * BLOCK_STEPS, (block + 1) * BLOCK_STEPS):
             run_step(replica, Segment(step, step + 1, Averaging.NEIGHBOURS, False, False), step)
         tensors = [replica.x, *replica.state.values()]
         for tensor in tensors:
@@ -55,13 +57,13 @@ def growth_without_gradients(rule: StepRule, topology: Topology) -> float:
             return 0.0
         for tensor in tensors:
             tensor /= size
-        if block >= blocks:  # the first half singles out what grows most
+        if block >= blocks:  # the first half lets the fastest-growing mode dominate
             growth += math.log(size)
-    return math.exp(growth / (blocks * BLOCK))
+    return math.exp(growth / (blocks * BLOCK_STEPS))
 
 
 def _replica(rule: StepRule, topology: Topology) -> Replica:
-    """Workers that are apart and have no gradient."""
+    """Build stacked workers with different random models and zero gradients."""
     gradient = NoGradient(topology.n)
     return Replica(
         gradient,
@@ -75,7 +77,7 @@ def _replica(rule: StepRule, topology: Topology) -> Replica:
 
 
 class NoGradient:
-    """Random models of n workers around 0, whose gradients are 0."""
+    """A `Gradient` that is always zero, for `n` random models with mean zero."""
 
     def __init__(self, n: int):
         generator = torch.Generator().manual_seed(0)
@@ -85,7 +87,8 @@ class NoGradient:
         self.buffers = x.new_zeros(n, 0)
         self.counters: dict[str, Tensor] = {}
         self.value = torch.zeros_like(x)
-        self.batches, self.measures = Batches(1), False
+        self.batches = Batches(1)
+        self.measures = False
         self.variance: Tensor | None = None
 
     def __call__(self, step: int) -> Tensor:

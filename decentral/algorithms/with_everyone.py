@@ -1,6 +1,7 @@
-"""The methods whose workers average with all others, or with their group.
+"""Presets of the methods that average over all workers, or over groups of workers.
 
-The first lines of a function say when to take its method: they are shown in docs/methods.md.
+`decentral methods` and docs/methods.md show the docstrings. Each must have a sentence that begins
+with "Take it", which goes into the overview table.
 """
 
 from typing import Any
@@ -37,25 +38,29 @@ from decentral.training.segment import Averaging
 
 
 def parallel_sgd(bits: Bits | None = None) -> Algorithm:
-    """All workers average their gradients at every step, as DDP does. Take it when the network is
-    fast, and as the baseline. If bandwidth is short, quantize the gradients to 8, 4, 2 or 1 `bits`.
-    Gradients are clipped before the average, unless a loop of your own calls
-    `optimizer.average_gradients()` first.
+    """All workers average their gradients at every step, as DDP does.
+
+    Take it when the network is fast, and as the baseline. If bandwidth is limited, quantize the
+    gradients to 8, 4, 2 or 1 `bits`. Gradients are clipped before they are averaged, unless your
+    own training loop calls `optimizer.average_gradients()` first.
     """
     rule = Parallel() if bits is None else QuantizedParallel(bits)
     return Algorithm(rule, Averaging.NOBODY, Never())
 
 
 def local_sgd(period: PositiveInt) -> Algorithm:
-    """Workers train alone and average their models every `period` steps. Take it when all-reduces
-    are slow and the workers' data are alike.
+    """Workers train alone and average their models every `period` steps.
+
+    Take it when all-reduces are slow and the workers have similar data.
     """
     return local(Every(period), "Stich 2019, arXiv 1805.09767")
 
 
 def post_local_sgd(period: PositiveInt, start: Count | None = None) -> Algorithm:
-    """Workers average their models at every step until `start`, by default the first decay of the
-    learning rate. Then they do local SGD. Take it when local SGD loses accuracy early in training.
+    """Workers average their models at every step until step `start`, and then run local SGD.
+
+    Take it when local SGD loses accuracy early in training. By default, `start` is the first decay
+    of the learning rate.
     """
     return local(PostLocal(period, start), "Lin et al. 2020, arXiv 1808.07217")
 
@@ -64,62 +69,72 @@ def hierarchical_sgd(
     period: PositiveInt, group_period: PositiveInt, groups: PositiveInt
 ) -> Algorithm:
     """Groups of workers average every `group_period` steps, and all workers every `period` steps.
-    Take it when links inside a machine or rack are much faster than others.
+
+    Take it when links inside a machine or rack are much faster than the links between them.
     """
     schedule = Hierarchical(period, group_period, groups)
     return local(schedule, "Lin et al. 2020, arXiv 1808.07217")
 
 
 def qsr(base_period: PositiveInt, alpha: Positive, warmup: Count | None = None) -> Algorithm:
-    """Local SGD whose period grows as the learning rate falls, as (alpha / lr)^2. Take it for long
-    runs with a decaying learning rate.
+    """Local SGD whose period grows as the learning rate falls, as (alpha / lr)^2.
+
+    Take it for long runs with a decaying learning rate.
     """
     schedule = QuadraticRule(base_period, alpha, warmup)
     return local(schedule, "Gu et al. 2024, arXiv 2310.14423")
 
 
 def scaffold(period: PositiveInt, server_lr: Positive = 1.0) -> Algorithm:
-    """Local SGD in which each worker corrects its gradients by how they differed from the mean in
-    the last round. Take it when workers have different data and train with plain SGD. `server_lr`
-    scales the mean change of a round. With `participation`, it sends and holds more.
+    """Local SGD in which each worker corrects its gradients for the drift that its data cause.
+
+    Take it when workers have different data and train with plain SGD. The correction is the
+    difference between the mean gradient and the worker's own in the last round. `server_lr` scales
+    the mean change of a round. With `participation`, the method sends and stores more.
     """
     return Algorithm(Scaffold(server_lr), Averaging.NOBODY, Every(period))
 
 
 def proxskip(probability: Chance) -> Algorithm:
-    """Like scaffold, but after each step the workers average with this `probability`. Take it for
-    convex problems with exact gradients, where theory proves that it saves averages.
+    """Like scaffold, but workers average at random: after each step, with this `probability`.
+
+    Take it for convex problems with exact gradients, where it provably needs fewer averages.
     """
     return Algorithm(ProxSkip(probability), Averaging.NOBODY, AtRandom(probability))
 
 
 def fedprox(period: PositiveInt, mu: NonNegative = 0.01) -> Algorithm:
-    """Local SGD in which workers are drawn back to the last global average, with the strength `mu`.
+    """Local SGD with a penalty of strength `mu` on the distance from the last global average.
+
     Take it when workers with different data drift too far apart in long rounds.
     """
     return Algorithm(FedProx(mu), Averaging.NOBODY, Every(period))
 
 
 def slowmo(period: PositiveInt, beta: Fraction = 0.5, alpha: Positive = 1.0) -> Algorithm:
-    """Local SGD with momentum on the global averages. Take it when local SGD with a long period
-    loses accuracy.
+    """Local SGD with momentum on the global averages.
+
+    Take it when local SGD with a long period loses accuracy.
     """
     return local(Every(period), "Wang et al. 2020, arXiv 1910.00643", SlowMo(beta, alpha))
 
 
 def diloco(period: PositiveInt = 500, lr: Positive = 0.7, momentum: Fraction = 0.9) -> Algorithm:
-    """Workers train alone for hundreds of steps, usually with AdamW. Then an outer optimizer, SGD
-    with Nesterov momentum, steps along their mean pseudo-gradient. Take it for large models on slow
-    networks. The defaults are the paper's, and short runs do better with less momentum: `decentral
-    plan --hosts` says how much.
+    """Workers train alone for hundreds of steps, and then take an outer step together.
+
+    Take it for large models on slow networks. The local optimizer is usually AdamW. The outer
+    optimizer is SGD with Nesterov momentum on the mean pseudo-gradient. The defaults are the
+    paper's. Short runs do better with less momentum, and `decentral plan --hosts` recommends a
+    value.
     """
     outer = diloco_step(lr, momentum)
     return local(Every(period), "Douillard et al. 2023, arXiv 2311.08105", outer)
 
 
 def isoloco(period: PositiveInt = 30, lr: Positive = 0.7, momentum: Fraction = 0.9) -> Algorithm:
-    """DiLoCo in which all directions of a matrix count alike in the outer step. Take it instead of
-    DiLoCo when you train matrices with Muon.
+    """DiLoCo whose outer step equalizes the singular values of each matrix's pseudo-gradient.
+
+    Take it instead of DiLoCo when you train matrices with Muon.
     """
     return local(Every(period), "IsoLoCo 2026, arXiv 2607.03011", IsoLoCo(lr, momentum))
 
@@ -132,8 +147,10 @@ def streaming_diloco(
     wire: dict[str, Any] | None = None,
     outer: dict[str, Any] | None = None,
 ) -> Algorithm:
-    """DiLoCo that sends one fragment of the model at a time, while workers train on for `delay`
-    steps. Take it when the network is too slow for DiLoCo, with `wire: {name: int4}`.
+    """DiLoCo that sends one fragment of the model at a time, while training continues.
+
+    Take it when the network is too slow for DiLoCo, with `wire: {name: int4}`. A fragment's average
+    is applied `delay` steps after it was sent.
     """
     codec = None if wire is None else call_chosen(COMPRESSORS, wire, "algorithm.wire", "wire")
     step = choose_outer({"name": "diloco"} if outer is None else outer, "algorithm.outer")
@@ -151,7 +168,8 @@ def sparseloco(
     keep: Fraction = 0.0,
 ) -> Algorithm:
     """DiLoCo that sends only the largest few percent of the pseudo-gradient, with two bits each.
-    What is left out adds up and takes the place of momentum. Take it on the slowest networks.
+
+    Take it on the slowest networks. The unsent remainder accumulates, and replaces outer momentum.
     """
     step = diloco_step(lr, momentum=0.0)
     rule = OuterSteps(step, period, fragments, delay, keep, TopKTwoBits(density), decay)

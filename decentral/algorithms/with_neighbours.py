@@ -1,4 +1,7 @@
-"""The methods whose workers average with their neighbours, and those that need no gradient."""
+"""Presets of the methods that average with neighbours, and of the gradient-free methods.
+
+The docstrings are shown to users: see with_everyone.py.
+"""
 
 from dataclasses import replace
 from typing import Annotated, Any
@@ -38,15 +41,17 @@ from decentral.training.segment import Averaging
 
 
 def gossip_sgd() -> Algorithm:
-    """Each worker averages its model with its neighbours at every step. Take it when an all-reduce
-    is slow but messages to a few neighbours are cheap.
+    """Each worker averages its model with its neighbours at every step.
+
+    Take it when an all-reduce is slow but messages to a few neighbours are cheap.
     """
     return replace(gossip(AdaptThenCombine()), source="Lian et al. 2017, arXiv 1705.09056")
 
 
 def gossip_pga(period: PositiveInt) -> Algorithm:
-    """Gossip, but at every `period`-th step all workers average. Take it when gossip alone lets the
-    models drift apart, as on large sparse topologies.
+    """Gossip with a global average every `period` steps.
+
+    Take it when gossip alone lets the models drift apart, as on large sparse topologies.
     """
     return gossip(AdaptThenCombine(), Every(period))
 
@@ -54,79 +59,91 @@ def gossip_pga(period: PositiveInt) -> Algorithm:
 def gossip_aga(
     initial_period: PositiveInt = 4, warmup: Count = 100, max_period: PositiveInt | None = None
 ) -> Algorithm:
-    """Gossip-PGA whose period grows as the loss falls, after the first `warmup` steps. Take it when
-    you do not know which period to choose.
+    """Gossip-PGA whose period grows as the loss falls, after the first `warmup` steps.
+
+    Take it when you do not know which period to choose.
     """
     return gossip(AdaptThenCombine(), Adaptive(initial_period, warmup, max_period))
 
 
 def consensus_control(fraction: Positive = 1.0, every: PositiveInt = 4) -> Algorithm:
-    """Gossip, with a global average whenever the models have drifted too far apart. Take it when a
-    fixed period would average too often or too rarely.
+    """Gossip with a global average whenever the models have drifted too far apart.
+
+    Take it when a fixed period would average too often or too rarely.
     """
     algorithm = gossip(AdaptThenCombine(), ConsensusControl(fraction, every))
     return replace(algorithm, source="Kong et al. 2021, arXiv 2102.04828")
 
 
 def gossip_cta() -> Algorithm:
-    """Gossip that averages before the local step, so messages travel while workers compute. Take it
-    when an exchange takes about as long as a gradient.
+    """Gossip that averages before the local step, so communication overlaps with computation.
+
+    Take it when an exchange takes about as long as a gradient.
     """
     return gossip(CombineThenAdapt())
 
 
 def gradient_tracking() -> Algorithm:
-    """Gossip in which each worker steps along an estimate of the mean gradient of all workers. Take
-    it when workers have different data and you can afford to send twice as much.
+    """Gossip in which each worker steps along an estimate of the mean gradient of all workers.
+
+    Take it when workers have different data and you can afford to send twice as much.
     """
     return gossip(GradientTracking())
 
 
 def gt_pga(period: PositiveInt) -> Algorithm:
-    """Gradient tracking, but at every `period`-th step all workers average. Take it when workers
-    have different data and the topology is sparse.
+    """Gradient tracking with a global average every `period` steps.
+
+    Take it when workers have different data and the topology is sparse.
     """
     return gossip(GradientTracking(), Every(period))
 
 
 def d2() -> Algorithm:
-    """Gossip that corrects the bias that comes from different data. Take it when workers have
-    different data and the topology does not change.
+    """Gossip that corrects the bias caused by differences between the workers' data.
+
+    Take it when workers have different data and the topology does not change.
     """
     return gossip(D2())
 
 
 def extra() -> Algorithm:
-    """The same correction for gossip_cta, so messages travel while workers compute. Take it instead
-    of d2 when an exchange takes about as long as a gradient.
+    """A bias correction like that of d2 for gossip_cta, which communicates while it computes.
+
+    Take it instead of d2 when an exchange takes about as long as a gradient.
     """
     return gossip(Extra())
 
 
 def qg_dsgdm(beta: Fraction = 0.9, mu: Fraction = 0.9) -> Algorithm:
-    """Gossip whose momentum follows the averaged model, not the worker's own gradients. Take it
-    instead of ordinary momentum when workers have different data.
+    """Gossip whose momentum follows the averaged model, not the worker's own gradients.
+
+    Take it instead of ordinary momentum when workers have different data.
     """
     return gossip(QuasiGlobalMomentum(beta, mu))
 
 
 def momentum_tracking(beta: Fraction = 0.9) -> Algorithm:
-    """Gradient tracking with a momentum that different data do not mislead. Take it instead of
-    qg_dsgdm when you can afford to send twice as much.
+    """Gradient tracking with a momentum that is not biased by differences between workers' data.
+
+    Take it instead of qg_dsgdm when you can afford to send twice as much.
     """
     return gossip(MomentumTracking(beta))
 
 
 def gut(mu: Fraction = 0.9) -> Algorithm:
-    """Gossip in which each worker compares its gradient with how the averaged model moved. Take it
-    instead of gradient tracking when workers must not send more than with gossip.
+    """Gossip in which each worker corrects its gradient by the movement of the averaged model.
+
+    Take it instead of gradient tracking when workers must not send more than with gossip.
     """
     return gossip(GlobalUpdateTracking(mu))
 
 
 def qg_gutm(beta: Fraction = 0.9, mu: Fraction = 0.06) -> Algorithm:
-    """GUT with momentum. Take it instead of qg_dsgdm when workers have very different data.
-    `mu` must be below 1 - `beta`.
+    """GUT with momentum.
+
+    Take it instead of qg_dsgdm when workers have very different data. `mu` must be below 1 -
+    `beta`.
     """
     return gossip(QuasiGlobalUpdateTracking(beta, mu))
 
@@ -141,9 +158,11 @@ def dpa(
     b_last: Share = 0.1,
     b_steps: PositiveInt | None = None,
 ) -> Algorithm:
-    """Workers train a fast model with a high learning rate, and their result is its slow average.
-    Take it when workers have very different data and few neighbours. Set `steps` to those of the
-    run: `a` falls to `a_last` in this time, and `b` to `b_last` in `b_steps`, by default 30% of it.
+    """Workers train a fast model with a high learning rate, and the result is its moving average.
+
+    Take it when workers have very different data and few neighbours. Set `steps` to the length of
+    the run. `a` decays to `a_last` over `steps` steps, and `b` to `b_last` over `b_steps`, by
+    default 30% of `steps`.
     """
     return gossip(PrimalAveraging(steps, beta, mu, (a, a_last), (b, b_last), b_steps))
 
@@ -159,29 +178,34 @@ def dpa_1g(
     b_last: Share = 0.1,
     b_steps: PositiveInt | None = None,
 ) -> Algorithm:
-    """DPA that sends as much as gossip. At every `pause`-th step the workers average their results,
-    and take no gradient. Take it instead of dpa when the network is the bottleneck.
+    """DPA that sends only as much as gossip.
+
+    Take it instead of dpa when the network is the bottleneck. At every `pause`-th step, the workers
+    exchange their moving averages and compute no gradient.
     """
     return gossip(PrimalAveraging(steps, beta, mu, (a, a_last), (b, b_last), b_steps, pause))
 
 
 def decentlam(beta: Fraction = 0.9) -> Algorithm:
-    """Gossip with a momentum that does not amplify the bias from different data. Take it instead of
-    ordinary momentum when batches are large.
+    """Gossip with a momentum that does not amplify the bias from different data.
+
+    Take it instead of ordinary momentum when batches are large.
     """
     return gossip(DecentLaM(beta))
 
 
 def sgp() -> Algorithm:
-    """Gossip on directed graphs (push-sum). Take it when workers do not hear from all those that
-    they send to.
+    """Gossip on directed graphs (push-sum).
+
+    Take it when some links carry messages in only one direction.
     """
     return gossip(PushSum())
 
 
 def relay_sgd() -> Algorithm:
-    """Workers pass sums of models along a tree, so that each model reaches every worker. Take it
-    when workers have different data and the network is a chain or a tree.
+    """Workers pass sums of models along a tree, so that each model reaches every worker.
+
+    Take it when workers have different data and the network is a chain or a tree.
     """
     return gossip(Relay())
 
@@ -195,8 +219,9 @@ def noloco(
     keep: Fraction = 0.0,
     wire: dict[str, Any] | None = None,
 ) -> Algorithm:
-    """Workers train alone, and every `period` steps take an outer step with a neighbour. Take it
-    when all-reduces are too slow even for DiLoCo, with the topology random_matchings.
+    """Workers train alone, and every `period` steps take an outer step with a neighbour.
+
+    Take it when all-reduces are too slow even for DiLoCo, with the topology random_matchings.
     """
     outer = diloco_step(lr, momentum, nesterov=False)
     outer.equation = "m <- beta m + lr (W theta - phi);  phi <- phi + m;  theta <- phi"
@@ -212,10 +237,12 @@ def gasloc(
     delay: Count = 0,
     wire: dict[str, Any] | None = None,
 ) -> Algorithm:
-    """Like noloco, with a momentum that lets news travel faster through the topology. Take it when
-    workers must keep the same few neighbours.
+    """Like noloco, with a momentum that spreads updates faster through the topology.
+
+    Take it when workers must keep the same few neighbours.
     """
-    outer, source = GASLoC(lr, momentum), "Cagnasso et al. 2026, arXiv 2606.11081"
+    outer = GASLoC(lr, momentum)
+    source = "Cagnasso et al. 2026, arXiv 2606.11081"
     return _between_neighbours(outer, (1.0, momentum), period, fragments, delay, 0.0, wire, source)
 
 
@@ -229,7 +256,11 @@ def _between_neighbours(
     wire: dict[str, Any] | None,
     source: str,
 ) -> Algorithm:
-    """Outer steps between neighbours. `mixing`: lr and momentum where no worker trains."""
+    """Build a method that takes outer steps between neighbours.
+
+    `mixing` is the learning rate and momentum that the outer step applies to the mixing itself,
+    for the check that workers reach consensus.
+    """
     codec = None if wire is None else call_chosen(WIRE, wire, "algorithm.wire", "wire")
     rule = OuterSteps(outer, period, fragments, delay, keep, codec, neighbours=True)
     rule.mixing_momentum = (*mixing, keep)
@@ -237,8 +268,9 @@ def _between_neighbours(
 
 
 def ad_psgd(exchanges: Positive = 1.0) -> Algorithm:
-    """Pairs of neighbours average their models while they compute, and nobody waits. Take it when
-    some workers are slower than others.
+    """Pairs of neighbours average their models while they compute, and no worker waits.
+
+    Take it when some workers are slower than others.
     """
     return gossip(ADPSGD(exchanges))
 
@@ -246,23 +278,26 @@ def ad_psgd(exchanges: Positive = 1.0) -> Algorithm:
 def a2cid2(
     exchanges: Positive = 1.0, eta: Positive | None = None, alpha: Positive | None = None
 ) -> Algorithm:
-    """AD-PSGD with a momentum that spreads news faster. Take it instead of AD-PSGD when the
-    topology is sparse, such as a ring.
+    """AD-PSGD with a momentum that speeds up consensus.
+
+    Take it instead of AD-PSGD when the topology is sparse, such as a ring.
     """
     return gossip(A2CiD2(exchanges, eta, alpha))
 
 
 def choco_sgd(compression: dict[str, Any], consensus_step: Positive) -> Algorithm:
-    """Workers send their neighbours only compressed changes of their models. Take it when bandwidth
-    is the bottleneck.
+    """Workers send their neighbours only compressed changes of their models.
+
+    Take it when bandwidth is the bottleneck.
     """
     codec = call_chosen(COMPRESSORS, compression, "algorithm.compression", "compressor")
     return gossip(Choco(codec, consensus_step))
 
 
 def zo_sgd(directions: PositiveInt = 10, mu: Positive = 1e-3) -> Algorithm:
-    """Estimates the gradient from differences of losses, and sends only a few numbers per step.
-    Take it when the model has no gradient, or hardly anything can be sent.
+    """Workers estimate the gradient from differences of losses, and send a few numbers per step.
+
+    Take it when the model has no gradient, or almost nothing can be sent.
     """
     return Algorithm(ZerothOrder(directions, mu), Averaging.NOBODY, Never())
 
@@ -275,8 +310,9 @@ def cbo(
     spread: NonNegative = 1.0,
     neighbours: bool = False,
 ) -> Algorithm:
-    """Workers search at random, drawn to where the others found low losses. Take it for models with
-    few parameters and losses with many minima.
+    """Workers search at random, and drift towards the models with the lowest losses.
+
+    Take it for models with few parameters and losses with many minima.
     """
     rule = ConsensusBased(alpha, drift, noise, anisotropic, spread, neighbours)
     return Algorithm(rule, Averaging.NEIGHBOURS if neighbours else Averaging.NOBODY, Never())

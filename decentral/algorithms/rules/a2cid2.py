@@ -1,4 +1,4 @@
-"""A2CiD2: AD-PSGD with a continuous momentum, which spreads news faster."""
+"""A2CiD2: AD-PSGD with a continuous momentum, which speeds up consensus."""
 
 import math
 
@@ -10,7 +10,7 @@ from decentral.training.asynchronous import AsynchronousRule, OwnModel
 
 
 class A2CiD2(AsynchronousRule):
-    """Like AD-PSGD, but each worker has a second model y, and x and y draw near each other.
+    """AD-PSGD in which each worker has a second model y, and x and y decay towards each other.
 
         between events:             dx = eta (y - x) dt,    dy = eta (x - y) dt
         when i and j meet:          x_i <- x_i + (x_j - x_i) / 2
@@ -18,7 +18,7 @@ class A2CiD2(AsynchronousRule):
         on a gradient:              both by the local optimizer's step, -gamma g
 
     Over a time t the first line gives x - y <- exp(-2 eta t) (x - y), and x + y stays the same.
-    Time counts the gradients that a worker has begun. By default eta = 1 / (2 sqrt(chi1 chi2)) and
+    Time is the number of gradients a worker has started. By default eta = 1 / (2 sqrt(chi1 chi2)),
     alpha = sqrt(chi1 / chi2) / 2, as in the paper, from the rates of the exchanges: see
     `acceleration` in matchings.py. On sparse graphs, such as a ring, workers agree in a time of
     sqrt(chi1 chi2) instead of chi1. With eta 0 and alpha 1/2 the method is AD-PSGD.
@@ -39,7 +39,7 @@ class A2CiD2(AsynchronousRule):
         return self.accelerated(*acceleration(matchings.laplacian(self.exchanges)))
 
     def accelerated(self, chi1: float, chi2: float) -> "A2CiD2":
-        """With the paper's eta and alpha, unless they were given."""
+        """Return a copy of the rule in which an unset eta or alpha has the paper's value."""
         eta = 1 / (2 * math.sqrt(chi1 * chi2)) if self.eta is None else self.eta
         alpha = math.sqrt(chi1 / chi2) / 2 if self.alpha is None else self.alpha
         return A2CiD2(self.exchanges, eta, alpha)
@@ -47,22 +47,22 @@ class A2CiD2(AsynchronousRule):
     def state(self, x: Tensor) -> dict[str, Tensor]:
         return {"y": x.clone(), "time": torch.zeros_like(x[..., :1], dtype=torch.float64)}
 
-    def adapt(self, own: OwnModel, gradient: Tensor, time: float) -> None:
-        self._flow(own, time)
-        before = own.x.clone()
-        own.descend(gradient)
-        own.state["y"] += own.x - before
+    def adapt(self, local: OwnModel, gradient: Tensor, time: float) -> None:
+        self._flow(local, time)
+        before = local.x.clone()
+        local.descend(gradient)
+        local.state["y"] += local.x - before
 
-    def meet(self, own: OwnModel, difference: Tensor, time: float) -> None:
+    def meet(self, local: OwnModel, difference: Tensor, time: float) -> None:
         assert self.alpha is not None, "set by `prepared`"
-        self._flow(own, time)
-        own.x.add_(difference, alpha=0.5)
-        own.state["y"].add_(difference, alpha=self.alpha)
+        self._flow(local, time)
+        local.x.add_(difference, alpha=0.5)
+        local.state["y"].add_(difference, alpha=self.alpha)
 
-    def _flow(self, own: OwnModel, time: float) -> None:
-        """Let x and y draw near each other for the time since the last event."""
+    def _flow(self, local: OwnModel, time: float) -> None:
+        """Move x and y towards each other, by the time that has passed since the last event."""
         assert self.eta is not None, "set by `prepared`"
-        x, y, last = own.x, own.state["y"], own.state["time"]
+        x, y, last = local.x, local.state["y"], local.state["time"]
         decay = math.exp(-2 * self.eta * (time - last.item()))
         half = (x - y).mul_((1 - decay) / 2)
         x -= half

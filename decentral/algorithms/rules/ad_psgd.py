@@ -1,4 +1,4 @@
-"""AD-PSGD: pairs of neighbours average their models while they compute, and nobody waits."""
+"""AD-PSGD: pairs of neighbours average their models asynchronously while they compute."""
 
 from torch import Tensor
 
@@ -11,9 +11,9 @@ class ADPSGD(AsynchronousRule):
         when i and j meet:          x_i, x_j <- (x_i + x_j) / 2
         on a gradient:              x_i <- x_i - gamma g(x_i as it was when the gradient began)
 
-    Each of the two adds half the difference that both saw when they met. So an exchange keeps the
-    sum of the models, whatever the workers do meanwhile. Pairs come from random maximal matchings
-    of the graph, `exchanges` of them per step.
+    Both workers add half of the difference that they measured at the exchange. So an exchange
+    preserves the sum of the models, even if they change meanwhile. Pairs come from random maximal
+    matchings of the graph, with `exchanges` matchings per step.
 
     Source: Lian et al. 2018 (arXiv 1710.06952), algorithm 1.
     """
@@ -27,8 +27,8 @@ class ADPSGD(AsynchronousRule):
     def __init__(self, exchanges: float):
         self.exchanges = exchanges
 
-    def adapt(self, own: OwnModel, gradient: Tensor, time: float) -> None:
-        own.descend(gradient)
+    def adapt(self, local: OwnModel, gradient: Tensor, time: float) -> None:
+        local.descend(gradient)
 
-    def meet(self, own: OwnModel, difference: Tensor, time: float) -> None:
-        own.x.add_(difference, alpha=0.5)
+    def meet(self, local: OwnModel, difference: Tensor, time: float) -> None:
+        local.x.add_(difference, alpha=0.5)

@@ -11,8 +11,8 @@ class AdaptThenCombine(StepRule):
         x_i^{k+1}   = sum_j W(k)_ij x_j^{k+1/2}
 
     For gossip, W(k) is the mixing matrix of the topology. In local SGD it is I, so nobody averages.
-    At a global average it is J = 11'/n. Only the models are averaged: momentum, and whatever else
-    the optimizer remembers, stays with its worker.
+    At a global average it is J = 11'/n. Only the models are averaged. The optimizer's state, such
+    as momentum, stays local.
 
     Source: Chen et al. 2021 (arXiv 2105.09080), section 3, and for gossip Lian et al. 2017.
     """

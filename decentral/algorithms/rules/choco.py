@@ -16,8 +16,8 @@ class Choco(StepRule):
         x_i  <- x_i + gamma_c sum_j W_ij (xhat_j - xhat_i)
 
     A worker stores its own xhat and sum_j W_ij xhat_j, so its memory does not depend on the number
-    of neighbours. Global averages, averages of a group and steps without an exchange do not change
-    the copies.
+    of neighbours. Global averages, group averages and steps without an exchange do not change the
+    copies.
 
     Source: Koloskova et al. 2019 (arXiv 1902.00340), algorithm 2.
     """
@@ -29,7 +29,7 @@ class Choco(StepRule):
     remembers = ("public", "heard")
     starts_anew = True
     sends_models = False
-    survives = frozenset()  # each message builds on those before
+    survives = frozenset()  # each message depends on all earlier messages
 
     def __init__(self, compressor: Compressor, consensus_step: float):
         self.compressor = compressor
@@ -38,7 +38,7 @@ class Choco(StepRule):
     def step(self, replica: Replica) -> None:
         x = replica.x
         public = replica.state.setdefault("public", torch.zeros_like(x))
-        heard = replica.state.setdefault("heard", torch.zeros_like(x))
+        mixed_public = replica.state.setdefault("heard", torch.zeros_like(x))
         replica.local_step()
         if replica.averaging is not Averaging.NEIGHBOURS:
             replica.average()
@@ -46,6 +46,8 @@ class Choco(StepRule):
         replica.record(x)
         message = self.compressor.encode(x - public, replica.key())
         public += self.compressor.decode(message, x)
-        heard += replica.comm.mix(message, replica.step, lambda m: self.compressor.decode(m, x))
-        x.add_(heard - public, alpha=self.consensus_step)
+        mixed_public += replica.comm.mix(
+            message, replica.step, lambda m: self.compressor.decode(m, x)
+        )
+        x.add_(mixed_public - public, alpha=self.consensus_step)
         replica.average_buffers()

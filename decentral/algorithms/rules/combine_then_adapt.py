@@ -1,18 +1,18 @@
-"""Combine-then-adapt: an average, and a local step with the gradient from before it."""
+"""Combine-then-adapt: an average, then a local step with the gradient from before the average."""
 
 from decentral.training.replica import Replica
 from decentral.training.rule import StepRule
 
 
 class CombineThenAdapt(StepRule):
-    """Each worker averages its model along W(k), and applies the gradient taken before that.
+    """Each worker averages its model along W(k), then applies the gradient of the old model.
 
         x_i^{k+1} = sum_j W(k)_ij x_j^k - gamma * g(x_i^k)
 
-    The exchange and the gradient do not need each other, so they run at the same time. A step takes
-    as long as the slower of the two. Float buffers are handled alike: their old values are
-    averaged, and then the change that the gradient's forward pass made is added. It mixes less than
-    adapt-then-combine, because the last gradient is not averaged.
+    The exchange and the gradient are independent, so they overlap, and a step takes as long as the
+    slower of the two. Float buffers are handled in the same way: their old values are averaged, and
+    then the change made by the forward pass is added. This rule mixes less than adapt-then-combine,
+    because the last gradient is not averaged.
 
     Source: Lian et al. 2017 (arXiv 1705.09056), algorithm 1.
     """

@@ -1,4 +1,4 @@
-"""Consensus-based optimisation: workers search at random, drawn to where losses are low."""
+"""Consensus-based optimization: a random search in which workers drift towards low losses."""
 
 import math
 
@@ -8,7 +8,7 @@ from decentral.counter_random import hash64, normal
 from decentral.training.replica import Replica
 from decentral.training.rule import StepRule
 
-LARGEST = 60.0  # exponent of a weight: e^60 and its inverse are far within float32
+MAX_EXPONENT = 60.0  # of a weight: e^60 and its inverse are well within the range of float32
 
 
 class ConsensusBased(StepRule):
@@ -23,15 +23,15 @@ class ConsensusBased(StepRule):
     are weighted by row i of W, so each worker has its own m. At step 0 each worker moves by
     `spread` N(0, I) away from the common initial model.
 
-    F_i is the loss of worker i's own batch. Losses must be comparable, so take an iid partition and
-    large batches. Weights are sent as e^60 w, and at least as e^-60, which fits into float32
-    together with x. So all losses that are more than 120/alpha above the least count the same.
+    F_i is the loss of worker i's own batch. Losses must be comparable, so use an iid partition and
+    large batches. Weights are sent as max(e^60 w, e^-60), so that their products with x fit into
+    float32. All losses that exceed the minimum by more than 120/alpha thus get the same weight.
 
     The simulated clock counts one forward pass per step.
 
-    Source: Pinnau et al. 2017 (arXiv 1604.05648); element-wise noise, for which 2 lambda > sigma^2
-    is enough for any D, while the norm needs 2 lambda > D sigma^2: Carrillo et al. 2021 (arXiv
-    1909.09249).
+    Source: Pinnau et al. 2017 (arXiv 1604.05648). Element-wise noise is from Carrillo et al. 2021
+    (arXiv 1909.09249). It needs only 2 lambda > sigma^2 for any D, whereas noise that scales with
+    the norm needs 2 lambda > D sigma^2.
     """
 
     equation = (
@@ -53,14 +53,19 @@ class ConsensusBased(StepRule):
         spread: float,
         neighbours: bool,
     ):
-        self.alpha, self.drift, self.noise = alpha, drift, noise
-        self.anisotropic, self.spread, self.neighbours = anisotropic, spread, neighbours
+        self.alpha = alpha
+        self.drift = drift
+        self.noise = noise
+        self.anisotropic = anisotropic
+        self.spread = spread
+        self.neighbours = neighbours
         self.sends = "all-reduce of D + 1, all-reduce of 1"
         if neighbours:
             self.sends = "D + 1 to each neighbour, all-reduce of 1"
 
     def step(self, replica: Replica) -> None:
-        x, lr, average_ = replica.x, replica.lr, replica.mix_ if self.neighbours else replica.mean_
+        x, lr = replica.x, replica.lr
+        average_ = replica.mix_ if self.neighbours else replica.mean_
         size = x.shape[-1]
         if replica.step == 0:
             x.add_(normal(hash64(replica.key(), 0), size, x.dtype), alpha=self.spread)
@@ -70,7 +75,7 @@ class ConsensusBased(StepRule):
 
         loss = loss[..., None].to(x.dtype)  # [..., 1]
         above = loss - replica.comm.minimum(loss, replica.step)
-        weight = (LARGEST - self.alpha * above).clamp_(min=-LARGEST).exp_()
+        weight = (MAX_EXPONENT - self.alpha * above).clamp_(min=-MAX_EXPONENT).exp_()
         sums = torch.cat([weight * x, weight], dim=-1)
         average_(sums)
         away = x - sums[..., :-1] / sums[..., -1:]

@@ -14,7 +14,7 @@ class D2(StepRule):
 
     With plain SGD this is x^{k+1} = W (2 x^k - x^{k-1} - gamma (g^k - g^{k-1})).
 
-    The correction belongs to W. A step without W (a global average, the average of a group, a step
+    The correction is specific to W. A step without W (a global average, a group average, a step
     without gossip) neither uses nor changes it, and counts as part of the local step. Then, for
     0 <= W <= I, the sum over workers of |x|^2 + c' (I - W)^+ c still never grows.
 

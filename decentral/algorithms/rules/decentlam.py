@@ -1,4 +1,4 @@
-"""DecentLaM: gossip whose momentum includes what the averaging did."""
+"""DecentLaM: gossip whose momentum includes the effect of averaging."""
 
 import torch
 
@@ -7,16 +7,16 @@ from decentral.training.rule import StepRule
 
 
 class DecentLaM(StepRule):
-    """Momentum that does not amplify the bias of gossip, as ordinary momentum does.
+    """Gossip with a momentum that, unlike ordinary momentum, does not amplify the bias of gossip.
 
         gt = (x - W (x - gamma g)) / gamma
         m  <- beta m + gt
         x  <- x - gamma m    = W (x - gamma g) - gamma beta m_old
 
-    The last form needs no division. While gamma is 0, the workers only average, and m stays. The
-    local optimizer is plain SGD, as the method has its own momentum.
+    The last form needs no division. While gamma is 0, the workers only average, and m is unchanged.
+    The local optimizer is plain SGD, as the method has its own momentum.
 
-    m also contains what mixing did. If W changes or is not symmetric, this can drive workers apart:
+    m includes the effect of mixing. If W changes or is not symmetric, this can drive workers apart:
     see `momentum_growth` in topology/theory.py.
 
     Source: Yuan et al. 2021 (arXiv 2104.11981).

@@ -8,8 +8,9 @@ from decentral.training.segment import Averaging
 
 
 class Extra(StepRule):
-    """Each worker adds up how far its neighbours have pulled it. This sum c cancels the part of its
-    gradient that the others do not share.
+    """Each worker accumulates the pull of its neighbours in a correction c.
+
+    c cancels the part of the worker's gradient that the other workers do not share:
 
         x_new = W x - gamma g(x) + c
         c     <- c + (W x - x) / 2,    c = 0 at first
@@ -27,7 +28,7 @@ class Extra(StepRule):
     requires = "symmetric, eigenvalues above -1"
     remembers = ("correction",)
     overlaps = every_step = starts_anew = True
-    survives = frozenset()  # the corrections add up to 0 only if every W is the same
+    survives = frozenset()  # the corrections sum to 0 only if every W is the same
 
     def step(self, replica: Replica) -> None:
         x = replica.x

@@ -1,4 +1,4 @@
-"""GUT and QG-GUTm: gossip that learns from the averaged model what its own data lack."""
+"""GUT and QG-GUTm: gossip that corrects local gradients by the movement of the averaged model."""
 
 import torch
 
@@ -17,12 +17,12 @@ class GlobalUpdateTracking(StepRule):
 
     m - g is what the neighbours' data add to the worker's own. mu = 0 is gossip SGD, and mu = 1
     would be D2. The bias from different data is that of gossip with the learning rate
-    (1 - mu) gamma. While gamma is 0, the workers only average, and r stays.
+    (1 - mu) gamma. While gamma is 0, the workers only average, and r is unchanged.
 
-    After a global average, the workers start with r = 0 again: m would contain the jump to it.
+    A global average resets r to 0, because m would include the jump to the average.
 
-    Source: Aketi et al. 2023 (arXiv 2305.04792), in the form of its authors' program, which
-    computes gradients at W x. The equation here is the same, solved for the averaged model.
+    Source: Aketi et al. 2023 (arXiv 2305.04792), as in the authors' implementation, which computes
+    gradients at W x. The equation here is the same, solved for the averaged model.
     """
 
     equation = "x_new = W (x - gamma (g + r));  r <- mu ((x - x_new) / gamma - g)"
@@ -58,16 +58,16 @@ class QuasiGlobalUpdateTracking(StepRule):
         r     <- beta (d - a) + mu (m - g - beta a)
         a     <- d - m,    r = a = 0 at first
 
-    a is what averaging did to the model. So d - a is how far the model moved from one step to the
-    next, each time before it was averaged.
+    a is the effect of averaging on the model. So d - a is the movement of the model from one step
+    to the next, both times measured before averaging.
 
-    The workers' mean model moves as with the momentum beta + mu, which must be below 1. So steps
-    are long: 0.9 and 0.06 make them (1 - mu) / (1 - beta - mu) = 23 times as long, and 0.9 alone
-    10 times.
+    The workers' mean model moves as with the momentum beta + mu, which must be below 1. This makes
+    steps long: beta 0.9 and mu 0.06 scale them by (1 - mu) / (1 - beta - mu) = 23, and beta 0.9
+    alone by 10.
 
-    After a global average, the momentum goes on, and the rest starts anew.
+    A global average keeps the momentum, and resets the rest of the state.
 
-    Source: Aketi et al. 2023 (arXiv 2305.04792), in the form of its authors' program.
+    Source: Aketi et al. 2023 (arXiv 2305.04792), as in the authors' implementation.
     """
 
     equation = (

@@ -1,4 +1,4 @@
-"""Gradient tracking: each worker follows an estimate of everyone's mean gradient."""
+"""Gradient tracking: each worker follows an estimate of the mean gradient of all workers."""
 
 from decentral.training.replica import Replica
 from decentral.training.rule import StepRule
@@ -33,4 +33,5 @@ class GradientTracking(StepRule):
         replica.descend(tracker)
         replica.average()
         replica.mix_(tracker)
-        state["mixed_tracker"], state["gradient"] = tracker, gradient.clone()
+        state["mixed_tracker"] = tracker
+        state["gradient"] = gradient.clone()

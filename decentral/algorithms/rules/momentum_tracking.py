@@ -1,4 +1,4 @@
-"""Momentum tracking: each worker follows an estimate of everyone's mean momentum."""
+"""Momentum tracking: each worker follows an estimate of the mean momentum of all workers."""
 
 import torch
 

@@ -1,4 +1,4 @@
-"""Outer steps: workers train alone, and now and then take a step along the mean pseudo-gradient."""
+"""Outer steps: workers train alone, and periodically step along the mean pseudo-gradient."""
 
 import math
 from collections.abc import Callable
@@ -24,24 +24,24 @@ from decentral.training.interfaces import Compressor, Outer
 from decentral.training.replica import Replica
 from decentral.training.rule import StepRule
 
-Start = Callable[[Tensor, int], Pending]  # starts to send a message, at a step
-TakeStep = Callable[[Tensor, dict[str, Tensor]], Tensor]  # from an average and the outer state
+Start = Callable[[Tensor, int], Pending]  # (message, step) -> the exchange in flight
+TakeStep = Callable[[Tensor, dict[str, Tensor]], Tensor]  # (average, outer state) -> outer model
 
 
 class OuterSteps(StepRule):
     """Workers train alone, and take outer steps on one fragment of the model at a time.
 
-    theta is the model that trains, phi the outer model. The parameters are cut into P fragments,
-    and each has its turn every H steps. d is the pseudo-gradient:
+    theta is the local model, phi the outer model, and d the pseudo-gradient. The parameters are cut
+    into P fragments. Each is sent every H steps, which is called its turn:
 
         theta   <- theta - gamma g(theta)                             at every step
         d       <- phi_p - theta_p + decay e_p,  e_p <- d - Q(d)      when fragment p has its turn
         phi_p   <- outer step with the gradient mean_j Q(d_j)         `delay` steps later
         theta_p <- keep theta_p + (1 - keep) phi_p
 
-    Q is the codec of the wire format, which quantizes or sparsifies. What it loses, e, is sent the
-    next time: this is error feedback. With one fragment, no delay, no codec and keep 0, this is
-    DiLoCo. A delay needs memory for D more floats, and so does a codec.
+    Q is the codec, which quantizes or sparsifies. Its error e is added to the next message (error
+    feedback). With one fragment, no delay, no codec and keep 0, this is DiLoCo. A delay needs
+    memory for D more floats, and so does a codec.
 
     With `neighbours`, workers exchange models along the topology, and each has its own phi. The
     outer optimizer then gets W theta_p in place of the average. With heavy-ball momentum this is
@@ -50,7 +50,7 @@ class OuterSteps(StepRule):
         m <- beta m + lr (W theta - phi);  phi <- phi + m;  theta <- phi
 
     If the momentum is too large for the topology, the outer models drift apart. On random pairs of
-    many workers they come together if and only if lr < 2 (1 - beta^2): see `momentum_growth` in
+    many workers they reach consensus if and only if lr < 2 (1 - beta^2): see `momentum_growth` in
     topology/theory.py.
 
     Sources: Streaming DiLoCo, Douillard et al. 2025 (arXiv 2501.18512), with 4 bits, a delay of 5
@@ -84,9 +84,15 @@ class OuterSteps(StepRule):
                 "this outer optimizer needs whole matrices; use it with local_sgd",
                 "algorithm.outer",
             )
-        self.outer, self.fragments, self.delay, self.keep = outer, fragments, delay, keep
-        self.wire, self.decay, self._neighbours = wire, decay, neighbours
-        self.period, self.uses_lr = period, outer.uses_lr
+        self.outer = outer
+        self.fragments = fragments
+        self.delay = delay
+        self.keep = keep
+        self.wire = wire
+        self.decay = decay
+        self._neighbours = neighbours
+        self.period = period
+        self.uses_lr = outer.uses_lr
         self._every = period // fragments  # steps between two turns
         self._has_error = wire is not None and not neighbours
         self.remembers = outer.remembers
@@ -109,25 +115,25 @@ class OuterSteps(StepRule):
                 "  theta_p <- keep theta_p + (1 - keep) phi_p"
             )
             self.sends = "all-reduce of D / fragments, every period / fragments steps"
-        # What happens so many steps after the turn of a fragment. The sum of quantized numbers
-        # needs two exchanges, one after the other.
+        # Actions are pairs (lag, method): the method runs `lag` steps after a fragment's turn.
+        # Averaging with a dense codec takes two exchanges in sequence: a scatter, then a gather.
         self._sums_after = (delay + 1) // 2
         self._exchanges = (0, self._send), (self._sums_after, self._sum), (delay, self._merge)
         self._actions = self._exchanges
-        adds_up = wire is not None and not wire.sparse and not neighbours
-        self._may_begin_early = delay - 1 > (self._sums_after if adds_up else 0)
+        scatters = wire is not None and not wire.sparse and not neighbours
+        self._may_begin_early = delay - 1 > (self._sums_after if scatters else 0)
 
     def is_local(self, step: int) -> bool:
         return not any(self._fragment(step, lag) is not None for lag, _ in self._actions)
 
     def start(self, replica: Replica) -> None:
         in_host_memory = torch.device(replica.outer_device).type == "cpu" and not replica.x.is_cpu
-        if in_host_memory and self._may_begin_early:  # while the GPU trains
+        if in_host_memory and self._may_begin_early:  # overlap the outer step with GPU training
             self._actions = (self.delay - 1, self._begin_outer_step), *self._exchanges
         state = self.outer.start(replica.x.to(replica.outer_device), self.fragments)
-        own = [name for name in self.remembers if name not in state]
-        replica.state |= state | {name: torch.zeros_like(replica.x) for name in own}
-        if self._neighbours and self.delay:  # they send models, not pseudo-gradients
+        missing = [name for name in self.remembers if name not in state]
+        replica.state |= state | {name: torch.zeros_like(replica.x) for name in missing}
+        if self._neighbours and self.delay:  # neighbours send models, not pseudo-gradients
             replica.state["sent"].copy_(replica.x)
 
     def step(self, replica: Replica) -> None:
@@ -137,18 +143,20 @@ class OuterSteps(StepRule):
             fragment = self._fragment(replica.step, lag)
             if fragment is None or replica.comm.failure is not None:
                 continue
-            if replica.x[self._places(replica, fragment)].numel():  # none of a tiny model
+            if replica.x[self._places(replica, fragment)].numel():  # may be empty in a tiny model
                 act(replica, fragment)
 
     def _fragment(self, step: int, lag: int) -> int | None:
-        """The fragment whose turn was `lag` steps before `step`, if there is one."""
+        """Return the fragment whose turn was `lag` steps before `step`, or None."""
         turn, rest = divmod(step + 1 - lag, self._every)
         return None if rest or turn < 1 else (turn - 1) % self.fragments
 
     def _places(self, replica: Replica, fragment: int) -> tuple[Any, slice]:
+        """Return the index that selects `fragment` from a tensor [..., D]."""
         return ..., cut_evenly(replica.x.shape[-1], self.fragments)[fragment]
 
     def _outer_state(self, replica: Replica, fragment: int) -> dict[str, Tensor]:
+        """Return views of the outer optimizer's state for `fragment`."""
         places, state = self._places(replica, fragment), replica.state
         tensors = {name: state[name][places] for name in self.outer.remembers}
         return tensors | {
@@ -156,19 +164,22 @@ class OuterSteps(StepRule):
         }
 
     def _send(self, replica: Replica, fragment: int) -> None:
+        """Start sending the pseudo-gradient of `fragment`, or its parameters to neighbours."""
         places, state = self._places(replica, fragment), replica.state
-        own, outer = replica.x[places], self._outer_state(replica, fragment)
+        local, outer = replica.x[places], self._outer_state(replica, fragment)
         if self._neighbours:
-            sent = self.outer.message(own.to(replica.outer_device), outer).to(own.device, copy=True)
+            sent = self.outer.message(local.to(replica.outer_device), outer).to(
+                local.device, copy=True
+            )
         else:
-            common = outer["outer_model"].to(own.device)
-            sent = pseudo_gradient(common, own)
+            common = outer["outer_model"].to(local.device)
+            sent = pseudo_gradient(common, local)
             if replica.clip_(sent, places[1].start):
-                torch.sub(common, sent, out=own)
+                torch.sub(common, sent, out=local)
             replica.weigh_(sent)
         if self._has_error:
             add_error_(sent, state["unsent"][places], self.decay)
-            sent[~is_finite(sent)] = math.nan  # each worker that gets a piece of it must see it
+            sent[~is_finite(sent)] = math.nan  # so that the receiver of every piece notices
         encoded = self._start(replica, fragment, sent, replica.step)
         if encoded is not None:
             state["unsent"][places] = encoded.error
@@ -176,9 +187,10 @@ class OuterSteps(StepRule):
             state["sent"][places] = sent if encoded is None else encoded.decoded
 
     def _start(self, replica: Replica, fragment: int, sent: Tensor, step: int) -> Encoded | None:
-        """Start the average of `sent` over the workers, or over the neighbours at `step`.
+        """Start averaging the tensor `sent` over all workers, or over the neighbours at `step`.
 
-        Returns what was sent if it is an encoded pseudo-gradient, which needs error feedback.
+        Returns:
+            The encoded pseudo-gradient if there is one, for error feedback. Otherwise None.
         """
         comm, wire = replica.comm, self.wire
         if self._neighbours:
@@ -189,7 +201,7 @@ class OuterSteps(StepRule):
                 replica.in_flight[fragment] = lambda: sent + change()
         elif wire is None:
             replica.in_flight[fragment] = comm.start_mean(sent, step)
-        else:  # all gather sparse messages; of others, worker j adds up the j-th piece
+        else:  # sparse messages are gathered whole; otherwise worker j averages the j-th piece
             encoded = Encoded(wire, sent, replica.key(), None if wire.sparse else comm.n)
             start = comm.start_gather if wire.sparse else comm.start_scatter
             self._start_encoded(replica, fragment, encoded.message, start, step)
@@ -199,27 +211,25 @@ class OuterSteps(StepRule):
     def _start_encoded(
         self, replica: Replica, fragment: int, message: Tensor, start: Start, step: int
     ) -> None:
-        """Start an exchange of encoded numbers, and keep the message for a checkpoint.
+        """Start an exchange of an encoded message, and keep the message for checkpoints.
 
-        It could not be made again from what the others read: the scale may be rounded otherwise.
+        Encoding the decoded values again would not reproduce it: the scale may round differently.
         """
         replica.in_flight[fragment] = start(message, step)
         if self.delay:
             replica.state[f"message_{fragment}"] = message
 
     def _start_again(self, replica: Replica, fragment: int, lag: int) -> None:
-        """Repeat an exchange that was lost with a checkpoint, or because other workers came.
+        """Restart the exchange of `fragment` after loading a checkpoint or a change of workers.
 
-        lag: steps since the fragment had its turn.
+        `lag` is the number of steps since the fragment's turn.
         """
-        message, comm, step = (
-            replica.state.get(f"message_{fragment}"),
-            replica.comm,
-            replica.step - lag,
-        )
+        message = replica.state.get(f"message_{fragment}")
+        comm = replica.comm
+        step = replica.step - lag
         if message is not None:
-            adds_up = lag == self._sums_after and self.wire is not None and not self.wire.sparse
-            start = comm.start_scatter if adds_up else comm.start_gather
+            scatters = lag == self._sums_after and self.wire is not None and not self.wire.sparse
+            start = comm.start_scatter if scatters else comm.start_gather
             replica.in_flight[fragment] = start(message, step)
             return
         self._start(replica, fragment, replica.state["sent"][self._places(replica, fragment)], step)
@@ -227,7 +237,7 @@ class OuterSteps(StepRule):
             self._sum(replica, fragment)
 
     def _sum(self, replica: Replica, fragment: int) -> None:
-        """Add up this worker's piece of all encoded messages, and send the mean to everyone."""
+        """Average this worker's piece of all encoded messages, and send the mean to all workers."""
         wire = self.wire
         if self._neighbours or wire is None or wire.sparse:
             return
@@ -244,8 +254,8 @@ class OuterSteps(StepRule):
         self._start_encoded(replica, fragment, encoded.message, gather, replica.step)
 
     def _begin_outer_step(self, replica: Replica, fragment: int) -> None:
-        """Let a thread of the host take the outer step, until `_merge` needs the new model."""
-        if fragment not in replica.in_flight:  # lost with a checkpoint: `_merge` repeats it
+        """Start the outer step of `fragment` in a CPU thread. `_merge` waits for the result."""
+        if fragment not in replica.in_flight:  # after loading a checkpoint; `_merge` restarts it
             return
         average = self._average(replica, fragment)
         if replica.comm.failure is None:
@@ -253,7 +263,7 @@ class OuterSteps(StepRule):
             replica.in_flight[fragment] = BegunStep(self._outer_step(replica), average, outer)
 
     def _merge(self, replica: Replica, fragment: int) -> None:
-        """Take the outer step of a fragment, and bring it into the model that trains."""
+        """Take the outer step of `fragment`, and blend the result into the local model."""
         if fragment not in replica.in_flight:
             self._start_again(replica, fragment, self.delay)
         if isinstance(replica.in_flight[fragment], BegunStep):
@@ -271,24 +281,23 @@ class OuterSteps(StepRule):
             replica.average_buffers(lambda buffers: buffers.copy_(mixed(buffers, replica.step)))
 
     def _average(self, replica: Replica, fragment: int) -> Tensor:
-        """What has arrived for a fragment: the mean pseudo-gradient, or the neighbours' mean
-        model."""
+        """Wait for the mean pseudo-gradient of `fragment`, or the neighbours' mean model."""
         mean, wire = replica.in_flight.pop(fragment)(), self.wire
         if replica.comm.failure is not None or self._neighbours or wire is None:
             return mean
-        own = replica.x[self._places(replica, fragment)]
+        local = replica.x[self._places(replica, fragment)]
         if wire.sparse:
-            return replica.comm.mean_of(wire.decode(mean, own))
-        pieces = wire.decode(mean, piece_of(own, replica.comm.n))
-        return pieces.flatten(-2)[..., : own.shape[-1]]
+            return replica.comm.mean_of(wire.decode(mean, local))
+        pieces = wire.decode(mean, piece_of(local, replica.comm.n))
+        return pieces.flatten(-2)[..., : local.shape[-1]]
 
     def _outer_step(self, replica: Replica) -> TakeStep:
-        """The outer step of this step, which another thread may take."""
+        """Return a function that takes an outer step with the current settings, in any thread."""
         lr, threads = replica.common_lr, replica.outer_threads
 
         def take(average: Tensor, outer: dict[str, Tensor]) -> Tensor:
             with host_threads(threads):
-                if self._neighbours:  # they have averaged models, not pseudo-gradients
+                if self._neighbours:  # the average is of models, not of pseudo-gradients
                     return self.outer.apply(average, outer, lr)
                 return outer_step(self.outer, outer, average, lr)
 
@@ -296,9 +305,10 @@ class OuterSteps(StepRule):
 
 
 class BegunStep:
-    """An outer step that a thread takes on copies of its state. A call waits for the new model.
+    """An outer step that runs in a background thread. Calling it waits for the new outer model.
 
-    A checkpoint that is saved before the call has the state from before the step, and repeats it.
+    The thread works on a copy of the state. So a checkpoint that is saved before the call holds the
+    state from before the step, and the step is repeated after loading.
     """
 
     def __init__(self, take: TakeStep, average: Tensor, outer: dict[str, Tensor]):

@@ -16,8 +16,8 @@ class Parallel(StepRule):
 
         x^{k+1} = x^k - gamma * (1/n) sum_j g_j(x^k)
 
-    If the optimizer is linear in the gradient, as SGD is, averaging the models at every step gives
-    the same. With Adam it does not. Float buffers (BatchNorm's statistics) are averaged too.
+    If the optimizer is linear in the gradient, as SGD is, this equals averaging the models at every
+    step. With Adam it does not. Float buffers (BatchNorm's statistics) are averaged too.
     """
 
     equation = "x <- x - gamma (1/n) sum_j g_j(x)"
@@ -35,7 +35,7 @@ class Parallel(StepRule):
 
 
 class QuantizedParallel(Parallel):
-    """Parallel SGD with gradients of `bits` bits a number, as `compress_gradients` gives DDP.
+    """Parallel SGD with gradients quantized to `bits` bits, as `compress_gradients` does for DDP.
 
         x^{k+1} = x^k - gamma * (1/n) sum_j Q(g_j(x^k))
 

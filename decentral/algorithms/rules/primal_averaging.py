@@ -14,14 +14,14 @@ class PrimalAveraging(StepRule):
         u     <- mu u + (1 - mu) (y - y_new) / gamma
         x     <- W ((1 - a) x + a y_new),    y = x and u = 0 at first
 
-    x is the model that is evaluated. a falls exponentially from its first to its last value during
-    `steps`, and b during `b_steps`, by default 30% of them. mu is the paper's 1 - beta_2. While
-    gamma is 0, and at a global average, u stays. The local optimizer is plain SGD, as the method
-    has its own momentum.
+    x is the model that is evaluated. a falls exponentially from its first to its last value over
+    `steps` steps, and b over `b_steps`, by default 30% of `steps`. mu is the paper's 1 - beta_2.
+    While gamma is 0, and at a global average, u is unchanged. The local optimizer is plain SGD, as
+    the method has its own momentum.
 
-    With `pause`, workers exchange one model in a step, not two. At most steps x is not sent, and W
-    is left out of its line. At each `pause`-th step only x is sent: y and u stay, and there is no
-    gradient. The loss of the batch is still computed, for the records.
+    With `pause`, workers exchange one model per step instead of two. Most steps send only y, and
+    update x without W. Every `pause`-th step sends only x, leaves y and u unchanged, and computes
+    no gradient. It still computes the loss of the batch, for the records.
 
     Source: Ghaderyan and Werner 2026 (arXiv 2611.16871), algorithm 1 (DPA) and, with `pause`,
     algorithm 2 (DPA-1G).
@@ -49,17 +49,23 @@ class PrimalAveraging(StepRule):
         b_steps: int | None = None,
         pause: int | None = None,
     ):
-        self.beta, self.mu, self.a, self.b, self.pause = beta, mu, a, b, pause
-        self.steps, self.b_steps = steps, b_steps or max(1, round(0.3 * steps))
+        self.beta = beta
+        self.mu = mu
+        self.a = a
+        self.b = b
+        self.pause = pause
+        self.steps = steps
+        self.b_steps = b_steps or max(1, round(0.3 * steps))
         if pause is not None:
             self.sends = "D to each neighbour"
 
     def step(self, replica: Replica) -> None:
-        x, state, lr, number = replica.x, replica.state, replica.lr, replica.step + 1
+        x, state, lr = replica.x, replica.state, replica.lr
+        number = replica.step + 1
         y = state.setdefault("fast_model", x.clone())
         u = state.setdefault("momentum", torch.zeros_like(x))
-        a = _between(*self.a, number / self.steps)
-        b = _between(*self.b, number / self.b_steps)
+        a = _interpolate(*self.a, number / self.steps)
+        b = _interpolate(*self.b, number / self.b_steps)
         if self.pause is not None and number % self.pause == 0:
             replica.count(replica.losses())
             x.lerp_(y, a)
@@ -82,6 +88,6 @@ class PrimalAveraging(StepRule):
             replica.average_buffers()
 
 
-def _between(first: float, last: float, progress: float) -> float:
-    """From `first` to `last` exponentially, as `progress` goes from 0 to 1."""
+def _interpolate(first: float, last: float, progress: float) -> float:
+    """Interpolate exponentially from `first` to `last` as `progress` goes from 0 to 1."""
     return first * (last / first) ** min(1.0, progress)

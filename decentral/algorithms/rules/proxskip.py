@@ -1,4 +1,4 @@
-"""ProxSkip, for workers also called Scaffnew: control variates, and averages at random steps."""
+"""ProxSkip, also called Scaffnew: control variates, and global averages at random steps."""
 
 from decentral.algorithms.rules.scaffold import average_and_correct, correction_of
 from decentral.training.replica import Replica
@@ -7,18 +7,18 @@ from decentral.training.segment import Averaging
 
 
 class ProxSkip(StepRule):
-    """Each worker subtracts a control variate h from its gradient. After each step, one coin for
-    all workers says with probability p that they average.
+    """Each worker subtracts a control variate h from its gradient, and all average at random steps.
 
         z = x - gamma (g - h)
-        x <- mean (z - (gamma / p) h);   h <- h + (p / gamma) (x - z)     if the coin says so
+        x <- mean (z - (gamma / p) h);   h <- h + (p / gamma) (x - z)     with probability p
         x <- z                                                            otherwise
 
-    The mean of h is 0, so the average is that of z. With c = -h this is SCAFFOLD, where the
-    expected length of a round, 1 / p, stands for the real one. With gamma = 1 / L and
-    p = 1 / sqrt(kappa), it needs sqrt(kappa) times fewer averages than gradient descent.
+    All workers share the random draw. The mean of h is 0, so the average is that of z. With c = -h
+    this is SCAFFOLD, with the expected length of a round, 1 / p, in place of the actual length.
+    With gamma = 1 / L and p = 1 / sqrt(kappa), it needs sqrt(kappa) times fewer averages than
+    gradient descent.
 
-    Source: Mishchenko et al. 2022 (arXiv 2202.09357). Their form for graphs is not here.
+    Source: Mishchenko et al. 2022 (arXiv 2202.09357). Their variant for graphs is not implemented.
     """
 
     equation = (

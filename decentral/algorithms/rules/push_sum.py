@@ -7,7 +7,7 @@ from decentral.training.rule import StepRule
 
 
 class PushSum(StepRule):
-    """Each worker sends parts of its model and of a weight; the model is their quotient.
+    """Each worker sends shares of its parameters x and of a weight w. The model is x / w.
 
         x_half = x - gamma g(z)
         (x, w) <- P (x_half, w),    w^0 = 1
@@ -38,7 +38,7 @@ class PushSum(StepRule):
         with replica.buffer_message() as buffers:
             mass = torch.cat([z, weight * buffers, weight], dim=-1)
             replica.mix_(mass)
-            x, sums, held = mass.split([z.shape[-1], buffers.shape[-1], 1], dim=-1)
-            weight.copy_(held)
+            x, sums, new_weight = mass.split([z.shape[-1], buffers.shape[-1], 1], dim=-1)
+            weight.copy_(new_weight)
             torch.div(x, weight, out=z)
             torch.div(sums, weight, out=buffers)

@@ -13,9 +13,9 @@ class QuasiGlobalMomentum(StepRule):
         x_new  = W x_half
         m      <- mu m + (1 - mu) (x - x_new) / gamma
 
-    While gamma is 0, the workers only average, and m stays. It stays at a global average too, or it
-    would contain the jump to it. The local optimizer is plain SGD, as the method has its own
-    momentum.
+    While gamma is 0, the workers only average, and m is unchanged. A global average also leaves m
+    unchanged, or m would include the jump to the average. The local optimizer is plain SGD, as the
+    method has its own momentum.
 
     Source: Lin et al. 2021 (arXiv 2102.04761), algorithm 1.
     """

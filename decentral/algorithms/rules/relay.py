@@ -14,9 +14,9 @@ class Relay(StepRule):
         m_{i->j}    = x_i^{k+1/2} + sum over neighbours l other than j of m_{l->i} of step k-1
         x_i^{k+1}   = (1/n) ((n - c_i) x_i^{k+1/2} + sum_l m_{l->i}),    c_i the models in the sum
 
-    So the model of a worker at distance d counts with weight 1/n, as it was d-1 steps ago. Until it
-    arrives, a worker's own model takes its place. A message says how many models it sums up. After
-    a global average the relay starts again. Float buffers are averaged with the neighbours.
+    So the model of a worker at distance d has the weight 1/n, and is d-1 steps old. Until it
+    arrives, the local model takes its place. Each message includes the number of models in its sum.
+    A global average restarts the relay. Float buffers are averaged with the neighbours.
 
     Source: Vogels et al. 2021 (arXiv 2110.04175), algorithm 1. Delays grow with the diameter.
     """
@@ -29,7 +29,7 @@ class Relay(StepRule):
     starts_anew = True
     every_step = True
     sends_models = False
-    survives = frozenset()  # each message builds on those before
+    survives = frozenset()  # each message depends on all earlier messages
 
     def step(self, replica: Replica) -> None:
         x, state, comm = replica.x, replica.state, replica.comm
@@ -40,13 +40,13 @@ class Relay(StepRule):
             return
         replica.record(x)
         dtype = torch.float32 if x.dtype == torch.bfloat16 else x.dtype  # of sums, and of counts
-        own = torch.cat([x.to(dtype), torch.ones_like(x[..., :1], dtype=dtype)], dim=-1)
+        local = torch.cat([x.to(dtype), torch.ones_like(x[..., :1], dtype=dtype)], dim=-1)
         if "heard" not in state:
-            state["heard"] = torch.zeros_like(comm.spread(own))
-        known = own + comm.collect(state["heard"])
-        heard = comm.swap(comm.spread(known) - state["heard"], replica.step)
-        total, count = comm.collect(heard).tensor_split([x.shape[-1]], dim=-1)
+            state["heard"] = torch.zeros_like(comm.spread(local))
+        local_sum = local + comm.collect(state["heard"])
+        received = comm.swap(comm.spread(local_sum) - state["heard"], replica.step)
+        total, count = comm.collect(received).tensor_split([x.shape[-1]], dim=-1)
         n = comm.n
         x.copy_(((n - count) * x + total) / n)
-        state["heard"] = heard
+        state["heard"] = received
         replica.average_buffers()

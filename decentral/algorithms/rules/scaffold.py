@@ -10,17 +10,18 @@ from decentral.training.segment import Averaging
 
 
 class Scaffold(StepRule):
-    """Each worker adds a correction c to its gradient: the mean gradient of all workers in the last
-    round, minus its own.
+    """Each worker adds a correction c to its gradient.
+
+    c is the mean gradient of all workers in the last round, minus the worker's own:
 
         x <- x - gamma (g + c)                                     at every step
         u = x + Gamma c;   x <- mean u;   c <- (u - x) / Gamma     at a global average
 
-    Gamma is the sum of the round's learning rates, so u is where the worker's own gradients alone
-    have led. The mean of c is 0, so this is c <- c + (x - xbar) / (H gamma), x <- xbar. But in the
-    form above, the mean is 0 again after rounding errors, and after a worker has left.
+    Gamma is the sum of the round's learning rates, so u is the model that the uncorrected gradients
+    would have given. The mean of c is 0, so this is c <- c + (x - xbar) / (H gamma), x <- xbar. But
+    the form above restores the zero mean after rounding errors, and after a worker has left.
 
-    In the paper's letters c is c - c_i, with option II. If all workers take part in each round, the
+    In the paper's notation c is c - c_i, with option II. If all workers train in every round, the
     control variates need no message of their own. With `participation`, each worker keeps its c_i,
     and a round sends 2 D floats, as in the paper:
 
@@ -77,7 +78,10 @@ class Scaffold(StepRule):
 
 
 def _average_drawn_and_correct(replica: Replica, lr_sum: Tensor, is_drawn: Tensor) -> None:
-    """End a round in which only the workers `is_drawn`, bool [..., 1], have trained."""
+    """Average the models and update the corrections after a round with partial participation.
+
+    `is_drawn`, bool [..., 1], marks the workers that have trained.
+    """
     x, state, correction = replica.x, replica.state, correction_of(replica)
     if "control" not in state:
         state["control"] = torch.zeros_like(x)
@@ -96,14 +100,19 @@ def _average_drawn_and_correct(replica: Replica, lr_sum: Tensor, is_drawn: Tenso
 
 
 def correction_of(replica: Replica) -> Tensor:
-    """c, [..., D]. It is 0 at first, and after workers have left or joined."""
+    """Return SCAFFOLD's correction c, [..., D], which is reset to 0 when workers leave or join."""
     if "correction" not in replica.state:
         replica.state["correction"] = torch.zeros_like(replica.x)
     return replica.state["correction"]
 
 
 def average_and_correct(replica: Replica, reach: Tensor) -> None:
-    """u = x + reach c;  x <- mean u;  c <- (u - x) / reach. Where `reach` is 0, c stays."""
+    """Average the models of all workers, and update SCAFFOLD's correction c.
+
+        u = x + reach c;  x <- mean u;  c <- (u - x) / reach
+
+    `reach` is the sum of the round's learning rates. Where it is 0, c is unchanged.
+    """
     x, correction = replica.x, correction_of(replica)
     uncorrected = torch.addcmul(x, reach, correction).to(x.dtype)
     mean = uncorrected.clone()

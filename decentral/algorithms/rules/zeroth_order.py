@@ -11,19 +11,19 @@ from decentral.training.rule import StepRule
 class ZerothOrder(StepRule):
     """Workers compare losses on both sides of x, along R random directions that they all share.
 
-        u_r ~ N(0, I),  r = 1 .. R         (from seed and step: nobody sends them)
+        u_r ~ N(0, I),  r = 1 .. R         (computed from seed and step, not sent)
         c_ir = (F_i(x + mu u_r) - F_i(x - mu u_r)) / (2 mu)
         x   <- x - gamma (1/R) sum_r cbar_r u_r,    cbar_r = (1/n) sum_i c_ir
 
     Both losses of a difference use the same batch and the same dropout. E[c u] is the gradient of
     the smoothed loss E F(x + mu u); if F is quadratic, it is the gradient of F. Its variance grows
     with D / R, so gamma must fall with D / R. All models stay equal. The recorded loss is the mean
-    of the 2 R. Every u_r is drawn three times, so that only one is in memory at a time.
+    of the 2 R losses. Every u_r is generated three times, so that only one is in memory at a time.
 
     The simulated clock counts 2 R forward passes per step.
 
-    Source: Nesterov and Spokoiny 2017 (two-point Gaussian smoothing); over many workers that
-    answer with losses alone, Shu et al. 2023 (arXiv 2308.04077).
+    Source: Nesterov and Spokoiny 2017 (two-point Gaussian smoothing). For many workers that can
+    only evaluate losses: Shu et al. 2023 (arXiv 2308.04077).
     """
 
     equation = (
@@ -62,6 +62,6 @@ class ZerothOrder(StepRule):
         replica.average()
 
     def direction(self, replica: Replica, r: int) -> Tensor:
-        """u_r of this step, [D], the same on all workers."""
+        """Return the random direction u_r of this step, [D], which is the same on all workers."""
         x = replica.x
         return normal(hash64(replica.shared_key(), r), x.shape[-1], x.dtype)
