@@ -1,4 +1,4 @@
-"""The task that a config names, and its data split over the workers."""
+"""Builds the task that a config names, and splits its data over the workers."""
 
 import torch
 from torch import Tensor
@@ -18,12 +18,19 @@ from decentral.tasks.task import Task, labels, length, scalar_targets
 
 
 def build_task(chosen: TaskConfig, workers: int, seed: int) -> Task:
-    """The task that `chosen` names: from a built-in function, the user's own, or an object.
+    """Build the task that a config names: a built-in task, a user's function, or a Task object.
 
-    The generators of torch, Python and NumPy are seeded with `seed` for the function.
-    Raises UserError if it fails, or returns no task that can be trained.
+    Args:
+        chosen: the config's `task` section.
+        workers: the number of workers.
+        seed: passed to the task function. The generators of torch, Python and NumPy are also seeded
+            with it during the call.
+
+    Raises:
+        UserError: if the function fails, or does not return a trainable task.
     """
-    name, beside = chosen.name, tuple(TaskConfig.model_fields)
+    name = chosen.name
+    beside = tuple(TaskConfig.model_fields)
     try:
         if ":" in name and not isinstance(name, ObjectName):
             import_function(name, "task.name")  # first, because an import may seed or draw too
@@ -44,19 +51,29 @@ def build_task(chosen: TaskConfig, workers: int, seed: int) -> Task:
         raise UserError(f"the model of {name} has no parameter that trains", "task.name")
     for key, parameter in task.model.named_parameters():
         if is_lazy(parameter):
-            told = f"the parameter {key} of {name} has no shape yet; call the model once on a batch"
-            raise UserError(f"{told} before you make the Task", "task.name")
+            raise UserError(
+                f"the parameter {key} of {name} has no shape yet; call the model once on a batch"
+                " before you make the Task",
+                "task.name",
+            )
         if parameter.requires_grad and parameter.is_complex():
-            told = f"parameters must be real, and {key} of {name} is complex; keep it as a real one"
-            raise UserError(f"{told}, and use torch.view_as_complex in forward", "task.name")
+            raise UserError(
+                f"parameters must be real, and {key} of {name} is complex; keep it as a real one,"
+                " and use torch.view_as_complex in forward",
+                "task.name",
+            )
     return task
 
 
 def split_data(
     task: Task, chosen: TaskConfig, workers: int, seed: int
 ) -> tuple[list[Tensor], Tensor | None]:
-    """Each worker's samples, and those held out for validation: indices into `task.train`. Of a
-    stream, whose samples have no indices, each worker has none."""
+    """Split the training data into the workers' shards and a validation set.
+
+    Returns:
+        Each worker's indices into `task.train`, and the indices held out for validation or None.
+        The shards of a Stream are empty, because its samples cannot be indexed freely.
+    """
     partition, fraction = chosen.partition, chosen.validation
     if isinstance(task.train, Stream):
         task.train.begin(seed)
@@ -66,8 +83,8 @@ def split_data(
         return [torch.empty(0, dtype=torch.int64)] * workers, None
     if task.shards is not None:
         if partition is not None:
-            told = f"{chosen.name} gives each worker its own data; remove task.partition"
-            raise UserError(told, "task.partition")
+            message = f"{chosen.name} gives each worker its own data; remove task.partition"
+            raise UserError(message, "task.partition")
         if len(task.shards) != workers:
             raise UserError(
                 f"{chosen.name} has {len(task.shards)} shards for {workers} workers", "task.name"
@@ -101,7 +118,8 @@ def split_data(
     return [rest[shard] for shard in shards], held_out
 
 
-def _refuse_split(chosen: TaskConfig, why: str) -> None:
+def _refuse_split(chosen: TaskConfig, reason: str) -> None:
+    """Raise UserError, with `reason`, if the config sets `validation` or `partition`."""
     for option in ("validation", "partition"):
         if getattr(chosen, option) is not None:
-            raise UserError(f"{why}; remove task.{option}", f"task.{option}")
+            raise UserError(f"{reason}; remove task.{option}", f"task.{option}")

@@ -1,6 +1,6 @@
-"""The optimum of logistic and linear regression, by Newton's method in float64.
+"""Computes the optimum of logistic and linear regression by Newton's method in float64.
 
-It takes the loss and its derivatives in closed form, so that the result is exact to rounding.
+The loss and its derivatives are written in closed form, so the result is exact up to rounding.
 """
 
 import math
@@ -15,9 +15,9 @@ from torch import Tensor
 from torch.nn import functional
 
 MAX_STEPS = 60
-MAX_DENSE = 1500  # parameters up to which the Hessian is a matrix; beyond, conjugate gradients
-BLOCK = 2**21  # numbers of the features that are in float64 at a time
-SINGULAR = 1e-13  # eigenvalues of the Hessian that are this much smaller than the largest are 0
+MAX_DENSE = 1500  # parameters; above this, conjugate gradients replace the explicit Hessian
+BLOCK = 2**21  # feature values converted to float64 at a time
+SINGULAR = 1e-13  # eigenvalues of the Hessian below this fraction of the largest count as 0
 
 Loss = Literal["logistic", "softmax", "squares"]
 
@@ -25,29 +25,41 @@ Loss = Literal["logistic", "softmax", "squares"]
 def optimum(
     features: Tensor, targets: Tensor, *, loss: Loss, outputs: int, l2: float, bias: bool
 ) -> Tensor | None:
-    """The x that minimises mean loss(x; sample) + l2/2 ||x||^2, flat as those of `nn.Linear`.
+    """Return the parameters x that minimise mean loss(x; sample) + l2/2 ||x||^2.
 
-    features: [samples, D]. targets: classes, where those above 0 are the positive one of a
-    `logistic` loss; or numbers. Of several optima it is the shortest, to which gradient descent
-    goes from 0. None if there is none, because classes can be separated and `l2` is 0.
+    Args:
+        features: the inputs, [samples, D].
+        targets: classes, or numbers for the loss `squares`. For the loss `logistic`, targets above
+            0 are the positive class.
+        loss: the kind of loss.
+        outputs: the number of outputs of the linear model.
+        l2: the strength of the regularisation.
+        bias: whether the model has a bias.
+
+    Returns:
+        x, flattened in the order of the parameters of `nn.Linear`. If several optima exist, the one
+        with minimum norm, to which gradient descent converges from 0. None if no optimum is found,
+        as when the classes are separable and `l2` is 0.
     """
     problem = _Problem(features, targets, loss, l2, bias)
     x = torch.zeros(outputs, features.shape[1] + bias, dtype=torch.float64)
     is_dense = x.numel() <= MAX_DENSE
     if not (is_dense or l2 or loss == "squares"):
-        return None  # only the rank of the Hessian tells whether there is one
-    first_rank, last_gain = None, math.inf
+        return None  # only the rank of the Hessian shows whether an optimum exists
+    first_rank = None
+    last_gain = math.inf
     for _ in range(MAX_STEPS):
         value, gradient = problem.value_and_gradient(x)
         step, rank = (_dense_step if is_dense else _iterated_step)(problem, x, gradient)
         first_rank = first_rank or rank
-        if rank < first_rank:  # the loss has become flat along a way that goes on for ever
+        if rank < first_rank:  # the loss has flattened along a direction in which x diverges
             return None
         gain = float((gradient * step).sum())
         is_near = step.norm() <= 1e-6 * (1 + x.norm())
         if is_near and not 0 < gain < last_gain / 4:  # only rounding errors are left
             return torch.cat([x[:, :-1].flatten(), x[:, -1]]) if bias else x.flatten()
-        length, last_gain = 1.0, gain
+        length = 1.0
+        last_gain = gain
         while not is_near and problem.value(x - length * step) > value - length * gain / 4 + (
             1e-14 * value
         ):
@@ -58,7 +70,7 @@ def optimum(
 
 @dataclass(frozen=True)
 class _Problem:
-    """f(x) for x [outputs, D], whose last column is the bias if there is one."""
+    """The objective f(x) for x [outputs, D]. With `bias`, the last column of x is the bias."""
 
     features: Tensor
     targets: Tensor
@@ -67,6 +79,7 @@ class _Problem:
     bias: bool
 
     def _blocks(self) -> Iterator[tuple[Tensor, Tensor]]:
+        """Yield blocks of (features in float64, targets), with a column of ones for the bias."""
         rows = max(1, BLOCK // self.features.shape[1])
         for a, targets in zip(self.features.split(rows), self.targets.split(rows), strict=True):
             yield (
@@ -75,7 +88,7 @@ class _Problem:
             )
 
     def _losses(self, scores: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
-        """The sum of the losses, and its derivative by the scores, [rows, outputs]."""
+        """Return the summed loss, and its gradient with respect to the scores, [rows, outputs]."""
         if self.loss == "softmax":
             total = functional.cross_entropy(scores, targets, reduction="sum")
             return total, scores.softmax(dim=1) - functional.one_hot(targets, scores.shape[1])
@@ -88,7 +101,7 @@ class _Problem:
         return errors.square().sum() / 2, errors
 
     def _curvature(self, scores: Tensor) -> Callable[[Tensor], Tensor]:
-        """Multiplies changes of the scores, [rows, outputs], by the losses' second derivative."""
+        """Return the map v -> H v [rows, outputs], where H is the loss's Hessian in the scores."""
         if self.loss == "softmax":
             p = scores.softmax(dim=1)
             return lambda v: p * (v - (p * v).sum(dim=1, keepdim=True))
@@ -100,7 +113,9 @@ class _Problem:
         return self.value_and_gradient(x)[0]
 
     def value_and_gradient(self, x: Tensor) -> tuple[float, Tensor]:
-        value, gradient, count = 0.0, torch.zeros_like(x), len(self.features)
+        value = 0.0
+        gradient = torch.zeros_like(x)
+        count = len(self.features)
         for a, targets in self._blocks():
             total, slopes = self._losses(a @ x.T, targets)
             value += float(total)
@@ -114,7 +129,7 @@ class _Problem:
         return total / len(self.features) + self.l2 * v
 
     def hessian(self, x: Tensor) -> Tensor:
-        """[outputs D, outputs D]."""
+        """Return the Hessian at `x` as a matrix [outputs D, outputs D]."""
         total = x.new_zeros(*x.shape, *x.shape)
         for a, _ in self._blocks():
             curvature = self._curvature(a @ x.T)
@@ -126,8 +141,9 @@ class _Problem:
 
 
 def _dense_step(problem: _Problem, x: Tensor, gradient: Tensor) -> tuple[Tensor, int]:
-    """Newton's step, and the rank of the Hessian. Of several steps it is the shortest."""
-    hessian, right = problem.hessian(x), gradient.flatten()
+    """Return the minimum-norm Newton step, and the rank of the Hessian."""
+    hessian = problem.hessian(x)
+    right = gradient.flatten()
     if problem.l2:
         return torch.linalg.solve(hessian, right).view_as(x), x.numel()
     # The rank must not depend on the units of the features.
@@ -138,12 +154,12 @@ def _dense_step(problem: _Problem, x: Tensor, gradient: Tensor) -> tuple[Tensor,
     values, vectors = torch.linalg.eigh(hessian / units / units.unsqueeze(1))
     kept = values > SINGULAR * values[-1]
     step = vectors[:, kept] @ (vectors[:, kept].T @ (right / units) / values[kept]) / units
-    flat = torch.linalg.qr(vectors[:, ~kept] / units.unsqueeze(1)).Q  # ways that change no loss
+    flat = torch.linalg.qr(vectors[:, ~kept] / units.unsqueeze(1)).Q  # the Hessian's null space
     return (step - flat @ (flat.T @ step)).view_as(x), int(kept.sum())
 
 
 def _iterated_step(problem: _Problem, x: Tensor, gradient: Tensor) -> tuple[Tensor, int]:
-    """As `_dense_step`, without a matrix. The rank is not known."""
+    """Return the Newton step by conjugate gradients, and x.numel() in place of the unknown rank."""
 
     def product(v: np.ndarray) -> np.ndarray:
         return problem.hessian_product(x, torch.tensor(v).view_as(x)).flatten().numpy()

@@ -1,6 +1,6 @@
-"""Handwritten digits that come with scikit-learn: real data without a download.
+"""The task `digits`: handwritten digits that ship with scikit-learn, so nothing is downloaded.
 
-They are read from its files, because importing scikit-learn takes seconds in each worker.
+The data file is read directly, because importing scikit-learn takes seconds in each worker.
 """
 
 import functools
@@ -33,12 +33,20 @@ def digits(
 ) -> Task:
     """Classify 1797 images of handwritten digits, each of 8x8 pixels.
 
-    The loss is cross-entropy.
-
-    Pixels are in [0, 1], float32; a sample is [64] for an `mlp` and [1, 8, 8] for a `cnn`. The test
-    set is stratified and depends only on `test_fraction`. The fraction `label_noise` of the
-    training labels is wrong. `seed` sets the initial model and which labels are wrong.
+    The loss is cross-entropy. Pixels are float32 in [0, 1]. A sample has shape [64] for an `mlp`
+    and [1, 8, 8] for a `cnn`.
     Source: Alpaydin and Kaynak, "Optical Recognition of Handwritten Digits", UCI, 1998.
+
+    Args:
+        workers: the number of workers; the data do not depend on it.
+        seed: determines the initial model and which labels are corrupted.
+        model: the name of a model in `MODELS`, and its options.
+        test_fraction: the fraction of the images in the test set, which is stratified by class and
+            depends on nothing else.
+        label_noise: the fraction of the training labels to replace with a wrong class.
+
+    Returns:
+        The task.
     """
     table = _table()
     shape = (64,) if model.get("name") == "mlp" else (1, 8, 8)
@@ -52,14 +60,14 @@ def digits(
     return Task(
         model=build_model(model, shape, classes=10, seed=seed),
         loss=functional.cross_entropy,
-        train=(train_x, _with_wrong(train_y, label_noise, seed)),
+        train=(train_x, _with_label_noise(train_y, label_noise, seed)),
         test=(test_x, test_y),
     )
 
 
 @functools.cache
 def _table() -> np.ndarray:
-    """[1797, 65]: the pixels of an image, 0 to 16, and its class. Read once a process."""
+    """Load the data set, [1797, 65]: each row has an image's pixels, 0 to 16, and its class."""
     package = importlib.util.find_spec("sklearn")
     assert package is not None and package.origin is not None, "a dependency"  # noqa: PT018
     file = Path(package.origin).parent / "datasets" / "data" / "digits.csv.gz"
@@ -67,9 +75,9 @@ def _table() -> np.ndarray:
 
 
 def _split(classes: np.ndarray, fraction: float) -> tuple[np.ndarray, np.ndarray]:
-    """Samples to train on, and the `fraction` to test on, with the same share of each class.
+    """Return stratified training and test indices, with `fraction` of the samples for testing.
 
-    It is the split of scikit-learn's train_test_split, stratified, with _SPLIT_SEED.
+    The result equals that of scikit-learn's stratified train_test_split with _SPLIT_SEED.
     """
     rng = np.random.RandomState(_SPLIT_SEED)
     _, counts = np.unique(classes, return_counts=True)
@@ -86,23 +94,23 @@ def _split(classes: np.ndarray, fraction: float) -> tuple[np.ndarray, np.ndarray
 
 
 def _shares(counts: np.ndarray, draws: int, rng: np.random.RandomState) -> np.ndarray:
-    """Split the number `draws` in proportion to `counts`, by the largest remainders."""
+    """Divide the integer `draws` in proportion to `counts`, by the largest remainder method."""
     exact = counts / counts.sum() * draws
-    dealt = np.floor(exact)
-    remainders = exact - dealt
-    missing = draws - int(dealt.sum())
+    shares = np.floor(exact)
+    remainders = exact - shares
+    missing = draws - int(shares.sum())
     for remainder in np.unique(remainders)[::-1]:
         if missing == 0:
             break
-        (equal,) = np.where(remainders == remainder)
-        lucky = rng.choice(equal, size=min(len(equal), missing), replace=False)
-        dealt[lucky] += 1
-        missing -= len(lucky)
-    return dealt.astype(int)
+        (tied,) = np.where(remainders == remainder)
+        rounded_up = rng.choice(tied, size=min(len(tied), missing), replace=False)
+        shares[rounded_up] += 1
+        missing -= len(rounded_up)
+    return shares.astype(int)
 
 
-def _with_wrong(classes: Tensor, fraction: float, seed: int) -> Tensor:
-    """The classes with this fraction of them, to the nearest sample, replaced by another one."""
+def _with_label_noise(classes: Tensor, fraction: float, seed: int) -> Tensor:
+    """Return a copy of `classes` in which a random `fraction` is replaced by a different class."""
     generator = torch.Generator().manual_seed(seed)
     wrong = torch.randperm(len(classes), generator=generator)[: round(fraction * len(classes))]
     shift = torch.randint(1, 10, wrong.shape, generator=generator)

@@ -1,4 +1,4 @@
-"""Downloads files of known data sets, once for all processes of a machine."""
+"""Downloads the files of known data sets into a cache that all processes of a machine share."""
 
 import hashlib
 import logging
@@ -16,20 +16,21 @@ from filelock import FileLock
 from decentral.errors import UserError
 
 log = logging.getLogger(__name__)
-TIMEOUT_S = 30  # without an answer
+TIMEOUT_S = 30  # maximum wait for data from the server
 
 
 def cache_folder() -> Path:
-    """Where downloads stay: $DECENTRAL_CACHE, or `decentral` in the user's cache folder."""
+    """Return the download cache: $DECENTRAL_CACHE, or `decentral` in the user's cache folder."""
     if chosen := os.environ.get("DECENTRAL_CACHE"):
         return Path(chosen).expanduser().absolute()
     return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "decentral"
 
 
 def download(url: str, md5: str, folder: str = "") -> Path:
-    """The path of the file at `url`, which is downloaded into `folder` of the cache if missing.
+    """Download `url` into the subfolder `folder` of the cache, unless cached, and return its path.
 
-    Raises UserError if it cannot be downloaded or written, or is not the file with this checksum.
+    Raises:
+        UserError: if the file cannot be downloaded or written, or its checksum is not `md5`.
     """
     path = cache_folder() / folder / url.rpartition("/")[2]
     if not path.exists():
@@ -46,9 +47,9 @@ def download(url: str, md5: str, folder: str = "") -> Path:
                 f" it to {path}, or to the folder that the variable DECENTRAL_CACHE names",
                 "task.data",
             ) from None
-    if (found := _md5(path)) != md5:
+    if (checksum := _md5(path)) != md5:
         raise UserError(
-            f"{path} is damaged: its MD5 sum is {found}, and must be {md5}. Delete it, and it is"
+            f"{path} is damaged: its MD5 sum is {checksum}, and must be {md5}. Delete it, and it is"
             " downloaded again",
             "task.data",
         )
@@ -56,11 +57,16 @@ def download(url: str, md5: str, folder: str = "") -> Path:
 
 
 def download_archive(url: str, md5: str, folder: str, files: Sequence[str]) -> Path:
-    """The path of `folder` in the cache, with these `files` of the tar archive at `url`."""
+    """Download a tar archive and extract `files` from its `folder`, unless they are cached.
+
+    Returns:
+        The path of `folder` in the cache.
+    """
     path = cache_folder() / folder
     if path.is_dir():
         return path
-    archive, partial = download(url, md5), Path(f"{path}.partial")
+    archive = download(url, md5)
+    partial = Path(f"{path}.partial")
     try:
         with FileLock(f"{path}.lock"):
             if not path.is_dir():
@@ -78,25 +84,28 @@ def download_archive(url: str, md5: str, folder: str, files: Sequence[str]) -> P
 
 
 def _fetch(url: str, path: Path, md5: str) -> None:
-    """Download into another file first, so that there is never a part of a file at `path`. Raises
-    OSError if the connection breaks off, which urllib does not notice."""
+    """Download `url` to `path` through a temporary file, so that `path` is never incomplete.
+
+    Raises:
+        OSError: if the checksum is wrong. This detects broken connections, which urllib does not.
+    """
     log.warning("downloading %s to %s", url, path.parent)
     partial = Path(f"{path}.partial")
-    with urllib.request.urlopen(url, timeout=TIMEOUT_S) as answer, open(partial, "wb") as file:
-        shutil.copyfileobj(answer, file, 2**20)
-    if (found := _md5(partial)) != md5:
+    with urllib.request.urlopen(url, timeout=TIMEOUT_S) as response, open(partial, "wb") as file:
+        shutil.copyfileobj(response, file, 2**20)
+    if (checksum := _md5(partial)) != md5:
         size = partial.stat().st_size
         partial.unlink()
         raise OSError(
-            f"it broke off, or is another file: {size} bytes came, with the MD5 sum {found} and not"
-            f" {md5}; try again"
+            f"it broke off, or is another file: {size} bytes came, with the MD5 sum {checksum} and"
+            f" not {md5}; try again"
         )
     os.replace(partial, path)
 
 
 def _md5(path: Path) -> str:
-    found = hashlib.md5(usedforsecurity=False)
+    digest = hashlib.md5(usedforsecurity=False)
     with open(path, "rb") as file:
         while block := file.read(2**20):
-            found.update(block)
-    return found.hexdigest()
+            digest.update(block)
+    return digest.hexdigest()

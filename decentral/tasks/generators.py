@@ -11,13 +11,13 @@ from typing import Any
 import numpy as np
 import torch
 
-States = dict[str, Any]  # by the name of the library; they can be compared with ==
+States = dict[str, Any]  # generator states by library name, comparable with ==
 
 
 def seed_torch(seed: int, device: str = "cpu") -> None:
-    """Seed torch's generators of the CPU and of `device`.
+    """Seed torch's generators for the CPU and for `device`.
 
-    torch.manual_seed seeds the generators of all devices, and takes ten times as long.
+    torch.manual_seed would seed the generators of all devices, which takes ten times as long.
     """
     torch.default_generator.manual_seed(seed)
     if device != "cpu":
@@ -32,7 +32,7 @@ def seed_generators(seed: int, device: str = "cpu") -> None:
 
 
 def generator_states() -> States:
-    """The states of the three generators on the host."""
+    """Return the states of the CPU generators of torch, Python and NumPy."""
     kind, key, *rest = np.random.get_state()
     return {
         "torch": torch.default_generator.get_state().numpy().tobytes(),
@@ -42,7 +42,7 @@ def generator_states() -> States:
 
 
 def set_generator_states(states: States) -> None:
-    """Let the generators go on from what `generator_states` has returned."""
+    """Restore the generator states that `generator_states` returned."""
     torch.default_generator.set_state(
         torch.frombuffer(bytearray(states["torch"]), dtype=torch.uint8)
     )
@@ -52,14 +52,14 @@ def set_generator_states(states: States) -> None:
 
 
 def drawn_since(states: States, among: Sequence[str] = ("torch", "Python", "NumPy")) -> str | None:
-    """The first of these libraries whose generator has left `states`; None if none has."""
+    """Return the first library in `among` whose generator has advanced since `states`, or None."""
     now = generator_states()
     return next((name for name in among if now[name] != states[name]), None)
 
 
 @contextmanager
 def forked_generators(device: str = "cpu") -> Iterator[None]:
-    """Afterwards, the generators of the host and of `device` go on as if nothing had been drawn."""
+    """Restore the random generators of the CPU and of `device` when the block exits."""
     states = generator_states()
     try:
         with torch.random.fork_rng([] if device == "cpu" else [torch.cuda.current_device()]):

@@ -10,12 +10,20 @@ from decentral.imports import install_command
 def load_columns(
     path: str, subset: str | None, split: str, wanted: Mapping[str, str | None]
 ) -> list[list[Any]]:
-    """The columns of a split, in memory.
+    """Load columns of a Hugging Face data set into memory.
 
-    wanted: the type of each column, such as ClassLabel, and its name, or None for the only column
-        of this type.
+    Args:
+        path: the name or folder of the data set.
+        subset: the configuration of the data set, if it has several.
+        split: the split to load.
+        wanted: maps a column type, such as ClassLabel, to the column's name, or to None to select
+            the only column of that type.
 
-    Raises UserError if the package or the data are missing, or a column is not clear.
+    Returns:
+        The values of each column, in the order of `wanted`.
+
+    Raises:
+        UserError: if the package or the data are missing, or a column is missing or ambiguous.
     """
     try:
         import datasets
@@ -25,9 +33,9 @@ def load_columns(
         ) from None
     try:
         rows: Any = datasets.load_dataset(path, subset, split=split)
-    except Exception as error:  # it raises many kinds
+    except Exception as error:  # `datasets` raises many exception types
         cause: BaseException = error
-        while cause.__cause__ is not None:  # such as a wrong line of a table, or its encoding
+        while cause.__cause__ is not None:  # the root cause, such as a bad line or encoding
             cause = cause.__cause__
         reason = error if cause is error else f"{error}: {str(cause).strip()}"
         raise UserError(
@@ -38,9 +46,10 @@ def load_columns(
         ) from None
     columns = []
     for kind, name in wanted.items():
-        found = [name for name, of in rows.features.items() if _kind(of) == kind]
-        if name is None and len(found) == 1 and not {*found[0]} & {*";\t"}:  # one column, not more
-            name = found[0]
+        matches = [name for name, feature in rows.features.items() if _kind(feature) == kind]
+        # A name with a semicolon or a tab is a header of several columns that was not split.
+        if name is None and len(matches) == 1 and not {*matches[0]} & {*";\t"}:
+            name = matches[0]
         if name not in rows.features:
             option = {"Image": "image", "ClassLabel": "label", "string": "column"}[kind]
             known = ", ".join(f"{name} ({_kind(of)})" for name, of in rows.features.items())
@@ -50,8 +59,8 @@ def load_columns(
 
 
 def _kind(feature: Any) -> str:
-    """Image, ClassLabel and so on; of plain values their type, such as string or int64."""
+    """Return a column's type: a class name such as Image, or a dtype such as string or int64."""
     if type(feature).__name__ != "Value":
         return type(feature).__name__
-    # Texts are large_string from pandas 3 on, and string_view from other programs.
+    # Text columns are large_string from pandas 3 on, and string_view from other programs.
     return "string" if "string" in feature.dtype else feature.dtype

@@ -1,4 +1,4 @@
-"""Reads images with their classes: known data sets by name, and the user's own files."""
+"""Loads labelled images: known data sets by name, and the user's own files."""
 
 import gzip
 from collections.abc import Callable
@@ -20,7 +20,7 @@ ARRAYS = ("train_x", "train_y", "test_x", "test_y")
 MAX_CHANNELS = 4
 Channels = Literal["first", "last"]
 
-# Where the authors publish the data, and the MD5 sums that they give.
+# The URLs and MD5 sums that the authors of the data sets publish.
 TORONTO = "https://www.cs.toronto.edu/~kriz"
 CIFAR10 = f"{TORONTO}/cifar-10-binary.tar.gz", "c32a1d4ab5d03f1284b67883e8d87530"
 CIFAR100 = f"{TORONTO}/cifar-100-binary.tar.gz", "03b5dce01913d631647c71ecec9e9cb8"
@@ -43,7 +43,7 @@ class Images(NamedTuple):
 
 
 def cifar10() -> Images:
-    """60,000 colour photos of 32x32 pixels in 10 classes; a download of 170 MB.
+    """Load 60,000 colour photos of 32x32 pixels in 10 classes; a download of 170 MB.
 
     Source: Krizhevsky, "Learning Multiple Layers of Features from Tiny Images", 2009.
     """
@@ -52,19 +52,19 @@ def cifar10() -> Images:
 
 
 def cifar100() -> Images:
-    """60,000 colour photos of 32x32 pixels in 100 classes; a download of 169 MB.
+    """Load 60,000 colour photos of 32x32 pixels in 100 classes; a download of 169 MB.
 
     Source: Krizhevsky, "Learning Multiple Layers of Features from Tiny Images", 2009.
     """
     files = ["train.bin", "test.bin"]
     folder = download_archive(*CIFAR100, "cifar-100-binary", files)
-    # Before the class, each image has the number of its group of classes.
-    train, test = (_records(folder / name, before=1, classes=100) for name in files)
+    # Each record begins with one byte for the superclass, which is skipped.
+    train, test = (_records(folder / name, offset=1, classes=100) for name in files)
     return Images(*train, *test)
 
 
 def fashion_mnist() -> Images:
-    """70,000 grey pictures of clothes, of 28x28 pixels, in 10 classes; a download of 31 MB.
+    """Load 70,000 greyscale images of clothes, 28x28 pixels, in 10 classes; a download of 31 MB.
 
     Source: Xiao, Rasul and Vollgraf 2017 (arXiv 1708.07747).
     """
@@ -81,13 +81,22 @@ def huggingface(
     train: str = "train",
     test: str = "test",
 ) -> Images:
-    """Images from Hugging Face: `path` is a name such as `ylecun/mnist`, or a local folder.
+    """Load images from Hugging Face: `path` is a name such as `ylecun/mnist`, or a local folder.
 
-    `image` and `label` are columns; by default those of these types. `train` and `test` are splits.
+    Args:
+        path: the name or folder of the data set.
+        subset: the configuration of the data set, if it has several.
+        image: the column with the images; by default the only column of type Image.
+        label: the column with the classes; by default the only column of type ClassLabel.
+        train: the name of the training split.
+        test: the name of the test split.
+
+    Raises:
+        UserError: if the data cannot be loaded, the images differ in size, or some have no class.
     """
     wanted = {"Image": image, "ClassLabel": label}
-    found = [load_columns(path, subset, split, wanted) for split in (train, test)]
-    pictures = [picture for columns in found for picture in columns[0]]
+    splits = [load_columns(path, subset, split, wanted) for split in (train, test)]
+    pictures = [picture for columns in splits for picture in columns[0]]
     mode = "L" if all(picture.mode in ("1", "L") for picture in pictures) else "RGB"
     sizes = sorted({picture.size for picture in pictures})
     if len(sizes) > 1:
@@ -97,7 +106,7 @@ def huggingface(
             "task.data.path",
         )
     parts = []
-    for split, (pictures, classes) in zip((train, test), found, strict=True):
+    for split, (pictures, classes) in zip((train, test), splits, strict=True):
         if min(classes) < 0:
             raise UserError(f"images of the split {split} have no class", "task.data")
         x = torch.from_numpy(np.stack([np.asarray(picture.convert(mode)) for picture in pictures]))
@@ -115,8 +124,11 @@ IMAGES: dict[str, Callable[..., Images]] = {
 
 
 def read_file(path: Path, channels: Channels | None) -> Images:
-    """Images from a folder with the binary version of CIFAR-10, or from an .npz file. Raises
-    UserError if there is no such file or folder, or it has other content."""
+    """Read images from an .npz file, or from a folder with the binary version of CIFAR-10.
+
+    Raises:
+        UserError: if `path` does not exist or has a different format.
+    """
     try:
         return read_cifar10(path) if path.is_dir() else _arrays(path, channels)
     except FileNotFoundError:
@@ -128,7 +140,7 @@ def read_file(path: Path, channels: Channels | None) -> Images:
 
 
 def read_cifar10(folder: Path) -> Images:
-    """The binary version: records of a byte for the class and 3 x 32 x 32 for the image."""
+    """Read the binary version of CIFAR-10, whose records are a class byte and 3x32x32 pixels."""
     missing = [name for name in (*CIFAR_TRAIN, CIFAR_TEST) if not (folder / name).is_file()]
     if missing:
         pickled = (folder / "data_batch_1").is_file()
@@ -140,24 +152,24 @@ def read_cifar10(folder: Path) -> Images:
     return Images(x, y, *_records(folder / CIFAR_TEST))
 
 
-def _records(file: Path, before: int = 0, classes: int = 10) -> tuple[Tensor, Tensor]:
-    """The images and classes of a file of CIFAR. `before` each class there are so many bytes."""
-    size = before + 1 + int(np.prod(CIFAR_SHAPE))
+def _records(file: Path, offset: int = 0, classes: int = 10) -> tuple[Tensor, Tensor]:
+    """Read the images and classes of a CIFAR file. The class is byte `offset` of each record."""
+    size = offset + 1 + int(np.prod(CIFAR_SHAPE))
     content = np.fromfile(file, dtype=np.uint8)
     if len(content) == 0 or len(content) % size:
         raise ValueError(f"{file.name} must have records of {size} bytes; it has {len(content)}")
     records = torch.from_numpy(content.reshape(-1, size))
-    y = records[:, before].long()
+    y = records[:, offset].long()
     if y.max() >= classes:
         raise ValueError(f"{file.name} has a class {int(y.max())}, not 0 to {classes - 1}")
-    return records[:, before + 1 :].reshape(-1, *CIFAR_SHAPE).contiguous(), y
+    return records[:, offset + 1 :].reshape(-1, *CIFAR_SHAPE).contiguous(), y
 
 
 def _idx(file: Path) -> Tensor:
-    """The bytes in a file of MNIST's format: uint8 of the shape that its head gives."""
+    """Read a gzipped file in MNIST's IDX format as a uint8 tensor."""
     with gzip.open(file) as source:
         content = source.read()
-    axes = content[3]  # after two zeros and 8, which stands for bytes
+    axes = content[3]  # the header is 0, 0, the type code (8 for uint8), and the number of axes
     shape = np.frombuffer(content, ">i4", axes, offset=4)
     return torch.from_numpy(
         np.frombuffer(content, np.uint8, offset=4 + 4 * axes).reshape(shape).copy()
@@ -165,6 +177,7 @@ def _idx(file: Path) -> Tensor:
 
 
 def _arrays(file: Path, channels: Channels | None) -> Images:
+    """Read images and classes from an .npz file. Raise ValueError if its arrays are invalid."""
     try:
         with np.load(file, allow_pickle=False) as archive:
             train_x, train_y, test_x, test_y = (archive[name] for name in ARRAYS)

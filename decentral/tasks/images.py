@@ -32,22 +32,30 @@ def images(
 ) -> Task:
     """Classify images: `data` names a data set, such as `cifar10`, or `file` has your own images.
 
-    The loss is cross-entropy.
+    The loss is cross-entropy. Images are kept in memory as bytes. The model normalises them to mean
+    0 and standard deviation 1 over the training set.
 
-    data: a key of `IMAGES`, or {name: ..., options}. Known data sets are downloaded once.
-    file: an .npz file with uint8 arrays train_x and test_x, and whole numbers train_y and test_y,
-        [N], classes from 0. Images are [N, height, width], [N, height, width, channels] or
-        [N, channels, height, width], with at most 4 channels. Or a folder with the binary version
-        of CIFAR-10 (data_batch_1.bin to data_batch_5.bin and test_batch.bin).
-    channels: `first` or `last`, where the shape of the images in `file` does not say it.
-    augment: move each training image by up to `pad` pixels in each direction, and mirror half of
-        them, as He et al. 2016 (arXiv 1512.03385) do for CIFAR-10.
-    downscale: replace each square of this many pixels a side by its mean, for cheaper experiments.
+    Args:
+        workers: the number of workers; the data do not depend on it.
+        seed: determines the initial model.
+        data: a key of `IMAGES`, or {name: ..., options}. Known data sets are downloaded once.
+        file: an .npz file with uint8 arrays train_x and test_x, and integer classes from 0 in
+            train_y and test_y, [N]. Images are [N, height, width], [N, height, width, channels] or
+            [N, channels, height, width], with at most 4 channels. Alternatively, a folder with the
+            binary version of CIFAR-10 (data_batch_1.bin to data_batch_5.bin and test_batch.bin).
+        channels: `first` or `last`: the position of the channel axis in `file`, if the shape is
+            ambiguous.
+        model: the name of a model in `MODELS`, and its options.
+        augment: whether to shift the training images at random and mirror half of them, as He et
+            al. 2016 (arXiv 1512.03385) do for CIFAR-10.
+        pad: the maximum shift of `augment` in each direction, in pixels.
+        downscale: the factor by which average pooling shrinks each side, for cheaper experiments.
 
-    Images stay bytes in memory. The model scales them to mean 0 and deviation 1 over the training
-    set. `seed` sets the initial model.
+    Returns:
+        The task.
 
-    Raises UserError if the files are missing or not as described.
+    Raises:
+        UserError: if the files are missing or do not have the format described above.
     """
     train_x, train_y, test_x, test_y = _read(data, file, channels)
     train_x, test_x = _downscaled(train_x, downscale), _downscaled(test_x, downscale)
@@ -64,7 +72,7 @@ def images(
 
 
 class Scaled(nn.Module):
-    """A model of (x - mean) / deviation, for x of bytes."""
+    """Wraps a model so that it receives (x - mean) / deviation for uint8 images x."""
 
     def __init__(self, model: nn.Module, mean: float, deviation: float):
         super().__init__()
@@ -77,17 +85,19 @@ class Scaled(nn.Module):
 
 
 class Augmented(Dataset[tuple[Tensor, Tensor]]):
-    """Images [N, channels, height, width] that are moved and mirrored at random when read."""
+    """Images [N, channels, height, width] that are randomly shifted and mirrored when read."""
 
     def __init__(self, x: Tensor, y: Tensor, pad: int):
         self.targets = y
-        self._x, self._pad = x, pad
+        self._x = x
+        self._pad = pad
 
     def __len__(self) -> int:
         return len(self._x)
 
     def __getitem__(self, index: int) -> tuple[Tensor, Tensor]:
-        image, pad = self._x[index], self._pad
+        image = self._x[index]
+        pad = self._pad
         down, right, mirror = torch.randint(0, 2**31, (3,)).tolist()
         height, width = image.shape[1:]
         top, left = down % (2 * pad + 1), right % (2 * pad + 1)
@@ -96,7 +106,7 @@ class Augmented(Dataset[tuple[Tensor, Tensor]]):
 
 
 def _downscaled(x: Tensor, factor: int) -> Tensor:
-    """Average squares of `factor` pixels a side in uint8 images [N, channels, height, width]."""
+    """Shrink uint8 images [N, channels, height, width] by `factor`, with average pooling."""
     if factor == 1:
         return x
     if any(side % factor for side in x.shape[2:]):
@@ -107,7 +117,7 @@ def _downscaled(x: Tensor, factor: int) -> Tensor:
 
 
 def _moments(x: Tensor) -> tuple[float, float]:
-    """Mean and standard deviation of all pixels, uint8 [...]; 1 instead of a deviation of 0."""
+    """Return the mean and standard deviation of uint8 pixels. A deviation of 0 is replaced by 1."""
     counts = torch.bincount(x.flatten(), minlength=256).double()
     values = torch.arange(256, dtype=torch.float64)
     mean = (counts @ values / counts.sum()).item()
@@ -118,6 +128,7 @@ def _moments(x: Tensor) -> tuple[float, float]:
 def _read(
     data: str | Mapping[str, Any] | None, file: str | None, channels: Channels | None
 ) -> Images:
+    """Load the images from either the named data set `data` or the user's `file`."""
     if (data is None) == (file is None):
         known = ", ".join(IMAGES)
         raise UserError(

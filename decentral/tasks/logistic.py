@@ -13,7 +13,7 @@ from decentral.tasks.task import Task
 
 
 class Direction(nn.Module):
-    """One weight vector w [D] and no bias: the score h'w of features h."""
+    """A linear model without bias, which maps features h to the score h'w, with weights w [D]."""
 
     def __init__(self, dim: int):
         super().__init__()
@@ -31,25 +31,33 @@ def logistic(
     samples_per_worker: PositiveInt = 8000,
     iid: bool = False,
 ) -> Task:
-    """Logistic regression on random data. Workers' data differ, unless `iid` is true.
+    """Fit a logistic regression to random data, which differ between workers unless `iid` is true.
 
     Worker i minimises f_i(x) = mean_m ln(1 + exp(-y_im h_im'x)) over its samples m.
-    h ~ N(0, 10 I) [dim]; y = +1 with probability 1 / (1 + exp(-h'x_i*)), else -1. Each worker has
-    its own x_i* ~ N(0, I), or, if `iid`, all have the same. Training starts at zero.
-    The setting of Chen et al., "Accelerating gossip SGD with periodic global averaging", ICML 2021
-    (arXiv 2105.09080), who do not say how they draw x*.
+    h ~ N(0, 10 I) [dim]; y = +1 with probability 1 / (1 + exp(-h'x_i*)), else -1; x_i* ~ N(0, I).
+    This is the setting of Chen et al., "Accelerating gossip SGD with periodic global averaging",
+    ICML 2021 (arXiv 2105.09080), who do not say how they draw x*.
 
-    The data of worker i, float64, depends only on (seed, i). The models are evaluated on the
-    training data.
+    Training starts at zero, and the models are evaluated on the training data.
+
+    Args:
+        workers: the number of workers.
+        seed: the data of worker i, in float64, depend only on (seed, i).
+        dim: the number of features.
+        samples_per_worker: the size of each shard.
+        iid: whether all workers share one x*.
+
+    Returns:
+        The task.
     """
     features = np.empty((workers, samples_per_worker, dim))
     signs = np.empty((workers, samples_per_worker))
     shared = np.random.default_rng([seed, 0, 1]).standard_normal(dim)
     for i in range(workers):
         rng = np.random.default_rng([seed, i])
-        own = rng.standard_normal(dim)  # always drawn, so that `iid` changes only the labels
+        local = rng.standard_normal(dim)  # always drawn, so that `iid` changes only the labels
         features[i] = np.sqrt(10.0) * rng.standard_normal((samples_per_worker, dim))
-        score = features[i] @ (shared if iid else own)
+        score = features[i] @ (shared if iid else local)
         signs[i] = np.where(rng.logistic(size=samples_per_worker) < score, 1.0, -1.0)
     data = (torch.from_numpy(features).flatten(0, 1), torch.from_numpy(signs).flatten())
     return Task(
@@ -64,10 +72,10 @@ def logistic(
 
 
 def logistic_loss(score: Tensor, sign: Tensor) -> Tensor:
-    """Mean of ln(1 + exp(-sign score)); softplus does not overflow."""
+    """Return the mean of ln(1 + exp(-sign score)), computed without overflow."""
     return functional.softplus(-sign * score).mean()
 
 
 def sign_accuracy(score: Tensor, sign: Tensor) -> Tensor:
-    """The fraction of scores with the right sign, +1 or -1; a score of zero is wrong."""
+    """Return the fraction of scores that have the given sign, +1 or -1. Zero counts as wrong."""
     return (score * sign > 0).to(torch.float32).mean()

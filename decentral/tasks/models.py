@@ -1,7 +1,8 @@
-"""The built-in models, for a config's `task.model={name: mlp, hidden: [256]}`.
+"""The built-in models, which a config selects with `task.model={name: mlp, hidden: [256]}`.
 
-A model is a function `(shape, classes, *, options) -> Module` of the shape of a sample and the
-number of outputs. None has BatchNorm, whose running statistics would differ between workers.
+A model is built by a function `(shape, classes, *, options) -> Module`, where `shape` is the shape
+of a sample and `classes` the number of outputs. No model uses BatchNorm, whose running statistics
+would differ between workers.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -20,7 +21,7 @@ from decentral.errors import UserError
 
 
 def mlp(shape: Sequence[int], classes: int, *, hidden: Sequence[PositiveInt] = (256,)) -> nn.Module:
-    """Fully connected layers with ReLU between them. `hidden` lists their widths."""
+    """Build fully connected layers with ReLU between them. `hidden` lists the hidden widths."""
     widths = [prod(shape), *hidden, classes]
     layers: list[nn.Module] = [nn.Flatten()]
     for inputs, outputs in pairwise(widths):
@@ -31,9 +32,9 @@ def mlp(shape: Sequence[int], classes: int, *, hidden: Sequence[PositiveInt] = (
 def cnn(
     shape: Sequence[int], classes: int, *, channels: Sequence[PositiveInt] = (32, 64)
 ) -> nn.Module:
-    """A 3x3 convolution, ReLU and 2x2 max pooling for each of `channels`, then a linear layer.
+    """Build a CNN: 3x3 convolution, ReLU and 2x2 max pooling per entry of `channels`, then linear.
 
-    `shape` is [channels, height, width]; every stage halves height and width.
+    `shape` is [channels, height, width]. Every stage halves the height and the width.
     """
     depth, height, width = shape
     if not 1 <= len(channels) <= min(height, width).bit_length() - 1:
@@ -57,65 +58,76 @@ def resnet(
     width: PositiveInt = 16,
     norm: Literal["group", "evo"] = "group",
 ) -> nn.Module:
-    """The residual network of He et al. 2016 (arXiv 1512.03385) for CIFAR-10, without BatchNorm.
+    """Build the CIFAR-10 ResNet of He et al. 2016 (arXiv 1512.03385), without BatchNorm.
 
-    Three stages of (depth - 2) / 6 blocks, with 1, 2 and 4 times `width` channels.
+    Args:
+        shape: the shape of an image, [channels, height, width].
+        classes: the number of outputs.
+        depth: the number of layers. Each of the three stages has (depth - 2) / 6 blocks.
+        width: the stages have 1, 2 and 4 times this number of channels.
+        norm: `group` is GroupNorm and ReLU, with 8 channels per group, or a single group if 8 does
+            not divide the channels. `evo` is `EvoNorm`, which benchmarks on heterogeneous data use.
 
-    norm: `group` is GroupNorm and ReLU; a group has 8 channels, or all if 8 does not divide their
-        number. `evo` is `EvoNorm`, which benchmarks of unequal data use.
+    Raises:
+        UserError: if `depth` is not 6 k + 2 for some k >= 1.
     """
-    blocks, left = divmod(depth - 2, 6)
-    if left or not blocks:
+    blocks, remainder = divmod(depth - 2, 6)
+    if remainder or not blocks:
         raise UserError(
             f"must be 6 blocks + 2, such as 8, 20, 32, 44 or 56; got {depth}", "task.model.depth"
         )
-    layers = [*_normalised(shape[0], width, 1, norm), _activation(norm)]
-    before = width
+    layers = [*_conv_and_norm(shape[0], width, 1, norm), _activation(norm)]
+    in_channels = width
     for stage in range(3):
         for block in range(blocks):
-            layers.append(Residual(before, width << stage, 2 if stage and not block else 1, norm))
-            before = width << stage
-    return nn.Sequential(*layers, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(before, classes))
+            layers.append(
+                Residual(in_channels, width << stage, 2 if stage and not block else 1, norm)
+            )
+            in_channels = width << stage
+    return nn.Sequential(
+        *layers, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(in_channels, classes)
+    )
 
 
 def vgg11(shape: Sequence[int], classes: int, *, width: PositiveInt = 16) -> nn.Module:
-    """The network VGG-11 with fewer channels, `EvoNorm` and one linear layer, as benchmarks of
-    unequal data use it for CIFAR-10.
+    """Build a narrow VGG-11 with `EvoNorm` and one linear layer, as in non-IID CIFAR-10 benchmarks.
 
-    Eight 3x3 convolutions of 1 to 8 times `width` channels; five times, the image is halved.
+    It has eight 3x3 convolutions with 1 to 8 times `width` channels, and halves the image five
+    times.
     """
-    depth, height, wide = shape
-    if min(height, wide) < 32:
+    depth, height, image_width = shape
+    if min(height, image_width) < 32:
         raise UserError(
-            f"vgg11 halves the image five times, so it needs 32x32 pixels; got {height}x{wide}."
+            "vgg11 halves the image five times, so it needs 32x32 pixels; got"
+            f" {height}x{image_width}."
             " Use cnn or resnet",
             "task.model.name",
         )
     layers: list[nn.Module] = []
-    before = depth
-    for times, halved in ((1, 1), (2, 1), (4, 0), (4, 1), (8, 0), (8, 1), (8, 0), (8, 1)):
-        layers += _normalised(before, times * width, 1, "evo", bias=True)
+    in_channels = depth
+    for multiplier, halved in ((1, 1), (2, 1), (4, 0), (4, 1), (8, 0), (8, 1), (8, 0), (8, 1)):
+        layers += _conv_and_norm(in_channels, multiplier * width, 1, "evo", bias=True)
         layers += [nn.MaxPool2d(2)] * halved
-        before = times * width
-    pixels = (height // 32) * (wide // 32)
-    return nn.Sequential(*layers, nn.Flatten(), nn.Linear(before * pixels, classes))
+        in_channels = multiplier * width
+    pixels = (height // 32) * (image_width // 32)
+    return nn.Sequential(*layers, nn.Flatten(), nn.Linear(in_channels * pixels, classes))
 
 
 class Residual(nn.Module):
-    """Two 3x3 convolutions, whose result is added to the input."""
+    """A residual block of two 3x3 convolutions."""
 
-    def __init__(self, before: int, width: int, stride: int, norm: str):
+    def __init__(self, in_channels: int, width: int, stride: int, norm: str):
         super().__init__()
         self.inner = nn.Sequential(
-            *_normalised(before, width, stride, norm),
+            *_conv_and_norm(in_channels, width, stride, norm),
             _activation(norm),
-            *_normalised(width, width, 1, norm),
+            *_conv_and_norm(width, width, 1, norm),
         )
         self.skip = nn.Identity()
-        if before != width or stride != 1:
-            self.skip = nn.Conv2d(before, width, 1, stride, bias=False)
+        if in_channels != width or stride != 1:
+            self.skip = nn.Conv2d(in_channels, width, 1, stride, bias=False)
             if norm == "evo":
-                self.skip = nn.Sequential(_scaled(self.skip), EvoNorm(width))
+                self.skip = nn.Sequential(_kaiming_init(self.skip), EvoNorm(width))
         self.activation = _activation(norm)
 
     def forward(self, x: Tensor) -> Tensor:
@@ -123,11 +135,11 @@ class Residual(nn.Module):
 
 
 class EvoNorm(nn.Module):
-    """EvoNorm-S0 of Liu et al. 2020 (arXiv 2004.02967): normalisation and activation in one.
+    """EvoNorm-S0 of Liu et al. 2020 (arXiv 2004.02967), a combined normalisation and activation.
 
     x sigmoid(x) is divided by the standard deviation of x over a sample's pixels and a group of
-    channels. There are 8 groups, or one if 8 does not divide the channels. As in the program of
-    Aketi et al. 2023, the sigmoid is made of straight lines.
+    channels. There are 8 groups, or one if 8 does not divide the channels. As in the code of Aketi
+    et al. 2023, the sigmoid is piecewise linear (hardswish).
     """
 
     def __init__(self, channels: int):
@@ -144,23 +156,23 @@ class EvoNorm(nn.Module):
         )
 
 
-def _normalised(
-    before: int, width: int, stride: int, norm: str, bias: bool = False
+def _conv_and_norm(
+    in_channels: int, width: int, stride: int, norm: str, bias: bool = False
 ) -> list[nn.Module]:
-    """A 3x3 convolution and its normalisation."""
-    convolution = nn.Conv2d(before, width, 3, stride, 1, bias=bias)
+    """Return a 3x3 convolution followed by its normalisation layer."""
+    convolution = nn.Conv2d(in_channels, width, 3, stride, 1, bias=bias)
     if norm == "evo":
-        return [_scaled(convolution), EvoNorm(width)]
+        return [_kaiming_init(convolution), EvoNorm(width)]
     return [convolution, nn.GroupNorm(width // 8 if width % 8 == 0 else 1, width)]
 
 
 def _activation(norm: str) -> nn.Module:
-    """What follows a normalisation, unless it is an activation itself."""
+    """Return ReLU, or the identity for EvoNorm, which includes its own activation."""
     return nn.Identity() if norm == "evo" else nn.ReLU()
 
 
-def _scaled(convolution: nn.Conv2d) -> nn.Conv2d:
-    """Draw initial weights as He et al. 2015 do: the size of EvoNorm's input matters."""
+def _kaiming_init(convolution: nn.Conv2d) -> nn.Conv2d:
+    """Initialise `convolution` as in He et al. 2015; the scale of EvoNorm's input matters."""
     nn.init.kaiming_normal_(convolution.weight, mode="fan_out", nonlinearity="relu")
     if convolution.bias is not None:
         nn.init.zeros_(convolution.bias)
@@ -182,9 +194,17 @@ def build_model(
     seed: int,
     table: Mapping[str, Callable[..., nn.Module]] = MODELS,
 ) -> nn.Module:
-    """The model that a config describes; `seed` sets its initial values.
+    """Build the model that a config describes.
 
-    `model` has its name, a key of `table`, and its options. Raises UserError for a wrong one.
+    Args:
+        model: the model's `name`, which is a key of `table`, and its options.
+        shape: the shape of one sample.
+        classes: the number of outputs.
+        seed: determines the initial parameters.
+        table: the available models, by name.
+
+    Raises:
+        UserError: if the name or an option is invalid.
     """
     options = dict(model)
     if not isinstance(name := options.pop("name", None), str):
@@ -197,7 +217,7 @@ def build_model(
 
 @contextmanager
 def seeded(seed: int) -> Iterator[None]:
-    """Seed torch's generator on the CPU until the end of the block, and restore it then."""
+    """Seed torch's CPU generator inside the block, and restore its state afterwards."""
     # torch.manual_seed would also seed GPUs, whose states are not saved here.
     with torch.random.fork_rng(devices=[]), torch.device("cpu"):
         torch.default_generator.manual_seed(seed)

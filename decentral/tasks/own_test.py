@@ -1,4 +1,4 @@
-"""Test samples of each worker: with its own mix of classes."""
+"""Per-worker test sets with the class proportions of each worker's training data."""
 
 import torch
 from torch import Tensor
@@ -8,32 +8,43 @@ from decentral.counter_random import hash64, shuffled
 from decentral.tasks.partition import label_counts
 
 _STREAM = int.from_bytes(b"own test", "little")
-LEAST, OF_ALL = 100, 10_000  # test samples of a worker, and of all together, if that is more
+# The default size of a worker's test set is an equal share of the total, but at least the minimum.
+MIN_WORKER_SAMPLES = 100
+TOTAL_SAMPLES = 10_000
 
 
 def samples_of_worker(config: Config) -> int:
-    """How many test samples a worker's own model is tried on. By default not all of them: then an
-    evaluation would take many times as long as that of the averaged model."""
-    return config.record.worker_test_samples or max(LEAST, OF_ALL // config.workers)
+    """Return the number of test samples on which each worker's local model is evaluated.
+
+    The default is a subset, because evaluating every local model on the whole test set would take
+    many times as long as evaluating the averaged model.
+    """
+    default = max(MIN_WORKER_SAMPLES, TOTAL_SAMPLES // config.workers)
+    return config.record.worker_test_samples or default
 
 
 def with_own_mix(
-    labels: Tensor, counts: Tensor, classes: Tensor, seed: int, most: int
+    labels: Tensor, counts: Tensor, classes: Tensor, seed: int, max_samples: int
 ) -> list[Tensor] | None:
-    """For each worker m test samples, int64 [m], in which the classes are as frequent as in its
-    training data.
+    """Select test samples for each worker with the class proportions of its training data.
 
-    labels: of the test set. counts: training samples of each of the `classes`, [workers, classes].
-    most: the largest m.
+    Args:
+        labels: the class of each test sample.
+        counts: each worker's number of training samples per class, [workers, classes].
+        classes: the classes that the columns of `counts` refer to.
+        seed: the seed of the selection.
+        max_samples: the maximum number of test samples per worker.
 
-    None if a test set lacks a class, or if it is too small for the mix of some worker.
+    Returns:
+        The same number m of test indices for each worker, int64 [m]. None if the test set lacks a
+        class, or is too small for the proportions of some worker.
     """
-    found = label_counts(labels, [torch.arange(len(labels))])
-    if found is None or not torch.isin(classes, found[0]).all():
+    test_counts = label_counts(labels, [torch.arange(len(labels))])
+    if test_counts is None or not torch.isin(classes, test_counts[0]).all():
         return None
     available = torch.tensor([int((labels == c).sum()) for c in classes.tolist()])
     shares = counts.double() / counts.sum(dim=1, keepdim=True)
-    size = min(most, int((available / shares).min()))
+    size = min(max_samples, int((available / shares).min()))
     if size == 0:
         return None
     # Round the numbers of each class so that they add up to `size`.
@@ -44,7 +55,7 @@ def with_own_mix(
     order = shuffled(hash64(_STREAM, seed).reshape(1), len(labels))[0]
     of_class = [order[labels[order] == c] for c in classes.tolist()]
     rows = []
-    for worker, own in enumerate(numbers.tolist()):
-        parts = [part.roll(-worker * k)[:k] for part, k in zip(of_class, own, strict=True)]
+    for worker, per_class in enumerate(numbers.tolist()):
+        parts = [part.roll(-worker * k)[:k] for part, k in zip(of_class, per_class, strict=True)]
         rows.append(torch.cat(parts)[:size])
     return rows

@@ -1,9 +1,9 @@
-"""How the samples of a data set are split over the workers.
+"""Partitions, which split the samples of a data set over the workers.
 
-A split is a function of (labels, workers, seed, options), where `labels` has the class of each
-sample, int64 [samples]. It uses each sample once. Except with `dirichlet_unequal`, the sizes of
-shards differ by at most one. So the mean of the workers' losses is the loss on all data, and runs
-with different splits compare.
+A partition is a function of (labels, workers, seed, options), where `labels` holds the class of
+each sample, int64 [samples]. It returns the sample indices [m_i] of each worker, and assigns each
+sample exactly once. Except with `dirichlet_unequal`, shard sizes differ by at most one. The mean of
+the workers' losses is then the loss on all data, so runs with different partitions are comparable.
 """
 
 from collections.abc import Callable, Sequence
@@ -16,32 +16,37 @@ from torch import Tensor
 from decentral.config.types import Probability
 from decentral.errors import UserError
 
-_HELD_OUT = int.from_bytes(b"held out", "little")  # apart from other uses of the same seed
-MAX_COUNTS = 2**20  # 4 MiB
+_HELD_OUT = int.from_bytes(b"held out", "little")  # separates this from other uses of the seed
+MAX_COUNTS = 2**20  # entries in the table of `label_counts`, 4 MiB
 MAX_DRAWS = 1000  # attempts to draw a split in which every worker has enough samples
 
 
 def iid(labels: Tensor, workers: int, seed: int) -> list[Tensor]:
-    """Split the samples at random, whatever their class.
-
-    Returns indices [m_i] for each worker.
-    """
+    """Split the samples uniformly at random, regardless of their class."""
     sizes = _sizes(len(labels), workers)
     shuffled = np.random.default_rng(seed).permutation(len(labels))
     return _shards(np.split(shuffled, np.cumsum(sizes)[:-1]))
 
 
 def dirichlet(labels: Tensor, workers: int, seed: int, *, alpha: PositiveFloat) -> list[Tensor]:
-    """Shards of equal size, each with its own mix of classes. Small `alpha` makes them unlike.
+    """Give workers equal-sized shards with random class proportions; a small `alpha` skews them.
 
-    A worker's mix is q ~ Dir(alpha p), where p are the class frequencies. Returns indices [m_i] for
-    each worker.
+    A worker's proportions are q ~ Dir(alpha p), where p are the class frequencies. alpha ->
+    infinity gives the `iid` split, and alpha -> 0 gives each worker one class, if the classes are
+    large enough. After Hsu, Qi and Brown 2019 (arXiv 1909.06335).
 
-    alpha -> infinity gives the split of `iid`. alpha -> 0 gives each worker one class, if the
-    classes are large enough. The workers draw one after the other, in random order. What a worker
-    wants of a class, Gamma(alpha p), competes with what all later workers together want of it,
-    Gamma(later alpha p). So no worker has to take what the others left.
-    After Hsu, Qi and Brown 2019 (arXiv 1909.06335).
+    The workers draw one after the other, in random order. A worker's demand for a class,
+    Gamma(alpha p), competes with the combined demand of all later workers, Gamma(later alpha p), so
+    that the last workers do not merely get the leftovers.
+
+    Args:
+        labels: the class of each sample, int64 [samples].
+        workers: the number of shards.
+        seed: the seed of the split.
+        alpha: the concentration, greater than 0.
+
+    Returns:
+        Indices [m_i] for each worker.
     """
     rng = np.random.default_rng(seed)
     sizes = _sizes(len(labels), workers)
@@ -51,12 +56,12 @@ def dirichlet(labels: Tensor, workers: int, seed: int, *, alpha: PositiveFloat) 
     shards: list[np.ndarray] = [np.empty(0, dtype=np.int64)] * workers
     for before, worker in enumerate(rng.permutation(workers)):
         later = max(1, workers - before - 1)  # the last worker takes all that is left
-        wish = _log_gamma(rng, shape) - _log_gamma(rng, later * shape)
+        log_demand = _log_gamma(rng, shape) - _log_gamma(rng, later * shape)
         taken = np.zeros_like(left)
         while missing := sizes[worker] - taken.sum():
             rest = left - taken
             # The rates at which samples of each class are drawn, relative to the highest.
-            rates = np.exp(np.where(rest > 0, wish - wish[rest > 0].max(), -np.inf))
+            rates = np.exp(np.where(rest > 0, log_demand - log_demand[rest > 0].max(), -np.inf))
             drawn = rng.binomial(rest, -np.expm1(-missing * rates / (rest @ rates)))
             if drawn.sum() > missing:
                 drawn = rng.multivariate_hypergeometric(drawn, missing)
@@ -77,8 +82,11 @@ def dirichlet_unequal(
     1905.12022) and Li et al. 2022 (arXiv 2102.02079).
 
     Args:
+        labels: the class of each sample, int64 [samples].
+        workers: the number of shards.
+        seed: the seed of the split.
         alpha: the concentration; the smaller it is, the more the workers differ.
-        min_samples: the split is drawn again until every worker has this number of samples.
+        min_samples: the split is drawn again until every worker has at least this many samples.
 
     Returns:
         Indices [m_i] for each worker.
@@ -97,7 +105,7 @@ def dirichlet_unequal(
         ends = np.rint(sums / sums[:, -1:] * counts).astype(np.int64)  # [classes, workers]
         if np.diff(ends.sum(axis=0), prepend=0).min() >= min_samples:
             pieces = [np.split(pool, end[:-1]) for pool, end in zip(pools, ends, strict=True)]
-            return _shards([np.concatenate(own) for own in zip(*pieces, strict=True)])
+            return _shards([np.concatenate(parts) for parts in zip(*pieces, strict=True)])
     raise UserError(
         f"each of the {workers} workers requires min_samples={min_samples} of the {len(labels)}"
         f" samples, but none of {MAX_DRAWS} draws with alpha={alpha:g} gave that; increase alpha,"
@@ -115,6 +123,8 @@ def by_target(
 
     Args:
         labels: the target of each sample, a class or any number, [samples].
+        workers: the number of shards.
+        seed: the seed of the split.
         similarity: the fraction of each shard that is drawn at random instead; 1 is `iid`.
 
     Returns:
@@ -126,20 +136,31 @@ def by_target(
     *random_parts, rest = np.split(rng.permutation(len(labels)), np.cumsum(random_sizes))
     in_order = rest[np.argsort(labels.cpu().double().numpy()[rest], kind="stable")]
     ranges = np.split(in_order, np.cumsum(sizes - random_sizes)[:-1])
-    shards = [np.concatenate(own) for own in zip(random_parts, ranges, strict=True)]
+    shards = [np.concatenate(parts) for parts in zip(random_parts, ranges, strict=True)]
     return _shards([shards[i] for i in rng.permutation(workers)])
 
 
 def by_class(
     labels: Tensor, workers: int, seed: int, *, classes_per_worker: PositiveInt = 2
 ) -> list[Tensor]:
-    """Each worker has samples of a few classes only.
+    """Give each worker samples of only a few classes.
 
-    Returns indices [m_i] for each worker.
+    The samples are sorted by class and cut into workers * classes_per_worker pieces, and each
+    worker gets pieces that lie far apart. After McMahan et al. 2017 (arXiv 1602.05629).
 
-    The samples, sorted by class, are cut into workers * classes_per_worker pieces. Each worker gets
-    pieces that lie far apart. After McMahan et al. 2017 (arXiv 1602.05629). If classes have
-    different sizes, some workers have one class more or fewer.
+    Args:
+        labels: the class of each sample, int64 [samples].
+        workers: the number of shards.
+        seed: the seed of the split.
+        classes_per_worker: the number of pieces per worker. If classes differ in size, some workers
+            have one class more or fewer than this.
+
+    Returns:
+        Indices [m_i] for each worker.
+
+    Raises:
+        UserError: if `classes_per_worker` is too small to cover all classes, or exceeds the number
+            of classes or the size of a shard.
     """
     rng = np.random.default_rng(seed)
     sizes = _sizes(len(labels), workers)
@@ -169,7 +190,11 @@ PARTITIONS: dict[str, Callable[..., list[Tensor]]] = {
 
 
 def hold_out(samples: int, fraction: float, seed: int) -> tuple[Tensor, Tensor]:
-    """Indices of a random `fraction` of the samples, at least one, and of the others; sorted."""
+    """Hold out a random `fraction` of the samples, but at least one.
+
+    Returns:
+        The sorted indices of the held-out samples, and those of the remaining samples.
+    """
     count = max(1, round(fraction * samples))
     if count >= samples:
         raise UserError(
@@ -188,6 +213,8 @@ def hold_out_of_each(
 
     Args:
         groups: disjoint sample indices, such as the workers' shards.
+        fraction: the fraction of each group to hold out.
+        seed: the seed of the selection.
         key: the config key that an error names.
 
     Returns:
@@ -213,8 +240,12 @@ def hold_out_of_each(
 
 
 def label_counts(labels: Tensor, shards: Sequence[Tensor]) -> tuple[Tensor, Tensor] | None:
-    """The classes, int64 [classes], and how many samples of each are in each shard, int32
-    [workers, classes]. None if that would be more than MAX_COUNTS numbers."""
+    """Count the samples of each class in each shard.
+
+    Returns:
+        The classes, int64 [classes], and the counts, int32 [workers, classes]. None if the counts
+        would have more than MAX_COUNTS entries.
+    """
     classes, number = torch.unique(labels, return_inverse=True)
     if len(shards) * len(classes) > MAX_COUNTS:
         return None
@@ -223,7 +254,7 @@ def label_counts(labels: Tensor, shards: Sequence[Tensor]) -> tuple[Tensor, Tens
 
 
 def _sizes(samples: int, workers: int) -> np.ndarray:
-    """Shard sizes [workers] that differ by at most one, the larger first."""
+    """Return shard sizes [workers] that differ by at most one, in descending order."""
     if not 1 <= workers <= samples:
         raise UserError(
             f"every worker needs a sample, so there are at most {samples} workers; got {workers}",
@@ -233,19 +264,19 @@ def _sizes(samples: int, workers: int) -> np.ndarray:
 
 
 def _log_gamma(rng: np.random.Generator, shape: np.ndarray) -> np.ndarray:
-    """Logarithms of draws from Gamma(shape). The draws themselves could underflow."""
+    """Draw from Gamma(shape) in log space, because the draws themselves could underflow."""
     return np.log(rng.standard_gamma(shape + 1)) + np.log1p(-rng.random(len(shape))) / shape
 
 
 def _by_label(labels: Tensor, rng: np.random.Generator) -> list[np.ndarray]:
-    """For each class, the indices of its samples in random order."""
+    """Return the sample indices of each class, in random order."""
     shuffled = rng.permutation(len(labels))
-    found = labels.cpu().numpy()[shuffled]
-    _, counts = np.unique(found, return_counts=True)
-    ordered = shuffled[np.argsort(found, kind="stable")]
+    shuffled_labels = labels.cpu().numpy()[shuffled]
+    _, counts = np.unique(shuffled_labels, return_counts=True)
+    ordered = shuffled[np.argsort(shuffled_labels, kind="stable")]
     return np.split(ordered, np.cumsum(counts)[:-1])
 
 
 def _shards(indices: list[np.ndarray]) -> list[Tensor]:
-    """Sort the indices: reading is faster, and the sampler shuffles them again."""
+    """Convert index arrays to sorted tensors, which are faster to read. The sampler reshuffles."""
     return [torch.from_numpy(np.sort(shard)) for shard in indices]

@@ -1,7 +1,7 @@
-"""Draws and reads the batches of workers.
+"""Samples and reads the workers' batches.
 
-A batch depends only on (seed, worker, step), also if a Dataset draws random numbers: the generators
-of torch, numpy and Python are seeded before each worker's samples are read.
+A batch depends only on (seed, worker, step), even if a Dataset draws random numbers: the generators
+of torch, NumPy and Python are seeded before each worker's samples are read.
 """
 
 import atexit
@@ -25,20 +25,25 @@ from decentral.tasks.task import Data, fetch, in_memory
 _STREAM = int.from_bytes(b"batches", "little")
 _DROPOUT = int.from_bytes(b"dropout", "little")
 _SAMPLES = int.from_bytes(b"samples", "little")
-AHEAD = 2  # batches that each process has read
-KEPT = 4  # blocks of steps: asynchronous workers may be at quite different steps
+PREFETCH_BATCHES = 2  # per reader process
+MAX_CACHED_BLOCKS = 4  # blocks of steps; asynchronous workers may be at very different steps
 
 
 class Sampler:
-    """Draws batches from the shards of some `workers`.
+    """Draws batch indices from the shards of a set of workers.
 
-    shards: each worker's samples, int64 [m_i].
-    sampling: "shuffle" takes the shard in a new random order in every epoch; a batch may cross the
-        end of an epoch. "replacement" draws each sample independently.
-    local_rank: (r, s) for local rank r of s processes that share a worker. It takes every s-th
-        sample of a batch, from number r on.
+    Args:
+        shards: the sample indices of each worker, int64 [m_i].
+        batch_size: the number of samples in one worker's batch.
+        seed: the seed of the run.
+        sampling: "shuffle" visits the shard in a new random order in every epoch; a batch may span
+            two epochs. "replacement" draws each sample independently.
+        workers: the workers to draw batches for.
+        local_rank: (r, s) for rank r of the s processes that share a worker. This process takes
+            every s-th sample of a batch, starting at sample r.
 
-    Raises UserError if a worker has no samples.
+    Raises:
+        UserError: if a worker has no samples.
     """
 
     def __init__(
@@ -53,7 +58,7 @@ class Sampler:
         self.sampling = sampling
         self.batch_size = batch_size
         self._set_seeds(seed, workers, local_rank)
-        # Workers with shards of the same size are always at the same place in an epoch.
+        # Workers with shards of the same size are always at the same position in an epoch.
         self._groups = [
             _Group(
                 rows=torch.tensor(members),
@@ -62,51 +67,52 @@ class Sampler:
             )
             for members in _rows_by_size(shards, workers).values()
         ]
-        # Steps to draw at once: this takes hardly longer than to draw one.
+        # Drawing a block of steps takes hardly longer than drawing a single step.
         self._at_once = max(1, SHUFFLE_BLOCK // (len(workers) * batch_size))
-        # By their number. A dictionary, because processes that read ahead get a pickled sampler.
+        # Cached by block number. A plain dictionary, because reader processes unpickle the sampler.
         self._blocks: dict[int, Tensor] = {}
 
     def _set_seeds(self, seed: int, workers: Sequence[int], local_rank: tuple[int, int]) -> None:
         self._local_rank = local_rank
-        # The first process draws as if it were alone.
-        own = (local_rank[0],) if local_rank[0] else ()
+        # Local rank 0 uses the same seeds as a worker with a single process.
+        rank_key = (local_rank[0],) if local_rank[0] else ()
         self.workers = [*workers]
-        self._seeds: list[int] = hash64(_DROPOUT, seed, torch.tensor(workers), *own).tolist()
-        self._sample_seeds = hash64(_SAMPLES, seed, torch.tensor(workers), *own)
+        self._seeds: list[int] = hash64(_DROPOUT, seed, torch.tensor(workers), *rank_key).tolist()
+        self._sample_seeds = hash64(_SAMPLES, seed, torch.tensor(workers), *rank_key)
 
     def seed(self, step: int, row: int = 0) -> int:
-        """A seed for dropout and the like at `step`, of the worker at this place of `workers`."""
+        """Return the seed for dropout and the like, for the worker `workers[row]` at `step`."""
         return (self._seeds[row] + step) % 2**63
 
     def sample_seeds(self, step: int) -> Tensor:
-        """Seeds for random numbers of a Dataset, such as augmentations, int64 [workers]."""
+        """Return each worker's seed for random data augmentation at `step`, int64 [workers]."""
         return hash64(self._sample_seeds, step)
 
     def indices(self, step: int) -> Tensor:
-        """This local rank's dataset indices in the batches of `step`, int64 [workers, batch]."""
-        number, place = divmod(step, self._at_once)
+        """Return this local rank's sample indices for `step`, int64 [workers, batch]."""
+        number, offset = divmod(step, self._at_once)
         if number not in self._blocks:
-            if len(self._blocks) == KEPT:
+            if len(self._blocks) == MAX_CACHED_BLOCKS:
                 del self._blocks[next(iter(self._blocks))]
             self._blocks[number] = self._draw(number * self._at_once)
-        return self._blocks[number][place]
+        return self._blocks[number][offset]
 
     def _draw(self, step: int) -> Tensor:
-        """The batches of `_at_once` steps from `step` on, [steps, workers, batch]."""
+        """Draw the indices for a block of steps that starts at `step`, [steps, workers, batch]."""
         drawn = torch.empty(self._at_once, len(self.workers), self.batch_size, dtype=torch.int64)
         for group in self._groups:
             draw = group.shuffle if self.sampling == "shuffle" else group.replace
             drawn[:, group.rows] = draw(step, self._at_once, self.batch_size)
-        return self._own(drawn)
+        return self._local_part(drawn)
 
-    def _own(self, drawn: Tensor) -> Tensor:
+    def _local_part(self, drawn: Tensor) -> Tensor:
+        """Select this local rank's samples from each batch."""
         first, processes = self._local_rank
         return drawn[..., first::processes]
 
 
 class StreamSampler(Sampler):
-    """The next samples of some `workers` in a Stream."""
+    """A sampler that takes each worker's samples from a Stream in order."""
 
     def __init__(
         self,
@@ -119,13 +125,13 @@ class StreamSampler(Sampler):
         self._first = torch.tensor(workers)[:, None] * MAX_SAMPLES + torch.arange(batch_size)
 
     def indices(self, step: int) -> Tensor:
-        return self._own(self._first + step * self._first.shape[1])
+        return self._local_part(self._first + step * self._first.shape[1])
 
 
 class FullSampler(Sampler):
-    """Takes all samples of each of some `workers` in every step.
+    """A sampler whose batch is a worker's entire shard, in every step.
 
-    `sizes` has the number of samples of each worker. If they differ, the rows of `indices` are
+    `sizes` holds the number of samples of each worker. If they differ, the rows of `indices` are
     padded to the largest size, and only the first `sizes[row]` entries of a row are its batch.
     """
 
@@ -155,9 +161,12 @@ def _rows_by_size(
 
 
 class _Group:
-    """Workers with shards of one size m: their `samples` [k, m], and a `key` [k] for each.
+    """Draws batches for k workers whose shards have the same size m.
 
-    Its methods draw the batches of some steps, [steps, k, batch].
+    Args:
+        rows: the positions of these workers in the sampler's `workers`, [k].
+        samples: their shards, [k, m].
+        key: the random key of each worker, [k].
     """
 
     def __init__(self, rows: Tensor, samples: Tensor, key: Tensor):
@@ -166,10 +175,10 @@ class _Group:
         self._key = key
         self._size = samples.shape[1]
         self._at_once = max(1, SHUFFLE_BLOCK // samples.numel())  # epochs in a block
-        self._shuffled: dict[int, Tensor] = {}  # what the last batch used: blocks, [k, e m]
+        self._shuffled: dict[int, Tensor] = {}  # the blocks that the last call used, [k, epochs m]
 
     def shuffle(self, step: int, steps: int, batch: int) -> Tensor:
-        """The next samples of each worker, through one shuffled epoch after the other."""
+        """Draw `steps` batches from `step` on, through shuffled epochs, [steps, k, batch]."""
         start, length = step * batch, self._at_once * self._size
         stop = start + steps * batch
         needed = range(start // length, (stop - 1) // length + 1)
@@ -184,57 +193,69 @@ class _Group:
         return torch.cat(parts, dim=1).unflatten(1, (steps, batch)).transpose(0, 1)
 
     def _shuffle(self, number: int) -> Tensor:
+        """Return the shuffled epochs of block `number`, concatenated, [k, epochs m]."""
         epochs = torch.arange(number * self._at_once, (number + 1) * self._at_once)
         order = shuffled(hash64(self._key, epochs[:, None]).flatten(), self._size)
         order = order.view(self._at_once, *self._samples.shape)
         return self._samples.expand_as(order).gather(2, order).transpose(0, 1).flatten(1)
 
     def replace(self, step: int, steps: int, batch: int) -> Tensor:
-        """Samples of each worker, each drawn from the whole shard."""
-        each = torch.arange(step, step + steps)[:, None, None]
-        bits = hash64(self._key[:, None], each, torch.arange(batch))
+        """Draw `steps` batches from `step` on, with replacement, [steps, k, batch]."""
+        step_numbers = torch.arange(step, step + steps)[:, None, None]
+        bits = hash64(self._key[:, None], step_numbers, torch.arange(batch))
         return self._samples.expand(steps, -1, -1).gather(2, uniform_index(bits, self._size))
 
 
 def read(data: Data, indices: Tensor, seeds: Callable[[], Tensor]) -> tuple[Tensor, ...]:
-    """The samples at `indices` [workers, batch]: one tensor [workers, batch, ...] per part.
+    """Read one batch for each worker.
 
-    seeds: gives the seed of each worker, int64 [workers], for a Dataset that is not in memory.
+    Args:
+        data: the data set.
+        indices: the samples to read, [workers, batch].
+        seeds: a function that returns each worker's seed, int64 [workers]. It is called only for a
+            Dataset that is not in memory.
+
+    Returns:
+        One tensor [workers, batch, ...] for each element of a sample.
     """
     if in_memory(data):
         return fetch(data, indices)
     batches = []
-    for own, seed in zip(indices, seeds().tolist(), strict=True):
+    for worker_indices, seed in zip(indices, seeds().tolist(), strict=True):
         seed_generators(seed)
-        batches.append(fetch(data, own))
+        batches.append(fetch(data, worker_indices))
     return tuple(torch.stack(part) for part in zip(*batches, strict=True))
 
 
 class Reader:
-    """The batches of a sampler's workers, by step, as `read` returns them.
+    """A callable that maps a step to the batches of a sampler's workers, as `read` returns them.
 
-    processes: how many processes read ahead, each AHEAD batches; with 0 nothing is read ahead.
-    pin: read into pinned host memory, from which a GPU copies while it computes.
+    Args:
+        data: the data set.
+        sampler: provides the indices and seeds of each step.
+        processes: the number of processes that prefetch batches; 0 disables prefetching.
+        pin: whether to read into pinned host memory, from which a GPU copies while it computes.
     """
 
     def __init__(self, data: Data, sampler: Sampler, processes: int = 0, pin: bool = False):
         self._batches = _Batches(data, sampler)
-        self._processes, self._pin = processes, pin
-        self._ahead: Iterator[tuple[Tensor, ...]] | None = None
-        self._next = 0  # step that comes from it
+        self._processes = processes
+        self._pin = pin
+        self._prefetched: Iterator[tuple[Tensor, ...]] | None = None
+        self._next = 0  # the step whose batch the prefetching iterator yields next
 
     def __call__(self, step: int) -> tuple[Tensor, ...]:
-        if self._processes and (self._ahead is None or step >= self._next):
-            if self._ahead is None or step > self._next:
-                self._ahead = self._from(step)
+        if self._processes and (self._prefetched is None or step >= self._next):
+            if self._prefetched is None or step > self._next:
+                self._prefetched = self._prefetch_from(step)
             self._next = step + 1
-            return next(self._ahead)
+            return next(self._prefetched)
         batch = self._batches[step]
         if not self._pin:
             return batch
         return tuple(part.pin_memory() if part.device.type == "cpu" else part for part in batch)
 
-    def _from(self, step: int) -> Iterator[tuple[Tensor, ...]]:
+    def _prefetch_from(self, step: int) -> Iterator[tuple[Tensor, ...]]:
         steps: Any = itertools.count(step)
         return iter(
             DataLoader(
@@ -242,7 +263,7 @@ class Reader:
                 batch_size=None,  # a step is a batch
                 sampler=steps,
                 num_workers=self._processes,
-                prefetch_factor=AHEAD,
+                prefetch_factor=PREFETCH_BATCHES,
                 pin_memory=self._pin,
                 multiprocessing_context="spawn",  # after a fork, locks may stay locked for ever
                 worker_init_fn=_skip_finalization,
@@ -260,10 +281,11 @@ def _skip_finalization(_index: int) -> None:
 
 
 class _Batches(Dataset[tuple[Tensor, ...]]):
-    """The batch of each step, as torch's loader asks for it."""
+    """A Dataset whose item `step` is the batch of that step, for use with a DataLoader."""
 
     def __init__(self, data: Data, sampler: Sampler):
-        self._data, self._sampler = data, sampler
+        self._data = data
+        self._sampler = sampler
 
     def __getitem__(self, step: int) -> tuple[Tensor, ...]:
         sampler = self._sampler

@@ -1,4 +1,4 @@
-"""Training samples that workers read in order, because they do not fit into memory."""
+"""Training data that workers read sequentially, because they do not fit into memory."""
 
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -16,21 +16,25 @@ from decentral.tasks.generators import (
     set_generator_states,
 )
 
-MAX_SAMPLES = 2**40  # of one worker; sample k of worker i has the index i * MAX_SAMPLES + k
-_EPOCHS = int.from_bytes(b"streams", "little")  # apart from other uses of the same seed
+MAX_SAMPLES = 2**40  # per worker; sample k of worker i has the index i * MAX_SAMPLES + k
+_EPOCHS = int.from_bytes(b"streams", "little")  # separates this from other uses of the same seed
 
 
 class Stream(Dataset[Any]):
-    """The training data of a Task, as samples that each worker reads in order.
+    """Training data that each worker reads sequentially.
 
-    read: a function (worker, epoch) -> the samples of the worker, from 0, as tuples
-        (input, ..., target). After the last one, it is called for the next epoch.
+    While a worker is absent, no other worker reads its samples.
 
-    The function must give the same samples whenever it is called with the same arguments: a resumed
-    run reads them again from the start, and skips those it has had. It may draw random numbers of
-    torch, NumPy and Python. They depend on the run's seed, the worker and the epoch only.
+    Args:
+        read: a function `read(worker, epoch)` that returns the worker's samples as tuples (input,
+            ..., target). Workers and epochs count from 0. When the samples are exhausted, the
+            function is called for the next epoch. It must return the same samples whenever it gets
+            the same arguments, because a resumed run reads from the start and skips the samples it
+            has already used. It may use the global random generators of torch, NumPy and Python,
+            which are seeded from the run's seed, the worker and the epoch.
 
-    While a worker is away, nobody reads its samples.
+    Raises:
+        UserError: if `read` is not callable.
     """
 
     def __init__(self, read: Callable[[int, int], Iterable[Sequence[Any]]]):
@@ -43,37 +47,37 @@ class Stream(Dataset[Any]):
         self.begin(0)
 
     def begin(self, seed: int) -> None:
-        """Read from the start, with random numbers that depend on `seed`."""
+        """Rewind the stream for all workers, and set the seed of its random numbers."""
         self._seed = seed
         self._open: dict[int, _Reading] = {}  # by worker
-        self._first: dict[int, Sequence[Any]] = {}  # samples, by worker
+        self._first: dict[int, Sequence[Any]] = {}  # the first sample of each worker
 
     def __getstate__(self) -> dict[str, Any]:
-        """Another process reads from the start."""
+        """Drop the open iterators, so that an unpickled stream reads from the start."""
         return self.__dict__ | {"_open": {}}
 
     def __getitem__(self, index: int) -> Sequence[Any]:
         return self.samples([index])[0]
 
     def samples(self, indices: Sequence[int]) -> list[Sequence[Any]]:
-        """The samples at these indices. Only successive ones are read fast."""
-        found = []
+        """Return the samples at `indices`. Reading is fast only if the indices are consecutive."""
+        samples = []
         for worker, group in itertools.groupby(indices, lambda index: index // MAX_SAMPLES):
-            places = [index % MAX_SAMPLES for index in group]
+            positions = [index % MAX_SAMPLES for index in group]
             reading = self._open.get(worker)
-            if reading is None or places[0] < reading.place:
+            if reading is None or positions[0] < reading.place:
                 reading = self._open[worker] = _Reading(self._endless(worker))
-            found += reading.take(places)
-        return found
+            samples += reading.take(positions)
+        return samples
 
     @staticmethod
     def name(index: int) -> str:
-        """What a message calls this sample."""
-        worker, place = divmod(index, MAX_SAMPLES)
-        return f"number {place} of worker {worker}"
+        """Describe the sample at `index` for an error message."""
+        worker, position = divmod(index, MAX_SAMPLES)
+        return f"number {position} of worker {worker}"
 
     def _endless(self, worker: int) -> Iterator[Sequence[Any]]:
-        """The samples of a worker, epoch after epoch."""
+        """Yield the samples of `worker`, epoch after epoch."""
         for epoch in itertools.count():
             seed = int(hash64(_EPOCHS, self._seed, worker, epoch))
             seed_generators(seed)
@@ -89,7 +93,7 @@ class Stream(Dataset[Any]):
                 )
 
     def _check_first(self, worker: int, sample: Sequence[Any]) -> None:
-        """Raise UserError if reading again from the start gives another sample than before."""
+        """Raise UserError if the worker's first sample differs from that of an earlier pass."""
         before = self._first.setdefault(worker, sample)
         if before is not sample and not _equal(before, sample):
             raise UserError(
@@ -100,6 +104,7 @@ class Stream(Dataset[Any]):
 
 
 def _equal(a: Sequence[Any], b: Sequence[Any]) -> bool:
+    """Return whether two samples are equal, treating NaN as equal to NaN."""
     pairs = [(torch.as_tensor(x), torch.as_tensor(y)) for x, y in zip(a, b, strict=False)]
     return len(a) == len(b) and all(
         x.shape == y.shape and bool(((x == y) | ((x != x) & (y != y))).all()) for x, y in pairs
@@ -107,25 +112,27 @@ def _equal(a: Sequence[Any], b: Sequence[Any]) -> bool:
 
 
 class _Reading:
-    """How far a worker's samples have been read, with random numbers of its own."""
+    """An open iterator over one worker's samples, with its own random generator states."""
 
     def __init__(self, samples: Iterator[Sequence[Any]]):
         self.place = 0
         self._samples = samples
         self._inside: States | None = None
 
-    def take(self, places: Sequence[int]) -> list[Sequence[Any]]:
-        """The samples at these places, which rise and are not before `place`. The generators of the
-        process go on afterwards as if nothing had been read."""
+    def take(self, positions: Sequence[int]) -> list[Sequence[Any]]:
+        """Return the samples at `positions`, which must increase and not have been passed yet.
+
+        The global random generators are restored afterwards.
+        """
         outside = generator_states()
         if self._inside is not None:
             set_generator_states(self._inside)
-        found = []
+        samples = []
         try:
-            for place in places:
-                found.append(next(itertools.islice(self._samples, place - self.place, None)))
-                self.place = place + 1
+            for position in positions:
+                samples.append(next(itertools.islice(self._samples, position - self.place, None)))
+                self.place = position + 1
         finally:
             self._inside = generator_states()
             set_generator_states(outside)
-        return found
+        return samples

@@ -31,12 +31,18 @@ MAX_CLASSES = 1000
 MAX_LISTED = 12  # classes or columns in the description of a table
 _ROWS_SEED = 0  # so runs with different seeds have the same rows
 
-Column = str | PositiveInt  # a name, or a place from 1 on
+Column = str | PositiveInt  # a name, or a position counted from 1
 Bundled = Literal["breast_cancer", "diabetes", "digits", "iris", "wine"]
 
 
 class Model(NamedTuple):
-    """hidden: the widths of an MLP; None for a convex model."""
+    """The specification of a model for a table.
+
+    Attributes:
+        regression: whether the model predicts numbers rather than classes.
+        hidden: the hidden widths of an MLP, or None for a convex model.
+        bias: whether a convex model has a bias.
+    """
 
     regression: bool
     hidden: Sequence[int] | None = None
@@ -44,17 +50,17 @@ class Model(NamedTuple):
 
 
 def logistic(bias: bool = True) -> Model:
-    """Logistic regression: one score for two classes, and softmax for more."""
+    """Use logistic regression, with one score for two classes and softmax for more."""
     return Model(regression=False, bias=bias)
 
 
 def linear(bias: bool = True) -> Model:
-    """Linear regression. The loss is half the squared error."""
+    """Use linear regression. The loss is half the squared error."""
     return Model(regression=True, bias=bias)
 
 
 def mlp(hidden: Sequence[PositiveInt] = (256,), regression: bool = False) -> Model:
-    """Fully connected layers with ReLU. It learns classes, or with `regression` numbers."""
+    """Use fully connected layers with ReLU, to predict classes or, with `regression`, numbers."""
     return Model(regression, hidden)
 
 
@@ -82,15 +88,37 @@ def table(
     reading: Literal[1, 2] = 2,
     test_fraction: Annotated[float, Field(gt=0, lt=1)] | None = None,
 ) -> Task:
-    """Learn from a LIBSVM, CSV or Parquet `file`, or from a table that comes with `sklearn`; see
-    docs/tables.md.
+    """Learn from a LIBSVM, CSV or Parquet `file`, or from a `sklearn` table; see docs/tables.md.
 
-    The loss is the mean over samples, plus l2/2 ||x||^2 of all parameters. The convex models start
-    at 0. `rows` takes only so many rows, the same for every seed. `standardize` gives each feature
-    the mean 0 and the variance 1 in the training rows. With `worker`, a column says whose sample a
-    row is. `keep`, `header`, `row_names` and `classes` decide where a file has two plausible
-    readings. `reading=1` guesses there instead, as version 0.3 did. Without a `test_file`,
-    `test_fraction` of the rows can be the test set, the same rows for every seed.
+    The loss is the mean over samples, plus l2/2 ||x||^2 over all parameters. The convex models
+    start at 0. A column is given by its name, or by its position counted from 1.
+
+    Args:
+        workers: the number of workers.
+        seed: determines the initial parameters of an MLP.
+        file: the file with the training rows.
+        test_file: the file with the test rows.
+        sklearn: an alternative to `file`: the name of a table that ships with scikit-learn.
+        model: a key of `TABLE_MODELS`, or {name: ..., options}.
+        l2: the strength of the regularisation.
+        standardize: whether to scale each feature to mean 0 and variance 1 on the training rows.
+        label: the column to predict; by default a column with a name such as `label`, or the last.
+        worker: a column that assigns each row to a worker.
+        ignore: columns to leave out.
+        keep: columns to use as features even if they look like identifiers.
+        header: whether a CSV file has a header; None detects it.
+        row_names: whether the first column of a CSV file names the rows; None detects it.
+        classes: the expected number of classes, which confirms labels that look doubtful.
+        rows: the size of a random subset of the rows to use, the same for every seed.
+        reading: 2 raises an error if a file is ambiguous; 1 guesses, as version 0.3 did.
+        test_fraction: without a `test_file`, the fraction of the rows to use as the test set, the
+            same rows for every seed.
+
+    Returns:
+        The task.
+
+    Raises:
+        UserError: if a file is unreadable or ambiguous, or does not match the options.
     """
     from decentral.tasks.table_columns import Choice, read_samples  # pandas is slow to import
 
@@ -105,13 +133,14 @@ def table(
         )
     hints = Hints(header, row_names, guesses=reading == 1)
     train, test = read_samples(file, test_file, sklearn, Choice(label, worker, ignore, keep, hints))
-    all_rows, warnings = len(train.features), []
+    all_rows = len(train.features)
+    warnings = []
     if classes is not None:
         _check_number_of_classes(train, classes, chosen.regression)
     elif not chosen.regression and not hints.guesses:
         warnings = _class_warnings(train, is_chosen=label is not None)
     if rows is not None:
-        train = _some_rows(train, rows)
+        train = _random_subset(train, rows)
     if test_fraction is not None:
         train, test = _split_test_rows(train, test_fraction, chosen.regression)
         all_rows -= len(test.features)
@@ -120,8 +149,8 @@ def table(
         _standardize([part.features for part in parts])
     targets = [part.numbers() for part in parts] if chosen.regression else _classes(parts)
     data = [
-        (torch.from_numpy(part.features), torch.from_numpy(own))
-        for part, own in zip(parts, targets, strict=True)
+        (torch.from_numpy(part.features), torch.from_numpy(part_targets))
+        for part, part_targets in zip(parts, targets, strict=True)
     ]
     outputs = 0 if chosen.regression else int(targets[0].max()) + 1
     with seeded(seed):
@@ -168,6 +197,7 @@ def _describe(train: "Samples", test: "Samples | None", all_rows: int, regressio
 
 
 def _shortened(items: Sequence[str]) -> str:
+    """Join the first MAX_LISTED items with commas, and append the number of omitted items."""
     more = f" and {len(items) - MAX_LISTED} more" if len(items) > MAX_LISTED else ""
     return ", ".join(items[:MAX_LISTED]) + more
 
@@ -194,7 +224,7 @@ def _class_warnings(train: "Samples", is_chosen: bool) -> list[str]:
 
 
 def _problem(chosen: Model, features: int, classes: int, l2: float) -> tuple[Any, ...]:
-    """Model, loss, accuracy and solver. classes: 0 for regression."""
+    """Return the module, loss, accuracy and solver for a model. `classes` is 0 for regression."""
     kind: convex.Loss = "softmax"
     outputs, loss, accuracy = classes, functional.cross_entropy, top1
     if chosen.regression:
@@ -215,7 +245,7 @@ def half_squared_error(output: Tensor, target: Tensor) -> Tensor:
 
 
 def binary_loss(score: Tensor, target: Tensor) -> Tensor:
-    """The logistic loss for the classes 0 and 1."""
+    """Return the mean logistic loss for targets that are 0 or 1."""
     return logistic_loss(score.squeeze(-1), 2 * target - 1)
 
 
@@ -226,17 +256,19 @@ def binary_accuracy(score: Tensor, target: Tensor) -> Tensor:
 def with_l2(
     model: nn.Module, batch: Sequence[Tensor], loss: Callable[..., Tensor], l2: float
 ) -> Tensor:
+    """Return `loss` on the batch, plus l2/2 times the squared norm of the model's parameters."""
     features, target = batch
     return loss(model(features), target) + l2 / 2 * sum(
         p.square().sum() for p in model.parameters()
     )
 
 
-def _some_rows(samples: "Samples", rows: int) -> "Samples":
-    there = len(samples.features)
-    if rows > there:
-        raise UserError(f"{samples.source} has only {there} rows; got {rows}", "task.rows")
-    return samples.take(np.sort(np.random.default_rng(_ROWS_SEED).permutation(there)[:rows]))
+def _random_subset(samples: "Samples", rows: int) -> "Samples":
+    """Select `rows` rows at random, independently of the run's seed."""
+    available = len(samples.features)
+    if rows > available:
+        raise UserError(f"{samples.source} has only {available} rows; got {rows}", "task.rows")
+    return samples.take(np.sort(np.random.default_rng(_ROWS_SEED).permutation(available)[:rows]))
 
 
 def _split_test_rows(
@@ -258,7 +290,7 @@ def _group_rows(numbers: np.ndarray, min_groups: int = 0) -> list[Tensor]:
 
 
 def _standardize(features: Sequence[np.ndarray]) -> None:
-    """In place, by the first one. A constant feature becomes 0."""
+    """Standardize all arrays in place, using the first one's statistics. Constants become 0."""
     train = features[0]
     is_constant = train.min(axis=0) == train.max(axis=0)
     mean = np.where(is_constant, train[0], train.mean(axis=0))
@@ -270,7 +302,7 @@ def _standardize(features: Sequence[np.ndarray]) -> None:
 
 
 def _classes(parts: Sequence["Samples"]) -> list[np.ndarray]:
-    """The class of each row, from 0 on in the order of the training labels: int64 [rows] each."""
+    """Return each part's class indices, int64 [rows], numbered by the sorted training labels."""
     known = _known_classes(parts[0])
     return [part.labels.places(known, part.source) for part in parts]
 
@@ -292,7 +324,7 @@ def _known_classes(train: "Samples") -> np.ndarray:
 def _shards(
     train: "Samples", test: "Samples | None", workers: int
 ) -> tuple[list[Tensor] | None, list[Tensor] | None]:
-    """The training and the test rows of each worker, as far as a column says them."""
+    """Return each worker's training and test rows from the worker column, or None where unknown."""
     if train.owners is None:
         return None, None
     known = np.unique(train.owners.values)
@@ -313,5 +345,6 @@ def _shards(
 
 
 def _listed(values: np.ndarray) -> str:
+    """Format the first five values for an error message."""
     shown = [label_text(value) for value in values[:5].tolist()]
     return ", ".join(shown) + (", ..." if len(values) > 5 else "")

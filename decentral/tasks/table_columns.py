@@ -1,6 +1,6 @@
-"""Turns the columns of a table into features, labels and the workers that own its rows.
+"""Converts the columns of a table into features, labels and the worker of each row.
 
-Nothing is guessed or filled in: a value that is missing, or no number, is an error with its line.
+Nothing is imputed: a missing or non-numeric value raises an error that names its line.
 """
 
 from collections.abc import Sequence
@@ -19,7 +19,7 @@ from decentral.tasks.table_text import MISSING, Hints
 
 
 class Choice(NamedTuple):
-    """The options of the task `table` that say what the columns are."""
+    """The options of the task `table` that assign roles to columns."""
 
     label: str | int | None
     worker: str | int | None
@@ -29,13 +29,17 @@ class Choice(NamedTuple):
 
 
 class Values(NamedTuple):
-    """A column of numbers, float64 [rows], or of words in small letters."""
+    """A column of numbers, float64 [rows], or of lowercase words, with its name for messages."""
 
     name: str
     values: np.ndarray
 
     def places(self, known: np.ndarray, source: str) -> np.ndarray:
-        """Where each value is among the sorted ones of the training rows, int64 [rows]."""
+        """Return the index of each value in `known`, the sorted training values, int64 [rows].
+
+        Raises:
+            UserError: if a value is not in `known`. The message names the file `source`.
+        """
         places = pd.Index(known).get_indexer(pd.Index(self.values))
         if (places < 0).any():
             raise UserError(
@@ -48,9 +52,14 @@ class Values(NamedTuple):
 
 @dataclass(frozen=True)
 class Samples:
-    """The rows of the file `source`. features: float64 [rows, D].
+    """The rows of a table, converted for training.
 
-    left_out: descriptions of the columns and lines of the file that are not used.
+    Attributes:
+        source: the name of the file, for messages.
+        features: float64 [rows, D].
+        labels: the label of each row.
+        owners: the worker of each row, if the table has a worker column.
+        left_out: descriptions of the columns and lines of the file that are not used.
     """
 
     source: str
@@ -60,6 +69,7 @@ class Samples:
     left_out: Sequence[str]
 
     def take(self, rows: np.ndarray) -> "Samples":
+        """Return the samples at the indices `rows`."""
         labels, owners = (
             column and column._replace(values=column.values[rows])
             for column in (self.labels, self.owners)
@@ -67,7 +77,7 @@ class Samples:
         return replace(self, features=self.features[rows], labels=labels, owners=owners)
 
     def numbers(self) -> np.ndarray:
-        """The labels, for regression."""
+        """Return the labels as regression targets. Raise UserError if they are words."""
         values = self.labels.values
         if values.dtype.kind == "U":
             word = next((value for value in values if not NUMBER.fullmatch(value)), values[0])
@@ -82,7 +92,11 @@ class Samples:
 def read_samples(
     file: str | None, test_file: str | None, sklearn: str | None, choice: Choice
 ) -> tuple[Samples, Samples | None]:
-    """The training rows, and the test rows if there is a file of them. Raises UserError."""
+    """Read the training rows from `file` or `sklearn`, and the test rows from `test_file`, if any.
+
+    Raises:
+        UserError: if a table cannot be read, or its columns do not match `choice`.
+    """
     if (file is None) == (sklearn is None):
         raise UserError(
             "a table needs a file or the name of one of scikit-learn's, but not both; set"
@@ -125,14 +139,14 @@ def read_samples(
     if test is None:
         return samples, None
     _check_columns(train, test, [label, *names], choice.hints.guesses)
-    tested = _samples(test, names, label, owner if owner in test.frame else None, identifiers)
-    if tested.features.shape[1] != samples.features.shape[1]:
+    test_samples = _samples(test, names, label, owner if owner in test.frame else None, identifiers)
+    if test_samples.features.shape[1] != samples.features.shape[1]:
         raise UserError(
             f"{test.source} needs the {samples.features.shape[1]} features of {train.source}, but"
-            f" its lists give {tested.features.shape[1]}; write both files alike",
+            f" its lists give {test_samples.features.shape[1]}; write both files alike",
             test.key,
         )
-    return samples, tested
+    return samples, test_samples
 
 
 def _read(path: str | None, key: str, choice: Choice) -> Table:
@@ -159,7 +173,7 @@ def _check_columns(train: Table, test: Table, used: Sequence[str], guesses: bool
 
 
 def _find(table: Table, column: str | int, key: str = "task.label") -> str:
-    """The name of a column that the user has given by its name or its place."""
+    """Return the name of the column that the option `key` specifies by name or position."""
     names = [*table.frame]
     if isinstance(column, int) and not table.is_sparse:
         places = table.places or range(1, len(names) + 1)
@@ -177,6 +191,7 @@ def _find(table: Table, column: str | int, key: str = "task.label") -> str:
 def _samples(
     table: Table, names: Sequence[str], label: str, owner: str | None, identifiers: Sequence[str]
 ) -> Samples:
+    """Convert a table to Samples, with the feature columns `names` and worker column `owner`."""
     vectors = {name: _vectors(table, name) for name in names if _has_vectors(table.frame[name])}
     widths = [vectors[name].shape[1] if name in vectors else 1 for name in names]
     features = np.empty((len(table.frame), sum(widths)))
@@ -237,26 +252,27 @@ def _vector(value: Any, max_length: int) -> np.ndarray | None:
 
 
 def _numbers(table: Table, name: str) -> np.ndarray:
+    """Convert the column `name` to float64 [rows]. Raise UserError if a value is not finite."""
     column = table.frame[name]
     numbers = _as_numbers(column, table)
     if not (is_finite := np.isfinite(numbers)).all():
-        _refuse(table, name, int(is_finite.argmin()))
+        _raise_invalid_value(table, name, int(is_finite.argmin()))
     return numbers
 
 
 def _as_numbers(column: Any, table: Table) -> np.ndarray:
-    """float64 [rows], with NaN for what is no number."""
+    """Convert a column to float64 [rows], with NaN for values that are not numbers."""
     if not pd.api.types.is_numeric_dtype(column):
         texts = column.astype(str).str.strip().str.lower().replace({"true": "1", "false": "0"})
         texts = texts.str.replace("\N{MINUS SIGN}", "-")
-        if table.decimal == ",":  # then a point may be one between thousands
+        if table.decimal == ",":  # a point may then be a thousands separator, so reject it
             texts = texts.str.replace(".", "?").str.replace(",", ".")
         column = pd.to_numeric(texts, errors="coerce")
     return column.to_numpy(dtype=np.float64, na_value=np.nan)
 
 
 def _values(table: Table, name: str) -> Values:
-    """A column of numbers or words. Words that differ only in letter case or spaces are equal."""
+    """Read a label or worker column. Words that differ only in case or whitespace are equal."""
     if _has_vectors(table.frame[name]):
         raise UserError(
             f"a label or a worker is one number or word, but the column {name} of {table.source}"
@@ -265,22 +281,23 @@ def _values(table: Table, name: str) -> Values:
         )
     codes, distinct = pd.factorize(table.frame[name])
     if (codes < 0).any():
-        _refuse(table, name, int(codes.argmin()))
+        _raise_invalid_value(table, name, int(codes.argmin()))
     distinct = pd.Series(distinct)
     numbers = _as_numbers(distinct, table)
     is_number = np.isfinite(numbers)
     if is_number.all():
         return Values(f"the column {name}", numbers[codes])
     words = [table_files.plain_name(str(value)) for value in distinct]
-    # A few words among numbers, such as NA, are no class of their own.
+    # A few words among numbers, such as NA, are errors rather than classes.
     is_wrong = ~is_number if is_number[codes].mean() > 0.5 else np.isin(words, MISSING)
     if is_wrong.any():
-        _refuse(table, name, int(is_wrong[codes].argmax()))
+        _raise_invalid_value(table, name, int(is_wrong[codes].argmax()))
     return Values(f"the column {name}", np.array(words)[codes])
 
 
-def _refuse(table: Table, name: str, row: int) -> None:
-    value, where = table.frame[name].iloc[row], f"{table.row_word} {table.frame.index[row]}"
+def _raise_invalid_value(table: Table, name: str, row: int) -> None:
+    value = table.frame[name].iloc[row]
+    where = f"{table.row_word} {table.frame.index[row]}"
     if pd.isna(value) or str(value).strip().lower() in MISSING:
         wrong = "has no value; fill it in, remove the row,"
     else:

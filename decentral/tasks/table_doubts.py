@@ -14,7 +14,7 @@ from decentral.errors import UserError
 from decentral.tasks.table_files import Table
 from decentral.tasks.table_text import label_text
 
-LABELS = ("label", "target", "class", "y")  # names that say that a column has the labels
+LABELS = ("label", "target", "class", "y")  # column names that mark the label
 LIKE_LABELS = ("labels", "targets", "classes", "outcome", "response")
 # These include the names that pandas and R give to an index that is saved and read again.
 ALWAYS_IDENTIFIER = re.compile(r"id|unnamed: 0(\.\d+)?|__index_level_\d+__|row\.?names")
@@ -22,7 +22,7 @@ IDENTIFIER_IF_UNIQUE = re.compile(
     r"index|idx|level_0|\.\.\.1|row([ _.]?(id|num|number))?|.*[ _.]id"
 )
 MIN_COUNTED_ROWS = 20  # in fewer rows, a feature may be consecutive by chance
-MAX_RARE_ROWS = 3  # of a class that may be a typing error
+MAX_RARE_ROWS = 3  # a class with at most this many rows may be a typing error
 MIN_COMMON_RATIO = 5  # a common class has at least this many times the rows of a rare one
 
 

@@ -1,6 +1,7 @@
 """Reads LIBSVM, CSV and Parquet files with scikit-learn and pandas.
 
-The content says what a file is, not its name. table_text.py finds out how a CSV file is written.
+The format is detected from a file's content, not its name. table_text.py detects the layout of a
+CSV file.
 """
 
 import bz2
@@ -28,7 +29,7 @@ from decentral.errors import UserError
 from decentral.imports import install_command
 from decentral.tasks.table_text import SAMPLE, Hints, layout_of
 
-MAX_BYTES = 2**30  # of a file, unpacked
+MAX_BYTES = 2**30  # per file, after decompression
 MAX_NUMBERS = 2**28  # rows times columns, with the zeros that a LIBSVM file leaves out
 BLOCK = 2**24  # bytes that are read at a time
 PACKED: dict[bytes, Any] = {b"\x1f\x8b": gzip.open, b"BZh": bz2.open, b"\xfd7zXZ": lzma.open}
@@ -37,13 +38,17 @@ LIBSVM_LINE = re.compile(r"[^\s;,]+(\s+qid:\S+)?\s+\d+:[^\s,;]+(?!\S)")
 
 @dataclass(frozen=True)
 class Table:
-    """The rows of a file, whose index is the number of their line or row.
+    """The contents of a table file.
 
-    key: of the config, which names the file.
-    decimal: the mark in numbers that are still text.
-    places: where the columns stand in the file, from 1 on, if it has others that are left out.
-    is_sparse: whether it is a LIBSVM file. Its columns are `label`, `qid`, and 1, 2, ...
-    left_out: descriptions of the parts of the file that are not in `frame`.
+    Attributes:
+        source: the name of the file, for messages.
+        key: the config key that names the file.
+        frame: the rows, indexed by their line or row number in the file.
+        row_word: what messages call a row: "line", "row" or "sample".
+        decimal: the decimal mark in numbers that have not been parsed yet.
+        places: the position of each column in the file, counted from 1, if columns may be left out.
+        is_sparse: whether it is a LIBSVM file, whose columns are `label`, `qid`, and 1, 2, ...
+        left_out: descriptions of the parts of the file that are not in `frame`.
     """
 
     source: str
@@ -57,11 +62,12 @@ class Table:
 
     @property
     def no_features(self) -> Sequence[str]:
+        """The columns that are never used as features."""
         return ("qid",) if self.is_sparse else ()
 
 
 def bundled(name: str) -> Table:
-    """A table that comes with scikit-learn."""
+    """Load a table that ships with scikit-learn."""
     from sklearn import datasets  # slow to import
 
     frame = getattr(datasets, f"load_{name}")(as_frame=True).frame
@@ -95,7 +101,9 @@ def read(path: str, key: str, hints: Hints) -> Table:
         with _unpacked(path) as file:
             start = file.read(4)
             file.seek(0)
-            table = _parquet(file, table) if start == b"PAR1" else _text(file, table, hints)
+            table = (
+                _read_parquet(file, table) if start == b"PAR1" else _read_text(file, table, hints)
+            )
     except (OSError, EOFError, ValueError, lzma.LZMAError, zlib.error, zipfile.BadZipFile) as error:
         if isinstance(error, UserError):
             raise UserError(f"cannot read {table.source}: {error.message}", error.key) from None
@@ -107,7 +115,7 @@ def read(path: str, key: str, hints: Hints) -> Table:
 
 
 def with_same_features(train: Table, test: Table) -> tuple[Table, Table]:
-    """Two LIBSVM files, each with the features of both. Other tables stay as they are."""
+    """Pad two LIBSVM tables with zeros to the union of their features; leave others as is."""
     if not (train.is_sparse and test.is_sparse):
         return train, test
     both = sorted({*train.frame, *test.frame} - {"label", "qid"}, key=int)
@@ -124,13 +132,13 @@ def with_same_features(train: Table, test: Table) -> tuple[Table, Table]:
 
 
 def plain_name(name: str) -> str:
-    """A name or a label without what people do not see or mean: letter case and spaces."""
+    """Normalise the letter case, whitespace and Unicode form of a column name or label."""
     return " ".join(unicodedata.normalize("NFC", name).lower().split())
 
 
 @contextmanager
 def _unpacked(path: str) -> Iterator[IO[bytes]]:
-    """The file, or a temporary one with what it has packed."""
+    """Open `path`, decompressing it into a temporary file if it is compressed."""
     size = os.path.getsize(path)
     _check_bytes(size)
     with ExitStack() as stack:
@@ -147,13 +155,14 @@ def _unpacked(path: str) -> Iterator[IO[bytes]]:
         plain = stack.enter_context(tempfile.TemporaryFile())
         while block := packed.read(BLOCK):
             plain.write(block)
-            # Half of what the part so far promises: other parts may pack worse.
+            # Extrapolate the final size, and halve it: the rest may be less compressible.
             _check_bytes(max(plain.tell(), plain.tell() * size // file.tell() // 2))
         plain.seek(0)
         yield plain
 
 
 def _only_member(file: IO[bytes]) -> IO[bytes]:
+    """Open the single file in a zip archive. Raise ValueError for any other archive or document."""
     archive = zipfile.ZipFile(file) if zipfile.is_zipfile(file) else None
     names = [] if archive is None else archive.namelist()
     if archive is None or {"[Content_Types].xml", "mimetype"} & {*names}:
@@ -183,7 +192,7 @@ def _check_numbers(rows: int, columns: int) -> None:
 
 
 def _named(frame: pd.DataFrame, names: Iterable[Any], first: int = 1) -> pd.DataFrame:
-    """The frame with these names of columns, and rows that are numbered from `first` on."""
+    """Set the normalised column `names` on `frame`, number its rows from `first`, and return it."""
     plain = pd.Index([plain_name(str(name)) for name in names])
     if plain.has_duplicates:
         raise ValueError(f"two columns have the name {plain[plain.duplicated()][0]!r}; change one")
@@ -191,22 +200,23 @@ def _named(frame: pd.DataFrame, names: Iterable[Any], first: int = 1) -> pd.Data
     return frame
 
 
-def _parquet(file: IO[bytes], table: Table) -> Table:
+def _read_parquet(file: IO[bytes], table: Table) -> Table:
     try:
         from pyarrow import parquet
     except ImportError:
         raise ValueError(f"Parquet needs pyarrow; {install_command('parquet')}") from None
-    about = parquet.read_metadata(file)
-    _check_numbers(about.num_rows, about.num_columns)
+    metadata = parquet.read_metadata(file)
+    _check_numbers(metadata.num_rows, metadata.num_columns)
     frame = pd.read_parquet(file)
     if any(name is not None for name in frame.index.names):  # a column that pandas made the index
         frame = frame.reset_index()
     return replace(table, frame=_named(frame, frame.columns), row_word="row")
 
 
-def _text(file: IO[bytes], table: Table, hints: Hints) -> Table:
+def _read_text(file: IO[bytes], table: Table, hints: Hints) -> Table:
+    """Detect the encoding of a text file, and read it as LIBSVM or CSV."""
     start = file.read(4)
-    for encoding in (encoding_of(start), "cp1252"):  # what Excel saves in the West
+    for encoding in (encoding_of(start), "cp1252"):  # Excel's default in Western locales
         file.seek(0)
         text = io.TextIOWrapper(file, encoding)  # pyright: ignore[reportArgumentType]
         try:
@@ -215,8 +225,8 @@ def _text(file: IO[bytes], table: Table, hints: Hints) -> Table:
                 break
             text.seek(0)
             if _is_libsvm(sample):
-                return _libsvm(text, table)
-            return _csv(text, sample, table, hints)
+                return _read_libsvm(text, table)
+            return _read_csv(text, sample, table, hints)
         except UnicodeError:
             continue
         finally:
@@ -225,13 +235,13 @@ def _text(file: IO[bytes], table: Table, hints: Hints) -> Table:
 
 
 def _is_libsvm(sample: str) -> bool:
-    """Whether most lines are. One with a label alone, whose features are all 0, does not count."""
+    """Return whether most lines are in LIBSVM format. Lines with only a label are not counted."""
     lines = [line.partition("#")[0].strip() for line in sample.split("\n")]
     lines = [line for line in lines if re.search(r"[\s,;]", line)]
     return 2 * sum(LIBSVM_LINE.match(line) is not None for line in lines) > len(lines)
 
 
-def _csv(text: IO[str], sample: str, table: Table, hints: Hints) -> Table:
+def _read_csv(text: IO[str], sample: str, table: Table, hints: Hints) -> Table:
     layout = layout_of(sample, hints)
     width = len(layout.names)
     options: dict[str, Any] = {
@@ -244,16 +254,15 @@ def _csv(text: IO[str], sample: str, table: Table, hints: Hints) -> Table:
         "keep_default_na": False,
         "na_values": [""],
     }
-    if os.fstat(text.fileno()).st_size > 2 * MAX_NUMBERS:  # or else there is no room for them
+    if os.fstat(text.fileno()).st_size > 2 * MAX_NUMBERS:  # a smaller file cannot exceed the limit
         _check_numbers(
             sum(block.count("\n") for block in iter(lambda: text.read(BLOCK), "")), width
         )
         text.seek(0)
     try:
         with warnings.catch_warnings():
-            warnings.simplefilter(
-                "ignore", pd.errors.DtypeWarning
-            )  # text among numbers is found later
+            # Text in a column of numbers is reported later, with its line.
+            warnings.simplefilter("ignore", pd.errors.DtypeWarning)
             frame = pd.read_csv(text, **options)
     except pd.errors.ParserError as error:
         reason = str(error).rpartition("C error: ")[2].strip()
@@ -262,7 +271,7 @@ def _csv(text: IO[str], sample: str, table: Table, hints: Hints) -> Table:
     frame = frame.reindex(columns=range(len(names))) if frame.shape[1] < width else frame
     frame.columns = pd.RangeIndex(len(names))
     for place, name in enumerate(names):
-        is_index = place == 0 and not name  # pandas and R write the numbers of the rows so
+        is_index = place == 0 and not name  # this is how pandas and R write row numbers
         if is_index or (name in ("", str(place + 1)) and frame[place].isna().all()):
             del frame[place]
     places = [place + 1 for place in frame.columns]
@@ -275,17 +284,22 @@ def _csv(text: IO[str], sample: str, table: Table, hints: Hints) -> Table:
     return replace(table, frame=frame, decimal=layout.decimal, places=places, left_out=left_out)
 
 
-def _libsvm(text: IO[str], table: Table) -> Table:
-    blocks, labels, queries, rows, width, first = [], [], [], 0, 0, 1
+def _read_libsvm(text: IO[str], table: Table) -> Table:
+    blocks, labels, queries = [], [], []
+    rows = width = 0
+    first = 1
     while lines := text.readlines(BLOCK):
-        block, own_labels, own_queries = _libsvm_lines(lines, first)
-        rows, width, first = rows + block.shape[0], max(width, block.shape[1]), first + len(lines)
+        block, block_labels, block_queries = _parse_libsvm_lines(lines, first)
+        rows += block.shape[0]
+        width = max(width, block.shape[1])
+        first += len(lines)
         _check_numbers(rows, width)
         blocks.append(block)
-        labels.append(own_labels)
-        queries.append(own_queries)
+        labels.append(block_labels)
+        queries.append(block_queries)
     lowest = min(int(block.indices.min(initial=1)) for block in blocks)  # most files count from 1
-    values, start = np.zeros((rows, width)), 0
+    values = np.zeros((rows, width))
+    start = 0
     while blocks:
         block = blocks.pop(0)
         block.resize(block.shape[0], width)
@@ -297,8 +311,8 @@ def _libsvm(text: IO[str], table: Table) -> Table:
     return replace(table, frame=frame, row_word="sample", is_sparse=True)
 
 
-def _libsvm_lines(lines: Sequence[str], first: int) -> tuple[Any, np.ndarray, np.ndarray]:
-    """Sparse features, labels and `qid` of some lines. first: the number of the first line."""
+def _parse_libsvm_lines(lines: Sequence[str], first: int) -> tuple[Any, np.ndarray, np.ndarray]:
+    """Parse LIBSVM lines, numbered from `first`, into sparse features, labels and `qid`."""
     from sklearn.datasets import load_svmlight_file  # slow to import
 
     try:
@@ -310,7 +324,7 @@ def _libsvm_lines(lines: Sequence[str], first: int) -> tuple[Any, np.ndarray, np
                 f"line {first} must be a number and features in rising order, such as"
                 f" '-1 3:0.5 7:1', but is {lines[0].strip()!r:.80}"
             ) from None
-        half = len(lines) // 2  # scikit-learn does not say which line it is
-        _libsvm_lines(lines[:half], first)
-        _libsvm_lines(lines[half:], first + half)
+        half = len(lines) // 2  # bisect, because scikit-learn does not report the line
+        _parse_libsvm_lines(lines[:half], first)
+        _parse_libsvm_lines(lines[half:], first + half)
         raise ValueError(str(error)) from None

@@ -1,4 +1,4 @@
-"""Finds out from its first lines how a CSV file is written: separator, decimal mark, and header."""
+"""Detects the separator, decimal mark and header of a CSV file from its first lines."""
 
 import csv
 import re
@@ -10,14 +10,14 @@ from typing import NamedTuple
 from decentral.config.decoding import NUMBER, check_commas
 from decentral.errors import UserError
 
-SAMPLE = 2**18  # characters that decide
-SPACES = r"\s+"  # as a separator
-COMMENT = re.compile(r"#(?!N/A|[A-Z/0]+[!?])")  # and no failed formula, such as #DIV/0!
+SAMPLE = 2**18  # characters examined to detect the layout
+SPACES = r"\s+"  # the separator of a file whose columns are separated by whitespace
+COMMENT = re.compile(r"#(?!N/A|[A-Z/0]+[!?])")  # excludes spreadsheet errors, such as #DIV/0!
 MISSING = ("", "?", "na", "n/a", "#n/a", "nan", "null")
 
 
 class Hints(NamedTuple):
-    """What the user has said about a CSV file.
+    """The user's options for reading a CSV file.
 
     Attributes:
         header: whether a line names the columns; None to detect it.
@@ -31,9 +31,11 @@ class Hints(NamedTuple):
 
 
 class Layout(NamedTuple):
-    """How a CSV file is written.
+    """The layout of a CSV file.
 
     Attributes:
+        separator: the field separator, or SPACES.
+        decimal: the decimal mark.
         skipped: the number of lines above the first row of data.
         names: the column names, or 1, 2, ... without a header. If the first is empty, that column
             names the rows.
@@ -65,21 +67,22 @@ def layout_of(sample: str, hints: Hints) -> Layout:
     separator = _separator(lines)
     rows = [_fields(line, separator) for line in lines]
     has_numbers = [
-        _numbers(row) > 0 and not COMMENT.match(line) for row, line in zip(rows, lines, strict=True)
+        _count_numbers(row) > 0 and not COMMENT.match(line)
+        for row, line in zip(rows, lines, strict=True)
     ]
     data = [*compress(rows, has_numbers)]
     if not data:
         raise ValueError("it has no line with numbers; name a LIBSVM, CSV or Parquet file")
-    later = data[len(data) // 2 :]  # these are no titles
+    later = data[len(data) // 2 :]  # the second half contains no title lines
     width, numbers = (
-        Counter(map(count, later)).most_common(1)[0][0] for count in (_width, _numbers)
+        Counter(map(count, later)).most_common(1)[0][0] for count in (_width, _count_numbers)
     )
 
     def is_data(row: Sequence[str]) -> bool:
-        """A row that lacks most of its values is one too, and must not pass for a title."""
-        begins_like = NUMBER.fullmatch(row[0]) or row[0].lower() in MISSING
-        is_full = 2 * min(_numbers(row) / numbers, _width(row) / width) > 1
-        return is_full or bool(begins_like and len(row) >= width)
+        """Return whether a row is data rather than a title, even if most values are missing."""
+        begins_like_data = NUMBER.fullmatch(row[0]) or row[0].lower() in MISSING
+        is_full = 2 * min(_count_numbers(row) / numbers, _width(row) / width) > 1
+        return is_full or bool(begins_like_data and len(row) >= width)
 
     first = next(place for place, row in enumerate(rows) if has_numbers[place] and is_data(row))
     if header or (header is None and _names_columns(rows[first], later)):
@@ -130,7 +133,7 @@ def _quotes_row_names(lines: Sequence[str], separator: str) -> bool:
     """Return whether the first field of each line is quoted and other numbers are not, as in R."""
     filled = [line.strip() for line in lines if line.strip()]
     unquoted = (_fields(re.sub(r'"[^"]*"', "text", line), separator) for line in filled)
-    return all(line.startswith('"') for line in filled) and any(map(_numbers, unquoted))
+    return all(line.startswith('"') for line in filled) and any(map(_count_numbers, unquoted))
 
 
 def _with_index(
@@ -155,7 +158,10 @@ def _with_index(
 
 
 def _separator(lines: Sequence[str]) -> str:
-    """The first one that most lines have. Numbers may have commas, and words spaces."""
+    """Return the field separator: the first of tab, `;`, `|` and comma that most lines contain.
+
+    Commas come last because numbers may contain them. The fallback is SPACES.
+    """
     filled = [re.sub(r'"[^"]*"', "text", line) for line in lines if line.strip()]
     for mark in "\t;|":
         if 2 * sum(mark in line for line in filled) > len(filled):
@@ -170,6 +176,7 @@ def _separator(lines: Sequence[str]) -> str:
 
 
 def _fields(line: str, separator: str) -> list[str]:
+    """Split one line into stripped fields."""
     line = line[bool(COMMENT.match(line)) :].strip(" ")  # NumPy writes the header as a comment
     if separator == SPACES:
         line, separator = " ".join(line.split()), " "
@@ -181,23 +188,25 @@ def _fields(line: str, separator: str) -> list[str]:
 
 
 def _width(row: Sequence[str]) -> int:
-    """Columns, without the empty ones at the end."""
+    """Return the number of fields in `row`, without trailing empty fields."""
     return max((place + 1 for place, field in enumerate(row) if field), default=0)
 
 
-def _numbers(row: Sequence[str]) -> int:
+def _count_numbers(row: Sequence[str]) -> int:
     return sum(NUMBER.fullmatch(field) is not None for field in row)
 
 
 def _names_columns(row: Sequence[str], data: Sequence[Sequence[str]]) -> bool:
-    """Whether a row with numbers is a header: pandas writes 0, 1, 2, ... for unnamed columns. A
-    row of data with so many numbers in this order is unlikely, unless there are more of them."""
+    """Return whether a row of numbers is the header 0, 1, 2, ... that pandas writes by default.
+
+    Three or more such numbers are unlikely to be data, unless the same row occurs again in `data`.
+    """
     numbers = [field for field in row if NUMBER.fullmatch(field)]
-    counts = numbers == [str(place) for place in range(len(numbers))]
-    return counts and len(numbers) >= 3 and data.count(row) <= (data[0] is row)
+    is_range = numbers == [str(place) for place in range(len(numbers))]
+    return is_range and len(numbers) >= 3 and data.count(row) <= (data[0] is row)
 
 
 def _header_above(rows: Sequence[list[str]], width: int) -> list[str] | None:
-    """Of the lines above the data, the last that has a name for most columns. Others are titles."""
+    """Return the header among the `rows` above the data: the last row that names most columns."""
     wide = [row for row in rows if _width(row) >= width - 1 and 2 * sum(map(bool, row)) > width]
     return wide[-1] if wide else None

@@ -1,4 +1,4 @@
-"""What a task is, and how its data is read: as tensors in memory or as a Dataset."""
+"""The `Task` class, and functions that read its data from tensors in memory or from a Dataset."""
 
 import inspect
 import math
@@ -16,45 +16,51 @@ from decentral.tasks.stream import Stream
 from decentral.tasks.weights import WeightedMeans
 
 Data: TypeAlias = Dataset[Any] | tuple[Tensor, ...]
-"""Samples: a map-style Dataset of tuples, or a tuple of tensors whose first axis is the sample.
-The last part of a sample is the target, and the others are the model's inputs. A loss that takes
-the model itself may use the parts otherwise."""
+"""A map-style Dataset of tuples, or a tuple of tensors whose first axis indexes the samples.
+The last element of a sample is the target, and the elements before it are the model's inputs. A
+loss that takes the model itself may interpret the elements differently."""
 
 Metric: TypeAlias = Callable[..., Tensor]
-"""A loss or a metric, the mean over a batch, as a scalar. It is a function (output, target), where
-output = model(*inputs). If its first parameter is called `model`, it is a function (model, batch),
-where the batch has a tensor for each part of a sample."""
+"""A loss or metric that returns the mean over a batch as a scalar. Its signature is
+(output, target), where output = model(*inputs). If its first parameter is named `model`, the
+signature is (model, batch), where the batch has one tensor for each element of a sample."""
 
 
 @dataclass
 class Task:
     """A training problem: a model, a loss and data.
 
-    model: float32, with its initial values. All workers start from it.
-    loss: loss(output, target) -> scalar, the mean over the batch, where output = model(*inputs).
-        Or loss(model, batch), with exactly these names, for a loss that calls the model itself. A
-        batch is a tuple with a tensor for each part of a sample.
-    train, test: a map-style Dataset of tuples, or a tuple of tensors whose first axis is the
-        sample. The last part of a sample is the target. Floats are cast to the run's dtype.
-        `train` may also be a Stream, for data that do not fit into memory.
-    shards: each worker's samples, as indices into `train` [m_i]; None if the config's partition
-        splits the data.
-    accuracy: the fraction of the batch that is right, a function like `loss`. By default it is
-        top-1 accuracy if the loss takes an output and the targets are integers, and none otherwise.
-        It leaves out negative targets, and those that the loss's cross entropy ignores.
-    metrics: what else to evaluate, by name: functions like `loss`. `{"error": f}` gives the columns
-        `eval_error` and so on, as for accuracy.
-    optimum: the parameters with the smallest mean loss on `train`, flat [D], if known. A run then
-        records how far it is from them, unless it holds samples out.
-    test_shards: test samples of each worker, as indices into `test` [m_i]. Its own model is
-        evaluated on them too. By default they have the mix of classes of its training data, if the
-        workers' data differ.
-    solve: in place of `optimum`, a function that returns it, or None if there is none. It gets the
-        samples of all workers, a tensor for each part of a sample, and is called once.
-    description: one line about the data. A run prints it, and records it in summary.json.
-    warnings: doubts about the data. A run prints and records them, and reports show them.
+    Args:
+        model: the model in float32, with the initial parameters that all workers start from.
+        loss: a function `loss(output, target)` that returns the mean over the batch as a scalar,
+            where `output = model(*inputs)`. A loss that calls the model itself is written
+            `loss(model, batch)`, with exactly these names. A batch is a tuple with one tensor for
+            each element of a sample.
+        train: the training data: a map-style Dataset of tuples, a tuple of tensors whose first axis
+            indexes the samples, or a `Stream` for data that do not fit into memory. The last
+            element of a sample is the target. Floats are cast to the run's dtype.
+        test: the test data, in the same form as `train`, except that it cannot be a `Stream`.
+        shards: the samples of each worker, as indices into `train`, shape [m_i]. If None, the
+            config's partition splits the data.
+        accuracy: a function like `loss` that returns the fraction of correct predictions. If the
+            loss takes an output and the targets are integers, the default is top-1 accuracy, which
+            skips negative targets and targets that the loss's cross entropy ignores. Otherwise
+            there is no default.
+        optimum: the parameters that minimize the mean loss on `train`, flattened to shape [D]. If
+            given, a run records its distance from them, unless it holds out validation samples.
+        metrics: further functions like `loss` to evaluate, by name. `{"error": f}` adds the columns
+            `eval_error` and so on, as for accuracy.
+        test_shards: the test samples of each worker, as indices into `test`, shape [m_i]. The
+            worker's local model is also evaluated on them. If the workers' data differ, the default
+            is a sample with the class proportions of the worker's training data.
+        solve: an alternative to `optimum`: a function that returns the optimum, or None if none
+            exists. It is called once with the samples of all workers, as one tensor for each
+            element of a sample.
+        description: one line about the data, which a run prints and records in summary.json.
+        warnings: warnings about the data, which a run prints and records, and reports show.
 
-    Raises UserError if the data is not as described.
+    Raises:
+        UserError: if the data or the metrics do not have the form described above.
     """
 
     model: nn.Module
@@ -70,7 +76,7 @@ class Task:
     description: str | None = None
     warnings: Sequence[str] = ()
     take_model: frozenset[str] = field(init=False, repr=False)
-    """Which of `loss`, `accuracy` and the metrics take the model itself."""
+    """The names of the metrics, including `loss` and `accuracy`, that take the model itself."""
 
     def __post_init__(self):
         self.train = _as_dataset(self.train, "train")
@@ -85,12 +91,12 @@ class Task:
         if not isinstance(self.metrics, Mapping):
             raise UserError(f"`metrics` must be {{name: function}}; got {self.metrics!r:.80}")
         for name in self.metrics:
-            fits = re.fullmatch("[a-z][a-z0-9_]*(?<!_workers)", str(name))
-            if not fits or name in ("loss", "accuracy"):
+            is_valid = re.fullmatch("[a-z][a-z0-9_]*(?<!_workers)", str(name))
+            if not is_valid or name in ("loss", "accuracy"):
                 raise UserError(
-                    "the name of a metric has small letters, digits and _, does not end with"
-                    " _workers, and is not loss or accuracy, which a task has already; got"
-                    f" {name!r}"
+                    "the name of a metric must consist of lowercase letters, digits and _, must not"
+                    " end with _workers, and must not be loss or accuracy, which a task has"
+                    f" already; got {name!r}"
                 )
         metrics = {"loss": self.loss, **self.all_metrics}
         self.take_model = frozenset(name for name in metrics if _takes_model(metrics[name]))
@@ -104,51 +110,75 @@ class Task:
 
     @property
     def all_metrics(self) -> dict[str, Metric]:
-        """What is evaluated besides the loss: accuracy, if there is one, and `metrics`."""
-        own = {} if self.accuracy is None else {"accuracy": self.accuracy}
-        return own | dict(self.metrics)
+        """The functions to evaluate besides the loss: `accuracy`, if defined, and `metrics`."""
+        accuracy = {} if self.accuracy is None else {"accuracy": self.accuracy}
+        return accuracy | dict(self.metrics)
 
     def compute(
         self,
         model: Callable[..., Any],
         batch: Sequence[Tensor],
         names: Sequence[str] = ("loss",),
-        instead: Mapping[str, Metric] | None = None,
+        overrides: Mapping[str, Metric] | None = None,
     ) -> list[Tensor]:
-        """The loss, or the `metrics` with these names, of a batch. The model runs once for all that
-        take its output. `instead`: functions that replace some of the metrics."""
+        """Compute the loss or other metrics on a batch.
+
+        The metrics that take the model's output share one forward pass.
+
+        Args:
+            model: the model to evaluate.
+            batch: one tensor for each element of a sample.
+            names: the metrics to compute: "loss", or keys of `all_metrics`.
+            overrides: functions that replace some of `all_metrics`, by name.
+
+        Returns:
+            One scalar for each name.
+        """
         *inputs, target = batch
-        output, found = None, []
+        output = None
+        values = []
         for name in names:
-            metric = self.loss if name == "loss" else (self.all_metrics | dict(instead or {}))[name]
+            metric = (
+                self.loss if name == "loss" else {**self.all_metrics, **(overrides or {})}[name]
+            )
             if name in self.take_model:
-                found.append(metric(model, tuple(batch)))
+                values.append(metric(model, tuple(batch)))
             else:
                 output = model(*inputs) if output is None else output
-                found.append(metric(output, target))
-        return found
+                values.append(metric(output, target))
+        return values
 
     def evaluate(
         self, model: Callable[..., Any], batch: Sequence[Tensor], names: Sequence[str]
     ) -> Tensor:
-        """What `compute` returns, and the weight of each among other batches: float64 [2, names].
+        """Compute metrics on a batch, with the weights needed to average them over batches.
 
-        The weight is the number of samples, unless a cross entropy or the default accuracy leaves
-        targets out or weighs them. The loss must come first: accuracy ignores what it ignores.
+        A weight is the number of samples, unless a cross entropy or the default accuracy ignores or
+        weights some targets.
+
+        Args:
+            model: the model to evaluate.
+            batch: one tensor for each element of a sample.
+            names: the metrics to compute. "loss" must come first, because the default accuracy
+                skips the targets that the loss ignores.
+
+        Returns:
+            The values in row 0 and their weights in row 1, float64 [2, names].
         """
-        means, target, correct = WeightedMeans(), batch[-1], {}
+        means = WeightedMeans()
+        target = batch[-1]
 
         def accuracy(output: Tensor, target: Tensor) -> Tensor:
             return top1(output, target, means.ignore_index)
 
-        if self.accuracy is top1:
-            correct = {"accuracy": accuracy}
+        overrides = {"accuracy": accuracy} if self.accuracy is top1 else {}
         with means:
-            values = self.compute(model, batch, names, correct)
-        samples, pairs = torch.tensor(len(target), device=target.device), []
+            values = self.compute(model, batch, names, overrides)
+        samples = torch.tensor(len(target), device=target.device)
+        pairs = []
         for name, value in zip(names, values, strict=True):
             weight = means.weight_of(value)
-            if name in correct:
+            if name in overrides:
                 weight = _is_labelled(target, means.ignore_index).sum()
             pairs.append(
                 torch.stack([value.double(), (samples if weight is None else weight).double()])
@@ -157,7 +187,7 @@ class Task:
 
 
 def _takes_model(metric: Metric) -> bool:
-    """Whether it is a function (model, batch), and not (output, target)."""
+    """Return whether `metric` has the signature (model, batch) rather than (output, target)."""
     try:
         return next(iter(inspect.signature(metric).parameters), None) == "model"
     except (TypeError, ValueError):  # some functions written in C have no signature
@@ -165,15 +195,15 @@ def _takes_model(metric: Metric) -> bool:
 
 
 def top1(output: Tensor, target: Tensor, ignore_index: int = -100) -> Tensor:
-    """The fraction of targets (class indices [...]) where output [..., classes] is largest.
+    """Return the top-1 accuracy of scores [..., classes] for class indices `target` [...].
 
-    Negative targets and `ignore_index` are padding, and do not count.
+    Negative targets and `ignore_index` mark padding, and are not counted.
     """
     if output.shape[:-1] != target.shape:
         raise UserError(
             "top-1 accuracy needs an output with the target's shape and a last axis of classes;"
             f" got output {list(output.shape)} for target {list(target.shape)}."
-            " Give the Task an accuracy of its own"
+            " Pass a custom accuracy to the Task"
         )
     labelled = _is_labelled(target, ignore_index)
     return ((output.argmax(dim=-1) == target) & labelled).sum() / labelled.sum()
@@ -184,17 +214,21 @@ def _is_labelled(target: Tensor, ignore_index: int) -> Tensor:
 
 
 def fetch(data: Data, indices: Tensor) -> tuple[Tensor, ...]:
-    """The samples at `indices` (any shape S): one tensor of shape [S, ...] per part of a sample."""
+    """Read the samples at `indices`, which may have any shape S.
+
+    Returns:
+        One tensor of shape [S, ...] for each element of a sample.
+    """
     flat = indices.reshape(-1)
     tensors = tensors_of(data)
     if tensors is not None:
         parts = [t.index_select(0, flat.to(t.device)) for t in tensors]
     else:
-        places = flat.tolist()
+        positions = flat.tolist()
         samples = (
-            [*map(_checked, data.samples(places))]
+            [*map(_validated_sample, data.samples(positions))]
             if isinstance(data, Stream)
-            else [_sample(data, place) for place in places]
+            else [_sample(data, position) for position in positions]
         )
         parts = [
             torch.stack([torch.as_tensor(p) for p in part]) for part in zip(*samples, strict=True)
@@ -203,11 +237,11 @@ def fetch(data: Data, indices: Tensor) -> tuple[Tensor, ...]:
 
 
 def narrowed(task: Task, dtype: torch.dtype) -> Task:
-    """The task with data in memory cast to `dtype`, if that takes fewer bytes.
+    """Return the task with its in-memory floats cast to `dtype`, if that dtype is smaller.
 
-    Otherwise each batch would be cast.
+    Casting once avoids casting every batch.
     """
-    made: dict[int, Tensor] = {}  # by id: training and test data may be the same
+    converted: dict[int, Tensor] = {}  # by id, because training and test data may share tensors
 
     def narrow(data: Data | None) -> Data | None:
         tensors = None if data is None else tensors_of(data)
@@ -215,8 +249,8 @@ def narrowed(task: Task, dtype: torch.dtype) -> Task:
             return data
         for tensor in tensors:
             if tensor.is_floating_point() and tensor.element_size() > dtype.itemsize:
-                made.setdefault(id(tensor), tensor.to(dtype))
-        return tuple(made.get(id(tensor), tensor) for tensor in tensors)
+                converted.setdefault(id(tensor), tensor.to(dtype))
+        return tuple(converted.get(id(tensor), tensor) for tensor in tensors)
 
     train = narrow(task.train)
     assert train is not None, "a task has training data"
@@ -224,31 +258,33 @@ def narrowed(task: Task, dtype: torch.dtype) -> Task:
 
 
 def in_memory(data: Data) -> bool:
+    """Return whether the data are plain tensors, rather than a Dataset that computes samples."""
     return tensors_of(data) is not None
 
 
 def targets(data: Data) -> Tensor | None:
-    """The targets of data in memory, if they are classes."""
+    """Return the targets of in-memory data if they are class indices (int64), otherwise None."""
     tensors = tensors_of(data)
     return tensors[-1] if tensors and tensors[-1].dtype == torch.int64 else None
 
 
 def least_target(data: Data) -> float:
-    """The least of the `targets`; minus infinity if there are none."""
+    """Return the smallest class index in in-memory data, or -inf if `targets` returns None."""
     classes = targets(data)
     return -math.inf if classes is None else int(classes.min())
 
 
 def length(data: Data) -> int:
+    """Return the number of samples."""
     tensors = tensors_of(data)
     return len(tensors[0]) if tensors is not None else len(cast(Sized, data))
 
 
 def labels(data: Data) -> Tensor:
-    """As `known_labels`, but raises UserError if there are none."""
-    found = known_labels(data)
-    if found is not None:
-        return found
+    """Return the class of each sample, int64 [samples]. Raise UserError if they are unknown."""
+    classes = known_labels(data)
+    if classes is not None:
+        return classes
     raise UserError(
         "a split by class needs one integer class per sample: an integer target of tensors in"
         f" memory, or an attribute `targets` of the Dataset; {type(data).__name__} has neither."
@@ -259,33 +295,36 @@ def labels(data: Data) -> Tensor:
 
 def scalar_targets(data: Data) -> Tensor:
     """Return the target of each sample, [samples]. Raise UserError unless it is a single number."""
-    found = _stored_targets(data)
-    if found is None or found.numel() != length(data):
+    stored = _stored_targets(data)
+    if stored is None or stored.numel() != length(data):
         raise UserError(
             "by_target requires one number as the target of each sample, in tensors in memory or in"
             " an attribute `targets` of the Dataset; use kind: iid",
             "task.partition.kind",
         )
-    return found.flatten().cpu()
+    return stored.flatten().cpu()
 
 
 def _stored_targets(data: Data) -> Tensor | None:
     """Return the targets of all samples, if they are known without reading the samples."""
     tensors = tensors_of(data)
-    found = tensors[-1] if tensors is not None else getattr(data, "targets", None)
-    return None if found is None else torch.as_tensor(found)
+    stored = tensors[-1] if tensors is not None else getattr(data, "targets", None)
+    return None if stored is None else torch.as_tensor(stored)
 
 
 def known_labels(data: Data) -> Tensor | None:
-    """The class of each sample, int64 [samples], from an integer target or the Dataset's `targets`.
-    None if it has neither."""
-    found = _stored_targets(data)
-    if found is None:
+    """Return the class of each sample, int64 [samples], or None if the classes are unknown.
+
+    The classes are the integer targets of in-memory data, or the Dataset's attribute `targets`.
+    """
+    stored = _stored_targets(data)
+    if stored is None:
         return None
-    return found.to("cpu", torch.int64) if found.ndim == 1 and _is_integer(found) else None
+    return stored.to("cpu", torch.int64) if stored.ndim == 1 and _is_integer(stored) else None
 
 
 def _as_dataset(data: Data, name: str) -> Dataset[Any]:
+    """Validate the Task's argument `name`, and wrap a tuple of tensors in a TensorDataset."""
     if isinstance(data, tuple):
         if not all(isinstance(part, Tensor) for part in data):
             types = ", ".join(type(part).__name__ for part in data[:3])
@@ -303,7 +342,7 @@ def _as_dataset(data: Data, name: str) -> Dataset[Any]:
         _sample(data, 0)
         return data
     if not hasattr(data, "__len__"):
-        hint = "Wrap what reads samples in order in a decentral.Stream"
+        hint = "Wrap a function that reads samples in order in a decentral.Stream"
         if name == "test":
             hint = "A stream cannot be the test set: read some of its samples into tensors"
         raise UserError(
@@ -317,7 +356,7 @@ def _as_dataset(data: Data, name: str) -> Dataset[Any]:
 
 
 def tensors_of(data: Data) -> tuple[Tensor, ...] | None:
-    """The data as tensors, if it is in memory."""
+    """Return the tensors of in-memory data, or None for any other Dataset."""
     if isinstance(data, tuple):
         return data
     # A subclass may transform its samples.
@@ -325,10 +364,10 @@ def tensors_of(data: Data) -> tuple[Tensor, ...] | None:
 
 
 def _sample(data: Any, index: int) -> Sequence[Any]:
-    return _checked(data[index])
+    return _validated_sample(data[index])
 
 
-def _checked(sample: Any) -> Sequence[Any]:
+def _validated_sample(sample: Any) -> Sequence[Any]:
     if not isinstance(sample, tuple | list) or not sample:
         raise UserError(
             "a sample must be a tuple (input, ..., target) of tensors or numbers;"

@@ -20,9 +20,9 @@ from decentral.tasks.huggingface import load_columns
 from decentral.tasks.models import build_model
 from decentral.tasks.task import Task
 
-STD = 0.02  # of initial weights, as in GPT-2
+STD = 0.02  # standard deviation of the initial weights, as in GPT-2
 MAX_BYTES = 2**30
-BLOCK = 2**22  # characters that are numbered at once
+BLOCK = 2**22  # characters tokenized at a time
 
 
 def text(
@@ -37,16 +37,23 @@ def text(
 ) -> Task:
     """Predict each character of a text from the characters before it.
 
-    The loss is cross-entropy, in nats.
+    The loss is cross-entropy, in nats. Samples do not overlap, and the target of a sample is the
+    next character at each position.
 
-    file: a text file, UTF-8.
-    data: the text of a data set, as a key of `TEXTS` and its options.
+    Args:
+        workers: the number of workers, each of which needs at least one sample.
+        seed: determines the initial model.
+        file: a text file in UTF-8.
+        data: an alternative to `file`: the `name` of a source in `TEXTS`, and its options.
+        model: the name of a model in `MODELS`, and its options.
+        context: the number of consecutive characters in a sample.
+        test_fraction: the fraction of the samples, at the end of the text, used as the test set.
 
-    A sample is `context` successive characters. Its target are the characters that follow each of
-    them. Samples do not overlap. The last `test_fraction` of them are the test set. `seed` sets the
-    initial model.
+    Returns:
+        The task.
 
-    Raises UserError if the file is no text, or is too short.
+    Raises:
+        UserError: if the file is not text, or is too short.
     """
     if (data is None) == (file is None):
         raise UserError(
@@ -77,18 +84,19 @@ def text(
 
 
 def next_character_loss(scores: Tensor, target: Tensor) -> Tensor:
-    """Mean cross-entropy of scores [..., T, vocabulary] for the characters `target` [..., T]."""
+    """Return the mean cross-entropy of scores [..., T, vocabulary] for `target` [..., T]."""
     return functional.cross_entropy(scores.flatten(0, -2), target.flatten().long())
 
 
 def _tokenized(text: str) -> tuple[int, Tensor]:
-    """How many different characters a text has, and the number of each one, int32 [characters].
+    """Return the vocabulary size of `text`, and the token of each character, int32 [characters].
 
-    They are numbered in the order of Unicode. Block by block, because a long text takes 4 bytes a
-    character.
+    Tokens are numbered in Unicode order. The text is converted in blocks, because UTF-32 takes 4
+    bytes per character.
     """
     parts = range(0, len(text), BLOCK)
-    numbers, tokens = np.zeros(sys.maxunicode + 1, np.int32), np.empty(len(text), np.int32)
+    numbers = np.zeros(sys.maxunicode + 1, np.int32)  # the token of each code point
+    tokens = np.empty(len(text), np.int32)
 
     def characters(start: int) -> np.ndarray:
         return np.frombuffer(text[start : start + BLOCK].encode("utf-32-le"), "<u4")
@@ -105,9 +113,10 @@ def _tokenized(text: str) -> tuple[int, Tensor]:
 def huggingface(
     path: str, subset: str | None = None, column: str | None = None, split: str = "train"
 ) -> str:
-    """A text column on Hugging Face: `path` is a name such as `Salesforce/wikitext`, or a folder.
+    """Load a Hugging Face text column: `path` is a name such as `Salesforce/wikitext`, or a folder.
 
-    Rows become lines. Of a large data set take a part, such as `split: "train[:10%]"`.
+    The rows are joined with newlines. To load part of a large data set, use a slice such as `split:
+    "train[:10%]"`.
     """
     (rows,) = load_columns(path, subset, split, {"string": column})
     return "\n".join(row or "" for row in rows)
@@ -136,9 +145,9 @@ def gpt(
     layers: PositiveInt = 2,
     heads: PositiveInt = 4,
 ) -> nn.Module:
-    """A GPT language model. `heads` must divide `width`.
+    """Build a GPT language model. `heads` must divide `width`.
 
-    `shape` is [context], `classes` the vocabulary.
+    `shape` is [context], and `classes` is the vocabulary size.
     """
     if width % heads:
         raise UserError(
@@ -150,9 +159,9 @@ def gpt(
 
 
 class Attention(nn.Module):
-    """Causal self-attention of several heads: position t sees positions 0 .. t.
+    """Causal multi-head self-attention: position t attends to positions 0 .. t.
 
-    torch's own attention does not work under vmap on CPUs.
+    torch's built-in attention does not work under vmap on CPUs.
     """
 
     def __init__(self, width: int, heads: int):
@@ -164,17 +173,16 @@ class Attention(nn.Module):
     def forward(self, x: Tensor) -> Tensor:
         batch, T, width = x.shape
         split = (batch, T, 3, self.heads, width // self.heads)
-        q, k, v = (
-            self.qkv(x).reshape(split).permute(2, 0, 3, 1, 4)
-        )  # each [batch, heads, T, width/h]
-        later = x.new_full((T, T), -math.inf).triu(1)  # nothing is taken from later positions
-        scores = (q / math.sqrt(q.shape[-1])) @ k.transpose(-1, -2) + later
+        # Each is [batch, heads, T, width / heads].
+        q, k, v = self.qkv(x).reshape(split).permute(2, 0, 3, 1, 4)
+        causal_mask = x.new_full((T, T), -math.inf).triu(1)
+        scores = (q / math.sqrt(q.shape[-1])) @ k.transpose(-1, -2) + causal_mask
         weights = scores.softmax(dim=-1)
         return self.out((weights @ v).transpose(1, 2).reshape(batch, T, width))
 
 
 class Block(nn.Module):
-    """x + attention(norm(x)), then x + mlp(norm(x))."""
+    """A transformer block: x + attention(norm(x)), then x + mlp(norm(x))."""
 
     def __init__(self, width: int, heads: int):
         super().__init__()
@@ -190,9 +198,9 @@ class Block(nn.Module):
 
 
 class GPT(nn.Module):
-    """Characters [batch, T] to scores of each next one [batch, T, vocabulary].
+    """A language model that maps tokens [batch, T] to next-token scores [batch, T, vocabulary].
 
-    As GPT-2 (Radford et al. 2019), with its initial values, but without dropout.
+    The architecture and initialisation are those of GPT-2 (Radford et al. 2019), without dropout.
     """
 
     def __init__(self, context: int, vocabulary: int, width: int, layers: int, heads: int):
@@ -203,8 +211,8 @@ class GPT(nn.Module):
         self.norm = nn.LayerNorm(width)
         for name, parameter in self.named_parameters():
             if parameter.dim() == 2:
-                adds = name.endswith(("out.weight", "narrow.weight"))
-                nn.init.normal_(parameter, std=STD / (math.sqrt(2 * layers) if adds else 1))
+                is_residual = name.endswith(("out.weight", "narrow.weight"))
+                nn.init.normal_(parameter, std=STD / (math.sqrt(2 * layers) if is_residual else 1))
             elif name.endswith("bias"):
                 nn.init.zeros_(parameter)
 

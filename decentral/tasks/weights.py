@@ -1,7 +1,7 @@
-"""Finds how much a batch counts in the mean of a loss over a whole test set.
+"""Determines the weight of a batch when a loss is averaged over a whole test set.
 
-A cross entropy is a mean over the targets that it does not ignore, each with the weight of its
-class. So the mean of its values for several batches is not its value for all samples.
+A cross entropy is a mean over the targets that it does not ignore, weighted by class. The plain
+mean of its values on several batches therefore differs from its value on all samples.
 """
 
 from collections.abc import Callable, Sequence
@@ -16,18 +16,19 @@ WEIGHTED_MEANS = (functional.cross_entropy, functional.nll_loss)
 
 
 class WeightedMeans(TorchFunctionMode):
-    """A context that notes the calls of torch's weighted means, wherever the loss makes them.
+    """A context manager that records the denominator of each `cross_entropy` or `nll_loss` call.
 
-    ignore_index: the target that the last of them has ignored.
+    Attributes:
+        ignore_index: the `ignore_index` of the most recent call.
     """
 
     def __init__(self) -> None:
         super().__init__()
         self.ignore_index = -100
-        self._totals: list[tuple[Tensor, Tensor]] = []  # each mean, and what it was divided by
+        self._totals: list[tuple[Tensor, Tensor]] = []  # each mean and its denominator
 
     def weight_of(self, value: Tensor) -> Tensor | None:
-        """The sum of the weights of `value`, if it is one of these means."""
+        """Return the denominator of the mean `value`, or None if no recorded call returned it."""
         return next((total for mean, total in self._totals if mean is value), None)
 
     def __torch_function__(
