@@ -68,7 +68,7 @@ def post_local_sgd(period: PositiveInt, start: Count | None = None) -> Algorithm
 def hierarchical_sgd(
     period: PositiveInt, group_period: PositiveInt, groups: PositiveInt
 ) -> Algorithm:
-    """Groups of workers average every `group_period` steps, and all workers every `period` steps.
+    """Workers average within groups every `group_period` steps, and globally every `period`.
 
     Take it when links inside a machine or rack are much faster than the links between them.
     """

@@ -108,7 +108,7 @@ def d2() -> Algorithm:
 
 
 def extra() -> Algorithm:
-    """A bias correction like that of d2 for gossip_cta, which communicates while it computes.
+    """Like d2, but based on gossip_cta, so communication overlaps with computation.
 
     Take it instead of d2 when an exchange takes about as long as a gradient.
     """

@@ -8,17 +8,21 @@ from scipy.sparse.csgraph import connected_components, dijkstra
 
 
 class Cables:
-    """Cables between the nodes 0 .. n-1. Each leads one way, from its start to its end.
+    """Directed cables between the nodes 0 .. n-1, stored as arrays sorted by start node.
 
-    ends: [k, 2], the start and the end of each. links: [k, 2], its latency and its bandwidth.
-    is_symmetric: each cable has an equal one in the other direction.
+    `first[v]` is the index of the first cable that starts at node v.
 
-    The attributes are sorted by start: `first[v]` is the number of the first cable from node v.
+    Args:
+        n: Number of nodes.
+        ends: The start and the end node of each cable, [k, 2].
+        links: The latency and the bandwidth of each cable, [k, 2].
+        is_symmetric: Whether each cable has an equal one in the opposite direction.
     """
 
     def __init__(self, n: int, ends: np.ndarray, links: np.ndarray, is_symmetric: bool):
         order = np.argsort(ends[:, 0], kind="stable")
-        self.n, self._is_symmetric = n, is_symmetric
+        self.n = n
+        self._is_symmetric = is_symmetric
         self._ends, self._links = ends[order], links[order]
         self.start, self.end = self._ends.T.copy()
         self.latency, self.bandwidth = self._links.T.copy()
@@ -33,18 +37,19 @@ class Cables:
         return Cables(self.n, self._ends[:, ::-1], self._links, is_symmetric=False)
 
     def with_reversed(self) -> "Cables":
-        """These cables between the nodes 2v, and the reversed ones between the nodes 2v + 1."""
+        """Return a doubled graph: these cables on the nodes 2v, and their reverses on 2v + 1."""
         ends = np.concatenate([2 * self._ends, 2 * self._ends[:, ::-1] + 1])
         return Cables(2 * self.n, ends, np.tile(self._links, (2, 1)), self._is_symmetric)
 
     def within(self, nodes: np.ndarray) -> "Cables":
-        """The cables between some nodes, bool [n]. The nodes are numbered anew, in their order."""
-        kept, numbers = nodes[self.start] & nodes[self.end], np.cumsum(nodes) - 1
+        """Return the subgraph on `nodes`, bool [n], with the nodes renumbered in order."""
+        kept = nodes[self.start] & nodes[self.end]
+        numbers = np.cumsum(nodes) - 1
         ends, links = numbers[self._ends[kept]], self._links[kept]
         return Cables(int(numbers[-1]) + 1, ends, links, self._is_symmetric)
 
     def parts_without(self, nodes: np.ndarray) -> np.ndarray:
-        """Number the connected parts that remain without `nodes`, [n]. Removed nodes get -1."""
+        """Label the connected components left after removing `nodes`, [n]. Removed nodes get -1."""
         parts = np.zeros(self.n, dtype=np.int64)
         parts[nodes] = -1
         others = parts == 0
@@ -52,7 +57,7 @@ class Cables:
         return parts
 
     def paths_from(self, root: int) -> tuple[np.ndarray, np.ndarray]:
-        """The latency and the bandwidth of the paths of least latency to all nodes, [n] each."""
+        """Return the latency and bandwidth, [n] each, of the least-latency paths from `root`."""
         latency, before = dijkstra(self._matrix, indices=root, return_predecessors=True)
         used = np.flatnonzero(before[self.end] == self.start)
         bandwidth, back = np.full(self.n, np.inf), np.full(self.n, root)
@@ -80,6 +85,7 @@ class Cables:
         return level
 
     def _hops_from(self, root: int) -> np.ndarray:
+        """Return the number of hops from `root` to each node, ignoring directions."""
         return dijkstra(self._matrix, directed=False, indices=root, unweighted=True).astype(int)
 
     @cached_property

@@ -24,23 +24,31 @@ from decentral.training.weighting import Participation
 
 
 class Clock:
-    """The time of each of n workers: `now`, [n], in seconds from 0.
+    """Simulates the time of each of n workers. `now`, [n], holds it in seconds from 0.
 
-    compute_s: seconds of a local step of each worker, [n], times `compute_scale` and `variation`.
-    latency_s, bandwidth: of every link, in bytes a second. The edges of a graph file may have their
-        own `latency_ms` and `bandwidth_gbps`, and links inside one of the `nodes` have theirs.
-    overlap: the share of a step's computation, at its end, during which its exchanges already run.
-        0: they start after it. 1 or True: they start together with it.
-    delay: workers may go on for so many steps while an exchange is in flight. It starts when
-        `overlap` says, or when the last exchange is over.
-    overhead: what the network protocol adds to a message, as a share of its size.
-    groups: the members of each group that averages by itself, around a ring.
-    turn_steps: for how many steps each graph of the topology's sequence is used.
-    cluster: the cables between workers, if they are not the topology's edges. A message between two
-        workers without a cable takes the path of least latency.
-    faults: lost messages are not sent, and slow workers take longer.
-    participation: workers that are not drawn are idle. The drawn ones average with one of these,
-        which stands for the server.
+    Args:
+        compute_s: Seconds of each worker's local step, [n].
+        latency_s: The default latency of a link.
+        bandwidth: The default bandwidth of a link, in bytes per second. Graph edges may override
+            both defaults with `latency_ms` and `bandwidth_gbps`.
+        topology: The topology of gossip steps.
+        compute_scale: A constant factor on `compute_s`, for all workers or for each.
+        variation: Random factors on `compute_s`.
+        overlap: The fraction of a step's computation, at its end, that overlaps with its exchanges.
+            With 0 they start after the computation, and with 1 or True together with it.
+        delay: Number of steps that workers may continue while an exchange is in flight. Such an
+            exchange starts as `overlap` allows, but not before the previous one has ended.
+        overhead: The protocol overhead of a message, as a fraction of its size.
+        all_reduce: The algorithm of global averages.
+        nodes: The assignment of workers to nodes, and the link inside a node.
+        timeline: Receives the activities of the workers.
+        groups: The worker ids of each group. A group averages with a ring all-reduce.
+        turn_steps: Number of steps for which each graph of the topology's sequence is used.
+        cluster: The cables between workers, if they are not the topology's edges. A message between
+            two workers without a cable takes the path of least latency.
+        faults: Scripted faults. Lost messages are not sent, and slow workers take longer.
+        participation: Selects the workers that train in a round. They average together with one
+            idle worker, which stands for the server.
     """
 
     def __init__(
@@ -75,9 +83,11 @@ class Clock:
         self._computed: deque[tuple[int, np.ndarray]] = deque(maxlen=delay + 1)
         self._free = 0.0  # when the last exchange between all workers is over
         self._on_wire = 1 + overhead  # bytes on the wire for a byte of a message
-        self._faults, self._participation = faults, participation
+        self._faults = faults
+        self._participation = participation
         self._all_reduce = all_reduce
-        self._groups, self._turn_steps = groups, turn_steps
+        self._groups = groups
+        self._turn_steps = turn_steps
         graphs: Sequence[nx.Graph] = topology.graphs if topology else ()
         # Edges are cables only if they have attributes.
         if cluster is None and len(graphs) == 1:
@@ -88,14 +98,15 @@ class Clock:
         self._connect(self._everyone, topology)
 
     def _connect(self, members: np.ndarray, topology: Topology | None) -> None:
-        """Let only these workers go on, over their topology."""
-        self._members, self._is_member = members, np.isin(self._everyone, members)
+        """Set the active workers and their topology, and reset the cached timings."""
+        self._members = members
+        self._is_member = np.isin(self._everyone, members)
         graphs: Sequence[nx.Graph] = topology.graphs if topology else ()
         self._exchanges = [GossipStep(graph, self._links, members) for graph in graphs]
-        self._messages: dict[int, MessageFaults] = {}  # of the exchanges
+        self._messages: dict[int, MessageFaults] = {}  # by index in `_exchanges`
         self._all_reduces: dict[tuple[int, int], float] = {}  # seconds by size and `halved`
         self._computed.clear()
-        self._idle_from: np.ndarray | None = None  # when they began to compute, after an exchange
+        self._idle_from: np.ndarray | None = None  # since when each worker's links are idle
         # With overlap, when the next exchange can start: during the computation of the step, or
         # when the last exchange was over.
         self._exchange_from: np.ndarray | None = None
@@ -104,11 +115,14 @@ class Clock:
         """Set the time of all workers back to 0."""
         self.now = np.zeros_like(self.now)
         self._computed.clear()
-        self._free, self._exchange_from, self._idle_from = 0.0, None, None
+        self._free = 0.0
+        self._exchange_from = self._idle_from = None
 
     def regroup(self, members: Sequence[int], topology: Topology | None) -> None:
-        """Continue with these workers only, over their topology. The times of the others stop. New
-        members start when the last of the old ones is done."""
+        """Continue with the workers `members`, connected by `topology`.
+
+        The times of other workers stop. New members start at the latest time of the old members.
+        """
         new = sorted(set(members) - set(self._members.tolist()))
         self.now[new] = self.now[self._members].max()
         if self._groups:
@@ -118,6 +132,7 @@ class Clock:
 
     @property
     def time_s(self) -> float:
+        """The time of the worker that finishes last."""
         return float(self.now.max())
 
     @property
@@ -127,14 +142,15 @@ class Clock:
         return self._compute_s * slowdown
 
     def compute_s_at(self, step: int) -> np.ndarray:
-        """Seconds of each worker's local step `step`, [n]."""
+        """Return the seconds that each worker computes at `step`, [n]."""
         return self._compute_s * self._factors(self._everyone, step)
 
     def compute_s_of(self, worker: int, step: int) -> float:
+        """Return the seconds that `worker` computes at `step`."""
         return float(self._compute_s[worker] * self._factors(np.array([worker]), step)[0])
 
     def _factors(self, ids: np.ndarray, step: int) -> np.ndarray:
-        """How many times as long as usual the step takes on each of these workers."""
+        """Return the factor by which jitter and faults scale the compute time of workers `ids`."""
         factors = np.ones(len(ids))
         if self._variation is not None:
             factors *= self._variation.factors(ids, step)
@@ -143,18 +159,20 @@ class Clock:
         return factors
 
     def link_s(self, i: int, j: int, size: int) -> float:
-        """Seconds that `size` bytes take from worker i to worker j on an idle link."""
+        """Return the seconds that `size` bytes take from worker `i` to `j` on an idle link."""
         hop = self._links.hop(i, j, self._links.direct([(i, j)])[0])
         return hop.latency_s + size * self._on_wire * hop.byte_s
 
     def bucket_s(self, worker: int, size: int) -> float:
-        """Seconds until a worker has written `size` bytes into a bucket, or read them."""
+        """Return the seconds that `worker` needs to write or read `size` bytes in a bucket."""
         hop = self._links.to_bucket(worker)
         return hop.round_trip_s + size * self._on_wire * hop.byte_s
 
     def all_reduce_s(self, size: int, halved: int = 0) -> float:
-        """Seconds of an all-reduce of `size` bytes, once the last worker is ready. `halved`: by a
-        pause, see `slow_start_s`."""
+        """Return the seconds of an all-reduce of `size` bytes, from when all workers are ready.
+
+        `halved` is how often a preceding pause has halved the TCP windows: see `slow_start_s`.
+        """
         key = size, halved
         if key not in self._all_reduces:
             self._all_reduces[key] = self._links.all_reduce_s(
@@ -163,27 +181,28 @@ class Clock:
         return self._all_reduces[key]
 
     def advance(self, event: Event) -> None:
+        """Advance the workers' times by one computation or exchange."""
         now = self.now
         if event.kind == "compute":
-            takes = self.compute_s_at(event.step) * event.load
-            takes = np.where(self._is_member, takes, 0.0)
+            duration_s = self.compute_s_at(event.step) * event.load
+            duration_s = np.where(self._is_member, duration_s, 0.0)
             if self.pace is not None:
-                takes *= trains(self.pace, event.step)
+                duration_s *= trains(self.pace, event.step)
             if self._participation is not None:
                 members = self._members
-                takes[members] *= self._participation.drawn(event.step, members.tolist())
-            self.now = now + takes
+                duration_s[members] *= self._participation.drawn(event.step, members.tolist())
+            self.now = now + duration_s
             if self._idle_from is None:
                 self._idle_from = now
-            self._exchange_from = now + (1 - self._overlap) * takes
+            self._exchange_from = now + (1 - self._overlap) * duration_s
             self._computed.append((event.step, self._exchange_from))
-            self._draw(event, "compute", now, self.now)
+            self._add_to_timeline(event, "compute", now, self.now)
             return
         began = now
         if self._overlap and self._exchange_from is not None:
             began = self._exchange_from
         if self._computed and self._computed[-1][0] > event.step:
-            # After a checkpoint the step itself may be unknown.
+            # After loading a checkpoint, the exchange's step may be missing. Use the oldest then.
             computed = dict(self._computed).get(event.step, self._computed[0][1])
             began = np.maximum(computed, self._free)
         idle_from = began if self._idle_from is None else self._idle_from
@@ -198,7 +217,8 @@ class Clock:
                 start = began[members].max()
                 pause_s = start - idle_from[members].max()
                 done[members] = start + self._mean_s(event, members, pause_s)
-        self.now, self._exchange_from = np.maximum(now, done), done
+        self.now = np.maximum(now, done)
+        self._exchange_from = done
         if event.kind != "neighbours":
             self._free = float(done[self._members].max())
         if self.timeline is not None and self.timeline.covers(event.step):
@@ -206,18 +226,19 @@ class Clock:
                 kind = "exchange"
                 started, peer = exchange.last(began, event.size * self._on_wire, idle_from)
             else:
-                kind, started, peer = "all-reduce", began.copy(), np.arange(len(now))
+                kind = "all-reduce"
+                started, peer = began.copy(), np.arange(len(now))
                 for members in self._averaging(event):
                     last = members[began[members].argmax()]
                     started[members], peer[members] = began[last], last
             if began is not now:
-                self._draw(event, kind, started, done, hidden=True)
-            shown = np.clip(started, now, self.now)  # when it no longer computes or waits
-            self._draw(event, "wait", now, shown, waits_for=peer)
-            self._draw(event, kind, shown, self.now)
+                self._add_to_timeline(event, kind, started, done, hidden=True)
+            shown = np.clip(started, now, self.now)  # the end of computing and waiting
+            self._add_to_timeline(event, "wait", now, shown, waits_for=peer)
+            self._add_to_timeline(event, kind, shown, self.now)
 
     def _exchange(self, step: int) -> GossipStep:
-        """The messages of `step`: those of its graph without the lost ones."""
+        """Return the gossip messages of `step`, without those that faults lose."""
         turn = step // self._turn_steps % len(self._exchanges)
         exchange = self._exchanges[turn]
         if self._faults is None or not self._faults.touches_links(step):
@@ -229,11 +250,11 @@ class Clock:
         return exchange.without(lost) if lost.any() else exchange
 
     def _averaging(self, event: Event) -> Sequence[np.ndarray]:
-        """Who averages with whom: everyone, or the members of each group."""
+        """Return the sets of workers that average together in `event`: the groups, or all."""
         return self._groups if event.kind == "group" else [self._members]
 
     def _mean_s(self, event: Event, members: np.ndarray, pause_s: float) -> float:
-        """Seconds of a mean over everyone, or over the members of a group, after a pause."""
+        """Return the seconds of the average `event` over `members`, after an idle `pause_s`."""
         halved = max(0, int(halvings(pause_s, self._links.round_trip_s)))
         size = event.size * self._on_wire
         if event.kind == "everyone" and self._participation is not None:
@@ -246,7 +267,7 @@ class Clock:
             return self._links.direct_s(size, members.tolist(), halved)
         return self._links.ring_s(size, members.tolist(), self._all_reduce.bandwidth, halved)
 
-    def _draw(
+    def _add_to_timeline(
         self,
         event: Event,
         kind: str,
@@ -255,6 +276,7 @@ class Clock:
         hidden: bool = False,
         waits_for: np.ndarray | None = None,
     ) -> None:
+        """Add a slice from `start` to `end`, [n], for each member, if the step is recorded."""
         if self.timeline is None or not self.timeline.covers(event.step):
             return
         for i in self._members.tolist():

@@ -1,7 +1,7 @@
-"""The heap of future events for workers that have no common steps.
+"""The heap of future events, for simulating workers that do not step in lockstep.
 
-Two policies say which events there are, and what follows from each: `EventQueue` for asynchronous
-methods, and `SiteQueue` for workers that exchange through a bucket.
+Subclasses define the events and their consequences: `EventQueue` for asynchronous methods, and
+`SiteQueue` for workers that exchange through a bucket.
 """
 
 import copy
@@ -17,33 +17,42 @@ STATE = ("of_each", "started", "finished", "ahead", "planned")
 
 
 class EventHeap(ABC):
-    """Keeps the events of n workers in the order of simulated time, and counts their steps.
+    """Orders the events of n workers by simulated time, and counts their steps.
 
-    compute_s(worker, m): seconds of a worker's m-th step.
+    Args:
+        n: Number of workers.
+        compute_s: Maps (worker, m) to the seconds of that worker's m-th step.
+        timeline: Receives the activities of the workers.
     """
 
     kinds: tuple[str, ...]
-    """The kinds of events that the policy plans. Checkpoints store them."""
+    """The kinds of events that the subclass schedules. Checkpoints store these names."""
     remembers: tuple[str, ...]
-    """The policy's attributes that a checkpoint stores, without their underscore."""
+    """The attributes of the subclass that a checkpoint stores, without their leading underscore."""
 
     def __init__(self, n: int, compute_s: Callable[[int, int], float], timeline: Timeline | None):
         self.time_s = 0.0
-        self._n, self._compute_s, self._timeline = n, compute_s, timeline
+        self._n = n
+        self._compute_s = compute_s
+        self._timeline = timeline
         self._of_each = [0] * n  # steps that each worker has started
         self._started = self._finished = 0  # steps, of all workers together
-        self._ahead: list[list[Any]] = []  # time, order, kind, worker, the policy's numbers
-        self._planned = 0  # orders events at the same time
+        self._ahead: list[list[Any]] = []  # the heap of [time, order, kind, worker, *numbers]
+        self._planned = 0  # number of events scheduled so far, which breaks ties in time
 
     @abstractmethod
     def run(self, stop: int, together: bool = False) -> Iterable[AsyncEvent]:
-        """The next events in order, until n * stop steps have finished since the start."""
+        """Return the next events in order, until a total of n * `stop` steps has finished.
+
+        With `together`, also finish everything in flight, as a global average requires.
+        """
 
     @abstractmethod
     def _ranges(self, workers: range) -> Sequence[range]:
-        """The possible values of each number that an event has after its worker."""
+        """Return the valid range of each number that follows the worker in an event."""
 
     def _plan(self, time_s: float, kind: str, worker: int, *numbers: int) -> None:
+        """Schedule an event at `time_s`."""
         heapq.heappush(self._ahead, [time_s, self._planned, kind, worker, *numbers])
         self._planned += 1
 
@@ -59,7 +68,7 @@ class EventHeap(ABC):
         self._started += 1
         return end
 
-    def _draw(
+    def _add_to_timeline(
         self,
         worker: int,
         kind: str,
@@ -68,13 +77,13 @@ class EventHeap(ABC):
         end: float,
         facts: dict[str, int] | None = None,
     ) -> None:
-        """Add a slice to the timeline. Exchanges are hidden behind computing."""
+        """Add a slice to the timeline. Exchanges are shown as overlapping with computation."""
         if self._timeline is not None and self._timeline.covers(step):
             hidden = kind == "exchange"
             self._timeline.add(Slice(worker, kind, step, start, end, facts or {}, hidden))
 
     def state(self) -> dict[str, Any]:
-        """The state between two runs for `restore`, as plain numbers and lists."""
+        """Return the state between two calls of `run` for `restore`, as plain numbers and lists."""
         state = {name: getattr(self, f"_{name}") for name in STATE + self.remembers}
         return copy.deepcopy(state) | {"time_s": self.time_s}
 
@@ -84,7 +93,7 @@ class EventHeap(ABC):
             setattr(self, f"_{name}", copy.deepcopy(state[name]))
 
     def knows_events(self, state: dict[str, Any], workers: range) -> bool:
-        """Whether this policy could have planned all events in a stored state for these workers."""
+        """Return whether all events in a stored `state` are valid for this class and `workers`."""
         ranges = workers, *self._ranges(workers)
 
         def is_event(event: Any) -> bool:

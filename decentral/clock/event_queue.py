@@ -17,13 +17,17 @@ from decentral.training.segment import AsyncEvent
 
 
 class EventQueue(EventHeap):
-    """The order of gradients and exchanges of asynchronous workers.
-
-    compute_s(worker, m): seconds of a worker's m-th gradient. link_s(i, j): seconds of an exchange.
-    exchanges: rounds per step.
+    """Orders the gradients and exchanges of asynchronous workers in simulated time.
 
     A worker takes part in one exchange at a time, in the order of rounds. It starts no gradient
     while it is more than one round behind.
+
+    Args:
+        matchings: The pairs of each round.
+        exchanges: Number of rounds per step.
+        compute_s: Maps (worker, m) to the seconds of that worker's m-th gradient.
+        link_s: Maps two workers to the seconds of their exchange.
+        timeline: Receives the activities of the workers.
     """
 
     kinds = "start", "finish", "meet", "part"
@@ -38,15 +42,17 @@ class EventQueue(EventHeap):
         timeline: Timeline | None = None,
     ):
         super().__init__(matchings.n, compute_s, timeline)
-        self._matchings, self._exchanges, self._link_s = matchings, exchanges, link_s
+        self._matchings = matchings
+        self._exchanges = exchanges
+        self._link_s = link_s
         self._free = [0.0] * self._n  # when each worker's last exchange is over
         self._ready = [0.0] * self._n  # when its exchanges before the last round are over
 
     def run(self, stop: int, together: bool = False) -> list[AsyncEvent]:
-        """The next events in order, until n * stop gradients have finished since the start.
+        """Return the next events in order, until a total of n * `stop` gradients has finished.
 
-        What is in flight then continues in the next run. together: finish everything in flight and
-        start nothing new, as before a global average.
+        Work in flight continues in the next call. With `together`, as before a global average, it
+        is finished instead, and no further gradient starts.
         """
         target = self._n * stop
         async_events: list[AsyncEvent] = []
@@ -71,11 +77,11 @@ class EventQueue(EventHeap):
         return [workers]  # the partner in an exchange; 0 in other events
 
     def _start(self, worker: int, now: float) -> None:
-        """Plan the end of a worker's gradient, and the exchanges of rounds that start with it."""
+        """Schedule the end of a worker's gradient, and the rounds that its start triggers."""
         n, before = self._n, self._started
         end = self._start_step(worker, now)
         self._plan(end, "finish", worker, 0)
-        self._draw(worker, "compute", before // n, now, end)
+        self._add_to_timeline(worker, "compute", before // n, now, end)
         opened = rounds(before, n, self._exchanges)
         for turn in range(opened, rounds(self._started, n, self._exchanges)):
             self._ready = list(self._free)
@@ -88,4 +94,6 @@ class EventQueue(EventHeap):
                 self._plan(end_s, "part", i, j)
                 for one, other in ((i, j), (j, i)):
                     facts = {"with worker": other}
-                    self._draw(one, "exchange", self._started // n, begin_s, end_s, facts)
+                    self._add_to_timeline(
+                        one, "exchange", self._started // n, begin_s, end_s, facts
+                    )

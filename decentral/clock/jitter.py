@@ -15,17 +15,17 @@ from pydantic import Field
 from decentral.config.types import Share
 from decentral.counter_random import hash64, uniform_float
 
-Sigma = Annotated[float, Field(gt=0, le=10)]  # at 10 hardly any factor is above 1e-6
+Sigma = Annotated[float, Field(gt=0, le=10)]  # at 10, almost all factors are below 1e-6
 Tail = Annotated[float, Field(gt=1, allow_inf_nan=False)]
 
-# Two uniform draws in (0, 1), float64 arrays of one shape, to factors of mean 1.
+# Maps two uniform draws in (0, 1), float64 arrays of one shape, to factors with mean 1.
 Jitter = Callable[[np.ndarray, np.ndarray], np.ndarray]
 
 _JITTER = int.from_bytes(b"jitter", "little")  # keeps draws independent of other uses of the seed
 
 
 def lognormal(sigma: Sigma) -> Jitter:
-    """Log-normal times: exp(sigma z - sigma^2 / 2) with z normal. Many small causes give this."""
+    """Draw log-normal times, exp(sigma z - sigma^2 / 2) with z normal, for many small delays."""
 
     def factor(u: np.ndarray, v: np.ndarray) -> np.ndarray:
         z = np.sqrt(-2 * np.log(u)) * np.cos(2 * np.pi * v)  # Box and Muller 1958
@@ -35,17 +35,17 @@ def lognormal(sigma: Sigma) -> Jitter:
 
 
 def exponential(share: Share) -> Jitter:
-    """A `share` of the mean time is exponentially distributed, and the rest is fixed."""
+    """Draw times in which a `share` of the mean is exponential, and the rest is fixed."""
     return lambda u, v: 1 - share - share * np.log(u)
 
 
 def uniform(spread: Share) -> Jitter:
-    """Uniform between 1 - spread and 1 + spread times the mean."""
+    """Draw times uniformly between 1 - spread and 1 + spread times the mean."""
     return lambda u, v: 1 + spread * (2 * u - 1)
 
 
 def pareto(tail: Tail) -> Jitter:
-    """Pareto times, with rare but very long steps: P(factor > x) falls as x^-tail."""
+    """Draw Pareto times, with rare but very long steps: P(factor > x) falls as x^-tail."""
     return lambda u, v: (1 - 1 / tail) * u ** (-1 / tail)
 
 
@@ -59,7 +59,7 @@ JITTERS: dict[str, Callable[..., Jitter]] = {
 
 @dataclass(frozen=True)
 class Variation:
-    """A factor for each worker and step: the jitter, times `slowdown` with `probability`."""
+    """Random factors on compute time: the jitter, and with `probability` also `slowdown`."""
 
     seed: int
     jitter: Jitter | None = None
@@ -67,7 +67,7 @@ class Variation:
     slowdown: float = 1.0
 
     def factors(self, workers: np.ndarray, step: int) -> np.ndarray:
-        """The factors of these workers at `step`, float64 of the shape of `workers`."""
+        """Return the factor on the compute time of each of `workers` at `step`, as float64."""
         factors = np.ones(len(workers))
         key = hash64(_JITTER, self.seed, torch.from_numpy(workers), step)
         u, v, w = (uniform_float(hash64(key, draw)).numpy() for draw in range(3))

@@ -1,4 +1,4 @@
-"""The settings of the simulated clock, from a config."""
+"""Translates a config into the arguments of the simulated clock."""
 
 from pathlib import Path
 from typing import Any
@@ -22,8 +22,13 @@ from decentral.topology.describe import warn_of_unknown_columns
 def clock_options(
     config: Config, topology: Topology | None, algorithm: Algorithm
 ) -> dict[str, Any]:
-    """The keyword arguments of `Clock` that follow from a config, all but `timeline`. Raises
-    UserError, naming the key, if the network's settings do not fit each other or the method."""
+    """Return the keyword arguments of `Clock` for `config`.
+
+    The caller adds `compute_s`, `topology` and `timeline`.
+
+    Raises:
+        UserError: If the network settings conflict with each other or with the method.
+    """
     network = config.network
     overlaps = algorithm.rule.overlaps
     if network.overlap and not overlaps:
@@ -38,9 +43,9 @@ def clock_options(
             "hierarchical needs network.nodes, such as {workers_per_node: 8, bandwidth_gbps: 400}",
             "network.all_reduce",
         )
-    reached = network.all_reduce_gbps
-    if reached is not None:  # it counts payload, the clock counts bytes on the wire
-        reached = bytes_per_second(reached) * (1 + network.overhead)
+    measured = network.all_reduce_gbps
+    if measured is not None:  # the setting counts payload, but the clock counts bytes on the wire
+        measured = bytes_per_second(measured) * (1 + network.overhead)
     return {
         "latency_s": network.latency_ms * 1e-3,
         "bandwidth": bytes_per_second(network.bandwidth_gbps),
@@ -48,7 +53,7 @@ def clock_options(
         "overlap": overlaps if network.overlap is None else network.overlap,
         "delay": algorithm.rule.delay,
         "overhead": network.overhead,
-        "all_reduce": AllReduce(network.all_reduce, reached),
+        "all_reduce": AllReduce(network.all_reduce, measured),
         "nodes": nodes,
         "groups": consecutive_groups(config.workers, algorithm.schedule.groups),
         "faults": Faults(config.faults, config.seed, config.workers) if config.faults else None,
@@ -60,8 +65,10 @@ def clock_options(
 
 
 def describes_network(file: str) -> bool:
-    """Whether a graph file says more to the clock than who is whose neighbour. True if nobody can
-    read it."""
+    """Return whether a graph file has attributes that the clock uses, such as latencies.
+
+    An unreadable file also gives True.
+    """
     try:
         graph = read(file)
     except UserError:
@@ -72,10 +79,12 @@ def describes_network(file: str) -> bool:
 
 
 def _variation(config: Config) -> Variation | None:
+    """Build the random variation of compute times, or return None if the config has none."""
     jitter, stragglers = config.network.jitter, config.network.stragglers
     if jitter is None and stragglers is None:
         return None
-    draw, key = None, "network.jitter"
+    draw = None
+    key = "network.jitter"
     if jitter is not None:
         draw = call(JITTERS, jitter.kind, jitter.options, key, "jitter", beside=("kind",))
     slow = {} if stragglers is None else stragglers.model_dump()
@@ -83,27 +92,27 @@ def _variation(config: Config) -> Variation | None:
 
 
 def _nodes(config: Config, cluster: nx.Graph | None) -> Nodes | None:
-    """Which workers share a node: consecutive ones, or as the attributes of the graph say."""
+    """Assign workers to nodes, by `workers_per_node` or by the graph's attribute `node`."""
     nodes = config.network.nodes
     if nodes is None:
         return None
     link = nodes.latency_ms * 1e-3, bytes_per_second(nodes.bandwidth_gbps)
     if nodes.workers_per_node is not None:
         return Nodes(np.arange(config.workers) // nodes.workers_per_node, link)
-    said = dict(cluster.nodes(data="node")) if cluster is not None else {}
-    missing = [i for i in range(config.workers) if said.get(i) is None]
+    node_of = dict(cluster.nodes(data="node")) if cluster is not None else {}
+    missing = [i for i in range(config.workers) if node_of.get(i) is None]
     if missing:
         raise UserError(
             f"needs the node of each worker, and no graph file has that of worker {missing[0]}; set"
             " network.nodes.workers_per_node, or the attribute `node` in the file",
             "network.nodes",
         )
-    names = [str(said[i]) for i in range(config.workers)]
+    names = [str(node_of[i]) for i in range(config.workers)]
     return Nodes(np.unique(names, return_inverse=True)[1], link)
 
 
 def _cluster(config: Config, topology: Topology | None) -> nx.Graph | None:
-    """The graph whose attributes describe workers and links: network.file, or the topology's."""
+    """Return the graph that describes workers and links: `network.file`, or the topology's."""
     file = config.network.file
     if file is None:
         if topology is None:
@@ -132,7 +141,7 @@ def _cluster(config: Config, topology: Topology | None) -> nx.Graph | None:
 
 
 def _compute_scale(cluster: nx.Graph | None, n: int) -> np.ndarray:
-    """How many times slower than usual each worker computes, from the graph's nodes, [n]."""
+    """Return each worker's factor on compute time, from the graph's `compute_scale`, [n]."""
     if cluster is None:
         return np.ones(n)
     scales = cluster.nodes(data="compute_scale", default=1.0)

@@ -17,14 +17,14 @@ import numpy as np
 
 from decentral.clock.cables import Cables
 
-Link = tuple[float, float]  # seconds of latency, and bytes a second
+Link = tuple[float, float]  # latency in seconds, and bandwidth in bytes per second
 Pair = tuple[int, int]
 
-FEW_CABLES = 2_000  # with at most this many, networkx searches each path by itself
-# A search from both ends gives up after this many hops. It may always look at MIN_CABLES.
-MAX_HOPS, MIN_CABLES = 32, 300
-CABLES_AT_ONCE = 2**23  # limits the memory of the searches from both ends that run together
-# Each cable gets at least this latency, so that no path takes a detour that costs nothing.
+FEW_CABLES = 2_000  # up to this number of cables, networkx searches each path separately
+MAX_HOPS = 32  # after which a bidirectional search gives up
+MIN_CABLES = 300  # that a bidirectional search may always visit
+CABLES_AT_ONCE = 2**23  # limits the memory of the bidirectional searches that run together
+# Each cable gets at least this latency, so that no path takes a detour of zero cost.
 MIN_LATENCY_S = 1e-12
 
 
@@ -32,22 +32,24 @@ class Paths:
     """Finds paths between the nodes 0 .. n-1 of a connected graph, whose edges are `cables`."""
 
     def __init__(self, graph: nx.Graph, cables: Mapping[Pair, Link]):
-        self._graph, self._cables = graph, cables
+        self._graph = graph
+        self._cables = cables
 
     def between(self, pairs: Sequence[Pair]) -> list[Link]:
-        """For each pair, the latency and the bandwidth of a path of least latency."""
+        """Return the latency and the bandwidth of a path of least latency for each of `pairs`."""
         if len(self._cables) <= FEW_CABLES or not pairs:
             return [self._with_networkx(i, j) for i, j in pairs]
-        cables, ends = self._arrays, np.array(pairs)
+        cables = self._arrays
+        ends = np.array(pairs)
         # A search from both ends gives up once separators would have been cheaper. They need about
         # two searches of the whole graph for each node of the first separator.
         searches = min(2 * len(cables.separator), len(pairs))
-        # One such search takes as long as a search from both ends needs for this many cables.
+        # The time of one whole-graph search, in cables visited by a bidirectional search.
         cost = 2 * cables.n + len(cables) // 20
-        most = MIN_CABLES + searches * cost // len(pairs)
+        max_cables = MIN_CABLES + searches * cost // len(pairs)
         at_once = self._bidirectional.pairs_at_once
         batches = (ends[k : k + at_once] for k in range(0, len(ends), at_once))
-        links = np.concatenate([self._bidirectional.search(batch, most) for batch in batches])
+        links = np.concatenate([self._bidirectional.search(batch, max_cables) for batch in batches])
         far = np.isinf(links[:, 0])
         if far.any():
             links[far] = _through_separators(cables, ends[far])
@@ -71,10 +73,11 @@ class Paths:
 
 
 class _Bidirectional:
-    """Searches from both ends of many pairs, one hop in each round, until the searches have met.
+    """Searches from both ends of many pairs at once, one hop per round, until the searches meet.
 
-    Its tables have 2n places for each pair: 2v for node v in the search from the pair's start, and
-    2v + 1 in the search from its end. So `place ^ 1` is the same node in the other search.
+    Its tables have 2n entries ("places") per pair: 2v for node v in the search from the pair's
+    start, and 2v + 1 in the search from its end. So `place ^ 1` is the same node in the other
+    search.
     """
 
     def __init__(self, cables: Cables):
@@ -84,57 +87,62 @@ class _Bidirectional:
         self._latency = np.full(size, np.inf)  # of the best path so far; reset after a search
         self._last_cable = np.empty(size, dtype=np.int32)  # of that path
 
-    def search(self, pairs: np.ndarray, most_cables: int) -> np.ndarray:
-        """Each pair's latency and bandwidth, [k, 2]. The latency is infinite if it gave up."""
+    def search(self, pairs: np.ndarray, max_cables: int) -> np.ndarray:
+        """Return the latency and the bandwidth of the best path for each of `pairs`, [k, 2].
+
+        The latency is infinite if the search exceeded `max_cables` visited cables, or MAX_HOPS.
+        """
         k, width, first = len(pairs), self._cables.n, self._cables.first
         places = (width * np.arange(k)[:, None] + 2 * pairs + [0, 1]).ravel()
         self._latency[places], self._last_cable[places] = 0, -1
-        least, met_at, looked_at = np.full(k, np.inf), np.zeros(k, dtype=np.int64), np.zeros(k)
+        shortest = np.full(k, np.inf)
+        met_at = np.zeros(k, dtype=np.int64)
+        looked_at = np.zeros(k)
         reached = [places]
         while len(places) and len(reached) <= MAX_HOPS:
             pair, latency = places // width, self._latency[places]
             total = latency + self._latency[places ^ 1]
-            met = np.flatnonzero(total < least[pair])
-            np.minimum.at(least, pair[met], total[met])
-            met = met[total[met] == least[pair[met]]]
+            met = np.flatnonzero(total < shortest[pair])
+            np.minimum.at(shortest, pair[met], total[met])
+            met = met[total[met] == shortest[pair[met]]]
             met_at[pair[met]] = places[met]
-            near = np.flatnonzero(2 * latency < least[pair])  # each search needs half a path only
+            near = np.flatnonzero(2 * latency < shortest[pair])  # each side covers half a path
             places, pair = places[near], pair[near]
             node = places - pair * width
             counts = first[node + 1] - first[node]
             looked_at += np.bincount(pair, counts, k)
-            places = self._hop(places, node, counts * (looked_at <= most_cables)[pair])
+            places = self._hop(places, node, counts * (looked_at <= max_cables)[pair])
             reached.append(places)
-        least[looked_at > most_cables] = least[places // width] = np.inf
-        bandwidth, has_met = np.zeros(k), np.isfinite(least)
+        shortest[looked_at > max_cables] = shortest[places // width] = np.inf
+        bandwidth, has_met = np.zeros(k), np.isfinite(shortest)
         bandwidth[has_met] = self._bandwidth_to(met_at[has_met, None] ^ [0, 1]).min(axis=1)
         self._latency[np.concatenate(reached)] = np.inf
-        return np.stack([least, bandwidth], axis=1)
+        return np.stack([shortest, bandwidth], axis=1)
 
     def _hop(self, places: np.ndarray, node: np.ndarray, counts: np.ndarray) -> np.ndarray:
-        """Follow `counts` cables from each place. Returns the places that got a better path."""
+        """Follow `counts` cables from each place, and return the places whose path has improved."""
         cables, before = self._cables, np.cumsum(counts) - counts
         cable = np.repeat(cables.first[node] - before, counts) + np.arange(counts.sum())
         to = np.repeat(places - node, counts) + cables.end[cable]
         latency = np.repeat(self._latency[places], counts) + cables.latency[cable]
-        known = self._latency[to]
+        previous = self._latency[to]
         np.minimum.at(self._latency, to, latency)
-        best = np.flatnonzero((latency < known) & (latency == self._latency[to]))
+        best = np.flatnonzero((latency < previous) & (latency == self._latency[to]))
         to, cable = to[best], cable[best]
         self._last_cable[to] = cable
         return to[self._last_cable[to] == cable]  # of equal paths, one is kept
 
     def _bandwidth_to(self, places: np.ndarray) -> np.ndarray:
-        """The bandwidth of the best path to each place."""
+        """Return the bandwidth of the best path to each of `places`."""
         cables, bandwidth = self._cables, np.full(places.shape, np.inf)
-        while (goes_on := (cable := self._last_cable[places]) >= 0).any():
-            np.minimum(bandwidth, cables.bandwidth[cable], out=bandwidth, where=goes_on)
-            places = places + goes_on * (cables.start[cable] - cables.end[cable])
+        while (continues := (cable := self._last_cable[places]) >= 0).any():
+            np.minimum(bandwidth, cables.bandwidth[cable], out=bandwidth, where=continues)
+            places = places + continues * (cables.start[cable] - cables.end[cable])
         return bandwidth
 
 
 def _through_separators(cables: Cables, pairs: np.ndarray) -> np.ndarray:
-    """Each pair's latency and bandwidth, [k, 2].
+    """Return the latency and the bandwidth of the best path for each of `pairs`, [k, 2].
 
     A path either crosses the separator, or stays in one of the parts that remain without it. One
     search from each node of the separator covers the first case for all pairs. Then each part is

@@ -1,8 +1,8 @@
 """The simulated time of workers that exchange through a bucket, as a queue of events.
 
-It does for simulated sites what threads do for real ones: it calls their state machines. What these
-do depends on what the models learn. So the simulator takes the events one by one, and carries each
-out before the next is made.
+The queue drives the state machines of simulated sites, as threads do for real sites. What a site
+does depends on the trained models. So the simulator takes the events one by one, and executes each
+before the next is generated.
 """
 
 import math
@@ -20,11 +20,16 @@ NEVER = -1.0
 
 
 class SiteQueue(EventHeap):
-    """The order of steps, requests and heartbeats.
+    """Orders the steps, bucket requests and heartbeats of simulated sites in time.
 
-    stores: of the sites. steps: of the run, for each worker.
-    compute_s(worker, m): seconds of a worker's m-th step. lr(step): the learning rate of the run.
-    link_s(worker, bytes): seconds of a request to the bucket. Each worker has a link of its own.
+    Args:
+        sites: The state machine of each site.
+        stores: Each site's view of the simulated bucket.
+        steps: The length of the run, in steps per worker.
+        compute_s: Maps (worker, m) to the seconds of that worker's m-th step.
+        link_s: Maps (worker, bytes) to the seconds of a request. Each worker has its own link.
+        lr: Maps a step to the run's learning rate.
+        timeline: Receives the activities of the workers.
     """
 
     kinds = "start", "finish", "advance", "beat"
@@ -42,30 +47,34 @@ class SiteQueue(EventHeap):
     ):
         n = len(sites)
         super().__init__(n, compute_s, timeline)
-        self._sites, self._stores, self._steps, self._lr = sites, stores, steps, lr
+        self._sites = sites
+        self._stores = stores
+        self._steps = steps
+        self._lr = lr
         for worker, store in enumerate(stores):
             store.link_s = partial(link_s, worker)
         self._blocked_s = [NEVER] * n  # since when each worker waits for a round
-        self._busy_s = [0.0] * n  # until when its requests take
-        self._calls = [0] * n  # of `advance` that were planned; only the last one counts
-        self._rounds = [0 for _ in sites[0].rounds]  # closed ones, of each fragment
-        self._counted = 0  # contributions, in all of them
+        self._busy_s = [0.0] * n  # when each worker's requests end
+        self._calls = [0] * n  # number of scheduled "advance" events; only the latest is run
+        self._rounds = [0 for _ in sites[0].rounds]  # number of closed rounds, per fragment
+        self._counted = 0  # number of contributions in all closed rounds
 
     @property
     def rounds(self) -> int:
-        """Closed rounds of the first fragment."""
+        """Number of closed rounds of the first fragment."""
         return self._rounds[0]
 
     @property
     def workers_per_round(self) -> float:
-        """Mean number of workers whose contribution has counted."""
+        """Mean number of contributions included in a round."""
         return self._counted / max(1, sum(self._rounds))
 
     def run(self, stop: int, together: bool = False) -> Iterator[AsyncEvent]:
-        """The next events in order, until n * stop steps have finished since the start.
+        """Yield the next events in order, until a total of n * `stop` steps has finished.
 
-        A step includes the wait for a round, unless other workers must train on before it closes.
-        together: as in EventQueue, but these workers never average at a common step.
+        A step includes the wait for a round, unless other workers must keep training before the
+        round
+        closes. `together` must be False, because sites never average at a common step.
         """
         assert not together
         if not self._planned:
@@ -80,8 +89,9 @@ class SiteQueue(EventHeap):
             self.time_s = store.now = now
             if kind == "start":
                 yield AsyncEvent("start", worker, 0, self._started / self._n)
-                step, end = self._of_each[worker], self._start_step(worker, now)
-                self._draw(worker, "compute", step, now, end)
+                step = self._of_each[worker]
+                end = self._start_step(worker, now)
+                self._add_to_timeline(worker, "compute", step, now, end)
                 self._plan(end, "finish", worker, 0)
             elif kind == "finish":
                 # The learning rate follows the progress of the run, as far as this site knows it.
@@ -102,34 +112,36 @@ class SiteQueue(EventHeap):
         return (range(sys.maxsize),)  # the number of a call
 
     def _exchange(self, worker: int, now: float) -> Iterator[AsyncEvent]:
-        """Let a worker take and send what is due. Then it trains on, unless it must wait."""
+        """Let `worker` apply and send what is due, then schedule its next step unless it waits."""
         site, since = self._sites[worker], self._blocked_s[worker]
         if site.has_news:
             yield AsyncEvent("exchange", worker, 0, self._started / self._n)
-            self._call(worker, max(now, self._busy_s[worker]))
+            self._plan_advance(worker, max(now, self._busy_s[worker]))
         if site.must_wait:
             self._blocked_s[worker] = now if since == NEVER else since
             return
         if since != NEVER:
-            self._draw(worker, "wait", self._of_each[worker], since, now)
+            self._add_to_timeline(worker, "wait", self._of_each[worker], since, now)
         self._blocked_s[worker] = NEVER
         self._plan(now, "start", worker, 0)
 
     def _advance(self, worker: int, now: float) -> None:
+        """Run the bucket requests that a site has due, and schedule its next "advance" event."""
         site, store = self._sites[worker], self._stores[worker]
         transfers = any(each.due_s() == -math.inf for each in site.rounds)
         pause_s = site.advance()
         self._busy_s[worker] = store.now
         if transfers and store.now > now:
-            self._draw(worker, "exchange", self._of_each[worker], now, store.now)
+            self._add_to_timeline(worker, "exchange", self._of_each[worker], now, store.now)
         if math.isfinite(pause_s):
-            self._call(worker, store.now + pause_s)
+            self._plan_advance(worker, store.now + pause_s)
         for fragment, rounds in enumerate(site.rounds):
             closed = rounds.now.closed
             if closed is not None and closed.head.number > self._rounds[fragment]:
                 self._rounds[fragment] = closed.head.number
                 self._counted += len(closed.counted)
 
-    def _call(self, worker: int, time_s: float) -> None:
+    def _plan_advance(self, worker: int, time_s: float) -> None:
+        """Schedule an "advance" event for `worker`, which supersedes any earlier one."""
         self._calls[worker] += 1
         self._plan(time_s, "advance", worker, self._calls[worker])

@@ -1,6 +1,6 @@
-"""The queue of events for a simulated run through a bucket that release 0.2 has begun.
+"""The event queue for resuming a simulated run over a bucket that release 0.2 started.
 
-There, who contributes to a round and when it is closed depends on time alone.
+In that format, the contributors of a round and its closing time depend only on timing.
 """
 
 import copy
@@ -14,16 +14,22 @@ from decentral.sites import Bucket
 from decentral.sites.plan import Turn
 from decentral.training.segment import AsyncEvent
 
-NO_FRAGMENT, NEVER = -1, -1.0
+NO_FRAGMENT = -1
+NEVER = -1.0
 
 
 class SiteQueue1(EventHeap):
-    """The order of steps and rounds.
+    """Orders the steps and rounds of simulated sites in time.
 
-    turns: of each fragment of the model, at the start. period: steps between two contributions.
-    compute_s(worker, m): seconds of a worker's m-th step. link_s(worker, bytes): seconds that these
-        take between a worker and the bucket. Each worker has a link of its own.
-    sizes: bytes of a message with each fragment.
+    Args:
+        n: Number of workers.
+        turns: The initial sending schedule of each fragment of the model.
+        period: Number of steps between two contributions.
+        over: The settings of the bucket.
+        compute_s: Maps (worker, m) to the seconds of that worker's m-th step.
+        link_s: Maps (worker, bytes) to the seconds of a transfer. Each worker has its own link.
+        sizes: Bytes of each fragment's message.
+        timeline: Receives the activities of the workers.
     """
 
     kinds = "start", "finish", "go on", "arrive", "look"
@@ -53,42 +59,47 @@ class SiteQueue1(EventHeap):
         timeline: Timeline | None = None,
     ):
         super().__init__(n, compute_s, timeline)
-        self._period, self._over, self._link_s, self._sizes = period, over, link_s, sizes
-        # A sync thread looks now and then, so it sees a file half an interval late, on average.
+        self._period = period
+        self._over = over
+        self._link_s = link_s
+        self._sizes = sizes
+        # A sync thread polls, so on average it sees a file half a polling interval late.
         self._grace_s = 10.0 if over.grace_s is None else over.grace_s
         self._late_s = min(1.0, self._grace_s / 5 + 0.02) / 2
         fragments = range(len(turns))
         self._turns = [copy.deepcopy([*turns]) for _ in range(n)]
-        self._rounds = [[0 for _ in fragments] for _ in range(n)]  # that each worker is in
+        self._rounds = [[0 for _ in fragments] for _ in range(n)]  # each worker's current rounds
         self._blocked = [NO_FRAGMENT] * n  # the fragment that each worker waits for
         self._blocked_s = [0.0] * n  # and since when
         self._open = [0 for _ in fragments]  # the round that is not closed yet
         self._coming = [0 for _ in fragments]  # contributions to it that are on their way
         self._there: list[list[int]] = [[] for _ in fragments]  # who has uploaded to it
         self._ready_s = [NEVER for _ in fragments]  # when sync threads saw its quorum
-        # When each worker has read the closed rounds that it has not taken yet.
+        # When each worker finishes downloading each closed round that it has not applied yet.
         self._closed_s: list[list[list[float]]] = [[[] for _ in fragments] for _ in range(n)]
         self._sends_until_s, self._reads_until_s = [0.0] * n, [0.0] * n
         self._counted = 0  # contributions, in all closed rounds
 
     @property
     def rounds(self) -> int:
-        """Closed rounds of the first fragment."""
+        """Number of closed rounds of the first fragment."""
         return self._open[0]
 
     @property
     def workers_per_round(self) -> float:
-        """Mean number of workers whose contribution has counted."""
+        """Mean number of contributions included in a round."""
         return self._counted / max(1, sum(self._open))
 
     def run(self, stop: int, together: bool = False) -> list[AsyncEvent]:
-        """The next events in order, until n * stop steps have finished since the start.
+        """Return the next events in order, until a total of n * `stop` steps has finished.
 
-        A step includes the wait for a round, unless other workers must train on before it closes.
-        together: as in EventQueue, but these workers never average at a common step.
+        A step includes the wait for a round, unless other workers must keep training before the
+        round
+        closes. `together` must be False, because sites never average at a common step.
         """
         assert not together
-        target, async_events = self._n * stop, list[AsyncEvent]()
+        target = self._n * stop
+        async_events: list[AsyncEvent] = []
         if not self._ahead and not self._started:
             for worker in range(self._n):
                 self._plan(0.0, "start", worker, 0, 0)
@@ -111,11 +122,13 @@ class SiteQueue1(EventHeap):
                     turn.steps += 1
                 self._exchange(worker, now, 0, async_events)
             elif kind == "go on":
-                self._draw(worker, "wait", self._of_each[worker], self._blocked_s[worker], now)
+                self._add_to_timeline(
+                    worker, "wait", self._of_each[worker], self._blocked_s[worker], now
+                )
                 self._blocked[worker] = NO_FRAGMENT
                 self._take(worker, fragment, now, async_events)
                 self._exchange(worker, now, fragment + 1, async_events)
-            elif number == self._open[fragment]:  # not for a round that is over
+            elif number == self._open[fragment]:  # ignore events of closed rounds
                 if kind == "arrive":
                     self._arrive(worker, fragment, now)
                 self._close(fragment, now, async_events)
@@ -127,14 +140,16 @@ class SiteQueue1(EventHeap):
     def _start(self, worker: int, now: float) -> None:
         step = self._of_each[worker]
         end = self._start_step(worker, now)
-        self._draw(worker, "compute", step, now, end)
+        self._add_to_timeline(worker, "compute", step, now, end)
         self._plan(end, "finish", worker, 0, 0)
 
     def _exchange(
         self, worker: int, now: float, first: int, async_events: list[AsyncEvent]
     ) -> None:
-        """Take closed rounds and contribute to the next ones, from fragment `first` on. Then train
-        on, unless the worker must wait."""
+        """Apply closed rounds and send due contributions, for the fragments from `first` on.
+
+        Then schedule the worker's next step, unless it must wait for a round.
+        """
         for fragment in range(first, len(self._open)):
             self._take(worker, fragment, now, async_events)
             turn, ready_s = self._turns[worker][fragment], self._ready_s[fragment]
@@ -150,42 +165,42 @@ class SiteQueue1(EventHeap):
         self._plan(now, "start", worker, 0, 0)
 
     def _send(self, worker: int, fragment: int, now: float, async_events: list[AsyncEvent]) -> None:
+        """Start the upload of a worker's contribution, and schedule its arrival."""
         turn, number = self._turns[worker][fragment], self._rounds[worker][fragment]
         turn.steps, turn.is_sent = 0, True
         async_events.append(AsyncEvent("send", worker, fragment, self._started / self._n, number))
         began = max(now, self._sends_until_s[worker])
-        there = self._sends_until_s[worker] = began + self._link_s(worker, self._sizes[fragment])
+        end = self._sends_until_s[worker] = began + self._link_s(worker, self._sizes[fragment])
         if number == self._open[fragment]:
             self._coming[fragment] += 1
-        self._plan(there, "arrive", worker, fragment, number)
-        self._draw(worker, "exchange", self._of_each[worker], began, there)
+        self._plan(end, "arrive", worker, fragment, number)
+        self._add_to_timeline(worker, "exchange", self._of_each[worker], began, end)
 
     def _arrive(self, worker: int, fragment: int, now: float) -> None:
-        there = self._there[fragment]
-        there.append(worker)
+        """Record an uploaded contribution. At the quorum, schedule checks to close the round."""
+        contributors = self._there[fragment]
+        contributors.append(worker)
         self._coming[fragment] -= 1
-        if len(there) == self._over.quorum:
+        if len(contributors) == self._over.quorum:
             since = self._ready_s[fragment] = now + self._late_s
             for wait_s in (self._grace_s, self._over.patience_s):
                 self._plan(since + wait_s, "look", 0, fragment, self._open[fragment])
 
     def _close(self, fragment: int, now: float, async_events: list[AsyncEvent]) -> None:
         """Close the open round of a fragment, if it is complete, and let all workers read it."""
-        ready_s, there, number = (
-            self._ready_s[fragment],
-            {*self._there[fragment]},
-            self._open[fragment],
-        )
+        ready_s = self._ready_s[fragment]
+        contributors = {*self._there[fragment]}
+        number = self._open[fragment]
         wait_s = self._over.patience_s if self._coming[fragment] else self._grace_s
         if ready_s == NEVER or now < ready_s + wait_s:
             return
-        for worker in sorted(there):
+        for worker in sorted(contributors):
             async_events.append(
                 AsyncEvent("count", worker, fragment, self._started / self._n, number)
             )
-        self._counted += len(there)
+        self._counted += len(contributors)
         for worker in range(self._n):
-            others = len(there) - (worker in there)
+            others = len(contributors) - (worker in contributors)
             began = max(now + self._late_s, self._reads_until_s[worker])
             end = began + self._link_s(worker, others * self._sizes[fragment])
             self._reads_until_s[worker] = end
@@ -193,10 +208,12 @@ class SiteQueue1(EventHeap):
             if self._blocked[worker] == fragment and len(self._closed_s[worker][fragment]) == 1:
                 self._plan(end, "go on", worker, fragment, 0)
         self._open[fragment] += 1
-        self._coming[fragment], self._there[fragment], self._ready_s[fragment] = 0, [], NEVER
+        self._coming[fragment] = 0
+        self._there[fragment] = []
+        self._ready_s[fragment] = NEVER
 
     def _take(self, worker: int, fragment: int, now: float, async_events: list[AsyncEvent]) -> None:
-        """Take the rounds that a worker has read."""
+        """Apply the closed rounds of `fragment` that `worker` has downloaded by `now`."""
         closed_s = self._closed_s[worker][fragment]
         while closed_s and closed_s[0] <= now:
             closed_s.pop(0)

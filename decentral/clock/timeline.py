@@ -10,7 +10,8 @@ from typing import Any, NamedTuple
 
 from decentral.records.run_directory import write_atomically
 
-WORKERS, BEHIND = 0, 1  # process numbers in the trace; BEHIND has exchanges behind compute
+# Process ids in the trace. Exchanges that overlap with computation have their own tracks.
+WORKERS, OVERLAPPED = 0, 1
 
 
 class Slice(NamedTuple):
@@ -26,7 +27,7 @@ class Slice(NamedTuple):
 
 
 class Timeline:
-    """Keeps the slices of the first `steps` steps."""
+    """Collects the activities of the workers in the first `steps` steps."""
 
     def __init__(self, steps: int):
         self.slices: list[Slice] = []
@@ -34,6 +35,7 @@ class Timeline:
         self._first: int | None = None
 
     def covers(self, step: int) -> bool:
+        """Return whether `step` is recorded. The first call sets the first recorded step."""
         if self._first is None:
             self._first = step
         return step < self._first + self._steps
@@ -42,15 +44,18 @@ class Timeline:
         self.slices += [slice for slice in slices if slice.end_s > slice.start_s]
 
     def trace(self) -> dict[str, Any]:
-        """The timeline in the Trace Event Format: complete events (X), times in microseconds."""
-        names = {WORKERS: "workers", BEHIND: "exchanges behind compute"}
-        tracks = sorted({(BEHIND if s.hidden else WORKERS, s.worker) for s in self.slices})
+        """Return the timeline in the Trace Event Format, with times in microseconds."""
+        names = {WORKERS: "workers", OVERLAPPED: "exchanges behind compute"}
+        tracks = sorted({(OVERLAPPED if s.hidden else WORKERS, s.worker) for s in self.slices})
         processes = sorted({process for process, _ in tracks})
-        events = [_about("process_name", process, 0, name=names[process]) for process in processes]
+        events = [
+            _metadata_event("process_name", process, 0, name=names[process])
+            for process in processes
+        ]
         for process, worker in tracks:
-            events.append(_about("thread_name", process, worker, name=f"worker {worker}"))
+            events.append(_metadata_event("thread_name", process, worker, name=f"worker {worker}"))
             # Viewers sort tracks by name otherwise: 10 before 2.
-            events.append(_about("thread_sort_index", process, worker, sort_index=worker))
+            events.append(_metadata_event("thread_sort_index", process, worker, sort_index=worker))
         for slice in self.slices:
             events.append(
                 {
@@ -59,7 +64,7 @@ class Timeline:
                     "ph": "X",
                     "ts": slice.start_s * 1e6,
                     "dur": (slice.end_s - slice.start_s) * 1e6,
-                    "pid": BEHIND if slice.hidden else WORKERS,
+                    "pid": OVERLAPPED if slice.hidden else WORKERS,
                     "tid": slice.worker,
                     "args": {"step": slice.step} | slice.facts,
                 }
@@ -71,5 +76,5 @@ class Timeline:
         write_atomically(path, json.dumps(self.trace()).encode())
 
 
-def _about(kind: str, process: int, thread: int, **facts: Any) -> dict[str, Any]:
+def _metadata_event(kind: str, process: int, thread: int, **facts: Any) -> dict[str, Any]:
     return {"name": kind, "ph": "M", "pid": process, "tid": thread, "args": facts}

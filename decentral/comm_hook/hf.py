@@ -8,6 +8,8 @@ from decentral.comm_hook.hook import GradientCompression
 
 
 class CompressGradients(TrainerCallback):
+    """A Trainer callback that registers the hook when training begins."""
+
     def __init__(self, trainer: Trainer, compression: GradientCompression):
         self._trainer = trainer
         self._compression = compression

@@ -30,7 +30,12 @@ log = logging.getLogger(__name__)
 
 
 class GradientCompression:
-    """The settings of `compress_gradients`, and its count of the traffic."""
+    """The settings of `compress_gradients`, and the count of the bytes that its hook has sent.
+
+    Args:
+        bits: Bits per gradient value: 1, 2, 4 or 8.
+        machine: The label of this process's machine, or None to detect it.
+    """
 
     def __init__(self, bits: Bits, machine: int | str | None):
         self.bits: Bits = bits
@@ -44,26 +49,30 @@ class GradientCompression:
         return sum(exchanges.bytes_sent for exchanges in self._exchanges)
 
     def check_bits(self) -> None:
-        """Raise UserError if the codec does not have this number of bits."""
+        """Raise UserError unless `bits` is 1, 2, 4 or 8."""
         if type(self.bits) is not int or self.bits not in BITS:
             raise UserError(f"must be 1, 2, 4 or 8; got {self.bits!r}", "bits")
 
     def register(self, model: nn.Module) -> None:
         """Register the hook with each DDP in `model`. All processes must call this."""
-        found = [each for each in model.modules() if isinstance(each, DistributedDataParallel)]
-        if not found:
+        ddp_modules = [
+            each for each in model.modules() if isinstance(each, DistributedDataParallel)
+        ]
+        if not ddp_modules:
             self.check_bits()
             # Lightning opens the process group only in `fit`.
             launched = int(os.environ.get("WORLD_SIZE", 1))
             if (dist.get_world_size() if dist.is_initialized() else launched) > 1:
                 raise UserError(_why_no_ddp(model))
             log.warning("This script runs as a single process, so no gradients are quantized.")
-        for ddp in found:
+        for ddp in ddp_modules:
             if ddp not in self._registered:  # a Trainer may train again with the same DDP
                 self._register(ddp)
 
     def _register(self, ddp: DistributedDataParallel) -> None:
-        reducer, error = _Reducer(self.bits), None
+        """Register the hook with one DDP module, and verify that all processes agree on `bits`."""
+        reducer = _Reducer(self.bits)
+        error = None
         try:
             self.check_bits()
             check_ddp(ddp)
@@ -87,7 +96,7 @@ class GradientCompression:
 
 
 class _Bucket(NamedTuple):
-    """A bucket whose mean is on its way. `means` has one generator of stages for each chunk."""
+    """A DDP bucket that is being averaged. `means` has an `average_in_stages` for each chunk."""
 
     buffer: Tensor
     means: list[Iterator[None]]
@@ -109,7 +118,12 @@ class _Reducer:
     def connect(
         self, ddp: DistributedDataParallel, labels: dict[int, int]
     ) -> MachineExchanges | None:
-        """Open the connections, given the label of each rank's machine."""
+        """Set up communication within and between machines, given each rank's machine label.
+
+        Returns:
+            The exchanges between machines on a machine's first process. None on other processes,
+            and if there is only one machine.
+        """
         machines: dict[int, list[int]] = {}
         for rank, label in labels.items():
             machines.setdefault(label, []).append(rank)
@@ -158,9 +172,10 @@ class _Reducer:
         return future
 
     def _start(self, bucket: dist.GradBucket) -> list[Iterator[None]]:
+        """Sum a bucket within the machine, and start averaging its chunks between machines."""
         assert self._group is not None
         buffer = bucket.buffer()
-        if self._machines < self._group.size():  # machines count by their number of processes
+        if self._machines < self._group.size():  # weight machines by their number of processes
             buffer.mul_(self._machines / self._group.size())
         if self._local_group is not None:
             dist.reduce(buffer, self._leader, group=self._local_group)
@@ -174,6 +189,7 @@ class _Reducer:
         return means
 
     def _finish(self) -> None:
+        """Complete the averages of all buckets, broadcast them locally, and resolve the futures."""
         buckets, self._buckets = self._buckets, []
         if buckets:
             _advance(buckets[-1].means)
@@ -194,6 +210,7 @@ def check_ddp(ddp: DistributedDataParallel) -> None:
 
 
 def _quantized_mean(reducer: _Reducer, bucket: dist.GradBucket) -> Future[Tensor]:
+    """Average a bucket of gradients. This is the communication hook that DDP calls."""
     if not isinstance(bucket, dist.GradBucket):
         raise UserError(
             "compress_gradients requires the buckets of DistributedDataParallel, which it does not"
@@ -214,7 +231,7 @@ def _register_hook(ddp: DistributedDataParallel, reducer: _Reducer) -> None:
 
 
 def _advance(means: list[Iterator[None]]) -> None:
-    """Run the next stage of each mean."""
+    """Run the next stage of each `average_in_stages` generator in `means`."""
     for mean in means:
         next(mean, None)
 
@@ -225,7 +242,7 @@ def _real_shape(parameter: Tensor) -> tuple[int, ...]:
 
 
 def _gather(ddp: DistributedDataParallel, *values: int) -> list[dict[int, int]]:
-    """Exchange integers among the processes of DDP. Return, for each, the values by global rank."""
+    """All-gather integers among the processes of `ddp`, as one {global rank: value} per value."""
     local = torch.tensor(values, device=ddp.device)
     ranks = dist.get_process_group_ranks(ddp.process_group)
     rows = [torch.empty_like(local) for _ in ranks]
@@ -239,11 +256,14 @@ def _check_same_bits(bits: dict[int, int]) -> None:
     if 0 in examples:
         raise UserError(f"compress_gradients has failed on rank {examples[0]}; see its error")
     if len(examples) > 1:
-        found = " and ".join(f"{value} on rank {rank}" for value, rank in sorted(examples.items()))
-        raise UserError(f"must be the same on all processes; got {found}", "bits")
+        received = " and ".join(
+            f"{value} on rank {rank}" for value, rank in sorted(examples.items())
+        )
+        raise UserError(f"must be the same on all processes; got {received}", "bits")
 
 
 def _why_no_ddp(model: nn.Module) -> str:
+    """Return the error message for a distributed `model` that contains no DDP module."""
     from torch.distributed.fsdp import FSDPModule, FullyShardedDataParallel
 
     if any(isinstance(each, FSDPModule | FullyShardedDataParallel) for each in model.modules()):

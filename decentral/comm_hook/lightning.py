@@ -7,6 +7,8 @@ from decentral.lightning.callback import Callback
 
 
 class CompressGradients(Callback):
+    """A Lightning callback that registers the hook when training starts."""
+
     def __init__(self, compression: GradientCompression):
         self._compression = compression
 

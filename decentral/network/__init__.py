@@ -1,1 +1,1 @@
-"""Communication between workers, and what can go wrong with it."""
+"""Communication between workers, and its faults."""

@@ -1,8 +1,8 @@
 """Checks that all processes of a group were called with the same arguments.
 
-`wrap` calls it first. Otherwise processes that disagree would train wrongly without an error, wait
-for ever, or crash inside the backend. They compare through the store that initialised the group. It
-works with every backend and device, and shows which processes are missing.
+`wrap` runs this check first. Without it, processes that disagree would train incorrectly without an
+error, hang, or crash inside the backend. Values are exchanged through the store of the default
+process group, which works with every backend and device, and reveals which processes are missing.
 """
 
 import json
@@ -14,90 +14,103 @@ import torch.distributed as dist
 
 from decentral.errors import UserError
 
-MAX_LISTED = 4  # differences, and ranks with the same value, in one message
-LEAVING_S = 5.0  # how long rank 0 waits for the others to read the answer
+MAX_LISTED = 4  # differences, or ranks with the same value, that an error message lists
+LEAVING_S = 5.0  # how long rank 0 waits for the other ranks to read the result
 
 
-def find_disagreement(own: Mapping[str, Any] | str, timeout_s: float) -> str | None:
-    """A description of what differs between the processes, the same on all; None if nothing does.
+def find_disagreement(local: Mapping[str, Any] | str, timeout_s: float) -> str | None:
+    """Compare settings across the processes of the default group, and describe the differences.
 
-    All processes of the default group must call it, equally often.
+    All processes must call this the same number of times.
 
-    own: names and values. Values that JSON cannot hold are compared by type only. Or the reason why
-        this process cannot continue, for the others to report.
-    timeout_s: how long to wait for the others.
+    Args:
+        local: This process's settings by name. Values that are not JSON-serializable are compared
+            by type only. Alternatively a string that says why this process cannot continue, which
+            all processes then report.
+        timeout_s: How long to wait for the other processes.
+
+    Returns:
+        The same description on all processes, or None if they agree.
     """
-    difference = _ask(own, _difference, timeout_s)
+    difference = _gather_and_combine(local, _difference, timeout_s)
     if difference is not None:
         _leave_together()
     return difference
 
 
 def differing(*settings: Mapping[str, Any]) -> list[str]:
-    """The names whose values are not the same in all mappings. One that is missing is None."""
-    names = dict.fromkeys(name for own in settings for name in own)
+    """Return the keys whose values differ between the mappings. A missing key counts as None."""
+    names = dict.fromkeys(name for each in settings for name in each)
     return [
-        name for name in names if any(own.get(name) != settings[0].get(name) for own in settings)
+        name for name in names if any(each.get(name) != settings[0].get(name) for each in settings)
     ]
 
 
-def gather(own: Any, timeout_s: float) -> list[Any]:
-    """The value of each process of the default group, by rank. JSON must be able to hold them.
+def gather(value: Any, timeout_s: float) -> list[Any]:
+    """Gather a JSON-serializable value from each process of the default group, ordered by rank.
 
-    Raises UserError if a process does not call it in time.
+    Raises:
+        UserError: If a process does not call this within `timeout_s`.
     """
-    values = _ask(own, lambda values: values, timeout_s)
+    values = _gather_and_combine(value, lambda values: values, timeout_s)
     if isinstance(values, str):
         _leave_together()
         raise UserError(f"all ranks must call this, but {values}")
     return values
 
 
-def _ask(own: Any, answer: Callable[[list[Any]], Any], timeout_s: float) -> Any:
-    """What `answer` makes of the values of all processes.
+def _gather_and_combine(local: Any, combine: Callable[[list[Any]], Any], timeout_s: float) -> Any:
+    """Gather the `local` values of all processes, and return `combine(values)` on each.
 
-    If a process is missing or gives a text, which is why it cannot continue, a text about that.
+    Returns an error text instead if a process is missing, or passes a string as the reason why it
+    cannot continue.
 
-    Rank 0 answers for all: if everyone did, the store's work would grow with the square of their
-    number. If rank 0 is missing, the others answer. The first answer counts for everyone.
+    Only rank 0 reads all values. If every rank did, the load on the store would grow quadratically.
+    If rank 0 is missing, the other ranks compute the result, and the first one written is used.
     """
-    store, rank, n = default_store(), dist.get_rank(), dist.get_world_size()
+    store = default_store()
+    rank, n = dist.get_rank(), dist.get_world_size()
     call = store.add(f"decentral/calls/{rank}", 1)
     keys = [f"decentral/{call}/{other}" for other in range(n)]
-    key = f"decentral/{call}/answer"
-    store.set(keys[rank], json.dumps(own, default=lambda value: type(value).__name__))
-    answered = _wait(store, keys if rank == 0 else [key], timeout_s)
+    result_key = f"decentral/{call}/answer"
+    store.set(keys[rank], json.dumps(local, default=lambda value: type(value).__name__))
+    answered = _wait(store, keys if rank == 0 else [result_key], timeout_s)
     if rank == 0 or not answered:
-        missing = [other for other, of in enumerate(keys) if not store.check([of])]
+        missing = [other for other, key in enumerate(keys) if not store.check([key])]
         if missing:
             result = f"{_ranks(missing)} did not do so within {timeout_s:g} s"
         else:
-            values = [json.loads(store.get(of)) for of in keys]
+            values = [json.loads(store.get(key)) for key in keys]
             refused = {rank: value for rank, value in enumerate(values) if isinstance(value, str)}
-            told = [f"rank {rank} refuses: {why}" for rank, why in refused.items()]
-            result = _listed(told, "; ") if refused else answer(values)
-        store.compare_set(key, "", json.dumps(result))
-    return json.loads(store.get(key))
+            reasons = [f"rank {rank} refuses: {why}" for rank, why in refused.items()]
+            result = _listed(reasons, "; ") if refused else combine(values)
+        store.compare_set(result_key, "", json.dumps(result))
+    return json.loads(store.get(result_key))
 
 
 def _leave_together() -> None:
-    """Before an error: the store may live in rank 0, which is about to end."""
-    store, rank, n = default_store(), dist.get_rank(), dist.get_world_size()
+    """Keep rank 0, which may host the store, from exiting before all ranks have read the error."""
+    store = default_store()
+    rank, n = dist.get_rank(), dist.get_world_size()
     call = int(store.add(f"decentral/calls/{rank}", 0))
     store.set(f"decentral/{call}/{rank}/left", "1")
     if rank == 0:
-        here = [f"decentral/{call}/{other}" for other in range(n)]
-        _wait(store, [f"{key}/left" for key in here if store.check([key])], LEAVING_S)
+        keys = [f"decentral/{call}/{other}" for other in range(n)]
+        _wait(store, [f"{key}/left" for key in keys if store.check([key])], LEAVING_S)
 
 
 def default_store() -> dist.Store:
-    """The store that initialised the default group."""
+    """Return the store of the default process group."""
     return dist.distributed_c10d._get_default_store()
 
 
 def _wait(store: dist.Store, keys: list[str], timeout_s: float) -> bool:
-    """Whether the store has all keys in time. Unlike `store.wait`, Ctrl-C can interrupt it."""
-    end, pause_s = time.monotonic() + timeout_s, 0.001
+    """Wait until `store` has all `keys`, and return False on timeout.
+
+    Unlike `store.wait`, this can be interrupted with Ctrl-C.
+    """
+    end = time.monotonic() + timeout_s
+    pause_s = 0.001
     while not store.check(keys):
         if time.monotonic() > end:
             return False
@@ -107,22 +120,24 @@ def _wait(store: dist.Store, keys: list[str], timeout_s: float) -> bool:
 
 
 def _difference(calls: list[dict[str, Any]]) -> str | None:
-    """What differs between the values of the ranks; None if nothing does."""
+    """Describe how the settings of the ranks differ, or return None if they agree."""
     differences = []
     for name in differing(*calls):
         ranks: dict[str, list[int]] = {}  # by value
-        for rank, own in enumerate(calls):
-            value = json.dumps(own[name]) if name in own else "missing"
+        for rank, settings in enumerate(calls):
+            value = json.dumps(settings[name]) if name in settings else "missing"
             ranks.setdefault(value, []).append(rank)
-        values = [f"{value} on {_ranks(those)}" for value, those in ranks.items()]
+        values = [f"{value} on {_ranks(holders)}" for value, holders in ranks.items()]
         differences.append(f"{name} is {_listed(values, ' but ')}")
     return _listed(differences, "; ") or None
 
 
 def _ranks(ranks: list[int]) -> str:
+    """Format ranks for a message, as in "ranks 1, 3"."""
     return ("rank " if len(ranks) == 1 else "ranks ") + _listed([str(rank) for rank in ranks], ", ")
 
 
 def _listed(parts: list[str], separator: str) -> str:
+    """Join the first MAX_LISTED `parts`, followed by the number of omitted parts."""
     more = [f"{len(parts) - MAX_LISTED} more"] if len(parts) > MAX_LISTED else []
     return separator.join(parts[:MAX_LISTED] + more)

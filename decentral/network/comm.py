@@ -1,4 +1,4 @@
-"""Communication between workers: the interface, and what both implementations use.
+"""`Comm`, the interface for communication between workers, and helpers of its implementations.
 
 `StackedComm` in stacked.py holds all n workers in one process, as the rows of [n, D]. `PeerComm` in
 peer.py is one worker, [D], and exchanges tensors with the others. `Replica` calls them.
@@ -16,8 +16,8 @@ from torch import Tensor
 from decentral.errors import PeerError
 from decentral.network.mixing import Mixing
 
-# How much of a large buffer to process at a time, measured with benchmarks/mixing.py. On a CPU it
-# is a quarter of a core's second-level cache. On a GPU it is so much that kernel launches are few.
+# Bytes of a large buffer to process at a time, measured with benchmarks/mixing.py. On a CPU it is a
+# quarter of a core's second-level cache. On a GPU it is large, to keep kernel launches few.
 BLOCK_BYTES = {"cpu": 2**18, "cuda": 2**28}
 
 
@@ -25,11 +25,13 @@ Kind = Literal["compute", "neighbours", "group", "everyone", "direct"]
 
 
 class Event(NamedTuple):
-    """Something that all workers did at a step, for the simulated clock.
+    """A computation or exchange of all workers, which the simulated clock replays.
 
-    kind: "direct" is a message from each worker to each other.
-    size: bytes of a message. load: the amount of computing, relative to a step with the configured
-    batch size.
+    Attributes:
+        kind: "compute", or who exchanges. "direct" is a message from each worker to every other.
+        step: The step at which it happened.
+        size: Bytes per message.
+        load: The amount of computation, relative to a step with the configured batch size.
     """
 
     kind: Kind
@@ -41,7 +43,7 @@ class Event(NamedTuple):
 Decode = Callable[[Tensor], Tensor]
 Pending = Callable[[], Tensor]  # an exchange in flight: waits, and returns its result
 # An exchange in flight that averages in place. Call it with the tensor that was sent, or with a
-# changed copy of it: the change since then is added to the average.
+# modified copy of that tensor. The modification is then added to the average.
 Finish = Callable[[Tensor], None]
 
 
@@ -54,33 +56,40 @@ class PendingMean(Protocol):
 
 
 def is_finite(x: Tensor) -> Tensor:
-    """Whether all numbers are finite, over the last axis of x. A sum is faster than `isfinite`."""
+    """Return whether all values along the last axis of `x` are finite, bool [...].
+
+    This tests their sum, which is faster than `isfinite`.
+    """
     return x.sum(dim=-1, dtype=_dtype_of_sum(x)).isfinite()
 
 
 def all_finite(x: Tensor) -> bool:
-    """Whether all numbers of x are finite."""
+    """Return whether all values of `x` are finite."""
     return math.isfinite(x.sum(dtype=_dtype_of_sum(x)).item())
 
 
 def _dtype_of_sum(x: Tensor) -> torch.dtype:
-    """One in which a sum does not overflow."""
+    """Return a dtype in which the sum of `x` does not overflow."""
     return torch.float32 if x.dtype == torch.float16 else accumulation_dtype(x.dtype)
 
 
-def masked_average(own: Tensor, total: Tensor, weight: Tensor) -> Tensor:
-    """What an average is without the numbers that are not finite.
+def masked_average(local: Tensor, total: Tensor, weight: Tensor) -> Tensor:
+    """Complete a weighted average from which non-finite values were left out, element by element.
 
-    total: the weighted sum of the finite ones, and `weight`: the sum of their weights, element by
-    element. The rest of the weight goes to the worker's own number or, if that is not finite, to
-    the others. If none is finite, the worker keeps its own.
+    The missing weight goes to the local value. If that is not finite, it is spread over the finite
+    values. If no value is finite, the result is the local value.
+
+    Args:
+        local: The worker's own values.
+        total: The weighted sum of the finite values.
+        weight: The sum of the weights of the finite values.
     """
-    others = torch.where(weight > 0, total / weight, own)
-    return torch.where(own.isfinite(), total + (1 - weight) * own, others)
+    others = torch.where(weight > 0, total / weight, local)
+    return torch.where(local.isfinite(), total + (1 - weight) * local, others)
 
 
 def identity(message: Tensor) -> Tensor:
-    """The decoder of messages that are not encoded."""
+    """Return `message` unchanged. This is the decoder of messages that are not encoded."""
     return message
 
 
@@ -90,28 +99,34 @@ History = dict[int, list[tuple[int, Tensor]]]
 
 
 class Left(PeerError):
-    """The worker has left by itself."""
+    """The `failure` of a worker that has left voluntarily."""
 
 
 class Comm(ABC):
-    """Averages over n workers. All workers start and finish exchanges in the same order.
+    """Averages tensors over n workers, which all start and finish exchanges in the same order.
 
-    An exchange that a `start_` method starts goes on while the caller computes. Its tensor must not
-    change until the exchange is finished.
+    A `start_` method begins an exchange that continues while the caller computes. Its tensor must
+    not change until the exchange has finished.
 
-    mixing: who averages with whom; None if neighbours do not average.
-    bytes_sent: by all workers if they are stacked, or by this one.
-    events: the exchanges of the method since `take_events`.
-    history: belongs into a checkpoint. Only the simulator delays messages.
-    failure: the failed exchange after which this worker goes on alone.
+    Averages leave out non-finite values. The last three attributes record this, until
+    `take_not_finite` clears them.
 
-    Averages are taken without what is not finite. `take_not_finite` clears these:
+    Args:
+        n: Number of workers.
+        mixing: The mixing matrices, or None if neighbours do not average.
 
-    left_out: the workers that a counted mean of all lacked, bool [...]; None if it lacked none. All
-        workers know it.
-    masked: the workers whose own part a mix lacked. Only these know it.
-    not_finite: for each of both, by row: the place of the first number that was not finite, and how
-        many numbers the message had.
+    Attributes:
+        bytes_sent: Bytes sent by this worker, or by all workers if they are stacked.
+        events: The computations and exchanges since the last `take_events`.
+        history: Past messages that may arrive late, which a checkpoint must store. Only the
+            simulator delays messages.
+        failure: The error of the failed exchange after which this worker continues alone.
+        left_out: Marks the workers that a counted global mean has left out, bool [...]. If no
+            worker was left out, it is None on all workers.
+        masked: Marks the workers whose own values a gossip average has left out. Other workers are
+            not informed.
+        not_finite: For each worker marked in either: the index of its first non-finite value, and
+            the length of its message.
     """
 
     failure: PeerError | None = None
@@ -132,38 +147,41 @@ class Comm(ABC):
         return self._given_mixing
 
     def continue_from(self, bytes_sent: int, history: History | None = None) -> None:
-        """Go on from what a checkpoint, or the connections before a failure, had counted."""
+        """Restore the byte count and history from a checkpoint, or from a failed connection."""
         self.bytes_sent = bytes_sent
         if history is not None:
             self.history = history
 
     def count_sent(self, size: int) -> None:
-        """Count bytes that have gone another way, such as through a bucket."""
+        """Add `size` bytes that were sent by other means, such as a bucket, to `bytes_sent`."""
         self.bytes_sent += size
 
     def count_compute(self, step: int, load: float) -> None:
-        """Put a pass between the exchanges, for the simulated clock."""
+        """Record a computation for the simulated clock. `load` is as in `Event`."""
         self.events.append(Event("compute", step, 0, load))
 
     def take_events(self) -> list[Event]:
-        """The events since the last call."""
+        """Return and clear the recorded events."""
         events, self.events = self.events, []
         return events
 
     def take_not_finite(self) -> tuple[Tensor | None, Tensor | None, dict[int, tuple[int, int]]]:
-        """`left_out`, `masked` and `not_finite` since the last call."""
-        found = self.left_out, self.masked, self.not_finite
+        """Return and clear `left_out`, `masked` and `not_finite`."""
+        records = self.left_out, self.masked, self.not_finite
         self.left_out, self.masked, self.not_finite = None, None, {}
-        return found
+        return records
 
     def _count(self, kind: Kind, step: int, size: int, sent: int) -> None:
-        """Count an exchange with messages of `size` bytes. `sent`: bytes of all of them."""
+        """Record an exchange of `size` bytes per message, and `sent` bytes in total."""
         self.bytes_sent += sent
         self.events.append(Event(kind, step, size))
 
     def mean_of(self, messages: Tensor) -> Tensor:
-        """The mean over the workers of what all have sent directly, [..., n, M]. If a part of a
-        message is not finite, all of it must be."""
+        """Average scattered or gathered `messages`, [..., n, M], over the workers.
+
+        Non-finite messages are left out. If any value of a message is not finite, the sender must
+        have made the whole message non-finite.
+        """
         mean = messages.mean(dim=-2)
         if all_finite(mean):
             return mean
@@ -177,36 +195,44 @@ class Comm(ABC):
 
     @abstractmethod
     def _leave_out(self, worker: int | None, message: Tensor) -> None:
-        """Note that a mean of all lacks a worker, because its message is not finite. None: another
-        one than those that are here."""
+        """Record that a global mean left out `worker`, because its `message` is not finite.
+
+        `worker` is None for an unknown worker in another process.
+        """
 
     def _note_not_finite(self, worker: int, message: Tensor) -> None:
+        """Record the index of the first non-finite value in the `message` of `worker`."""
         place = int((~message.isfinite()).to(torch.uint8).argmax())
         self.not_finite.setdefault(worker, (place, message.numel()))
 
     def has_failed(self, step: int) -> bool:
-        """Whether there is a `failure`. All processes of a worker call this, and have the same."""
+        """Return whether an exchange has failed.
+
+        All processes of a worker must call this, and they get the same result.
+        """
         return self.failure is not None
 
     def mix(self, message: Tensor, step: int, decode: Decode = identity) -> Tensor:
-        """sum_j W(step)_ij decode(message_j), a new tensor.
+        """Average `message` with the neighbours: return sum_j W(step)_ij decode(message_j).
 
         A message is [n, M] or [M] and is sent as it is. The receiver decodes it to [n, D] or [D]. A
-        worker's own message is decoded too.
+        worker's own message is decoded too. The result is a new tensor.
         """
         return self.start_mix(message, step, decode)()
 
     @abstractmethod
-    def start_mix(self, message: Tensor, step: int, decode: Decode = identity) -> Pending: ...
+    def start_mix(self, message: Tensor, step: int, decode: Decode = identity) -> Pending:
+        """Start `mix`, and return a function that waits for its result."""
 
     @abstractmethod
     def start_mix_(self, x: Tensor, step: int) -> Finish:
-        """x_i <- sum_j W(step)_ij x_j in place, x [n, D] or [D]."""
+        """Start averaging `x`, [n, D] or [D], in place: x_i <- sum_j W(step)_ij x_j."""
 
     def mean(self, x: Tensor, step: int, counted: bool = True) -> Tensor:
-        """(1/n) sum_j x_j, a new tensor that broadcasts against x.
+        """Return the mean of `x` over all workers, as a new tensor that broadcasts against `x`.
 
-        counted: False leaves it out of `bytes_sent` and `events`, for what only records need.
+        With `counted=False` the exchange is left out of `bytes_sent` and `events`. This is for
+        values that only the records need.
         """
         return self.start_mean(x, step, counted)()
 
@@ -219,40 +245,50 @@ class Comm(ABC):
         of_group: bool = False,
         among: int | None = None,
     ) -> PendingMean:
-        """of_group: over the worker's own group. The mean is then a tensor like x.
-        among: count the bytes of an all-reduce of so many workers, because the others are idle."""
+        """Start averaging `x` over the workers, and return a function that waits for the mean.
+
+        Args:
+            x: The values, [n, ...] if workers are stacked.
+            step: The current step.
+            counted: Whether the exchange counts in `bytes_sent` and `events`.
+            of_group: Average within the worker's group only. The mean then has the shape of `x`.
+            among: If some workers are idle, the number of workers to count the traffic for.
+        """
 
     @abstractmethod
     def mean_of_others(self, x: Tensor, new: Tensor) -> Tensor:
-        """The mean of x over the workers that are not `new`, bool [...]; it broadcasts against x.
+        """Return the mean of `x` over the workers that are not marked in `new`, bool [...].
 
-        Not counted.
+        The result broadcasts against `x`. The traffic is not counted.
         """
 
     @abstractmethod
     def minimum(self, x: Tensor, step: int, counted: bool = True) -> Tensor:
-        """min_j x_j, element by element, a new tensor that broadcasts against x."""
+        """Return the element-wise minimum of `x` over all workers. It broadcasts against `x`."""
 
-    # Messages from each worker to each other one, for sums of encoded numbers.
+    # Direct messages from each worker to every other, for averaging encoded values.
 
     @abstractmethod
     def start_scatter(self, messages: Tensor, step: int) -> Pending:
-        """Send message j to worker j. The result has a message from each worker: [..., n, M]."""
+        """Start sending message j to worker j. The result is a message from each, [..., n, M]."""
 
     @abstractmethod
     def start_gather(self, message: Tensor, step: int) -> Pending:
-        """The messages of all workers, [..., n, M], which broadcast against the workers."""
+        """Start gathering the `message` of every worker.
 
-    # A different message for each neighbour, on an undirected static graph. "Per link" tensors are
-    # [links, M], with a row for each (worker, neighbour) in this order, or [neighbours, M].
+        The result is [..., n, M]. Its leading axes broadcast against stacked workers.
+        """
+
+    # A different message for each neighbour, on an undirected static graph. A per-link tensor is
+    # [links, M], with rows sorted by (worker, neighbour), or [neighbours, M] for a single worker.
 
     @abstractmethod
     def spread(self, x: Tensor) -> Tensor:
-        """The worker's own x, per link."""
+        """Repeat each worker's `x` once for each of its links: [n, M] -> [links, M]."""
 
     @abstractmethod
     def collect(self, messages: Tensor) -> Tensor:
-        """For each worker, the sum over its links: [links, M] -> [n, M]."""
+        """Sum per-link `messages` over the links of each worker: [links, M] -> [n, M]."""
 
     @abstractmethod
     def swap(self, messages: Tensor, step: int) -> Tensor:
@@ -260,28 +296,28 @@ class Comm(ABC):
 
 
 def consecutive_groups(n: int, groups: int | None) -> list[np.ndarray]:
-    """Workers 0 .. n-1 in so many blocks of neighbouring numbers, sizes equal or one apart.
+    """Split workers 0 .. n-1 into `groups` blocks of consecutive ids and nearly equal size.
 
-    A block each where there are fewer workers than that.
+    With fewer workers than groups, each worker is a block. With `groups=None` there are no blocks.
     """
     return np.array_split(np.arange(n), min(groups, n)) if groups else []
 
 
 def all_reduce_bytes(size: int, n: int) -> int:
-    """Bytes that all n workers together send in a ring all-reduce of `size` bytes."""
+    """Return the total bytes that `n` workers send in a ring all-reduce of `size` bytes."""
     return 2 * (n - 1) * size
 
 
 def accumulation_dtype(dtype: torch.dtype) -> torch.dtype:
-    """Sums of bfloat16 are taken in float32: eight bits would lose the mean."""
+    """Return the dtype for sums of `dtype`: float32 for bfloat16, whose 8 bits are too few."""
     return torch.float32 if dtype == torch.bfloat16 else dtype
 
 
 def nbytes(x: Tensor) -> int:
-    """Bytes of one message that carries x."""
+    """Return the size of `x` in bytes."""
     return x.numel() * x.element_size()
 
 
 def summed_bytes(x: Tensor) -> int:
-    """Bytes of x in an all-reduce, which sends sums."""
+    """Return the size of `x` in an all-reduce, which sends it in the accumulation dtype."""
     return x.numel() * accumulation_dtype(x.dtype).itemsize

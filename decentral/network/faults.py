@@ -27,12 +27,12 @@ from decentral.counter_random import hash64, uniform_float
 # Keep these draws independent of each other, and of other uses of the same seed.
 _LOSE, _DELAY, _CHURN = (int.from_bytes(word, "little") for word in (b"lose", b"delay", b"churn"))
 
-DRAWS_AHEAD = 2**20  # per search for the next change of membership: a tenth of a second
+DRAWS_AHEAD = 2**20  # random draws per search for the next membership change, about 0.1 s
 
 
 @dataclass(frozen=True)
 class Changes:
-    """The workers that leave and join before a step: ids, sorted."""
+    """The sorted ids of the workers that are killed, leave or join before a step."""
 
     killed: tuple[int, ...] = ()
     left: tuple[int, ...] = ()
@@ -40,11 +40,12 @@ class Changes:
 
 
 class Faults:
-    """The faults of a run with workers 0 .. workers-1."""
+    """Evaluates the fault script of a run with the workers 0 .. workers-1."""
 
     def __init__(self, script: Sequence[Fault], seed: int, workers: int):
         self.script = tuple(script)
-        self._seed, self._workers = seed, workers
+        self._seed = seed
+        self._workers = workers
         self._cuts = [fault for fault in script if isinstance(fault, CutFault)]
         self._slow = [fault for fault in script if isinstance(fault, SlowFault)]
         self._lose = [fault for fault in script if isinstance(fault, LoseFault)]
@@ -62,15 +63,15 @@ class Faults:
 
     @property
     def delays(self) -> tuple[int, ...]:
-        """By how many steps messages may be late."""
+        """The possible delays of messages, in steps, sorted."""
         return tuple(sorted({fault.steps for fault in self._delay}))
 
     def touches_links(self, step: int) -> bool:
-        """Whether any message may be lost or late at `step`."""
+        """Return whether any message may be lost or late at `step`."""
         return any(f.covers(step) for f in (*self._cuts, *self._lose, *self._delay))
 
     def of_messages(self, senders: np.ndarray, receivers: np.ndarray) -> "MessageFaults":
-        """The faults of messages that are sent at every step between these workers, ids [k]."""
+        """Return the faults of the k messages from `senders` to `receivers`, worker ids [k]."""
         low, high = np.minimum(senders, receivers), np.maximum(senders, receivers)
         ends = {"exchanges": (low, high), "messages": (senders, receivers)}
         cuts = [(f, (low == min(f.link)) & (high == max(f.link))) for f in self._cuts]
@@ -79,7 +80,7 @@ class Faults:
         return MessageFaults(len(senders), cuts, losses, delays)
 
     def slowdown(self, step: int, workers: np.ndarray) -> np.ndarray:
-        """By what factor the local step of each of these workers is slower, float64 [k]."""
+        """Return the factor by which faults slow each of `workers` at `step`, float64 [k]."""
         factors = np.ones(len(workers))
         for fault in self._slow:
             if fault.covers(step):
@@ -87,7 +88,7 @@ class Faults:
         return factors
 
     def slowdown_of(self, worker: int) -> Callable[[int], float] | None:
-        """The factor of one worker as a function of the step; None if it is never slow."""
+        """Return the slowdown of `worker` as a function of the step, or None if it has none."""
         if all(fault.worker != worker for fault in self._slow):
             return None
         return lambda step: float(self.slowdown(step, np.array([worker]))[0])
@@ -98,10 +99,11 @@ class Faults:
         return max((fault.factor for fault in self._slow), default=1.0)
 
     def next_change(self, step: int, members: Collection[int]) -> int | None:
-        """The first step from `step` on before which `members` change; None if they never do.
+        """Return the first step >= `step` before which `members` change, or None for never.
 
-        If `DRAWS_AHEAD` draws of churn change nothing, the search ends early and returns the step
-        that it has reached.
+        If `DRAWS_AHEAD` random draws of churn change nothing, the search stops early and returns
+        the
+        step that it has reached.
         """
         scripted = [at for at, worker in self._kills if worker in members and at >= step]
         scripted += [at for at, worker in self._joins if worker not in members and at >= step]
@@ -110,16 +112,17 @@ class Faults:
         return first if churned is None else churned
 
     def changes(self, step: int, members: Collection[int]) -> Changes:
-        """How `members` change before `step`.
+        """Return the workers that are killed, leave or join before `step`, given `members`.
 
-        A worker that is killed does not leave or return at the same step. At least one worker
-        stays: if all would leave, it is the one whose draw was furthest from leaving.
+        A worker that is killed does not also leave or return at that step. If all workers would
+        leave, the one whose random draw was furthest from leaving stays.
         """
         killed = {worker for at, worker in self._kills if at == step and worker in members}
         joined = {worker for at, worker in self._joins if at == step and worker not in members}
         live = np.array(sorted(set(members) - killed), dtype=np.int64)
         away = np.array(sorted(set(range(self._workers)) - set(members)), dtype=np.int64)
-        leaves, margin = np.zeros(len(live), dtype=bool), np.ones(len(live))
+        leaves = np.zeros(len(live), dtype=bool)
+        margin = np.ones(len(live))
         for fault, key in zip(self._churn, self._churn_keys, strict=True):
             if fault.covers(step):
                 drawn = _draw(key, step)
@@ -131,7 +134,7 @@ class Faults:
         return Changes(*(tuple(sorted(ids)) for ids in (killed, live[leaves].tolist(), joined)))
 
     def _next_churn(self, step: int, stop: int | None, members: Collection[int]) -> int | None:
-        """The first of the steps step .. stop-1 at which churn changes `members`."""
+        """Return the first step in [step, stop) at which churn changes `members`, or None."""
         if not self._churn:
             return None
         live = np.isin(np.arange(self._workers), list(members))
@@ -142,7 +145,8 @@ class Faults:
         windows = [(f.start, math.inf if f.stop is None else f.stop) for f in self._churn]
         last = min(max(end for _, end in windows), math.inf if stop is None else stop)
         step = max(step, min(start for start, _ in windows))
-        block, drawn = 16, 0
+        block = 16
+        drawn = 0
         while step < last:
             steps = np.arange(step, min(step + block, last), dtype=np.int64)[:, None]
             changed = np.zeros(len(steps), dtype=bool)
@@ -151,14 +155,15 @@ class Faults:
                 changed |= (hit & (start <= steps) & (steps < end)).any(axis=1)
             if changed.any():
                 return step + int(changed.argmax())
-            step, drawn = step + len(steps), drawn + len(steps) * self._workers
+            step += len(steps)
+            drawn += len(steps) * self._workers
             if drawn >= DRAWS_AHEAD:
                 return step
             block = min(2 * block, max(16, DRAWS_AHEAD // (8 * self._workers)))
         return None
 
     def _key(self, kind: int, number: int, *ends: np.ndarray) -> Tensor:
-        """Random bits for each worker or link, for the `number`-th fault of a kind."""
+        """Return a random key for each worker or link in `ends`, for fault `number` of `kind`."""
         return hash64(kind, self._seed, number, *(torch.from_numpy(end) for end in ends))
 
 
@@ -172,10 +177,13 @@ class MessageFaults:
         losses: list[tuple[LoseFault, Tensor]],
         delays: list[tuple[DelayFault, Tensor]],
     ):
-        self._count, self._cuts, self._losses, self._delays = count, cuts, losses, delays
+        self._count = count
+        self._cuts = cuts
+        self._losses = losses
+        self._delays = delays
 
     def lost(self, step: int) -> np.ndarray:
-        """Which messages of `step` are lost, bool [k]."""
+        """Return which messages are lost at `step`, bool [k]."""
         lost = np.zeros(self._count, dtype=bool)
         for fault, cut in self._cuts:
             if fault.covers(step):
@@ -186,7 +194,10 @@ class MessageFaults:
         return lost
 
     def late(self, step: int) -> np.ndarray:
-        """How many steps late each message of `step` is, int [k]: the first fault that hits it."""
+        """Return the delay of each message at `step`, in steps, int [k].
+
+        If several faults delay a message, the first one applies.
+        """
         late = np.zeros(self._count, dtype=np.int64)
         for fault, key in self._delays:
             if fault.covers(step):
@@ -195,5 +206,5 @@ class MessageFaults:
 
 
 def _draw(key: Tensor, step: int | Tensor) -> np.ndarray:
-    """Uniform on (0, 1), for each combination of keys and steps."""
+    """Return uniform random numbers in (0, 1), for `key` broadcast against `step`."""
     return uniform_float(hash64(key, step)).numpy()

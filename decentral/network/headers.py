@@ -1,8 +1,8 @@
-"""What an exchange is for. Workers tell each other before they average.
+"""Headers, with which workers verify that they exchange tensors for the same purpose.
 
-Messages pair up by their order alone. So a worker that is at another step, or that calls `averaged`
-while the others train, would average what does not belong together, without an error. `PeerComm`
-sends a `Header` ahead of the tensors, and compares it with those of other workers.
+Messages are matched by their order alone. So a worker that is at another step, or that calls
+`averaged` while the others train, would silently average unrelated tensors. `PeerComm` sends a
+`Header` ahead of the tensors, and compares it with the headers of other workers.
 """
 
 from typing import NamedTuple
@@ -12,7 +12,7 @@ from torch import Tensor
 
 from decentral.errors import UserError
 
-# What a worker may be doing, in the words of an error.
+# The activities of a worker, each with its wording in error messages.
 PURPOSES = {
     "wrap": "calls wrap()",
     "step": "takes its next step",
@@ -32,10 +32,12 @@ _NAMES = [*PURPOSES]
 
 
 class Header(NamedTuple):
-    """
-    step: the number of finished steps.
-    purpose: a key of PURPOSES.
-    parameters: a number that follows from the names and shapes of the averaged parameters.
+    """Identifies an exchange.
+
+    Attributes:
+        step: Number of finished steps.
+        purpose: A key of PURPOSES.
+        parameters: A hash of the names and shapes of the averaged parameters.
     """
 
     step: int
@@ -46,7 +48,7 @@ class Header(NamedTuple):
         return torch.tensor([self.step, _NAMES.index(self.purpose), self.parameters])
 
     def compare(self, received: Tensor, peer: int) -> None:
-        """Raise UserError if worker `peer`, which has sent `received`, means something else."""
+        """Raise UserError if the encoded header `received` from worker `peer` does not match."""
         step, purpose, parameters = received.tolist()
         theirs = Header(step, _NAMES[purpose], parameters)
         if theirs == self or theirs.purpose == self.purpose == "save":
@@ -54,8 +56,8 @@ class Header(NamedTuple):
         if theirs[:2] == self[:2]:
             raise UserError(
                 f"all workers must train the same parameters, but after {step} steps worker {peer}"
-                " trains others than this one; freeze, unfreeze and add parameters on all workers"
-                " at the same step"
+                " trains different ones than this worker; freeze, unfreeze and add parameters on"
+                " all workers at the same step"
             )
         remedy = (
             "If some workers have more batches than others, put the loop over the batches into"

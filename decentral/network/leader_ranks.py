@@ -1,6 +1,6 @@
-"""Exchanges of a worker in which only some processes, its leader ranks, talk to other workers.
+"""Communication of a worker in which only some processes, its leader ranks, talk to other workers.
 
-wrapper/core/resharding.py says why there are such workers, and moves their shards.
+wrapper/core/resharding.py explains when such workers arise, and moves their shards.
 """
 
 from collections.abc import Callable, Sequence
@@ -18,23 +18,29 @@ from decentral.network.transport import Transport
 
 P = ParamSpec("P")
 T = TypeVar("T")
-SEES = "another process of this worker has failed; its own error says why"
+FAILED_ELSEWHERE = "another process of this worker has failed; its own error says why"
 
 
 class LeaderRanks:
-    """The place of this process in its worker, where workers have different numbers of processes.
+    """The role of this process in its worker, when workers have different numbers of processes.
 
-    count: of leader ranks in each worker.
-    ranks: of the processes of this worker, which are in `group`.
-    worker: its number.
-    error: what an exchange has raised on this process. All raise it together: see `agree`.
+    Attributes:
+        count: Number of leader ranks per worker. They are the worker's first processes.
+        ranks: The global ranks of this worker's processes.
+        worker: The index of this worker.
+        group: The process group of `ranks`.
+        error: The error of an exchange on this process, which `agree` raises on all processes.
     """
 
     def __init__(
         self, count: int, ranks: Sequence[int], worker: int, group: dist.ProcessGroup | None
     ):
-        self.count, self.ranks, self.worker, self.group = count, ranks, worker, group
-        self.process, self.processes = ranks.index(dist.get_rank()), len(ranks)
+        self.count = count
+        self.ranks = ranks
+        self.worker = worker
+        self.group = group
+        self.process = ranks.index(dist.get_rank())
+        self.processes = len(ranks)
         self.error: PeerError | UserError | None = None
 
     @property
@@ -48,32 +54,37 @@ class LeaderRanks:
         return self.processes > self.count
 
     def share(self, values: Tensor) -> Tensor:
-        """Let all processes of the worker have the `values` of the first, in place."""
+        """Broadcast `values` in place from the worker's first process, if any process is idle."""
         if self.has_idle:
             self.agree(values.device)
             dist.broadcast(values, group=self.group, group_src=0)
         return values
 
     def agree(self, device: torch.device) -> None:
-        """Raise an error on all processes of the worker if an exchange has failed on one.
+        """Raise an error on all processes of the worker if an exchange has failed on any of them.
 
-        The others would wait for that one otherwise.
+        Otherwise the other processes would wait for the failed one.
         """
-        error, found = self.error, 0
+        error = self.error
+        code = 0  # 0: no error, 1: UserError, 2 + step: PeerError
         if error is not None:
-            found = 2 + error.step if isinstance(error, PeerError) else 1
-        most = torch.tensor(found, device=device)
-        dist.all_reduce(most, dist.ReduceOp.MAX, group=self.group)
-        if (found := int(most)) == 0:
+            code = 2 + error.step if isinstance(error, PeerError) else 1
+        max_code = torch.tensor(code, device=device)
+        dist.all_reduce(max_code, dist.ReduceOp.MAX, group=self.group)
+        if (code := int(max_code)) == 0:
             return
         raise error or (
-            UserError(SEES) if found == 1 else PeerError(self.worker, found - 2, None, SEES)
+            UserError(FAILED_ELSEWHERE)
+            if code == 1
+            else PeerError(self.worker, code - 2, None, FAILED_ELSEWHERE)
         )
 
 
 class ReshardingComm(PeerComm):
-    """A PeerComm on a process of a worker that has idle ones. On these it exchanges nothing, and
-    every mean is the process's own value."""
+    """A `PeerComm` for the processes of a worker in which some processes are not leader ranks.
+
+    On those idle processes it exchanges nothing, and every mean is the local value.
+    """
 
     def __init__(
         self,
@@ -86,10 +97,12 @@ class ReshardingComm(PeerComm):
         **options: Any,
     ):
         super().__init__(mixing, transport, own_group, **options)
-        self.n, self.rank, self._leaders = workers, number, leaders
+        self.n = workers
+        self.rank = number
+        self._leaders = leaders
 
     def minimum(self, x: Tensor, step: int, counted: bool = True) -> Tensor:
-        """x is that of the whole worker, and so is the result."""
+        """Return the minimum over all workers, on every process. `x` describes the whole worker."""
         return self._leaders.share(super().minimum(x, step, counted))
 
     def share(self, value: Any, root: int, step: int) -> Any:

@@ -3,7 +3,7 @@
 import os
 import socket
 
-# The number of the machine, as torchrun, Lightning or Ray Train, and SLURM set it.
+# Variables that hold the node rank, as set by torchrun, by Lightning or Ray Train, and by SLURM.
 NODE_RANKS = ("GROUP_RANK", "NODE_RANK", "SLURM_NODEID")
 
 

@@ -1,4 +1,4 @@
-"""Which workers of an asynchronous method exchange with each other in each round."""
+"""Pairs the workers of an asynchronous method for each round of exchanges."""
 
 import math
 
@@ -25,10 +25,10 @@ class Matchings:
         self._seed = seed
 
     def partners(self, turn: int) -> np.ndarray:
-        """The partner of each worker in round `turn`, [n]; a worker without one has its own number.
+        """Return each worker's partner in round `turn`, [n]. Unmatched workers get their own id.
 
-        Edges are visited in random order, and each is taken if both its ends are still free. All
-        edges that come first at both their ends are taken at once.
+        Edges are visited in random order, and each is chosen if both its ends are still free. For
+        speed, all edges that come first at both their ends are chosen at once.
         """
         order = hash64(_MATCHINGS, self._seed, turn, self._numbers).numpy()
         partner = np.arange(self.n)
@@ -44,10 +44,12 @@ class Matchings:
         return partner
 
     def laplacian(self, exchanges: float, turns: int = 1000) -> np.ndarray:
-        """L = sum over edges of rate_ij (e_i - e_j)(e_i - e_j)', [n, n], rates per unit of time.
+        """Return the graph Laplacian L, [n, n], weighted by the rate of exchanges on each edge.
 
-        In a unit of time each worker computes one gradient, and there are `exchanges` rounds. How
-        often an edge is taken is counted over `turns` rounds.
+            L = sum over edges of rate_ij (e_i - e_j)(e_i - e_j)'
+
+        In one unit of time each worker computes one gradient, and there are `exchanges` rounds. The
+        rates are estimated from the first `turns` rounds.
         """
         L = np.zeros((self.n, self.n))
         workers = np.arange(self.n)
@@ -60,11 +62,13 @@ class Matchings:
 
 
 def acceleration(L: np.ndarray) -> tuple[float, float]:
-    """chi1 = 1 / lambda_2(L) and chi2 = max over edges of (e_i - e_j)' L^+ (e_i - e_j) / 2.
+    """Return the constants chi1 and chi2 of A2CiD2 (Nabli et al. 2023, arXiv 2306.08289).
 
-    L is the Laplacian of exchange rates of a connected graph. chi1 says how slowly exchanges mix,
-    and chi2 is the largest resistance of a link (Nabli et al. 2023, arXiv 2306.08289). For one
-    worker both are 1.
+        chi1 = 1 / lambda_2(L)
+        chi2 = max over edges of (e_i - e_j)' L^+ (e_i - e_j) / 2
+
+    L is the Laplacian of the exchange rates of a connected graph. chi1 measures how slowly
+    exchanges mix, and chi2 the largest effective resistance of a link. For one worker both are 1.
     """
     if len(L) == 1:
         return 1.0, 1.0
@@ -76,5 +80,8 @@ def acceleration(L: np.ndarray) -> tuple[float, float]:
 
 
 def rounds(begun: int, n: int, exchanges: float) -> int:
-    """How many rounds of exchanges have started once n workers have begun so many gradients."""
+    """Return the number of exchange rounds started when `n` workers have begun `begun` gradients.
+
+    `begun` is the total over all workers, and `exchanges` is the number of rounds per step.
+    """
     return math.floor(exchanges * begun / n)

@@ -1,19 +1,20 @@
-"""The mixing matrix of each step: the topology's, changed by lost and late messages.
+"""The mixing matrix of each step: the topology's matrix, adjusted for lost and late messages.
 
-`StackedComm` multiplies with it, and `PeerComm` exchanges messages along it.
+`StackedComm` multiplies by this matrix, and `PeerComm` exchanges messages along its entries.
 
-If the message from j to i is lost, its weight W_ij is added to one of the two workers' own weights:
+If the message from j to i is lost, its weight W_ij moves to the diagonal, in one of two ways:
 
     the receiver keeps it    W_ii += W_ij    rows still sum to 1: each worker has an average
     the sender keeps it      W_jj += W_ij    columns still sum to 1: the sum over workers is kept
 
 If both directions of an exchange are lost and W is symmetric, the two rules agree: W stays
-symmetric and doubly stochastic, and the mean is kept exactly.
+symmetric and doubly stochastic, and the mean is preserved exactly.
 
-If single messages are lost, or W is not symmetric, each rule keeps only its own sums. Let each
-message be lost with probability p. Where receivers keep the weights, E[W'] = (1 - p) W + p I, which
-is doubly stochastic if W is: the mean is kept in expectation, and does a random walk. Where senders
-keep them, as push-sum requires, sums are kept, and x / w still converges to the true mean.
+If single messages are lost, or W is not symmetric, each rule preserves only its own sums. Let each
+message be lost with probability p. If receivers keep the weights, E[W'] = (1 - p) W + p I, which is
+doubly stochastic if W is: the mean is preserved in expectation, and follows a random walk. If
+senders
+keep them, as push-sum requires, sums are preserved, and x / w still converges to the true mean.
 """
 
 from collections.abc import Callable, Collection, Iterable, Sequence
@@ -29,13 +30,16 @@ T = TypeVar("T")
 
 
 class Mixing:
-    """W(step) among `members`.
+    """The mixing matrices W(step) of the workers that are present.
 
-    members: sorted ids, by default all. Row r of the topology is worker members[r].
-    turn_steps: for how many steps each matrix of the topology's sequence is used.
-    sender_keeps: the sender of a lost message keeps its weight, not the receiver.
-    masks_non_finite: numbers that are not finite are left out, as lost messages are: see
-        `masked_average` in comm.py.
+    Args:
+        topology: The topology of `members`.
+        faults: The faults that lose or delay messages.
+        members: Sorted worker ids, by default all. Row r of the topology is worker `members[r]`.
+        turn_steps: Number of steps for which each matrix of the topology's sequence is used.
+        sender_keeps: If True, the weight of a lost message goes to its sender, not its receiver.
+        masks_non_finite: If True, non-finite values are treated as lost messages: see
+            `masked_average` in comm.py.
     """
 
     def __init__(
@@ -47,30 +51,32 @@ class Mixing:
         sender_keeps: bool = False,
         masks_non_finite: bool = False,
     ):
-        self.matrices, self.masks_non_finite = topology.matrices, masks_non_finite
+        self.matrices = topology.matrices
+        self.masks_non_finite = masks_non_finite
         self.delays = faults.delays if faults is not None else ()
         self._faults = faults
         self._ids = np.arange(topology.n) if members is None else np.array(members, dtype=np.int64)
         self._turn_steps = turn_steps
         self._sender_keeps = sender_keeps
         self._entries: dict[int, tuple[_Entries, MessageFaults]] = {}  # by position in the sequence
-        self._last: dict[int, tuple[np.ndarray, csr_array]] = {}  # lost messages, and that W
+        self._last: dict[int, tuple[np.ndarray, csr_array]] = {}  # last lost messages, and their W
         self._now: tuple[int, csr_array] | None = None  # the last step and its W
 
     def matrix(self, step: int) -> csr_array:
-        """W(step), csr_array [m, m].
+        """Return the mixing matrix W(step), [m, m].
 
-        The object is the topology's own if no message is lost, and the last one if the same
-        messages are lost again.
+        Callers can cache by identity: the result is the topology's own object if no message is
+        lost, and the previous result if the same messages are lost again.
         """
         turn = step // self._turn_steps % len(self.matrices)
         if self._faults is None or not self._faults.touches_links(step):
             return self.matrices[turn]
         if self._now is None or self._now[0] != step:
-            self._now = step, self._drawn(turn, step)
+            self._now = step, self._with_losses(turn, step)
         return self._now[1]
 
-    def _drawn(self, turn: int, step: int) -> csr_array:
+    def _with_losses(self, turn: int, step: int) -> csr_array:
+        """Return matrix number `turn` of the topology without the messages lost at `step`."""
         entries, messages = self._entries_of(turn)
         lost = messages.lost(step)
         if not lost.any():
@@ -80,18 +86,26 @@ class Mixing:
             last = self._last[turn] = lost, entries.without(lost, self._sender_keeps)
         return last[1]
 
-    def split(self, step: int, there: Collection[int]) -> tuple[csr_array, dict[int, csr_array]]:
-        """W(step) in parts: the weights of messages in time, and by delay those of late ones.
+    def split(
+        self, step: int, available: Collection[int]
+    ) -> tuple[csr_array, dict[int, csr_array]]:
+        """Split W(step) into the weights of punctual messages and those of late messages.
 
-        Together their rows sum to 1. `there` are the delays for which earlier messages exist. A
-        message with another delay is lost.
+        Args:
+            step: The current step.
+            available: The delays for which an earlier message exists. A message with any other
+                delay counts as lost.
+
+        Returns:
+            The matrix of punctual messages, and a matrix for each delay. The rows of their sum add
+            up to 1.
         """
         turn = step // self._turn_steps % len(self.matrices)
         if self._faults is None or not self._faults.touches_links(step):
             return self.matrices[turn], {}
         entries, messages = self._entries_of(turn)
         lost, late = messages.lost(step), messages.late(step)
-        lost |= (late > 0) & ~np.isin(late, list(there))
+        lost |= (late > 0) & ~np.isin(late, list(available))
         late[lost] = 0
         if not (lost.any() or late.any()):
             return self.matrices[turn], {}
@@ -99,6 +113,7 @@ class Mixing:
         return now, {int(d): entries.only(late == d) for d in np.unique(late[late > 0])}
 
     def _entries_of(self, turn: int) -> "tuple[_Entries, MessageFaults]":
+        """Return the entries of matrix number `turn`, and the faults of its messages."""
         assert self._faults is not None
         if turn not in self._entries:
             entries = _Entries(self.matrices[turn])
@@ -110,7 +125,7 @@ class Mixing:
 
 
 class PerMatrix(Generic[T]):
-    """Caches `derive(W)` for the mixing matrices `matrices`, and for the last other one."""
+    """Caches `derive(W)` for each of `matrices`, and for the most recent other matrix."""
 
     def __init__(self, derive: Callable[[csr_array], T], matrices: Iterable[csr_array]):
         self._derive = derive
@@ -126,7 +141,10 @@ class PerMatrix(Generic[T]):
 
 
 class _Entries:
-    """The entries of a W, row by row, with the whole diagonal. The others are messages."""
+    """The entries of a mixing matrix, row by row, including zeros on the diagonal.
+
+    Each off-diagonal entry is a message from `sender` to `receiver`.
+    """
 
     def __init__(self, W: csr_array):
         self._n = n = len(W.indptr) - 1
@@ -137,29 +155,32 @@ class _Entries:
         order = np.lexsort((col, row))
         self._row, self._col = row[order], col[order]
         self._data = np.concatenate([entries.data[between], W.diagonal()])[order]
-        self._own = np.flatnonzero(self._row == self._col)
+        self._diagonal = np.flatnonzero(self._row == self._col)
         self._message = np.flatnonzero(self._row != self._col)
         self.receiver, self.sender = self._row[self._message], self._col[self._message]
 
     def without(
-        self, lost: np.ndarray, sender_keeps: bool, elsewhere: np.ndarray | None = None
+        self, lost: np.ndarray, sender_keeps: bool, late: np.ndarray | None = None
     ) -> csr_array:
-        """W without the `lost` messages, whose weights are kept, and without those `elsewhere`."""
+        """Return W without the `lost` and the `late` messages, both bool [messages].
+
+        The weights of lost messages move to the diagonal. Those of late messages are dropped.
+        """
         keeper = (self.sender if sender_keeps else self.receiver)[lost]
         share = self._data[self._message[lost]]
         data = self._data.copy()
-        data[self._own] += np.bincount(keeper, weights=share, minlength=self._n)
-        stays = np.ones(len(data), dtype=bool)
-        stays[self._message] = ~lost if elsewhere is None else ~(lost | elsewhere)
-        return self._matrix(data, stays)
+        data[self._diagonal] += np.bincount(keeper, weights=share, minlength=self._n)
+        kept = np.ones(len(data), dtype=bool)
+        kept[self._message] = ~lost if late is None else ~(lost | late)
+        return self._matrix(data, kept)
 
-    def only(self, heard: np.ndarray) -> csr_array:
-        """The weights of these messages only."""
-        stays = np.zeros(len(self._data), dtype=bool)
-        stays[self._message] = heard
-        return self._matrix(self._data, stays)
+    def only(self, selected: np.ndarray) -> csr_array:
+        """Return a matrix with only the weights of the `selected` messages, bool [messages]."""
+        kept = np.zeros(len(self._data), dtype=bool)
+        kept[self._message] = selected
+        return self._matrix(self._data, kept)
 
-    def _matrix(self, data: np.ndarray, stays: np.ndarray) -> csr_array:
-        ends = np.cumsum(np.bincount(self._row[stays], minlength=self._n))
+    def _matrix(self, data: np.ndarray, kept: np.ndarray) -> csr_array:
+        ends = np.cumsum(np.bincount(self._row[kept], minlength=self._n))
         starts = np.concatenate([[0], ends])
-        return csr_array((data[stays], self._col[stays], starts), shape=(self._n, self._n))
+        return csr_array((data[kept], self._col[kept], starts), shape=(self._n, self._n))

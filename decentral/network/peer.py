@@ -1,4 +1,4 @@
-"""One worker's averages with the others: the arithmetic, and the count of what it sends."""
+"""`PeerComm`, with which one worker averages with its peers and counts the bytes it sends."""
 
 import io
 import math
@@ -36,32 +36,33 @@ from decentral.network.tcp.messages import ends
 from decentral.network.transport import Exchange, Transport, TransportError
 from decentral.states import load_safely
 
-# Large messages travel in pieces of at least so many bytes.
-PIECE_BYTES, MAX_PIECES = 2**20, 16
+# A large gossip message travels in pieces, so that averaging overlaps with the transfer.
+PIECE_BYTES = 2**20  # the minimum of the mean size of a piece
+MAX_GOSSIP_PIECES = 16
 
 P = ParamSpec("P")
 T = TypeVar("T")
-Terms = Sequence[tuple[float, Tensor]]  # what neighbours have sent, with its weight
+Terms = Sequence[tuple[float, Tensor]]  # the weight and the message of each neighbour
 Partners = Literal["neighbours", "group", "everyone"]
 
 
 class PeerComm(Comm):
-    """One worker of n, which exchanges tensors with the others over `transport`.
+    """Communication of one worker, which exchanges tensors with the others over `transport`.
 
-    An exchange that fails raises PeerError. With `carries_on` it does not: `failure` is set, and
-    from then on the worker is alone. W is I, and every mean is the worker's own value. So the step
-    that has begun ends as one without averaging.
+    Messages that a scripted fault loses are not sent, because both ends know them from `mixing`.
+    Averaging in place needs memory for one message from each neighbour. Workers verify that they
+    exchange for the same purpose, and raise UserError otherwise: see headers.py.
 
-    Messages that are lost at a step are not sent: both ends know them from `mixing`. Averaging in
-    place needs memory for one message from each neighbour.
-
-    Workers tell each other what an exchange is for, and raise UserError if they do not mean the
-    same: see headers.py.
-
-    advice: for users, at the start of each PeerError.
-    own_group: the worker's own group, if the method averages in groups.
-    on_any_process: whether something is true on any process of this worker, if it has several. Each
-        of them has a PeerComm for its shard of the model.
+    Args:
+        mixing: The mixing matrices, or None if neighbours do not average.
+        transport: Moves the tensors. Defaults to one over the default process group.
+        own_group: The process group of this worker's group, if the method averages in groups.
+        on_any_process: Computes the logical OR of a flag over the processes of this worker. Each of
+            those processes has a `PeerComm` for its shard of the model.
+        carries_on: If False, a failed exchange raises PeerError. If True, it sets `failure`,
+            and the worker is alone from then on: W is I, and every mean is the local value. So the
+            current step finishes without averaging.
+        advice: Text for the user that is prepended to the reason of each PeerError.
     """
 
     def __init__(
@@ -77,12 +78,15 @@ class PeerComm(Comm):
         self.transport = transport or Transport()
         super().__init__(self.transport.n, mixing)
         self.rank = self.transport.rank
-        self._carries_on, self._advice = carries_on, advice
-        self._parameters = 0
-        self._purpose, self._calls = "step", 0  # what the worker does now, and how often it began
-        self._occasion = (-1, "", 0)  # step, purpose and call of the last exchange
-        self._checks: dict[Partners, Callable[[], None]] = {}  # of that occasion
-        self._own_group, self._on_any_process = own_group, on_any_process
+        self._survives_failure = carries_on
+        self._advice = advice
+        self._parameters = 0  # the hash in headers
+        self._purpose = "step"  # the current key of PURPOSES
+        self._calls = 0  # number of calls of `doing`
+        self._occasion = (-1, "", 0)  # step, purpose and `_calls` at the last exchange
+        self._checks: dict[Partners, Callable[[], None]] = {}  # header checks of that occasion
+        self._own_group = own_group
+        self._on_any_process = on_any_process
         self._masks_non_finite = mixing is not None and mixing.masks_non_finite
         self._neighbours_in = PerMatrix(
             partial(_neighbours, rank=self.rank), mixing.matrices if mixing else ()
@@ -90,7 +94,7 @@ class PeerComm(Comm):
 
     @contextmanager
     def doing(self, purpose: str) -> Iterator[None]:
-        """Inside, exchanges are for `purpose`, a key of PURPOSES, and not for a step."""
+        """Label the exchanges within the context with `purpose`, a key of PURPOSES."""
         before, self._purpose = self._purpose, purpose
         self._calls += 1
         try:
@@ -99,95 +103,105 @@ class PeerComm(Comm):
             self._purpose = before
 
     def expect_parameters(self, number: int) -> None:
-        """From now on, all workers must average parameters whose names and shapes give `number`."""
+        """Set the hash of parameter names and shapes that all workers' headers must match."""
         self._parameters = number
 
     def start_mix(self, message: Tensor, step: int, decode: Decode = identity) -> Pending:
-        own_weight, weights, receive = self._start_messages(message, step)
+        self_weight, weights, receive = self._start_messages(message, step)
 
         def finish() -> Tensor:
-            own = decode(message)
-            dtype = accumulation_dtype(own.dtype)
+            local = decode(message)
+            dtype = accumulation_dtype(local.dtype)
             received = receive()
             if received is None:
-                return own.to(dtype, copy=True)
-            own = own.to(dtype)
-            heard = [decode(self.transport.to_device(theirs)) for theirs in received]
-            return self._mixed(own, own_weight, [*zip(weights, heard, strict=True)])
+                return local.to(dtype, copy=True)
+            local = local.to(dtype)
+            decoded = [decode(self.transport.to_device(theirs)) for theirs in received]
+            return self._mixed(local, self_weight, [*zip(weights, decoded, strict=True)])
 
         return finish
 
     def start_mix_(self, x: Tensor, step: int) -> Finish:
-        # A piece is averaged while the next ones are on their way.
-        pieces = max(1, min(MAX_PIECES, nbytes(x) // PIECE_BYTES)) if x.is_cpu else 1
+        # Each piece is averaged while the next pieces are in flight.
+        pieces = max(1, min(MAX_GOSSIP_PIECES, nbytes(x) // PIECE_BYTES)) if x.is_cpu else 1
         parts = [*pairwise([0, *ends(len(x), pieces)])]
-        own_weight, weights, receive = self._start_messages(x, step, pieces)
+        self_weight, weights, receive = self._start_messages(x, step, pieces)
 
-        def finish(own: Tensor) -> None:
-            old: list[Tensor] = []  # what the finished parts of `own` were
+        def finish(local: Tensor) -> None:
+            old: list[Tensor] = []  # backups of the averaged parts, restored after a failure
             try:
                 for start, stop in parts:
                     received = receive()
                     if received is None:
                         return
-                    part, messages = own[start:stop], [message[start:stop] for message in received]
+                    part, messages = (
+                        local[start:stop],
+                        [message[start:stop] for message in received],
+                    )
                     if stop < len(x):  # a later part may fail
-                        # The first message is no longer needed once it is averaged.
+                        # The first message is not needed after averaging, so it holds the backup.
                         old.append(messages[0] if messages else torch.empty_like(part))
                     terms = [*zip(weights, messages, strict=True)]
-                    sent = None if own is x else x[start:stop]
-                    self._mix_(part, own_weight, terms, sent, old[-1] if stop < len(x) else None)
+                    sent = None if local is x else x[start:stop]
+                    self._mix_(part, self_weight, terms, sent, old[-1] if stop < len(x) else None)
                 old.clear()
             finally:
                 for (start, stop), values in zip(parts, old, strict=False):
-                    own[start:stop] = values
+                    local[start:stop] = values
 
         return finish
 
     def _mixed(
-        self, own: Tensor, own_weight: float, terms: Terms, into: Tensor | None = None
+        self, local: Tensor, self_weight: float, terms: Terms, into: Tensor | None = None
     ) -> Tensor:
-        """own_weight * own + the sum of weighted terms, without what is not finite if the method
-        allows that. `into`: memory for it."""
-        mixed = torch.mul(own, own_weight, out=into)
+        """Return `self_weight * local` plus the weighted `terms`, using `into` as memory if given.
+
+        Non-finite values are left out if the method allows that.
+        """
+        mixed = torch.mul(local, self_weight, out=into)
         for weight, theirs in terms:
-            mixed.add_(theirs.to(own.device, non_blocking=True), alpha=weight)
+            mixed.add_(theirs.to(local.device, non_blocking=True), alpha=weight)
         if not self._masks_non_finite or all_finite(mixed):
             return mixed
-        total, finite_weight = torch.zeros_like(own), torch.zeros_like(own)
-        for weight, theirs in ((own_weight, own), *terms):
-            theirs = theirs.to(own)
+        total, finite_weight = torch.zeros_like(local), torch.zeros_like(local)
+        for weight, theirs in ((self_weight, local), *terms):
+            theirs = theirs.to(local)
             finite = theirs.isfinite()
             total += weight * torch.where(finite, theirs, 0)
-            finite_weight += weight * finite.to(own)
-        if (~own.isfinite() & (finite_weight > 0)).any():
-            self._note_not_finite(self.rank, own)
-            self.masked = torch.tensor(True, device=own.device)
-        return masked_average(own, total, finite_weight)
+            finite_weight += weight * finite.to(local)
+        if (~local.isfinite() & (finite_weight > 0)).any():
+            self._note_not_finite(self.rank, local)
+            self.masked = torch.tensor(True, device=local.device)
+        return masked_average(local, total, finite_weight)
 
     def _mix_(
         self,
         x: Tensor,
-        own_weight: float,
+        self_weight: float,
         terms: Terms,
         sent: Tensor | None = None,
         old: Tensor | None = None,
     ) -> None:
-        """As `_mixed`, in place, and block by block.
+        """Replace `x` by its weighted average with `terms`, block by block.
 
-        sent: what x was when it was sent. Its change since then is kept.
-        old: receives what x was. It may be one of the terms.
+        Args:
+            x: The local values.
+            self_weight: The weight of the local values.
+            terms: The weights and messages of the neighbours.
+            sent: The value of `x` when it was sent, if it has changed since. The change is added to
+                the average.
+            old: Receives a backup of `x`. It may be one of the messages in `terms`.
         """
         block = BLOCK_BYTES[x.device.type] // x.element_size()  # stays in the cache
         dtype = accumulation_dtype(x.dtype)
         memory = x.new_empty(min(block, x.numel()), dtype=dtype)
         for start in range(0, x.numel(), block):
             part = x[start : start + block]
-            heard = [(weight, theirs[start : start + block]) for weight, theirs in terms]
-            own = part if sent is None else sent[start : start + block]
-            mixed = self._mixed(own.to(dtype), own_weight, heard, memory[: len(part)])
-            if sent is not None:  # of a model that is broken, no change is kept
-                mixed += torch.where(own.isfinite(), part - own, 0)
+            block_terms = [(weight, theirs[start : start + block]) for weight, theirs in terms]
+            local = part if sent is None else sent[start : start + block]
+            mixed = self._mixed(local.to(dtype), self_weight, block_terms, memory[: len(part)])
+            if sent is not None:  # discard the change where the model is not finite
+                mixed += torch.where(local.isfinite(), part - local, 0)
             if old is not None:
                 old[start : start + block] = part
             part.copy_(mixed)
@@ -195,13 +209,14 @@ class PeerComm(Comm):
     def _start_messages(
         self, message: Tensor, step: int, pieces: int = 1
     ) -> tuple[float, list[float], Callable[[], list[Tensor] | None]]:
-        """Exchange messages along W(step). For `pieces` see `Transport.start_exchange`.
+        """Start exchanging `message` with the neighbours of `step`, in `pieces` pieces.
 
-        Returns the worker's own weight, those of the messages it receives, and a function that
-        waits for the next piece of these and returns them: None if the exchange fails.
+        Returns:
+            The worker's own weight, the weights of the incoming messages, and a function that waits
+            for their next piece. That function returns the messages, or None on failure.
         """
-        own_weight, heard, hearers = self._neighbours_in(self._mixing.matrix(step))
-        start, peers = self.transport.start_exchange, (hearers, [*heard])
+        self_weight, sources, targets = self._neighbours_in(self._mixing.matrix(step))
+        start, peers = self.transport.start_exchange, (targets, [*sources])
         wait = self._start(step, "neighbours", start, message, *peers, pieces=pieces, repeats=True)
         arrived = 0
 
@@ -212,10 +227,10 @@ class PeerComm(Comm):
                 arrived += 1
                 if arrived == pieces:
                     size = nbytes(message)
-                    self._count("neighbours", step, size, len(hearers) * size)
+                    self._count("neighbours", step, size, len(targets) * size)
             return received
 
-        return own_weight, list(heard.values()), receive
+        return self_weight, list(sources.values()), receive
 
     def mean(self, x: Tensor, step: int, counted: bool = True) -> Tensor:
         self._before_all_reduce(step)
@@ -261,9 +276,10 @@ class PeerComm(Comm):
         return x.clone() if total is None else (total[:-1] / total[-1]).view(x.shape).to(x)
 
     def share(self, value: Any, root: int, step: int) -> Any:
-        """The value of worker `root`: tensors, numbers and texts in lists and dictionaries.
+        """Broadcast `value` from worker `root`, and return it. All workers must call this.
 
-        All must call this. If it fails, the worker's own value. Not counted.
+        The value may consist of tensors, numbers and strings in lists and dictionaries. On failure,
+        the local `value` is returned. The traffic is not counted.
         """
         data = torch.zeros(0, dtype=torch.uint8)
         if self.rank == root:
@@ -274,12 +290,15 @@ class PeerComm(Comm):
         data = self.copy_of(data if self.rank == root else data.new_empty(int(size)), root, step)
         if self.failure is not None or self.rank == root:
             return value
-        # Workers send tensors of zeros as one number.
+        # Workers send a tensor of zeros as one expanded number, so sharing must be unlimited.
         return load_safely(io.BytesIO(data.numpy().tobytes()), shared=math.inf)
 
     def copy_of(self, x: Tensor, root: int, step: int) -> Tensor:
-        """The x of worker `root`, of any dtype; if that fails, x. Not counted."""
-        self._agree(0)  # a new worker does not know the step yet
+        """Broadcast the tensor `x` of worker `root`, without counting the traffic.
+
+        Any dtype is allowed. On failure, the local `x` is returned.
+        """
+        self._verify_headers(0)  # a new worker does not know the step yet
         copy = self._unless_failed(step, self.transport.broadcast, x, root)
         return x if copy is None else copy
 
@@ -289,7 +308,7 @@ class PeerComm(Comm):
         return self.failure is not None
 
     def leave(self, step: int) -> None:
-        """Take part in no more exchanges, as if one had failed."""
+        """Stop taking part in exchanges, as if one had failed at `step`."""
         if self.failure is None:
             would_wait_s = self.transport.timeout.next().total_seconds()
             self.failure = Left(self.rank, step, None, "the worker has left", would_wait_s)
@@ -312,10 +331,11 @@ class PeerComm(Comm):
         counted: bool = True,
         among: int | None = None,
     ) -> Callable[[], Tensor | None]:
-        """Returns a function that waits for what `start_sum` receives, on the device of x, or None
-        if that fails.
+        """Start summing `x` over the workers, and return a function that waits for the sum.
 
-        If x is finite nowhere, it is the sum of all: a mask may hold infinity.
+        That function returns the result of `Transport.start_sum` on the device of `x`, or None on
+        failure. If no worker's `x` is finite, the sum is repeated with non-finite values included,
+        because a mask may legitimately hold infinities.
         """
         kind = "everyone" if group is None else "group"
         arguments = self.transport.start_sum, x, takes_part, group
@@ -324,7 +344,7 @@ class PeerComm(Comm):
         def finish() -> Tensor | None:
             received = wait()
             if received is not None and received[0][-1] == 0:
-                received = self._start(step, kind, *arguments, whatever=True)()
+                received = self._start(step, kind, *arguments, include_non_finite=True)()
             if received is None:
                 return None
             if counted:
@@ -348,31 +368,36 @@ class PeerComm(Comm):
     def start_gather(self, message: Tensor, step: int) -> Pending:
         return self._start_direct(message, message, step, one_each=False)
 
-    def _start_direct(self, sent: Tensor, own: Tensor, step: int, one_each: bool) -> Pending:
-        """Send `sent` to all others, or a row of it to each. The result also has the `own` one."""
+    def _start_direct(self, sent: Tensor, local: Tensor, step: int, one_each: bool) -> Pending:
+        """Start sending `sent` to all other workers, or with `one_each` its row j to worker j.
+
+        The result has one message per worker, with `local` as this worker's.
+        """
         others = [other for other in range(self.n) if other != self.rank]
-        start, sent = self.transport.start_exchange, sent[others] if one_each else sent
+        start = self.transport.start_exchange
+        sent = sent[others] if one_each else sent
         wait = self._start(step, "everyone", start, sent, others, others, one_each=one_each)
 
         def finish() -> Tensor:
             received = wait()
             if received is None:
-                return own.expand(self.n, *own.shape)
-            self._count("direct", step, nbytes(own), len(others) * nbytes(own))
+                return local.expand(self.n, *local.shape)
+            self._count("direct", step, nbytes(local), len(others) * nbytes(local))
             answers = [self.transport.to_device(answer) for answer in received]
-            return torch.stack([*answers[: self.rank], own, *answers[self.rank :]])
+            return torch.stack([*answers[: self.rank], local, *answers[self.rank :]])
 
         return finish
 
     def difference(self, x: Tensor, peer: int, step: int) -> Tensor:
-        """The x [D] of `peer` minus this worker's own, when the two exchange; 0 if that fails."""
+        """Exchange `x`, [D], with `peer`, and return the peer's `x` minus ours (0 on failure)."""
         self.bytes_sent += nbytes(x)
         return self.trade(x, peer, step) - x
 
     def trade(self, x: Tensor, peer: int, step: int) -> Tensor:
-        """Send x to `peer` and return what it sends, like x, valid until the next exchange.
+        """Send `x` to `peer`, and return the peer's tensor, which is valid until the next exchange.
 
-        Not counted. If the exchange fails, x. The two workers may be at different steps.
+        On failure, `x` is returned. The traffic is not counted, and the two workers may be at
+        different steps.
         """
         received = self._start(step, None, self.transport.start_exchange, x, [peer], [peer])()
         return x if received is None else self.transport.to_device(received[0])
@@ -396,7 +421,7 @@ class PeerComm(Comm):
         return answers
 
     def close(self) -> None:
-        """Forget the process groups: their connections close once nobody refers to them."""
+        """Release the process groups. Their connections close when no reference remains."""
         self.transport.close()
         self._own_group = None
 
@@ -404,19 +429,21 @@ class PeerComm(Comm):
     def _static_neighbours(self) -> list[int]:
         return self._neighbours_in(self._mixing.matrices[0])[2]
 
-    def _tell(self, step: int, partners: Partners) -> Callable[[], None]:
-        """Tell `partners` what the worker does now, once for all exchanges that belong to it.
+    def _send_header(self, step: int, partners: Partners) -> Callable[[], None]:
+        """Send a header to `partners`, once for all exchanges of the same step and purpose.
 
-        Returns a function that raises UserError if one of them does something else. Each worker
-        hears one or a few others, so that it costs little. An all-reduce also tells the neighbours,
-        who may be waiting for a message.
+        To keep the cost low, each worker receives headers from only a few peers. The header of an
+        all-reduce also goes to the neighbours, which may be waiting for a gossip message.
+
+        Returns:
+            A function that waits for the peers' headers, and raises UserError on a mismatch.
         """
         occasion = step, self._purpose, self._calls
         if occasion != self._occasion:
             self._occasion, self._checks = occasion, {}
-        known = self._checks.get(partners) or self._checks.get("everyone")
-        if known is not None:
-            return known
+        cached = self._checks.get(partners) or self._checks.get("everyone")
+        if cached is not None:
+            return cached
         send_to, receive_from = self._partners(step, partners)
         header = Header(step, self._purpose, self._parameters)
         in_flight: Exchange | None = None
@@ -434,18 +461,20 @@ class PeerComm(Comm):
         self._checks[partners] = check
         return check
 
-    def _agree(self, step: int) -> None:
-        """As `_tell` everyone, and wait until they do the same. An exchange that follows at once
-        cannot meet one of another size, at which gloo would end the process."""
-        self._unless_failed(step, self._tell(step, "everyone"))
+    def _verify_headers(self, step: int) -> None:
+        """Exchange headers for a collective of all workers, and wait until they are verified.
+
+        This keeps the next exchange from meeting one of another size, on which gloo would abort.
+        """
+        self._unless_failed(step, self._send_header(step, "everyone"))
 
     def _before_all_reduce(self, step: int) -> None:
-        """As `_agree`, but not between distant workers, where that would take a round trip."""
+        """Verify headers before an all-reduce, unless that costs a round trip on a long link."""
         if not self.transport.is_far:
-            self._agree(step)
+            self._verify_headers(step)
 
     def _partners(self, step: int, partners: Partners) -> tuple[list[int], list[int]]:
-        """The workers to tell what this one does, and those to hear it from."""
+        """Return the ranks to send a header to, and the ranks to receive one from."""
         if self.n == 1:
             return [], []
         if partners == "group":
@@ -458,9 +487,9 @@ class PeerComm(Comm):
         send_to: list[int] = []
         receive_from: list[int] = []
         if partners != "group" and self._given_mixing is not None:
-            _, heard, hearers = self._neighbours_in(self._mixing.matrix(step))
-            send_to, receive_from = [*hearers], [*heard]
-        if partners != "neighbours":  # a ring reaches everyone, whatever the topology is
+            _, sources, targets = self._neighbours_in(self._mixing.matrix(step))
+            send_to, receive_from = [*targets], [*sources]
+        if partners != "neighbours":  # a ring reaches everyone, include_non_finite the topology is
             for others, other in zip((send_to, receive_from), around, strict=True):
                 if other not in (self.rank, *others):
                     others.append(other)
@@ -474,12 +503,12 @@ class PeerComm(Comm):
         *args: P.args,
         **kwargs: P.kwargs,
     ) -> Callable[[], list[Tensor] | None]:
-        """Start an exchange, and return a function that waits for what it receives.
+        """Start an exchange by calling `start`, and return a function that waits for its result.
 
-        That is None if the exchange fails, or another one has failed before. It checks first
-        whether `partners` do the same: see `_tell`.
+        That function first verifies the headers of `partners`, unless that is None. It returns None
+        if this exchange or an earlier one has failed.
         """
-        check = None if partners is None else self._tell(step, partners)
+        check = None if partners is None else self._send_header(step, partners)
         exchange = self._unless_failed(step, start, *args, **kwargs)
 
         def wait() -> list[Tensor] | None:
@@ -492,7 +521,10 @@ class PeerComm(Comm):
     def _unless_failed(
         self, step: int, call: Callable[P, T], *args: P.args, **kwargs: P.kwargs
     ) -> T | None:
-        """What `call` returns; None if it fails, or if an exchange has failed before."""
+        """Return the result of `call`, or None if it or an earlier exchange has failed.
+
+        A transport error sets `failure`, which is raised unless the worker survives failures.
+        """
         if self.failure is not None:
             return None
         try:
@@ -502,16 +534,16 @@ class PeerComm(Comm):
             remaining_s = self.transport.timeout.remaining_s
             reason = f"{self._advice}{error}"
             self.failure = PeerError(self.rank, step, error.peer, reason, remaining_s)
-            if not self._carries_on:
+            if not self._survives_failure:
                 raise self.failure from error
         return None
 
 
 def _neighbours(W: csr_array, rank: int) -> tuple[float, dict[int, float], list[int]]:
-    """The worker's own weight, the weight of each peer that it hears, and who hears it."""
+    """Return the self-weight of `rank` in W, its senders with their weights, and its receivers."""
     row = W[[rank], :].tocoo()
-    heard = {int(j): float(w) for j, w in zip(row.col, row.data, strict=True)}
-    own_weight = heard.pop(rank, 0.0)
+    sources = {int(j): float(w) for j, w in zip(row.col, row.data, strict=True)}
+    self_weight = sources.pop(rank, 0.0)
     column = W[:, [rank]].tocoo()
-    hearers = sorted(int(i) for i in column.row if i != rank)
-    return own_weight, dict(sorted(heard.items())), hearers
+    targets = sorted(int(i) for i in column.row if i != rank)
+    return self_weight, dict(sorted(sources.items())), targets

@@ -1,10 +1,12 @@
-"""All workers of the simulator in one process: W times [n, D], and means over rows."""
+"""`StackedComm`, the simulator's communication: matrix products and means over rows of [n, D]."""
 
+import warnings
 from collections.abc import Sequence
 from functools import cached_property, partial
 
 import numpy as np
 import torch
+from scipy.sparse import csr_array
 from torch import Tensor
 
 from decentral.network.comm import (
@@ -24,22 +26,60 @@ from decentral.network.comm import (
     summed_bytes,
 )
 from decentral.network.mixing import Mixing, PerMatrix
-from decentral.network.products import Product
 
-# Of each row in a block: shorter pieces of memory, far apart, are slow to read.
+# The minimum width of a block of columns. Shorter runs of memory, far apart, are slow to read.
 MIN_ROW_BYTES = 2**10
 
-# What is smaller is mixed whole: blocks would be copied twice. The system maps the pages of larger
-# tensors anew each time (see simulator/fast/freed_memory.py), which takes longer.
+# Tensors up to this size are mixed in one product, because blocks would be copied twice. For larger
+# ones, mapping the pages of the result each time costs more (see simulator/fast/freed_memory.py).
 WHOLE_BYTES = 2**25
 
 
+class Product:
+    """Multiplies the rows of all workers, [n, D], by a mixing matrix W.
+
+    Attributes:
+        messages: Number of messages that the product stands for, one per off-diagonal entry.
+    """
+
+    def __init__(self, W: csr_array, dtype: torch.dtype, device: str):
+        entries = W.tocoo()
+        self.messages = int(np.count_nonzero(entries.row != entries.col))
+        self._columns = torch.from_numpy(W.indices.astype(np.int64)).to(device)
+        ends = torch.from_numpy(W.indptr.astype(np.int64)).to(device)
+        self._starts = ends[:-1]
+        self._weights = torch.from_numpy(W.data).to(device, dtype)
+        self._sparse = None if device == "cpu" else _sparse(ends, self._columns, self._weights)
+
+    def of(self, x: Tensor) -> Tensor:
+        """Return the matrix product W x."""
+        # On CPUs weighted sums of rows are several times faster than a sparse product. On GPUs the
+        # sparse product is faster.
+        if self._sparse is not None:
+            return torch.mm(self._sparse, x)
+        bags = torch.embedding_bag(x, self._columns, self._starts, per_sample_weights=self._weights)
+        return bags[0]
+
+
+def _sparse(ends: Tensor, columns: Tensor, weights: Tensor) -> Tensor:
+    """Build a square CSR tensor from its row offsets, column indices and values."""
+    n = len(ends) - 1
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # torch warns that the format is in beta
+        return torch.sparse_csr_tensor(ends, columns, weights, (n, n), check_invariants=False)
+
+
 class StackedComm(Comm):
-    """All n workers, as rows of [n, D].
+    """Communication between n workers that are the rows of [n, D] in one process.
 
-    An exchange that is started takes no memory: it is computed when it is waited for.
+    Starting an exchange allocates nothing. The result is computed when the caller waits for it.
 
-    groups: the members of each group, [k] each. Every worker is in one, or there are none.
+    Args:
+        n: Number of workers.
+        mixing: The mixing matrices, or None if neighbours do not average.
+        dtype: The dtype of the models.
+        device: The device of the models.
+        groups: The worker ids of each group. If there are groups, each worker is in exactly one.
     """
 
     def __init__(
@@ -51,10 +91,12 @@ class StackedComm(Comm):
         groups: Sequence[np.ndarray] = (),
     ):
         super().__init__(n, mixing)
-        self._dtype, self._device = accumulation_dtype(dtype), device
+        self._dtype = accumulation_dtype(dtype)
+        self._device = device
         self._product = partial(Product, dtype=self._dtype, device=device)
         self._products = PerMatrix(self._product, mixing.matrices if mixing else ())
-        self._last_step, self._call = -1, 0  # the last mixing, and its number within the step
+        self._last_step = -1  # of the last call of `_mix_late`
+        self._call = 0  # the index of that call within its step
         self._groups = [torch.from_numpy(members).to(device) for members in groups]
         self._everyone = torch.arange(n, device=device)
 
@@ -69,19 +111,19 @@ class StackedComm(Comm):
         return finish
 
     def start_mix_(self, x: Tensor, step: int) -> Finish:
-        def finish(own: Tensor) -> None:
-            if own is x:
+        def finish(local: Tensor) -> None:
+            if local is x:
                 self._mix_in_place(x, step)
                 return
-            change = own.sub_(x)
-            if self._must_mask(x):  # of a model that is broken, no change is kept
+            change = local.sub_(x)
+            if self._must_mask(x):  # discard the change where the model is not finite
                 change[~x.isfinite()] = 0
             change.add_(self.mix(x, step))
 
         return finish
 
     def _mix_in_place(self, x: Tensor, step: int) -> None:
-        """As `mix`, but some columns at a time, so that no second [n, D] is needed."""
+        """Replace `x` by W(step) x in blocks of columns, so that no second [n, D] is needed."""
         product = self._count_messages(x, step)
         if self._mixing.delays:
             x.copy_(self._mix_late(x.to(self._dtype), step))
@@ -94,11 +136,11 @@ class StackedComm(Comm):
             block.copy_(product.of(self._contiguous(block)))
 
     def _must_mask(self, x: Tensor) -> bool:
-        """Whether some of x is not finite, and the method allows to leave that out."""
+        """Return whether `x` has non-finite values that the method allows to be left out."""
         return self._mixing.masks_non_finite and not all_finite(x)
 
     def _masked(self, product: Product, x: Tensor) -> Tensor:
-        """W x, without what is not finite."""
+        """Return W x with non-finite values left out, and record the affected workers."""
         finite = x.isfinite()
         total = product.of(torch.where(finite, x, 0))
         weight = product.of(finite.to(x))
@@ -111,15 +153,15 @@ class StackedComm(Comm):
 
     def _count_messages(self, message: Tensor, step: int) -> Product:
         """Count the messages of a step, and return the product with its W."""
-        product, size = self._products(self._mixing.matrix(step)), nbytes(message) // self.n
+        product = self._products(self._mixing.matrix(step))
+        size = nbytes(message) // self.n
         self._count("neighbours", step, size, product.messages * size)
         return product
 
     def _contiguous(self, block: Tensor) -> Tensor:
-        """Some columns as one contiguous tensor in the dtype of sums, valid until the next call.
+        """Return `block` contiguous and in the accumulation dtype, valid until the next call.
 
-        It reuses its memory: the system maps each page of fresh memory at the first access, which
-        takes longer than the sums.
+        The buffer is reused, because the page faults of fresh memory take longer than the sums.
         """
         if self._needs_no_copy(block):
             return block
@@ -139,20 +181,20 @@ class StackedComm(Comm):
         return torch.empty(self.n * self._block_columns, dtype=self._dtype, device=self._device)
 
     def _mix_late(self, x: Tensor, step: int) -> Tensor:
-        """As `mix`, where delayed messages arrive as they were some steps ago."""
+        """Return W(step) x, with delayed messages taken from the history of earlier steps."""
         delays = self._mixing.delays
         self._call = self._call + 1 if self._last_step == step else 0
         self._last_step = step
         past = self.history.setdefault(self._call, [])
-        heard = {
+        delayed = {
             delay: [message for sent, message in past if sent <= step - delay][-1]
             for delay in delays
             if past and past[0][0] <= step - delay
         }
-        now, late = self._mixing.split(step, heard)
+        now, late = self._mixing.split(step, delayed)
         mixed = self._products(now).of(x)
         for delay, W in late.items():
-            mixed += self._product(W).of(heard[delay])
+            mixed += self._product(W).of(delayed[delay])
         # Keep what the most delayed message of the next step may need, and everything since.
         past.append((step, x.clone()))
         while len(past) > 1 and past[1][0] <= step + 1 - max(delays):
@@ -178,9 +220,9 @@ class StackedComm(Comm):
         return finish
 
     def _mean_of(self, x: Tensor, members: Tensor | None) -> Tensor:
-        """The mean of some rows without those that are not finite, unless none is.
+        """Return the mean of the finite rows of `x`, or of all rows if none is finite.
 
-        members: the workers that they belong to; None if nobody needs to know who was left out.
+        `members` are the worker ids of the rows. If given, workers that are left out are recorded.
         """
         mean = x.mean(dim=0, keepdim=True)
         if all_finite(mean):
@@ -194,7 +236,7 @@ class StackedComm(Comm):
         return x[finite].mean(dim=0, keepdim=True)
 
     def _leave_out(self, worker: int | None, message: Tensor) -> None:
-        assert worker is not None, "all are here"
+        assert worker is not None, "all workers are in this process"
         workers = torch.arange(self.n, device=message.device) == worker
         self.left_out = workers if self.left_out is None else self.left_out | workers
         self._note_not_finite(worker, message)
@@ -214,7 +256,8 @@ class StackedComm(Comm):
             self._count("everyone", step, size, all_reduce_bytes(size, among or self.n))
 
     def _mean_of_group(self, x: Tensor, step: int) -> Tensor:
-        size, mean = summed_bytes(x[0]), torch.empty_like(x)
+        size = summed_bytes(x[0])
+        mean = torch.empty_like(x)
         self._count("group", step, size, sum(all_reduce_bytes(size, len(m)) for m in self._groups))
         for members in self._groups:
             mean[members] = self._mean_of(x[members], members)
@@ -238,7 +281,7 @@ class StackedComm(Comm):
         self._count("direct", step, nbytes(message), self.n * (self.n - 1) * nbytes(message))
 
     def difference(self, x: Tensor, other: Tensor) -> Tensor:
-        """x [D] of the other worker minus one's own, when two workers exchange."""
+        """Return `other - x` for the models [D] of two workers, and count their exchange."""
         self.bytes_sent += 2 * nbytes(x)
         return other - x
 

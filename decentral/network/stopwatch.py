@@ -9,10 +9,10 @@ from decentral.network.wall_clock import REAL_TIME, WallClock
 
 
 class Stopwatch:
-    """Adds up the seconds spent inside `with stopwatch:`.
+    """Accumulates the seconds spent inside `with stopwatch:`.
 
-    On a GPU they are the seconds between two events in its queue, idle time included. So measuring
-    does not make the host wait.
+    On a GPU it measures the time between two CUDA events, including idle time. So measuring does
+    not block the host.
     """
 
     def __init__(self, device: str = "cpu", clock: WallClock = REAL_TIME):
@@ -34,7 +34,7 @@ class Stopwatch:
             self._seconds += self._clock.now() - self._started
 
     def take(self) -> float:
-        """The seconds since the last call. It waits until a GPU has finished the measured work."""
+        """Return the seconds measured since the last call, after waiting for the GPU if needed."""
         if self._marks:
             self._marks[-1].synchronize()
             pairs = zip(self._marks[::2], self._marks[1::2], strict=True)
@@ -44,7 +44,7 @@ class Stopwatch:
         return seconds
 
     def reset(self) -> None:
-        """Forget what was measured, without waiting."""
+        """Discard the measurements, without waiting for the GPU."""
         self._marks, self._seconds = [], 0.0
 
     def _mark(self) -> None:

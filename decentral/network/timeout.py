@@ -1,4 +1,4 @@
-"""How long a worker waits for the others before it takes them for failed."""
+"""Timeouts of exchanges: how long a worker waits before it considers a peer failed."""
 
 from datetime import timedelta
 
@@ -6,15 +6,18 @@ from decentral.network.wall_clock import REAL_TIME, WallClock
 
 
 class AdaptiveTimeout:
-    """A timeout for exchanges that follows how long this worker's own steps and waits take.
+    """A timeout for exchanges that adapts to the duration of this worker's steps and waits.
 
-    It is `factor` times the longer of two durations: how long this worker computed since the last
-    exchange started, and its longest wait for an exchange so far. So a long local phase does not
-    look like a failure. It is never less than FLOOR_S. The first exchange has `first_s`, because
-    other workers may still be loading.
+    The timeout is `factor` times the longer of two durations: the time that this worker has
+    computed since the last exchange started, and its longest wait for an exchange so far. So a long
+    local phase does not look like a failure. The timeout is at least FLOOR_S.
 
-    idles: whether the worker is idle in some rounds. Its own work then says nothing about that of
-        the others, so the timeout is never less than `first_s`.
+    Args:
+        factor: The multiple of the longer duration.
+        first_s: The timeout of the first exchange, when other workers may still be loading.
+        clock: The source of time.
+        idles: Whether the worker is idle in some rounds. Its compute time then says nothing about
+            the other workers', so the timeout is at least `first_s`.
     """
 
     FLOOR_S = 10.0
@@ -22,7 +25,10 @@ class AdaptiveTimeout:
     def __init__(
         self, factor: float, first_s: float, clock: WallClock = REAL_TIME, idles: bool = False
     ):
-        self._factor, self._first_s, self._clock, self._idles = factor, first_s, clock, idles
+        self._factor = factor
+        self._first_s = first_s
+        self._clock = clock
+        self._idles = idles
         self._longest_wait_s: float | None = None
         self._since = clock.now()  # start of the current phase: computing, or waiting
         self._computed_s = 0.0  # in earlier phases, since the last exchange started
@@ -31,10 +37,14 @@ class AdaptiveTimeout:
 
     def start_segment(self) -> None:
         """Ignore the time before this call: the worker was not computing steps."""
-        self._since, self._computed_s = self._clock.now(), 0.0
+        self._since = self._clock.now()
+        self._computed_s = 0.0
 
     def start_exchange(self) -> timedelta:
-        """The timeout of an exchange that starts now. Exchanges in flight together share one."""
+        """Record the start of an exchange, and return its timeout.
+
+        Exchanges that are in flight together share one timeout.
+        """
         self.start_waiting()
         if not self._in_flight:
             self._timeout = timedelta(seconds=self._next_s(self._computed_s))
@@ -43,18 +53,18 @@ class AdaptiveTimeout:
         return self._timeout
 
     def next(self) -> timedelta:
-        """The timeout of an exchange, if it started now."""
+        """Return the timeout that an exchange would get if it started now."""
         computed_s = self._computed_s + self._clock.now() - self._since
         return timedelta(seconds=self._next_s(computed_s))
 
     def start_waiting(self) -> None:
-        """The worker stops computing and waits for an exchange."""
+        """Record that the worker stops computing and waits for an exchange."""
         now = self._clock.now()
         self._computed_s += now - self._since
         self._since = now
 
     def end_exchange(self) -> None:
-        """The exchange that the worker waited for has succeeded."""
+        """Record that the awaited exchange has succeeded."""
         now = self._clock.now()
         self._longest_wait_s = max(self._longest_wait_s or 0.0, now - self._since)
         self._since = now
@@ -67,7 +77,7 @@ class AdaptiveTimeout:
         return max(0.0, self._timeout.total_seconds() - waited_s)
 
     def for_new_group(self) -> "AdaptiveTimeout":
-        """A timeout for the same worker in another process group."""
+        """Return a new timeout for another process group, which keeps the longest wait so far."""
         other = AdaptiveTimeout(self._factor, self._first_s, self._clock, self._idles)
         other._longest_wait_s = self._longest_wait_s
         return other
@@ -80,7 +90,7 @@ class AdaptiveTimeout:
 
 
 class FixedTimeout(AdaptiveTimeout):
-    """The same timeout for each exchange: a user's loop may take any time between two steps."""
+    """A constant timeout, for user-written loops, which may take any time between two steps."""
 
     def __init__(self, seconds: float, clock: WallClock = REAL_TIME):
         super().__init__(1.0, seconds, clock)

@@ -21,15 +21,15 @@ from decentral.network.timeout import AdaptiveTimeout
 P = ParamSpec("P")
 Work = dist.Work | pipelined.Reduction
 
-# Messages in flight. They must be kept: gloo drops a message whose tensor no longer exists, and the
-# receiver would then take the next message for it.
+# Keeps the exchanges in flight alive. gloo drops a message whose tensor has been freed, and the
+# receiver would then mistake the next message for it.
 _in_flight: set["Exchange"] = set()
 
-Messages = Sequence[tuple[int, Tensor]]  # with the rank at the other end
+Messages = Sequence[tuple[int, Tensor]]  # pairs of the peer's rank and a tensor
 
 
 class TransportError(Exception):
-    """An exchange with `peer` failed; None: with one of several."""
+    """An exchange with `peer` has failed. `peer` is None if it is unknown which peer failed."""
 
     def __init__(self, peer: int | None, reason: str):
         super().__init__(reason)
@@ -37,7 +37,7 @@ class TransportError(Exception):
 
 
 class _Kind(NamedTuple):
-    """What two messages must have in common to arrive in each other's place."""
+    """The layout of a message. A posted receive accepts any message of the same kind."""
 
     shape: torch.Size
     dtype: torch.dtype
@@ -45,20 +45,23 @@ class _Kind(NamedTuple):
 
 
 class Transport:
-    """Exchanges tensors with the other processes of `group`, by default the group of all.
+    """Exchanges tensors with the other processes of a process group.
 
-    Exchanges go on while the worker computes: in a thread of gloo, or in a stream of NCCL. All
-    processes must start and await them in the same order.
+    Exchanges run while the worker computes, in a gloo thread or an NCCL stream. All processes must
+    start and await them in the same order.
 
-    With gloo, tensors on a GPU are copied to pinned host memory first, and received there. Buffers
-    in host memory are reused: what was received is valid until the next exchange starts.
+    With gloo, tensors on a GPU are sent from and received in pinned host memory. Host buffers are
+    reused, so a received tensor is valid only until the next exchange starts.
 
-    device: where the worker's tensors are.
-    backend: of the group, where torch does not know it: see `open_group`.
-    owns_group: whether only this transport uses the group, so that it may set the group's timeout.
-        NCCL knows no other one for an all-reduce.
-    header_group: a gloo group of the same processes, if `group` has NCCL alone, which sends nothing
-        from host memory. None if there is no such group, and so no `start_header`.
+    Args:
+        group: The process group. Defaults to the default group.
+        device: The device of the worker's tensors.
+        timeout: Provides the timeout of each exchange.
+        backend: The backend of a group from `open_group`, which torch cannot look up.
+        owns_group: Whether only this transport uses the group, and may set the group's timeout.
+            NCCL has no other timeout for an all-reduce.
+        header_group: A gloo group of the same processes, for `start_header`. It is needed if
+            `group` has only NCCL, which cannot send from host memory.
     """
 
     def __init__(
@@ -76,21 +79,21 @@ class Transport:
         self.rank, self.n = group.rank(), group.size()
         self.device = torch.device(device)
         self.timeout = timeout or AdaptiveTimeout(10.0, 300.0)
-        self.stopwatch = Stopwatch(device)  # of the seconds that a `PeerComm` spends in exchanges
+        self.stopwatch = Stopwatch(device)  # times the exchanges of a `PeerComm`
         self._group: dist.ProcessGroup | None = group
         self._owns_group = owns_group
         self._connections = connections_of(group)
         self._pipelined = pipelined.of(group)
         self.header_group = group if sends_from_host(group) else header_group
         on_gpu = self.device.type == "cuda"
-        # Where no backend was named, torch chooses it by where the tensors are.
+        # If no backend was named, torch chooses it by the device of the tensors.
         self._in_host_memory = not on_gpu or (backend or dist.get_backend(group)) == "gloo"
-        # With a timeout, the host would wait for the GPU in each exchange. A group of `open_group`
-        # needs that. In others, torch's watchdog ends the process after the group's timeout.
+        # A timeout makes the host wait for the GPU in each exchange. Only groups from `open_group`
+        # need that. In other groups, torch's watchdog ends the process after the group's timeout.
         self._has_deadlines = self._in_host_memory or backend is not None
         self._copies_from_gpu = on_gpu and self._in_host_memory
         self._unused: dict[tuple[torch.Size, torch.dtype], list[Tensor]] = {}
-        self._heard: dict[tuple[int, _Kind], Exchange] = {}  # messages that may come next, by peer
+        self._posted: dict[tuple[int, _Kind], Exchange] = {}  # receives posted in advance
 
     def start_exchange(
         self,
@@ -101,17 +104,24 @@ class Transport:
         pieces: int = 1,
         repeats: bool = False,
     ) -> "Exchange":
-        """Send `message` to some ranks, and receive a tensor of the same shape from others.
+        """Start sending `message` to some ranks, and receiving tensors like it from others.
 
-        one_each: `message[i]` is for `send_to[i]`, and what is received has the shape of a row.
-        repeats: the same ranks will send such messages again. On a long link, the next ones then
-            need not wait until they are expected, but nobody else may use the group from then on.
-        pieces: in how many each message travels, between CPUs. `Exchange.wait` waits for one.
+        Args:
+            message: The tensor to send.
+            send_to: The ranks to send to.
+            receive_from: The ranks to receive from.
+            one_each: If True, `message[i]` goes to `send_to[i]`, and each received tensor has the
+                shape of one row.
+            pieces: Number of pieces per message, for CPU tensors. `Exchange.wait` waits for one
+                piece at a time.
+            repeats: Whether the same ranks will send such messages again. On a long link, the next
+                receives are then posted in advance, and no other code may use the group afterwards.
         """
         sent = self._copy(message, message.dtype) if self._copies_from_gpu else message
         messages = list(sent) if one_each else [sent] * len(send_to)
         kind = _Kind(sent.shape[1:] if one_each else sent.shape, sent.dtype, pieces)
-        timeout, outgoing = self.timeout.start_exchange(), [*zip(send_to, messages, strict=True)]
+        timeout = self.timeout.start_exchange()
+        outgoing = [*zip(send_to, messages, strict=True)]
         if not self._in_host_memory:
             received = [self._buffer(kind.shape, kind.dtype) for _ in receive_from]
             exchange = Exchange(self, received, [], timeout if self._has_deadlines else None)
@@ -121,20 +131,22 @@ class Transport:
             return exchange
         # Receives first: gloo announces a receive to the other end in the same queue as it sends
         # data. Behind a large message, the two directions would run one after the other.
-        heard = [self._heard.pop((p, kind), None) or self._hear(p, kind) for p in receive_from]
-        received = [message for each in heard for message in each.received]
+        receives = [
+            self._posted.pop((p, kind), None) or self._receive(p, kind) for p in receive_from
+        ]
+        received = [message for each in receives for message in each.received]
         reusable = [*received, sent] if self._copies_from_gpu else received
         exchange = Exchange(self, received, reusable, timeout, pieces)
         _in_flight.add(exchange)
         for number, works in enumerate(exchange.works):
-            works += [work for each in heard for work in each.works[number]]
+            works += [work for each in receives for work in each.works[number]]
         self._post(exchange, self.group.send, outgoing, kind)
         if repeats and self._connections > 1:
-            self._heard |= {(peer, kind): self._hear(peer, kind) for peer in receive_from}
+            self._posted |= {(peer, kind): self._receive(peer, kind) for peer in receive_from}
         return exchange
 
-    def _hear(self, peer: int, kind: "_Kind") -> "Exchange":
-        """Start to receive the next message of a kind from a peer."""
+    def _receive(self, peer: int, kind: "_Kind") -> "Exchange":
+        """Post a receive for the next message of `kind` from `peer`."""
         message = self._buffer(kind.shape, kind.dtype)
         exchange = Exchange(self, [message], [], pieces=kind.pieces)
         self._post(exchange, self.group.recv, [(peer, message)], kind)
@@ -143,9 +155,9 @@ class Transport:
     def start_header(
         self, header: Tensor, send_to: Sequence[int], receive_from: Sequence[int]
     ) -> "Exchange":
-        """Send a few numbers in host memory, and receive as many from others.
+        """Start sending a small CPU tensor to `send_to`, and receiving one from `receive_from`.
 
-        `Exchange.wait` waits for one sender after the other.
+        Each call of `Exchange.wait` waits for the next sender.
         """
         assert self.header_group is not None, "the caller has checked it"
         received = [torch.empty_like(header) for _ in receive_from]
@@ -166,7 +178,7 @@ class Transport:
         messages: Messages,
         kind: "_Kind",
     ) -> None:
-        """Start to send or to receive `messages`, piece by piece."""
+        """Post the sends or receives of `messages` with `call`, piece by piece."""
         tag = first_tag(self._connections, *kind) if self._connections > 1 else 0
         in_pieces = [(peer, cut(tensor, len(exchange.works))) for peer, tensor in messages]
         for number in range(len(exchange.works)):
@@ -175,7 +187,7 @@ class Transport:
                     exchange.add(number, peer, call, [part], peer, tag + connection)
 
     def _post_together(self, incoming: Messages, outgoing: Messages) -> dist.Work:
-        """In one call, as NCCL requires."""
+        """Post all receives and sends as one coalesced operation, as NCCL requires."""
         group = self.group
         group._start_coalescing(self.device)
         for call, messages in ((group.recv, incoming), (group.send, outgoing)):
@@ -188,12 +200,18 @@ class Transport:
         x: Tensor,
         takes_part: bool = True,
         group: dist.ProcessGroup | None = None,
-        whatever: bool = False,
+        include_non_finite: bool = False,
     ) -> "Exchange":
-        """Start the sum of x over those who take part and whose x is finite, and count them.
+        """Start an all-reduce that sums `x` and counts the contributing workers.
 
-        whatever: also what is not finite.
-        The one tensor received is flat, with the count at its end. Sums of bfloat16 are float32.
+        Args:
+            x: The local values. bfloat16 is summed in float32.
+            takes_part: If False, this worker contributes nothing.
+            group: The process group. Defaults to the transport's.
+            include_non_finite: If False, a worker whose `x` is not finite contributes nothing.
+
+        Returns:
+            An exchange that receives one flat tensor: the sum, followed by the count.
         """
         size, dtype = x.numel(), accumulation_dtype(x.dtype)
         total = self._buffer(torch.Size([size + 1]), dtype)
@@ -201,14 +219,14 @@ class Transport:
         total[size] = 1
         if not takes_part:
             total.zero_()
-        elif not whatever and total.is_cuda:  # without waiting for the GPU
+        elif not include_non_finite and total.is_cuda:  # without waiting for the GPU
             total.masked_fill_(~is_finite(total), 0)
-        elif not whatever and not all_finite(total):
+        elif not include_non_finite and not all_finite(total):
             total.zero_()
         return self._start_all_reduce(total, dist.ReduceOp.SUM, group or self.group, x.is_cuda)
 
     def start_minimum(self, x: Tensor) -> "Exchange":
-        """Start to find the least of each number of x."""
+        """Start an all-reduce for the element-wise minimum of `x`."""
         copy = self._copy(x, x.dtype)
         return self._start_all_reduce(copy, dist.ReduceOp.MIN, self.group, x.is_cuda)
 
@@ -217,38 +235,42 @@ class Transport:
         total: Tensor,
         operation: dist.ReduceOp.RedOpType,
         group: dist.ProcessGroup,
-        of_gpu: bool,
+        from_gpu: bool,
     ) -> "Exchange":
-        """In place. The one tensor received is the caller's to keep: `reuse` takes it back.
+        """Start an all-reduce of `total` in place.
 
-        of_gpu: whether `total` is a copy of a tensor on a GPU. If it is in host memory, it is then
-            valid until the next exchange starts.
+        The caller owns the result, and may hand it back with `reuse`. The exception is a host copy
+        of a GPU tensor (`from_gpu`), which is valid only until the next exchange starts.
         """
-        # The timeout must go with the operation. If only the wait had one, the operation would go
-        # on, and the group could not be closed.
+        # The operation itself must have the timeout. If only the wait had one, the operation would
+        # keep running, and the group could not be closed.
         options = dist.AllreduceOptions()
         options.reduceOp = dist.ReduceOp(operation)
         options.timeout = self.timeout.start_exchange()
         if self._owns_group:
             group.set_timeout(options.timeout)
-        exchange = Exchange(self, [total], [total] if of_gpu and self._in_host_memory else [])
+        exchange = Exchange(self, [total], [total] if from_gpu and self._in_host_memory else [])
         if self._pipelined is not None and group is self.group:
             exchange.add(0, None, self._pipelined.start, group, total, operation, options.timeout)
             return exchange
-        # gloo takes one connection after the other.
+        # gloo assigns consecutive collectives to its connections in turn.
         for part in parts(total, self._connections if group is self.group else 1):
             exchange.add(0, None, group.allreduce, [part], options)
         return exchange
 
     def broadcast(self, x: Tensor, root: int = 0) -> Tensor:
-        """The x of rank `root`, of any dtype. All must call this, with an x of the same shape."""
+        """Return the tensor `x` of rank `root`, of any dtype.
+
+        All ranks must call this with tensors of the same shape.
+        """
         device = "cpu" if self._in_host_memory else self.device
         sent = x.to(device, copy=True, memory_format=torch.contiguous_format)
         options = dist.BroadcastOptions()
-        options.rootRank, options.timeout = root, self.timeout.start_exchange()
+        options.rootRank = root
+        options.timeout = self.timeout.start_exchange()
         if self._owns_group:
             self.group.set_timeout(options.timeout)
-        # Backends do not support every dtype, but bytes.
+        # Send bytes, because backends do not support every dtype.
         exchange = Exchange(self, [sent], [])
         for part in parts(sent.view(-1).view(torch.uint8), self._connections):
             exchange.add(0, root, self.group.broadcast, [part], options)
@@ -256,26 +278,26 @@ class Transport:
         return sent.to(x.device)
 
     def to_device(self, received: Tensor) -> Tensor:
-        """What was received, on the worker's device."""
+        """Move a received tensor to the worker's device, without blocking."""
         return received.to(self.device, non_blocking=True)
 
     def reuse(self, *buffers: Tensor) -> None:
-        """Let the next exchange overwrite these tensors.
+        """Return `buffers` to the pool, so that later exchanges may overwrite them.
 
-        Fresh memory is slow: the system maps each of its pages at the first access.
+        Fresh memory is slow, because each of its pages faults at the first access.
         """
         for buffer in buffers:
             if buffer.device.type == "cpu":
                 self._unused.setdefault((buffer.shape, buffer.dtype), []).append(buffer)
 
     def close(self) -> None:
-        """Forget the group: its connections close once nobody refers to it."""
+        """Release the process groups. Their connections close when no reference remains."""
         self.abandon_messages()
         self._group = self.header_group = None
 
     def abandon_messages(self) -> None:
-        """Do not wait for the messages in flight."""
-        self._heard.clear()
+        """Abandon all of this transport's exchanges in flight, without waiting for them."""
+        self._posted.clear()
         if self._pipelined is not None:
             self._pipelined.abandon()
         for exchange in [each for each in _in_flight if each.transport is self]:
@@ -288,20 +310,24 @@ class Transport:
 
     @property
     def is_far(self) -> bool:
-        """Whether some workers are far apart. No all-reduce then meets one of another size."""
+        """Whether the group uses the pipelined all-reduce for distant workers.
+
+        That all-reduce tags its messages by size, so it cannot be matched with one of another size.
+        """
         return self._pipelined is not None
 
     def _copy(self, x: Tensor, dtype: torch.dtype) -> Tensor:
-        """A copy of x where the backend reads it."""
+        """Copy `x` into a buffer of `dtype`, on the device that the backend sends from."""
         copy = self._buffer(x.shape, dtype)
         self._fill(copy, x)
         return copy
 
     def _fill(self, buffer: Tensor, x: Tensor) -> None:
-        """Copy x into a buffer.
+        """Copy `x` into `buffer`.
 
-        It waits until the GPU has copied x, and everything before it. So `to_device` has finished
-        with the received buffers before the next exchange overwrites them.
+        A copy from GPU to host waits for all earlier work on the stream. So `to_device` has
+        finished
+        reading the received buffers before the next exchange overwrites them.
         """
         buffer.copy_(x, non_blocking=True)
         if self._copies_from_gpu and x.is_cuda:
@@ -317,10 +343,10 @@ class Transport:
 
 
 class Exchange:
-    """Messages in flight. Whoever started the exchange calls `wait` once for each piece of them.
+    """Messages in flight. The caller must call `wait` once for each of their pieces.
 
-    After a failure no reference to a `dist.Work` may stay, not even in the frames of a traceback:
-    it would keep the connection open, and the others would not notice that this worker has left.
+    After a failure, no reference to a `dist.Work` may remain, not even in a traceback's frames. It
+    would keep the connection open, and the peers would not notice that this worker has left.
     """
 
     def __init__(
@@ -332,11 +358,14 @@ class Exchange:
         pieces: int = 1,
         is_header: bool = False,
     ):
-        # Those of each piece that is still in flight, with the peer; None: several.
+        # For each unfinished piece, its operations and their peers. A collective has the peer None.
         self.works: list[list[tuple[int | None, Work]]] = [[] for _ in range(pieces)]
-        self.transport, self._timeout, self._waits = transport, timeout, False
-        self.received, self._reusable = received, reusable
-        self._is_header = is_header  # the timeout of the exchange that follows counts this one too
+        self.transport = transport
+        self.received = received
+        self._timeout = timeout
+        self._waits = False
+        self._reusable = reusable
+        self._is_header = is_header  # a header is timed as part of the exchange that follows it
 
     def add(
         self,
@@ -346,17 +375,21 @@ class Exchange:
         *args: P.args,
         **kwargs: P.kwargs,
     ) -> None:
-        """Start what belongs to the piece `number`, with `peer` at the other end."""
+        """Call `start` to begin an operation with `peer`, and add it to piece `number`."""
         try:
             self.works[number].append((peer, start(*args, **kwargs)))
         except RuntimeError as error:
             raise self._failed(peer, error) from error
 
     def wait(self) -> list[Tensor]:
-        """Wait for the next piece of all messages.
+        """Wait for the next piece of all messages. By default, a message is a single piece.
 
-        Returns the received messages. Pieces that have not been waited for are not valid yet. By
-        default, a message is one piece. See also `Transport.to_device`.
+        Returns:
+            The received tensors, in which only the awaited pieces are valid. They may be in host
+            memory: see `Transport.to_device`.
+
+        Raises:
+            TransportError: If an operation fails or times out.
         """
         transport = self.transport
         if not self._waits and not self._is_header:
@@ -375,7 +408,7 @@ class Exchange:
             if not self._is_header:
                 transport.timeout.end_exchange()
             transport.reuse(*self._reusable)
-            # Whoever keeps this exchange need not keep what it has received.
+            # Drop the references, so that keeping this exchange does not keep its buffers.
             received, self.received, self._reusable = self.received, [], []
             return received
         return self.received
@@ -385,6 +418,7 @@ class Exchange:
         self.works.clear()
 
     def _failed(self, peer: int | None, error: RuntimeError) -> TransportError:
+        """Abandon all exchanges of the transport, and return the error to raise."""
         self.abandon()
         self.transport.abandon_messages()
         return TransportError(peer, str(error))

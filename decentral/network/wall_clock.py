@@ -1,16 +1,16 @@
-"""Real time, for code that measures it or has deadlines. Tests pass a clock that they control.
+"""Real time, for code that measures durations or has deadlines. Tests pass a manual clock.
 
-The simulated time of a run is something else: see clock/.
+For the simulated time of a run, see clock/.
 """
 
 import time
 
 
 class WallClock:
-    """Tells the time, and waits."""
+    """Reads the real time, and sleeps."""
 
     def now(self) -> float:
-        """Seconds since some fixed moment. They never decrease."""
+        """Return the seconds since an arbitrary fixed moment. The value never decreases."""
         return time.perf_counter()
 
     def sleep(self, seconds: float) -> None:

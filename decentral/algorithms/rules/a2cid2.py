@@ -47,22 +47,22 @@ class A2CiD2(AsynchronousRule):
     def state(self, x: Tensor) -> dict[str, Tensor]:
         return {"y": x.clone(), "time": torch.zeros_like(x[..., :1], dtype=torch.float64)}
 
-    def adapt(self, local: OwnModel, gradient: Tensor, time: float) -> None:
-        self._flow(local, time)
-        before = local.x.clone()
-        local.descend(gradient)
-        local.state["y"] += local.x - before
+    def adapt(self, own: OwnModel, gradient: Tensor, time: float) -> None:
+        self._flow(own, time)
+        before = own.x.clone()
+        own.descend(gradient)
+        own.state["y"] += own.x - before
 
-    def meet(self, local: OwnModel, difference: Tensor, time: float) -> None:
+    def meet(self, own: OwnModel, difference: Tensor, time: float) -> None:
         assert self.alpha is not None, "set by `prepared`"
-        self._flow(local, time)
-        local.x.add_(difference, alpha=0.5)
-        local.state["y"].add_(difference, alpha=self.alpha)
+        self._flow(own, time)
+        own.x.add_(difference, alpha=0.5)
+        own.state["y"].add_(difference, alpha=self.alpha)
 
-    def _flow(self, local: OwnModel, time: float) -> None:
+    def _flow(self, own: OwnModel, time: float) -> None:
         """Move x and y towards each other, by the time that has passed since the last event."""
         assert self.eta is not None, "set by `prepared`"
-        x, y, last = local.x, local.state["y"], local.state["time"]
+        x, y, last = own.x, own.state["y"], own.state["time"]
         decay = math.exp(-2 * self.eta * (time - last.item()))
         half = (x - y).mul_((1 - decay) / 2)
         x -= half

@@ -27,8 +27,8 @@ class ADPSGD(AsynchronousRule):
     def __init__(self, exchanges: float):
         self.exchanges = exchanges
 
-    def adapt(self, local: OwnModel, gradient: Tensor, time: float) -> None:
-        local.descend(gradient)
+    def adapt(self, own: OwnModel, gradient: Tensor, time: float) -> None:
+        own.descend(gradient)
 
-    def meet(self, local: OwnModel, difference: Tensor, time: float) -> None:
-        local.x.add_(difference, alpha=0.5)
+    def meet(self, own: OwnModel, difference: Tensor, time: float) -> None:
+        own.x.add_(difference, alpha=0.5)

@@ -1,73 +1,92 @@
-"""What distance does to connections, and how many of them a long link needs.
+"""A model of TCP on long links, and the choices that follow from it, for transport and clock.
 
-One TCP connection carries at most what fits into its send buffer for each round trip: about 200
-Mbit/s at 100 ms, whatever the link can do. So workers that are far from each other have several.
+One TCP connection carries at most one send buffer per round trip: about 200 Mbit/s at 100 ms,
+however fast the link is. So distant workers open several connections to each other.
 """
 
 import math
 import socket
 import struct
+from collections.abc import Iterable
 from pathlib import Path
 
 import numpy as np
 
-LIMITS = Path("/proc/sys/net/ipv4")
+TCP_SETTINGS = Path("/proc/sys/net/ipv4")
 USUAL_BUFFER = 4 * 2**20  # bytes, on most Linux systems
-DATA = 0.6  # of a buffer, measured; the rest is the system's own
-# Bytes a second that workers open enough connections for, 1 Gbit/s. To measure what a link can do
-# would take seconds at each rendezvous, and each connection of a long link takes most of a second.
+PAYLOAD_SHARE = 0.6  # of a send buffer, measured; the rest is the kernel's overhead
+# Workers open enough connections for this rate, 1 Gbit/s in bytes per second. Measuring the actual
+# rate would take seconds at each rendezvous, and each connection takes most of a second to open.
 LINK_RATE = 1.25e8
 MAX_CONNECTIONS = 8
-PIECE_BYTES, MAX_PIECES = 2**19, 16
+# In the pipelined all-reduce, each shard travels in pieces.
+PIECE_BYTES = 2**19  # the minimum size of a piece
+MAX_SHARD_PIECES = 16
 IDLE_S = 0.2  # after this and a round trip, Linux halves the window of an idle connection
-FIRST_WINDOW = 10 * 1448  # bytes: the least window, 10 packets
-TCP_INFO_BYTES, MIN_ROUND_TRIP = 152, 148  # the size of the part we read; the place of a number
+FIRST_WINDOW = 10 * 1448  # bytes of the initial congestion window, 10 packets
+TCP_INFO_BYTES = 152  # the part of `struct tcp_info` that is read
+MIN_RTT_OFFSET = 148  # of its field `tcpi_min_rtt`
 
 
 def send_buffer() -> int:
-    """Bytes of the largest send buffer that this system gives a connection."""
+    """Return the maximum size of a TCP send buffer on this system, in bytes."""
     return setting("tcp_wmem", USUAL_BUFFER)
 
 
 def setting(name: str, usual: int) -> int:
-    """A setting of this system for TCP: of several numbers the last, the largest buffer."""
+    """Read the last number of the kernel's TCP setting `name`, or return `usual` on failure.
+
+    For buffer sizes, the last number is the maximum.
+    """
     try:
-        return int((LIMITS / name).read_text().split()[-1])
+        return int((TCP_SETTINGS / name).read_text().split()[-1])
     except (OSError, ValueError, IndexError):
         return usual
 
 
 def carried(round_trip_s: float, buffer: int = USUAL_BUFFER) -> float:
-    """Bytes a second that one connection carries at most."""
-    return DATA * buffer / round_trip_s if round_trip_s > 0 else math.inf
+    """Return the maximum throughput of one TCP connection, in bytes per second."""
+    return PAYLOAD_SHARE * buffer / round_trip_s if round_trip_s > 0 else math.inf
 
 
 def is_far(round_trip_s: float) -> bool:
-    """Whether a usual connection carries less than LINK_RATE: above 20 ms."""
+    """Return whether a round trip is so long (over 20 ms) that it limits TCP below LINK_RATE."""
     return carried(round_trip_s) < LINK_RATE
 
 
+def needs_ring(round_trips_s: Iterable[float]) -> bool:
+    """Return whether the pipelined all-reduce goes around a ring instead of sending directly.
+
+    Direct messages take only one round trip. But if any two workers are near each other, a ring
+    sends far less over the long links.
+
+    Args:
+        round_trips_s: The round trips between pairs of workers, or only the shortest of them.
+    """
+    return not all(map(is_far, round_trips_s))
+
+
 def connections_for(round_trip_s: float, buffer: int = USUAL_BUFFER) -> int:
-    """How many connections two workers have. One, unless they are far from each other."""
+    """Return the number of TCP connections to open between two workers, 1 if they are near."""
     needed = math.ceil(LINK_RATE / carried(round_trip_s, buffer))
     return max(2 if is_far(round_trip_s) else 1, min(needed, MAX_CONNECTIONS))
 
 
 def connections_to_each(connections: int, peers: int) -> int:
-    """How many of them an all-reduce uses to each of the peers that it sends to at the same time.
+    """Return the connections to use per peer when an all-reduce sends to `peers` peers at once.
 
-    With more, they would together send far more than the link holds, and lose packets.
+    With more connections, the senders would together overload the link, and lose packets.
     """
     return math.ceil(connections / max(1, peers))
 
 
 def pieces_of(shard_bytes: float) -> int:
-    """In how many pieces a shard travels in an all-reduce between distant workers."""
-    return max(1, min(int(shard_bytes // PIECE_BYTES), MAX_PIECES))
+    """Return the number of pieces in which the pipelined all-reduce sends a shard."""
+    return max(1, min(int(shard_bytes // PIECE_BYTES), MAX_SHARD_PIECES))
 
 
 def halvings(pause_s: np.ndarray | float, round_trip_s: np.ndarray | float) -> np.ndarray:
-    """How often Linux has halved the window of connections that were idle for `pause_s`."""
+    """Return how often Linux halves the congestion window of a connection idle for `pause_s`."""
     return np.floor(np.divide(pause_s, IDLE_S + round_trip_s))
 
 
@@ -78,11 +97,18 @@ def slow_start_s(
     halved: np.ndarray | float,
     connections: int = 1,
 ) -> np.ndarray:
-    """How much longer `size` bytes take because the window was `halved` so often in a pause.
+    """Return the extra seconds that TCP slow start adds to a transfer after a pause.
 
-    The window doubles with each round trip, until it fills the link, which needs `byte_s` for a
-    byte. Until then, the link sends for w, 2w, 4w, ... seconds of each round trip R. After k of
-    them it is behind by k R - (2^k - 1) w. With h halvings that is R (h - 1 + 2^-h) in the end.
+    The window doubles with each round trip until it fills the link. Until then, the link sends for
+    w, 2w, 4w, ... seconds of each round trip R. After k round trips it is behind by
+    k R - (2^k - 1) w. With h halvings, that ends at R (h - 1 + 2^-h).
+
+    Args:
+        size: Bytes to send.
+        byte_s: Seconds per byte on the link.
+        round_trip_s: The round trip R.
+        halved: How often the pause has halved the window: see `halvings`.
+        connections: Number of parallel connections.
     """
     first_s = np.maximum(round_trip_s * 0.5**halved, connections * FIRST_WINDOW * byte_s)
     first_s = np.maximum(first_s, 1e-15)  # the link may have no latency and no limit
@@ -93,11 +119,13 @@ def slow_start_s(
 
 
 def round_trip_s(connection: socket.socket) -> float:
-    """The shortest time in which an answer has come on a TCP connection; 0 if the system does not
-    say. Linux has measured it when the two sides connected."""
+    """Return the shortest round trip that the kernel has measured on `connection`.
+
+    Linux first measures it during the handshake. The result is 0 on systems that do not report it.
+    """
     if not hasattr(socket, "TCP_INFO"):
         return 0.0
     info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, TCP_INFO_BYTES)
     if len(info) < TCP_INFO_BYTES:
         return 0.0
-    return struct.unpack_from("I", info, MIN_ROUND_TRIP)[0] * 1e-6
+    return struct.unpack_from("I", info, MIN_RTT_OFFSET)[0] * 1e-6

@@ -1,9 +1,9 @@
 """Keeps the threads of torch's gloo backend from slowing down the worker's own thread.
 
 Each process group has a thread that waits for its sockets. While the worker posts a message, the
-connection is locked, and a thread that wakes up for it polls the lock
-(https://github.com/pytorch/gloo/issues/246). If it wakes up on the worker's processor, it displaces
-the worker and polls in vain until its time slice is over: 3 ms in which nobody works.
+connection is locked, and a socket thread that wakes up spins on the lock
+(https://github.com/pytorch/gloo/issues/246). If it wakes up on the worker's core, it preempts the
+worker and spins until its time slice ends, which wastes 3 ms.
 """
 
 import os
@@ -15,13 +15,13 @@ THREADS = Path("/proc/self/task")
 
 
 def socket_threads() -> list[int]:
-    """The ids of gloo's socket threads in this process. Only Linux lists them."""
-    found = []
+    """Return the ids of gloo's socket threads in this process. Only Linux lists them."""
+    ids = []
     for thread in THREADS.iterdir() if THREADS.exists() else ():
         with suppress(OSError):  # it may have ended
             if (thread / "comm").read_text().strip() == THREAD_NAME:
-                found.append(int(thread.name))
-    return found
+                ids.append(int(thread.name))
+    return ids
 
 
 def never_preempt() -> None:

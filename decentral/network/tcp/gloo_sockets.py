@@ -1,6 +1,7 @@
-"""Closes connections that gloo has opened, so that a thread that waits for a failed peer goes on.
+"""Gives access to gloo's sockets, to measure, tune and close them.
 
-Gloo itself waits until its timeout if a machine disappears without closing its connections.
+Closing them wakes a thread that waits for a failed peer. gloo itself would wait until its timeout
+if a machine disappears without closing its connections.
 """
 
 import os
@@ -17,13 +18,13 @@ import torch.distributed as dist
 from decentral.network.tcp import keepalive
 from decentral.network.tcp.distance import round_trip_s
 
-SO_MAX_PACING_RATE = 47  # of Linux; Python has no name for it
-WATCH_S = 0.5  # between looks at silent connections
-NO_LIMIT = 2**31 - 1  # bytes a second
+SO_MAX_PACING_RATE = 47  # a socket option of Linux that Python does not define
+WATCH_S = 0.5  # between two checks for silent connections
+NO_LIMIT = 2**31 - 1  # bytes per second
 
 
 class OwnSockets:
-    """The TCP connections that this process opens inside `with`. On Linux only; elsewhere none."""
+    """Collects the TCP connections that this process opens within the context. Linux only."""
 
     def __init__(self) -> None:
         self._sockets: list[socket.socket] = []
@@ -48,12 +49,14 @@ class OwnSockets:
                     copy.close()
 
     def keep_shared(self, store: dist.Store, rank: int, n: int, timeout: timedelta) -> None:
-        """Forget the connections that lead to none of n processes, which all call this.
+        """Keep only the connections to the `n` processes of a group, which must all call this.
 
-        Another thread may have opened those, such as a user's logger. Raises RuntimeError if a
-        process does not call it in time.
+        Other connections may have been opened by another thread, such as a user's logger.
+
+        Raises:
+            RuntimeError: If a process does not call this within `timeout`.
         """
-        ends = {own: _ends(own) for own in self._sockets}
+        ends = {connection: _ends(connection) for connection in self._sockets}
         store.set(
             f"{rank}", " ".join(["ends", *(f"{here}>{there}" for here, there in ends.values())])
         )
@@ -61,40 +64,43 @@ class OwnSockets:
         if keys:
             store.wait(keys, timeout)
         theirs = {word for key in keys for word in store.get(key).decode().split()}
-        for own, (here, there) in ends.items():
+        for connection, (here, there) in ends.items():
             if f"{there}>{here}" not in theirs:
-                self._sockets.remove(own)
-                own.close()
+                self._sockets.remove(connection)
+                connection.close()
 
     def round_trips_s(self) -> list[float]:
-        """The round trip of each connection: see distance.py."""
+        """Return the shortest round trip of each connection, in seconds."""
         return [*map(round_trip_s, self._sockets)]
 
     def round_trips(self) -> dict[str, float]:
-        """The round trip to each address at the other ends."""
-        return {own.getpeername()[0]: round_trip_s(own) for own in self._sockets}
+        """Return the shortest round trip in seconds, by remote address."""
+        return {
+            connection.getpeername()[0]: round_trip_s(connection) for connection in self._sockets
+        }
 
     def pace(self) -> None:
-        """Let Linux spread the packets of each window over a round trip.
+        """Enable TCP pacing, which spreads the packets of each window over a round trip.
 
-        Otherwise it sends them in bursts, which overflow the queue before a long link. Then packets
-        are lost, and the windows shrink. Linux does this where a limit to the rate is set.
+        Otherwise Linux sends bursts that overflow the queue in front of a long link. Packets are
+        then
+        lost, and the windows shrink. Setting any maximum rate enables pacing.
         """
-        for own in self._sockets:
+        for connection in self._sockets:
             with suppress(OSError):  # some sandboxes do not have the option
-                own.setsockopt(socket.SOL_SOCKET, SO_MAX_PACING_RATE, NO_LIMIT)
+                connection.setsockopt(socket.SOL_SOCKET, SO_MAX_PACING_RATE, NO_LIMIT)
 
     def close_when_cut(self) -> None:
-        """From now on, close the connections to a machine if all of them have fallen silent.
+        """Start a thread that closes the connections to a machine once all of them are silent.
 
-        So only an exchange with that machine fails, and it does not wait for its timeout.
+        Only exchanges with that machine then fail, and they do not wait for their timeout.
         """
         by_machine: dict[str, list[socket.socket]] = defaultdict(list)
-        for own in [*self._sockets]:
+        for connection in [*self._sockets]:
             with suppress(OSError):
-                if (there := own.getpeername()[0]) != own.getsockname()[0]:
-                    keepalive.probe(own)
-                    by_machine[there].append(own)
+                if (there := connection.getpeername()[0]) != connection.getsockname()[0]:
+                    keepalive.probe(connection)
+                    by_machine[there].append(connection)
 
         def watch() -> None:
             time.sleep(keepalive.CUT_S)  # until now they may have been idle without probes
@@ -109,15 +115,15 @@ class OwnSockets:
             threading.Thread(target=watch, name="decentral-links", daemon=True).start()
 
     def forget(self) -> None:
-        """Leave the connections open, and to others."""
+        """Release this object's handles, and leave the connections open for their other users."""
         while self._sockets:
             self._sockets.pop().close()
 
     def close(self) -> None:
-        """Close the connections for all that use them. Any thread may call this."""
+        """Shut down the connections, also for their other users. Any thread may call this."""
         while self._sockets:
-            with suppress(OSError, IndexError), self._sockets.pop() as own:
-                own.shutdown(socket.SHUT_RDWR)
+            with suppress(OSError, IndexError), self._sockets.pop() as connection:
+                connection.shutdown(socket.SHUT_RDWR)
 
 
 def _shut_down(connections: list[socket.socket]) -> None:
@@ -126,30 +132,33 @@ def _shut_down(connections: list[socket.socket]) -> None:
             connections.pop().shutdown(socket.SHUT_RDWR)
 
 
-def _ends(own: socket.socket) -> tuple[str, str]:
-    """Address and port of this end of a connection, and of the other."""
+def _ends(connection: socket.socket) -> tuple[str, str]:
+    """Return "address:port" of the local and the remote end, or empty strings after a reset."""
     try:
-        here, there = own.getsockname(), own.getpeername()
+        here, there = connection.getsockname(), connection.getpeername()
     except OSError:  # it has been reset
         return "", ""
     return f"{here[0]}:{here[1]}", f"{there[0]}:{there[1]}"
 
 
-def _is_connected(own: socket.socket) -> bool:
-    """Not so one that listens: gloo would abort the process if that were closed."""
+def _is_connected(connection: socket.socket) -> bool:
+    """Return whether a socket has a peer.
+
+    A listening socket has none. It must not be shut down, or gloo would abort the process.
+    """
     try:
-        own.getpeername()
+        connection.getpeername()
     except OSError:
         return False
     return True
 
 
 def _open_sockets() -> dict[str, int]:
-    """File descriptors by what they stand for."""
-    found = {}
+    """Return the file descriptors of this process's sockets, by their name "socket:[inode]"."""
+    descriptors = {}
     with suppress(FileNotFoundError):
         for fd in os.listdir("/proc/self/fd"):
             with suppress(OSError):
                 if (name := os.readlink(f"/proc/self/fd/{fd}")).startswith("socket:"):
-                    found[name] = int(fd)
-    return found
+                    descriptors[name] = int(fd)
+    return descriptors

@@ -1,4 +1,4 @@
-"""Opens the process groups in which workers exchange, beside those of torch.distributed."""
+"""Opens the process groups for exchanges between workers, outside of torch's group registry."""
 
 import os
 from collections.abc import Collection, Sequence
@@ -10,16 +10,16 @@ import torch
 import torch.distributed as dist
 
 from decentral.network.tcp import pipelined
-from decentral.network.tcp.distance import connections_for, is_far, send_buffer
+from decentral.network.tcp.distance import connections_for, needs_ring, send_buffer
 from decentral.network.tcp.gloo_sockets import OwnSockets
 from decentral.network.tcp.sockets import LOCAL
 
-_Gloo: Any = dist.ProcessGroupGloo  # torch declares a part of it only
+_Gloo: Any = dist.ProcessGroupGloo  # torch's type stubs are incomplete
 BLOCKING_WAIT = "TORCH_NCCL_BLOCKING_WAIT"
 
 
 def connections_of(group: dist.ProcessGroup) -> int:
-    """How many connections each process of a group has to each other one."""
+    """Return the number of TCP connections between each pair of processes in `group`."""
     if not sends_from_host(group):
         return 1
     backend: Any = group._get_backend(torch.device("cpu"))
@@ -27,7 +27,7 @@ def connections_of(group: dist.ProcessGroup) -> int:
 
 
 def sends_from_host(group: dist.ProcessGroup) -> bool:
-    """Whether the group can send tensors in host memory. NCCL alone cannot."""
+    """Return whether `group` can send CPU tensors. A group with only NCCL cannot."""
     return torch.device("cpu") in group._device_types
 
 
@@ -40,18 +40,26 @@ def open_group(
     connections: int = 1,
     address: str | None = None,
 ) -> dist.ProcessGroup:
-    """A process group that torch.distributed does not know, beside the default one.
+    """Open a process group that is independent of the default group, and unknown to torch.
 
-    Its processes meet in `store`. The connections of gloo close once nobody refers to the group;
-    those of nccl need its `abort`.
+    gloo's connections close when no reference to the group remains. NCCL's need `group.abort()`.
 
-    connections: of gloo, from each process to each other one; at least one for each interface.
-    address: on which gloo listens. By default it takes the first one of each interface.
+    Args:
+        store: The store in which the processes meet.
+        rank: The rank of this process in the new group.
+        n: Number of processes.
+        timeout: The timeout for connecting, and the default for operations.
+        backend: "gloo", or "nccl" for NCCL on GPU tensors and gloo on CPU tensors.
+        connections: Number of gloo connections between each pair of processes. Without `address`,
+            there is at least one per network interface.
+        address: The address on which gloo listens. Defaults to the first of each interface.
     """
     group = dist.ProcessGroup(store, rank, n)
     options = _Gloo._Options()
     devices = _devices(connections, address)
-    options._timeout, options._threads, options._devices = timeout, 2 * len(devices), devices
+    options._timeout = timeout
+    options._threads = 2 * len(devices)
+    options._devices = devices
     gloo = dist.ProcessGroupGloo(dist.PrefixStore("cpu", store), rank, n, options)
     kinds = dist.ProcessGroup.BackendType
     group._set_default_backend(kinds.GLOO)
@@ -60,7 +68,7 @@ def open_group(
         options = dist.ProcessGroupNCCL.Options()
         options._timeout = timeout
         options.global_ranks_in_group = [*range(n)]
-        # Its waits need deadlines, as gloo's have. It reads this once, here.
+        # Waits need deadlines, as with gloo. NCCL reads this variable once, in the constructor.
         before = os.environ.get(BLOCKING_WAIT)
         os.environ[BLOCKING_WAIT] = "1"
         nccl = dist.ProcessGroupNCCL(dist.PrefixStore("cuda", store), rank, n, options)
@@ -72,12 +80,12 @@ def open_group(
 
 
 def group_of_one() -> dist.ProcessGroup:
-    """A group of this process alone, which no other machine can reach."""
+    """Open a process group with only this process, which no other machine can reach."""
     return open_group(dist.HashStore(), 0, 1, timedelta(seconds=1), address=LOCAL)
 
 
 def _devices(connections: int, address: str | None) -> list[Any]:
-    """Where gloo opens connections: at an address, or on the interfaces that torch would take."""
+    """Create one gloo device per connection, at `address` or on torch's default interfaces."""
     if address is not None:
         return [_Gloo.create_device(hostname=address) for _ in range(connections)]
     names = [name for name in os.environ.get("GLOO_SOCKET_IFNAME", "").split(",") if name]
@@ -94,26 +102,28 @@ def for_distance(
     timeout: timedelta,
     address: str | None = None,
 ) -> dist.ProcessGroup:
-    """`group`, or one for long links, if some of its processes are far from each other.
+    """Return a process group tuned for long links if any processes are distant, else `group`.
 
-    That has several connections, and an all-reduce of its own. All processes must call this, each
-    with its round trips to the others.
+    The new group has several connections per pair, and uses the pipelined all-reduce. All
+    processes must call this, each with its `round_trips_s` to the others.
     """
     options = dist.AllreduceOptions()
-    options.reduceOp, options.timeout = dist.ReduceOp(dist.ReduceOp.MAX), timeout
+    options.reduceOp = dist.ReduceOp(dist.ReduceOp.MAX)
+    options.timeout = timeout
     needed = connections_for(max(round_trips_s, default=0.0), send_buffer())
-    most = torch.tensor([needed, not all(map(is_far, round_trips_s))])
-    group.allreduce([most], options).wait()
-    connections, some_are_near = most.tolist()
+    needs = torch.tensor([needed, needs_ring(round_trips_s)])
+    group.allreduce([needs], options).wait()
+    connections, around_ring = needs.tolist()
     if connections == 1:
         return group
     store = dist.PrefixStore("far", store)
-    patience, sockets = timeout * connections, OwnSockets()
+    patience = timeout * connections
+    sockets = OwnSockets()
     with sockets:
         far = open_group(store, group.rank(), group.size(), patience, "gloo", connections, address)
     sockets.pace()
     sockets.forget()
-    pipelined.use_for(far, connections, around_ring=bool(some_are_near))
+    pipelined.use_for(far, connections, bool(around_ring))
     return far
 
 
@@ -126,11 +136,15 @@ def open_groups(
     backend: str = "gloo",
     address: str | None = None,
 ) -> tuple[dist.ProcessGroup, dist.ProcessGroup | None]:
-    """As `open_group`: a process group of all, and another for this rank's own of `groups`."""
-    everyone, own = open_group(store, rank, n, timeout, backend, address=address), None
+    """Open a process group of all workers, and one for the entry of `groups` that has `rank`.
+
+    The second result is None if there are no groups. The other arguments are as in `open_group`.
+    """
+    everyone = open_group(store, rank, n, timeout, backend, address=address)
+    subgroup = None
     for number, members in enumerate(groups):
         if rank in members:
-            place = dist.PrefixStore(f"group/{number}", store)
-            size, own_rank = len(members), members.tolist().index(rank)
-            own = open_group(place, own_rank, size, timeout, backend, address=address)
-    return everyone, own
+            group_store = dist.PrefixStore(f"group/{number}", store)
+            size, group_rank = len(members), members.tolist().index(rank)
+            subgroup = open_group(group_store, group_rank, size, timeout, backend, address=address)
+    return everyone, subgroup

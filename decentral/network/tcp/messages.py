@@ -1,4 +1,4 @@
-"""How a message is cut: into pieces that follow each other, and parts for several connections."""
+"""Splits messages into consecutive pieces, and pieces into parts for parallel connections."""
 
 import zlib
 from collections.abc import Sequence
@@ -6,36 +6,36 @@ from collections.abc import Sequence
 from torch import Tensor
 
 HEADER = 2**10  # the tag of headers
-MIN_BYTES = 2**14  # of a message that each of several connections carries
+MIN_BYTES = 2**14  # per connection, when a message is split across several
 
 
 def first_tag(connections: int, *kind: object) -> int:
-    """The tag of a kind of message on the first connection; on the next ones it counts up.
+    """Return the gloo tag for messages of `kind` on the first connection. Connection k adds k.
 
-    It is the same on all workers, and above HEADER. gloo takes a connection by the rest of the tag,
-    and ends the process if a message has another size than the receive that waits for it.
+    The tag is the same on all workers, and above HEADER. gloo selects the connection by the tag
+    modulo `connections`. It aborts if a message differs in size from the receive with its tag.
     """
     return (2 * HEADER + zlib.crc32(repr(kind).encode()) % 2**20) * connections
 
 
 def parts(message: Tensor, connections: int) -> Sequence[Tensor]:
-    """What each connection carries of a message."""
+    """Split `message` into views, one for each connection that it is large enough to use."""
     if connections == 1:
         return [message]
     whole = message.view(-1)
-    most = whole.numel() * whole.element_size() // MIN_BYTES
-    return whole.tensor_split(max(1, min(connections, most)))
+    max_parts = whole.numel() * whole.element_size() // MIN_BYTES
+    return whole.tensor_split(max(1, min(connections, max_parts)))
 
 
 def cut(message: Tensor, pieces: int) -> Sequence[Tensor]:
-    """The pieces in which a message travels."""
+    """Split `message` into `pieces` views that are sent one after the other."""
     return message.tensor_split(ends(len(message), pieces)[:-1]) if pieces > 1 else [message]
 
 
 def ends(length: int, pieces: int) -> list[int]:
-    """Where each piece of a message ends.
+    """Return the end index of each piece when a message of `length` is cut into `pieces`.
 
-    The first and the last piece are small, because nothing travels while a worker prepares the
-    first one, or averages the last one.
+    The first and the last piece are small, because the link is idle while a worker prepares the
+    first piece and while it averages the last.
     """
     return [length * k**2 * (3 * pieces - 2 * k) // pieces**3 for k in range(1, pieces + 1)]

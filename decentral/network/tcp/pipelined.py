@@ -1,8 +1,8 @@
-"""The all-reduce of workers that are far apart: reduce-scatter and all-gather, in pieces.
+"""An all-reduce for distant workers: a reduce-scatter and an all-gather, pipelined in pieces.
 
-gloo's own all-reduce waits for a round trip before each message. Here all receives are posted at
-the start, and each piece travels on as soon as it has been added up. One worker finishes the sum of
-each shard, so all get the same bits. `Transport` uses this for a group of `for_distance`.
+gloo's all-reduce waits for a round trip before each message. Here all receives are posted at the
+start, and each piece is forwarded as soon as it has been reduced. One worker finishes the sum of
+each shard, so all get the same bits. `Transport` uses it for groups from `for_distance`.
 """
 
 import atexit
@@ -21,13 +21,16 @@ from decentral.network.tcp.messages import first_tag, parts
 
 Operation = dist.ReduceOp.RedOpType
 COMBINE = {dist.ReduceOp.SUM: torch.add, dist.ReduceOp.MIN: torch.minimum}
-EXIT_S = 10.0  # a process that ends waits so long for an all-reduce in flight
+EXIT_S = 10.0  # how long an exiting process waits for an all-reduce in flight
 
 
 class Stage(NamedTuple):
-    """The shards that a worker sends and receives at the same time, each as (peer, shard).
+    """The shards that a worker sends and receives at the same time.
 
-    reduces: whether it adds what it receives to its own shard, or takes that in its place.
+    Attributes:
+        sends: Pairs (peer, shard) to send.
+        receives: Pairs (peer, shard) to receive.
+        reduces: Whether a received shard is combined with the local shard, or replaces it.
     """
 
     sends: list[tuple[int, int]]
@@ -36,14 +39,17 @@ class Stage(NamedTuple):
 
 
 def direct_stages(rank: int, n: int) -> list[Stage]:
-    """Worker j gets shard j from all others, and sends them the sum: one round trip in all."""
+    """Return the stages in which worker j receives shard j from all, and sends back the sum.
+
+    Together they take one round trip.
+    """
     theirs = [(peer, peer) for peer in range(n) if peer != rank]
-    own = [(peer, rank) for peer, _ in theirs]
-    return [Stage(theirs, own, reduces=True), Stage(own, theirs, reduces=False)]
+    local = [(peer, rank) for peer, _ in theirs]
+    return [Stage(theirs, local, reduces=True), Stage(local, theirs, reduces=False)]
 
 
 def ring_stages(rank: int, n: int) -> list[Stage]:
-    """Shards go twice around a ring. Between groups of near workers, that sends far less."""
+    """Return the stages in which shards go twice around a ring: see `distance.needs_ring`."""
     after, before = (rank + 1) % n, (rank - 1) % n
     return [
         Stage([(after, (rank - hop) % n)], [(before, (before - hop) % n)], reduces=hop < n - 1)
@@ -52,7 +58,7 @@ def ring_stages(rank: int, n: int) -> list[Stage]:
 
 
 class _Receive(NamedTuple):
-    """A piece on its way from a peer into `memory`."""
+    """A posted receive of one piece from `peer` into `memory`."""
 
     peer: int
     memory: Tensor
@@ -66,35 +72,42 @@ class Reduction:
     """An all-reduce in flight."""
 
     def __init__(self, thread: threading.Thread, errors: list[str]):
-        self._thread, self._errors = thread, errors
+        self._thread = thread
+        self._errors = errors
 
     def wait(self, timeout: timedelta | None = None) -> None:
-        """Raises RuntimeError if it has failed, as gloo does. It has its own timeout."""
+        """Wait for the all-reduce, and raise RuntimeError if it has failed, as gloo does.
+
+        `timeout` is ignored, because the all-reduce got its timeout when it started.
+        """
         self._thread.join()
         if self._errors:
             raise RuntimeError(self._errors[0])
 
 
 class PipelinedAllReduce:
-    """The all-reduces of one group. They run one after the other, while the worker computes.
+    """Runs the all-reduces of one group in order, in background threads.
 
-    It refers to the group only while one is in flight, so that the group's connections can close.
+    It references the group only while an all-reduce is in flight, so that the connections can
+    close.
     """
 
     def __init__(self, stages: list[Stage], connections: int):
-        self._stages, self._connections = stages, connections
-        # The first stage of the next all-reduce of each kind, by tag. gloo sends a message only
-        # when it has heard that it is expected, which would take half a round trip.
+        self._stages = stages
+        self._connections = connections
+        # Receives posted in advance for the first stage of the next all-reduce, by tag. gloo sends
+        # a message only after the receiver has announced itself, which takes half a round trip.
         self._expected: dict[int, Receives] = {}
         self._last: threading.Thread | None = None
         self._in_flight: list[dist.ProcessGroup] = []  # the group, once for each all-reduce
-        self._failure: str | None = None  # after one, messages would get out of order
+        self._failure: str | None = None  # permanent, because later messages would be out of order
 
     def start(
         self, group: dist.ProcessGroup, total: Tensor, operation: Operation, timeout: timedelta
     ) -> Reduction:
-        """Start to reduce `total` in place. `timeout`: for each message."""
-        before, errors = self._last, []
+        """Start an all-reduce of `total` in place. `timeout` applies to each message."""
+        before = self._last
+        errors = []
 
         def run() -> None:
             if before is not None:
@@ -102,7 +115,7 @@ class PipelinedAllReduce:
             try:
                 if self._failure is None:
                     self._reduce(self._in_flight[0], total.view(-1), operation, timeout)
-            except Exception as error:  # only its text: the traceback would keep the connections
+            except Exception as error:  # keep only the text: a traceback would hold the connections
                 self._failure = self._failure or str(error)
             if self._failure is not None:
                 errors.append(self._failure)
@@ -114,13 +127,13 @@ class PipelinedAllReduce:
         return Reduction(self._last, errors)
 
     def abandon(self) -> None:
-        """End the all-reduces in flight at once. No others can follow."""
+        """Abort the all-reduces in flight, and make all later ones fail."""
         self.end_thread(0.0)
         self._failure = self._failure or "this worker has stopped averaging"
         self._expected.clear()
 
     def end_thread(self, patience_s: float) -> None:
-        """Wait so long for the all-reduces in flight, and then let them fail."""
+        """Wait up to `patience_s` for the all-reduces in flight, and then abort them."""
         if self._last is not None:
             self._last.join(patience_s)
             for group in self._in_flight[:1]:
@@ -128,7 +141,10 @@ class PipelinedAllReduce:
             self._last.join()
 
     def _close_connections(self, group: dist.ProcessGroup) -> None:
-        """Wake the thread. Nothing interrupts a wait of gloo, but a timeout ends all of them."""
+        """Close the group's connections by provoking a timeout on each, to wake the thread.
+
+        A wait in gloo cannot be interrupted, but a timeout ends all waits on its connection.
+        """
         never = first_tag(self._connections, "never sent")
         for connection in range(self._connections):
             for peer in set(range(group.size())) - {group.rank()}:
@@ -136,10 +152,11 @@ class PipelinedAllReduce:
                     work = group.recv([torch.empty(1)], peer, never + connection)
                     work.wait(timedelta(milliseconds=1))
 
-    @torch.inference_mode()  # the caller may have made `total` in that mode
+    @torch.inference_mode()  # the caller may have created `total` in that mode
     def _reduce(
         self, group: dist.ProcessGroup, total: Tensor, operation: Operation, timeout: timedelta
     ) -> None:
+        """Run all stages of one all-reduce on the flat tensor `total`."""
         n, stages = group.size(), self._stages
         tag = first_tag(self._connections, "all-reduce", len(total), total.dtype)
         connections = connections_to_each(self._connections, len(stages[0].sends))
@@ -148,14 +165,15 @@ class PipelinedAllReduce:
         sent: list[dist.Work] = []
 
         def post(send: bool, peer: int, piece: Tensor) -> list[dist.Work]:
-            call, each = group.send if send else group.recv, parts(piece, connections)
+            call = group.send if send else group.recv
+            each = parts(piece, connections)
             return [call([part], peer, tag + k) for k, part in enumerate(each) if len(part)]
 
         def expect(peer: int, memory: Tensor) -> _Receive:
             return _Receive(peer, memory, post(False, peer, memory))
 
         def expect_all(stage: Stage) -> Receives:
-            # A finished shard can arrive in place: it comes only after the own one has been sent.
+            # A finished shard can be received in place: it arrives after the local one was sent.
             memory_for = torch.empty_like if stage.reduces else lambda piece: piece
             return [
                 [expect(peer, memory_for(shards[shard][number])) for peer, shard in stage.receives]
@@ -171,15 +189,15 @@ class PipelinedAllReduce:
         receives = [first, *map(expect_all, stages[1:])]
         for number in range(pieces):
             send(stages[0], number)
-        for stage, following, heard in zip(stages, [*stages[1:], None], receives, strict=True):
+        for stage, following, posted in zip(stages, [*stages[1:], None], receives, strict=True):
             for number in range(pieces):
-                for (_, shard), receive in zip(stage.receives, heard[number], strict=True):
+                for (_, shard), receive in zip(stage.receives, posted[number], strict=True):
                     for work in receive.works:
                         work.wait(timeout)
                     if stage.reduces:
-                        own = shards[shard][number]
-                        COMBINE[operation](own, receive.memory, out=own)
-                if heard is first:
+                        local = shards[shard][number]
+                        COMBINE[operation](local, receive.memory, out=local)
+                if posted is first:
                     first[number] = [expect(peer, memory) for peer, memory, _ in first[number]]
                 if following is not None:
                     send(following, number)
@@ -188,22 +206,23 @@ class PipelinedAllReduce:
         self._expected[tag] = first
 
 
-# It belongs to the group and not to a transport, because receives stay posted between all-reduces.
+# Stored per group, not per transport, because receives stay posted between all-reduces.
 _of_groups: WeakKeyDictionary[dist.ProcessGroup, PipelinedAllReduce] = WeakKeyDictionary()
 
 
 def use_for(group: dist.ProcessGroup, connections: int, around_ring: bool) -> None:
-    """From now on, transports take this all-reduce in `group`. All its processes must call it."""
+    """Make transports use the pipelined all-reduce in `group`. All processes must call this."""
     stages = (ring_stages if around_ring else direct_stages)(group.rank(), group.size())
     _of_groups[group] = PipelinedAllReduce(stages, connections)
 
 
 def of(group: dist.ProcessGroup) -> PipelinedAllReduce | None:
+    """Return the pipelined all-reduce of `group`, or None if the group uses the backend's own."""
     return _of_groups.get(group)
 
 
 @atexit.register
 def _end_threads() -> None:
-    """A thread that comes back from gloo while Python shuts down would abort the process."""
+    """End all threads at exit. One that returns from gloo during shutdown aborts the process."""
     for all_reduce in list(_of_groups.values()):
         all_reduce.end_thread(EXIT_S)

@@ -1,4 +1,4 @@
-"""Sockets through which workers find each other: on the address of their node alone."""
+"""Sockets through which workers find each other. They listen only on their node's address."""
 
 import os
 import socket
@@ -10,12 +10,12 @@ import torch.distributed as dist
 
 GIVE_ADDRESS = "start Ray there with --node-ip-address=ADDRESS; `ip address` lists them"
 LOCAL = "127.0.0.1"
-CONNECT_S = 5.0  # to connect: a packet that is lost is sent again after 1 and after 3 seconds
+CONNECT_S = 5.0  # timeout for connecting; a lost packet is sent again after 1 and after 3 seconds
 
 
 def open_store(address: str, timeout: timedelta) -> tuple[dist.TCPStore, int]:
-    """A store at which processes meet, on this node's `address` alone, and its port."""
-    # Left to itself the store listens on every interface. The socket becomes its own to close.
+    """Start a TCP store that listens only on `address`, and return the store and its port."""
+    # By default the store listens on every interface. It takes ownership of this socket.
     listening = listen(address)
     port = listening.getsockname()[1]
     store = dist.TCPStore(
@@ -30,14 +30,16 @@ def open_store(address: str, timeout: timedelta) -> tuple[dist.TCPStore, int]:
 
 
 def listen(address: str) -> socket.socket:
-    """A socket that listens on this node's `address`, at a free port."""
+    """Return a socket that listens on a free port of the local `address`."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     return socket.create_server((address, 0), family=family)
 
 
 def why_unreachable(port: tuple[str, int]) -> str | None:
-    """Why this address and port cannot be connected to, or None. Connecting takes packets in both
-    directions."""
+    """Try to connect to an (address, port) pair, and return the error text, or None on success.
+
+    Success shows that packets pass in both directions.
+    """
     try:
         socket.create_connection(port, timeout=CONNECT_S).close()
     except OSError as error:
@@ -46,10 +48,10 @@ def why_unreachable(port: tuple[str, int]) -> str | None:
 
 
 def interface_of(address: str) -> str:
-    """The network interface that carries `address`.
+    """Return the name of the network interface that has `address`.
 
-    Left to themselves, gloo and NCCL take whatever the host name resolves to, which is often
-    the loopback interface: then a group over several hosts cannot connect.
+    By default, gloo and NCCL use the address that the host name resolves to. That is often the
+    loopback interface, on which a group over several hosts cannot connect.
     """
     families = (socket.AF_INET, socket.AF_INET6)
     for interface, addresses in psutil.net_if_addrs().items():
@@ -59,25 +61,26 @@ def interface_of(address: str) -> str:
     raise RuntimeError(f"no network interface of {host} carries {address}; {GIVE_ADDRESS}")
 
 
-def use_interface_of(address: str, stays_here: Callable[[], bool] = bool) -> None:
-    """Let torch's groups connect over the interface that carries `address`.
+def use_interface_of(address: str, all_local: Callable[[], bool] = bool) -> None:
+    """Configure gloo and NCCL to use the network interface that has `address`.
 
-    gloo listens on the first address of an interface, which may be a public one. So where that is
-    another address, it gets the loopback interface if `stays_here` says that all processes of these
-    groups are on this node. Whoever has set NCCL_SOCKET_IFNAME keeps it.
+    gloo listens on the first address of an interface, which may be public. If that differs from
+    `address`, and `all_local()` says that all processes are on this node, gloo gets the loopback
+    interface instead. An existing NCCL_SOCKET_IFNAME is kept.
     """
-    interface, families = interface_of(address), (socket.AF_INET, socket.AF_INET6)
+    interface = interface_of(address)
+    families = (socket.AF_INET, socket.AF_INET6)
     first = next(a.address for a in psutil.net_if_addrs()[interface] if a.family in families)
-    is_elsewhere = first != address and stays_here()
+    is_elsewhere = first != address and all_local()
     os.environ["GLOO_SOCKET_IFNAME"] = interface_of(LOCAL) if is_elsewhere else interface
-    os.environ.setdefault("NCCL_SOCKET_IFNAME", f"={interface}")  # else it is taken for a prefix
+    os.environ.setdefault("NCCL_SOCKET_IFNAME", f"={interface}")  # "=" asks for an exact match
 
 
 def unreachable(nodes: Collection[str]) -> list[str]:
-    """The addresses in `nodes` at which other nodes cannot reach a node.
+    """Return the loopback addresses among `nodes`, which other nodes cannot reach.
 
-    Without a default route, Ray takes what the host name resolves to. This is often 127.0.1.1. On
-    one machine alone, 127.0.0.1 is right.
+    Without a default route, Ray uses the address that the host name resolves to, often 127.0.1.1.
+    If all nodes have 127.0.0.1 or ::1, they are on one machine, and the result is empty.
     """
     if set(nodes) <= {"127.0.0.1", "::1"}:
         return []
