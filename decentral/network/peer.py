@@ -59,9 +59,9 @@ class PeerComm(Comm):
         own_group: The process group of this worker's group, if the method averages in groups.
         on_any_process: Computes the logical OR of a flag over the processes of this worker. Each of
             those processes has a `PeerComm` for its shard of the model.
-        carries_on: If False, a failed exchange raises PeerError. If True, it sets `failure`,
-            and the worker is alone from then on: W is I, and every mean is the local value. So the
-            current step finishes without averaging.
+        carries_on: If False, a failed exchange raises PeerError. If True, it sets
+            `failure`, and the worker is alone from then on: W is I, and every mean is the local
+            value. So the current step finishes without averaging.
         advice: Text for the user that is prepended to the reason of each PeerError.
     """
 
