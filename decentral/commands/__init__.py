@@ -1,1 +1,1 @@
-"""The commands, by subject. cli.py puts them together."""
+"""The commands of the command line, grouped by subject. cli.py combines them."""

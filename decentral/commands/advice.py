@@ -1,4 +1,4 @@
-"""Commands that tell what to choose: topology, measure, doctor, profile, plan, methods."""
+"""Commands that help to choose a setup: topology, measure, doctor, profile, plan, methods."""
 
 import sys
 from contextlib import redirect_stdout
@@ -33,7 +33,9 @@ def topology(
             help="A built-in topology with its options, or a graph file.",
         ),
     ],
-    workers: Annotated[int | None, Option("-n", help="Workers; a file has its own.")] = None,
+    workers: Annotated[
+        int | None, Option("-n", help="Number of workers. Not needed with a graph file.")
+    ] = None,
     period: Annotated[
         int | None, Option(min=1, help="Steps between global averages; by default there are none.")
     ] = None,
@@ -41,16 +43,18 @@ def topology(
         int, Option(min=1, help="Number of the model's parameters; by default ResNet-50's.")
     ] = 25_557_032,
     latency_ms: Annotated[
-        float, Option(min=0, help="Latency of links, where a file has none.")
+        float, Option(min=0, help="Latency of links for which no graph file gives a value.")
     ] = 0.1,
     bandwidth_gbps: Annotated[
-        float, Option(min=1e-9, help="Bandwidth of links, where a file has none.")
+        float, Option(min=1e-9, help="Bandwidth of links for which no graph file gives a value.")
     ] = 10.0,
     weights: Annotated[str | None, Option(help="Rule for the mixing weights.")] = None,
     as_json: AsJson = False,
-    plot: Annotated[Path | None, Option(help="PNG, SVG or PDF file for a picture.")] = None,
+    plot: Annotated[
+        Path | None, Option(help="Draw the topology into this PNG, SVG or PDF file.")
+    ] = None,
 ) -> None:
-    """Show how fast workers agree on a topology, and what that costs each method."""
+    """Show how fast workers reach consensus on a topology, and the cost for each method."""
     from decentral import topology as topologies
     from decentral.config.reading import parse_overrides
     from decentral.tools.topology import facts_table, methods_table
@@ -59,11 +63,11 @@ def topology(
     source, *options = words
     is_file = source not in topologies.GENERATORS and ("." in source or "/" in source)
     name, file = (None, source) if is_file else (source, None)
-    made = topologies.build(workers, name, file, weights, **parse_overrides(options))
-    facts = topologies.describe(made, period, parameters, latency_ms, bandwidth_gbps)
+    graph = topologies.build(workers, name, file, weights, **parse_overrides(options))
+    facts = topologies.describe(graph, period, parameters, latency_ms, bandwidth_gbps)
     print_result(as_json, facts, facts_table(facts), methods_table(facts))
     if plot is not None:
-        topologies.plot(made, plot)
+        topologies.plot(graph, plot)
         print_line(errors if as_json else console, f"drawn to {plot}")
 
 
@@ -73,20 +77,22 @@ def topology(
 def measure(
     words: Annotated[
         list[str],
-        Argument(metavar="CONFIG [KEY=VALUE ...]", help="A YAML file, then keys to change in it."),
+        Argument(metavar="CONFIG [KEY=VALUE ...]", help="A YAML file, followed by overrides."),
     ],
-    out: Annotated[Path, Option(help="Graph file to write, .gml.")],
-    seconds: Annotated[float, Option(min=1, help="Time to measure all links, roughly.")] = 60,
-    used: Annotated[bool, Option("--used", help="Write only the topology's links.")] = False,
+    out: Annotated[Path, Option(help="Graph file to write (.gml).")],
+    seconds: Annotated[float, Option(min=1, help="Approximate time for measuring all links.")] = 60,
+    used: Annotated[
+        bool, Option("--used", help="Write only the links that the config's topology uses.")
+    ] = False,
 ) -> None:
     """Measure workers and links of a cluster, and write a graph file for the simulated clock."""
     from decentral.config.reading import load, parse_overrides
 
-    checked = load(words[0], parse_overrides(words[1:]))
+    config = load(words[0], parse_overrides(words[1:]))
     find_user_code()
     from decentral.tools import measure as tool  # its workers inherit the import path
 
-    cluster = tool.measure_command(checked, out, partial(print_line, console), seconds, used)
+    cluster = tool.measure_command(config, out, partial(print_line, console), seconds, used)
     console.print(tool.cluster_table(cluster))
     print_line(console, f"written to {out}; to use it in a run, add")
     print_line(console, " ".join(tool.overrides(cluster, out)))
@@ -98,18 +104,18 @@ def doctor(
         list[str] | None,
         Argument(
             metavar="[CONFIG [KEY=VALUE ...]]",
-            help="Check the cluster at this config's ray.address; by default a new one on this"
+            help="Check the cluster at this config's ray.address; by default a new cluster on this"
             " machine.",
         ),
     ] = None,
     address: Annotated[str | None, Option(help="Address of the cluster, or auto.")] = None,
-    seconds: Annotated[float, Option(min=1, help="Time to measure all links, roughly.")] = 20,
-    timeout: Annotated[float, Option(min=1, help="Seconds to wait for an answer of a node.")] = 60,
+    seconds: Annotated[float, Option(min=1, help="Approximate time for measuring all links.")] = 20,
+    timeout: Annotated[float, Option(min=1, help="Seconds to wait for a node's response.")] = 60,
     as_json: AsJson = False,
 ) -> None:
-    """Find out what is wrong with a cluster, and how to repair it: versions, network, GPUs, clocks.
+    """Check a cluster's versions, network, GPUs and clocks, and explain how to fix problems.
 
-    Exit code 0 if all is well, 1 if something is wrong.
+    The exit code is 0 if there are no problems, and 1 otherwise.
     """
     from decentral.config.reading import load, parse_overrides
     from decentral.config.schema import RayConfig
@@ -119,10 +125,15 @@ def doctor(
     if address is not None:
         cluster = cluster.model_copy(update={"address": address})
     with redirect_stdout(sys.stderr):  # Ray prints there when a node dies, which spoils --json
-        seen = probes.diagnose(cluster, print_to_stderr, seconds, timeout)
-    found = findings.findings(seen)
-    print_result(as_json, show.as_json(seen, found), *show.tables(seen), show.text(found))
-    if any(finding.wrong for finding in found):
+        observations = probes.diagnose(cluster, print_to_stderr, seconds, timeout)
+    diagnosis = findings.findings(observations)
+    print_result(
+        as_json,
+        show.as_json(observations, diagnosis),
+        *show.tables(observations),
+        show.text(diagnosis),
+    )
+    if any(finding.wrong for finding in diagnosis):
         raise typer.Exit(1)
 
 
@@ -144,7 +155,7 @@ def methods(
     ] = None,
     as_markdown: Annotated[bool, Option("--markdown", help="Print a Markdown page.")] = False,
 ) -> None:
-    """List the methods: equation, source, what they send, and which topologies they need."""
+    """List the methods with their equations, sources, communication and required topologies."""
     from rich.markdown import Markdown
 
     from decentral.algorithms import PRESETS, describe

@@ -1,4 +1,4 @@
-"""Commands for the bucket of sites: export, rollback."""
+"""Commands that operate on the bucket of a run with sites: export, rollback."""
 
 from functools import partial
 from pathlib import Path
@@ -12,7 +12,7 @@ from decentral.records.progress import print_line
 
 app = typer.Typer()
 
-Url = Annotated[str, Argument(metavar="URL", help="The bucket of the sites.")]
+Url = Annotated[str, Argument(metavar="URL", help="The bucket through which the sites train.")]
 
 
 @app.command(epilog="Example: decentral export s3://bucket/run --out model.safetensors")
@@ -20,10 +20,11 @@ def export(
     url: Url,
     out: Annotated[Path, Option(help="The file to write.")] = Path("model.safetensors"),
     number: Annotated[
-        int | None, Option("--round", help="The round after which; by default the newest.")
+        int | None,
+        Option("--round", help="Export the model after this round; by default the latest."),
     ] = None,
 ) -> None:
-    """Write the common model of sites, under the names of its parameters."""
+    """Export the shared model of the sites as a safetensors file, keyed by parameter name."""
     from decentral.tools import bucket_models
 
     bucket_models.export(url, out, number, partial(print_line, console))
@@ -31,9 +32,10 @@ def export(
 
 @app.command(epilog="Example: decentral rollback s3://bucket/run --round 40")
 def rollback(
-    url: Url, number: Annotated[int, Option("--round", help="The round whose model to go on from.")]
+    url: Url,
+    number: Annotated[int, Option("--round", help="Continue from the model after this round.")],
 ) -> None:
-    """Take the run of sites back to an earlier round, also while they train."""
+    """Roll a run with sites back to an earlier round. The sites may keep running."""
     from decentral.tools import bucket_models
 
     bucket_models.rollback(url, number, partial(print_line, console))

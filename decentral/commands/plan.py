@@ -1,4 +1,4 @@
-"""The command `plan`, which ranks methods for a network. tools/plan has what it does."""
+"""The `plan` command, which ranks methods for a network. It is implemented in tools/plan."""
 
 from pathlib import Path
 from typing import Annotated
@@ -7,7 +7,7 @@ from typer import Argument, Option
 
 from decentral.commands.shared import AsJson, errors, find_user_code, print_result, print_to_stderr
 
-OF_THE_COMMAND = "words", "measure_config", "top", "as_json"  # the others are options of the plan
+COMMAND_ONLY_OPTIONS = "words", "measure_config", "top", "as_json"  # not fields of `PlanOptions`
 
 
 def plan(
@@ -15,7 +15,7 @@ def plan(
         list[str] | None,
         Argument(
             metavar="[KEY=VALUE ...]",
-            help="With --task: keys of its config, such as task.batch_size=16.",
+            help="With --task: overrides for the task's config, such as task.batch_size=16.",
         ),
     ] = None,
     cluster: Annotated[
@@ -36,16 +36,16 @@ def plan(
     latency_ms: Annotated[
         float | None,
         Option(
-            help="One-way latency of a link. With --cluster: of links for which the file has none."
+            help="One-way latency of a link. With --cluster: the default for links without one."
         ),
     ] = None,
     bandwidth_gbps: Annotated[
         float | None,
-        Option(help="Bandwidth of a link. With --cluster: of links for which the file has none."),
+        Option(help="Bandwidth of a link. With --cluster: the default for links without one."),
     ] = None,
     all_reduce_gbps: Annotated[
         float | None,
-        Option(help="Bandwidth that an all-reduce reaches; by default that of a link."),
+        Option(help="Effective bandwidth of an all-reduce; by default the bandwidth of a link."),
     ] = None,
     all_reduce_ms: Annotated[
         float | None, Option(help="Measured time of an all-reduce of this model over all workers.")
@@ -54,18 +54,21 @@ def plan(
         float | None, Option(help="Measured time to exchange this model with one neighbour.")
     ] = None,
     compute_ms: Annotated[
-        float | None, Option(help="Time that a worker computes for one step.")
+        float | None, Option(help="Computation time of one step on one worker.")
     ] = None,
     codec_ms: Annotated[
         float,
         Option(
-            help="Time that a worker needs in a step to quantize gradients. decentral profile"
+            help="Time per step that a worker needs to quantize gradients. decentral profile"
             " measures it."
         ),
     ] = 0,
     hosts: Annotated[
         int | None,
-        Option(help="Machines that train a language model. The GPUs of each share one model."),
+        Option(
+            help="Number of machines that train a language model. Each shards the model over its"
+            " GPUs."
+        ),
     ] = None,
     gpus_per_host: Annotated[int, Option(help="With --hosts: GPUs in each machine.")] = 8,
     wan_gbps: Annotated[
@@ -73,10 +76,10 @@ def plan(
     ] = None,
     tokens: Annotated[
         float | None,
-        Option(help="With --hosts: tokens of the training; by default 20 for each parameter."),
+        Option(help="With --hosts: total training tokens; by default 20 per parameter."),
     ] = None,
     tokens_per_step: Annotated[
-        float, Option(help="With --hosts: tokens in a step of all machines together.")
+        float, Option(help="With --hosts: tokens per step, summed over all machines.")
     ] = 1048576,
     gpu_tflops: Annotated[
         float,
@@ -88,19 +91,19 @@ def plan(
     utilization: Annotated[
         float,
         Option(
-            help="With --hosts: share of the peak speed that training reaches. Not needed with"
+            help="With --hosts: fraction of the peak speed that training reaches. Not needed with"
             " --compute-ms."
         ),
     ] = 0.4,
     price_per_gb: Annotated[
         float,
         Option(
-            help="With --hosts: dollars for a GB that leaves a bucket; the default is that of"
-            " Amazon S3 to the internet."
+            help="With --hosts: price in dollars per GB downloaded from a bucket; the default is"
+            " Amazon S3's price for transfers to the internet."
         ),
     ] = 0.09,
     steps: Annotated[
-        int | None, Option(help="Steps of the training. Ranks by their total time.")
+        int | None, Option(help="Number of training steps. Adds the total time to the table.")
     ] = None,
     data: Annotated[
         str, Option(help="Whether the workers' data are similar (iid) or differ (non_iid).")
@@ -108,12 +111,12 @@ def plan(
     epochs: Annotated[
         list[str],
         Option(
-            help="METHOD=NUMBER: epochs that a method needs to the target, if you know them. May"
+            help="METHOD=NUMBER: epochs that a method needs to reach the target, if known. May"
             " be repeated; needs --samples and --batch."
         ),
     ] = [],
     samples: Annotated[int | None, Option(help="Samples in an epoch.")] = None,
-    batch: Annotated[int | None, Option(help="Samples in a step of all workers.")] = None,
+    batch: Annotated[int | None, Option(help="Samples per step, summed over all workers.")] = None,
     parameters: Annotated[
         float | None,
         Option(help="Number of the model's parameters, such as 25.5e6. Not needed with --task."),
@@ -132,16 +135,19 @@ def plan(
     ] = None,
     target: Annotated[
         str | None,
-        Option(help="Search for what reaches this first: accuracy=0.95 or loss=0.2. Needs --task."),
+        Option(
+            help="Search for the candidate that reaches this target first, such as accuracy=0.95"
+            " or loss=0.2. Needs --task."
+        ),
     ] = None,
     lr: Annotated[
         list[float], Option(help="Learning rate to try in the search. May be repeated.")
     ] = [0.1, 0.3, 1.0],
-    seeds: Annotated[int, Option(help="Seeds to try in the search.")] = 3,
-    max_steps: Annotated[int, Option(help="Steps after which a run of the search ends.")] = 400,
+    seeds: Annotated[int, Option(help="Number of seeds to try in the search.")] = 3,
+    max_steps: Annotated[int, Option(help="Maximum number of steps per run of the search.")] = 400,
     every: Annotated[int, Option(help="Steps between evaluations in the search.")] = 5,
     jobs: Annotated[
-        int | None, Option(help="Processes of the search; by default one for each core.")
+        int | None, Option(help="Number of processes for the search; by default one per core.")
     ] = None,
     write: Annotated[
         Path | None, Option(help="File to write the best config to. Needs --task.")
@@ -155,19 +161,19 @@ def plan(
             " the result to the --cluster file.",
         ),
     ] = None,
-    top: Annotated[int, Option(min=1, help="Rows to show.")] = 12,
+    top: Annotated[int, Option(min=1, help="Number of rows to show.")] = 12,
     as_json: AsJson = False,
 ) -> None:
     """Rank methods, topologies and periods by training time on your network.
 
-    With --task and --target, the simulator finds the time to the target. With --epochs or --steps,
-    the rank is by total time. With none of them, it is by the time of a step; of the methods whose
-    step is at most 10% longer than the shortest, the one that needs the fewest steps comes first.
+    With --task and --target, the simulator measures the time to reach the target. With --epochs,
+    the ranking uses the epochs that you give. Otherwise it uses the estimated time to reach the
+    same loss as DDP.
 
     With --hosts, it plans the training of a language model on machines with slow links, such as
     decentral plan --hosts 8 --gpus-per-host 8 --wan-gbps 1 --parameters 1.3e9
     """
-    values = {name: value for name, value in locals().items() if name not in OF_THE_COMMAND}
+    values = {name: value for name, value in locals().items() if name not in COMMAND_ONLY_OPTIONS}
     from decentral.config.reading import parse_overrides
     from decentral.tools.plan import planning, show_hosts, show_plan
     from decentral.tools.plan.options import checked_options
@@ -180,11 +186,11 @@ def plan(
         planning.check(options)  # before the measurement, which takes a minute
         measure_for_plan(measure_config, options.cluster, print_to_stderr)
     with errors.status("planning"):  # shown on a terminal only
-        made = planning.plan(options, print_to_stderr)
-    if isinstance(made, planning.HostPlan):
-        print_result(as_json, made.json(), *show_hosts.tables(made, top))
+        result = planning.plan(options, print_to_stderr)
+    if isinstance(result, planning.HostPlan):
+        print_result(as_json, result.json(), *show_hosts.tables(result, top))
         return
-    print_result(as_json, made.json(), *show_plan.tables(made, top))
+    print_result(as_json, result.json(), *show_plan.tables(result, top))
     if options.write is not None:
-        made.write(options.write)
+        result.write(options.write)
         print_to_stderr(f"written to {options.write}")

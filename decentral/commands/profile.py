@@ -1,4 +1,4 @@
-"""The command `profile`, which measures an unchanged script. tools/profile has what it does."""
+"""The `profile` command, which measures an unchanged script. It is implemented in tools/profile."""
 
 import json
 from pathlib import Path
@@ -16,15 +16,15 @@ def profile(
         list[str],
         Argument(
             metavar="SCRIPT [ARGUMENT ...]",
-            help="Your training script. All that follows is for the script, also --help.",
+            help="Your training script. All later arguments, including --help, are passed to it.",
         ),
     ],
     steps: Annotated[
         int | None,
         Option(
             min=1,
-            help="Steps of the optimizer in the whole training. The Trainers of transformers and"
-            " Lightning know them.",
+            help="Total number of optimizer steps in the training. Detected automatically with the"
+            " Trainers of transformers and Lightning.",
         ),
     ] = None,
     is_module: Annotated[
@@ -32,14 +32,14 @@ def profile(
     ] = False,
     out: Annotated[Path | None, Option(help="File to write the result to, as JSON.")] = None,
 ) -> None:
-    """Find out how long your DDP script waits for the network, and which lines make it faster.
+    """Measure how long your DDP script waits for the network, and suggest changes that speed it up.
 
-    Start it on each machine as you start the training, with -m decentral profile before the script:
+    Start it on each machine like the training itself, with -m decentral profile before the script:
     torchrun --nnodes 2 ... -m decentral profile train.py
 
-    It times some steps with and without the averaging of gradients, measures the codec and the
-    network, and ends the script. That takes about a minute. It then compares DDP, quantized
-    gradients, DiLoCo and one machine by their time to the same loss.
+    It times some steps with and without gradient averaging, measures the codec and the network,
+    and stops the script. That takes about a minute. It then compares DDP, quantized gradients,
+    DiLoCo and a single machine by their time to reach the same loss.
     """
     if out is not None:
         out = out.absolute()  # the script may change the working directory

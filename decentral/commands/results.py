@@ -14,7 +14,8 @@ app = typer.Typer()
 Runs = Annotated[
     list[str],
     Argument(
-        metavar="DIR ...", help="Run directories, folders with some, or the URL of sites' bucket."
+        metavar="DIR ...",
+        help="Run directories, folders that contain runs, or the bucket URL of a run with sites.",
     ),
 ]
 
@@ -36,17 +37,19 @@ def connectivity(
             " the last."
         ),
     ] = None,
-    points: Annotated[int, Option(help="Number of models on the line, with both ends.")] = 11,
+    points: Annotated[
+        int, Option(help="Number of models to evaluate on the line, including both ends.")
+    ] = 11,
     match: Annotated[
         bool,
         Option(
             "--match",
-            help="First reorder the hidden units of one model, so that they fit those of the"
-            " other.",
+            help="First permute the hidden units of one model to match those of the other.",
         ),
     ] = False,
     data: Annotated[
-        str | None, Option(help="test or train; by default test if the task has test data.")
+        str | None,
+        Option(help="Data to evaluate on: test or train; by default test if the task has any."),
     ] = None,
     as_json: AsJson = False,
 ) -> None:
@@ -64,43 +67,43 @@ def report(
     only: Annotated[
         list[str],
         Option(
-            help="Leave out all runs but those with this name or folder, such as ours*. May be"
-            " repeated."
+            help="Include only runs whose name or folder matches this pattern, such as ours*. May"
+            " be repeated."
         ),
     ] = [],
     where: Annotated[
         list[str],
         Option(
-            help="Leave out all runs but those with this KEY=VALUE in their config, such as"
-            " algorithm.name=gossip*; of several values of a key, one must fit. May be"
-            " repeated."
+            help="Include only runs with this KEY=VALUE in their config, such as"
+            " algorithm.name=gossip*. May be repeated; if a key is given several times, any of its"
+            " values may match."
         ),
     ] = [],
     baseline: Annotated[
         str | None,
         Option(
             help="Group to compare the others with: its label, a unique part of the label, or"
-            " the directory of one of its runs; by default the sweep's, or the first with Parallel"
-            " SGD, or the first."
+            " the directory of one of its runs. The default is the sweep's baseline, else the first"
+            " group with Parallel SGD, else the first group."
         ),
     ] = None,
     x: Annotated[
         str,
-        Option(help="The first horizontal axis: step, bytes, rounds, time (simulated), or wall."),
+        Option(help="Horizontal axis shown first: step, bytes, rounds, time (simulated), or wall."),
     ] = "step",
     targets: Annotated[
         list[str],
         Option(
             "--target",
             help="COLUMN=NUMBER, such as eval_accuracy=0.95: also report steps, bytes and"
-            " simulated time to this value. May be repeated.",
+            " simulated time needed to reach this value. May be repeated.",
         ),
     ] = [],
     columns: Annotated[
         list[str],
         Option(
             "--column",
-            help="Results in table.tex, such as eval_accuracy and bytes; by default the main"
+            help="Columns of table.tex, such as eval_accuracy and bytes; by default the main"
             " result and its costs. May be repeated.",
         ),
     ] = [],
@@ -142,9 +145,8 @@ def figure(
         str,
         Option(
             help="Horizontal axis: step, bytes, rounds, time (simulated), wall, or any column of"
-            " the records; or a key of the configs, such as workers: then y is the last value of"
-            " each run; or worker: then y is the last value of each worker, such as"
-            " eval_accuracy."
+            " the records. With a config key such as workers, y is the final value of each run."
+            " With worker, y is the final value of each worker, such as eval_accuracy."
         ),
     ] = "step",
     y: Annotated[
@@ -157,33 +159,36 @@ def figure(
     group: Annotated[
         list[str],
         Option(
-            help="method, or a KEY of the configs: runs with the same value are a curve. By"
-            " default runs are a curve if they differ only in their seeds. May be repeated."
+            help="method, or a config KEY: runs with the same value form one curve. By default,"
+            " runs that differ only in their seeds form one curve. May be repeated."
         ),
     ] = [],
     panels: Annotated[
         str | None,
         Option(
-            help="A KEY of the configs: each value has a panel. Runs without the key are in all"
+            help="A config KEY: draw one panel per value. Runs without the key appear in all"
             " panels."
         ),
     ] = None,
     only: Annotated[
         list[str],
-        Option(help="Names of runs, such as ours*, in the order of their curves. May be repeated."),
+        Option(
+            help="Include only runs with this name, such as ours*. May be repeated, which sets the"
+            " order of the curves."
+        ),
     ] = [],
     where: Annotated[
         list[str],
         Option(
-            help="KEY=VALUE of configs, such as topology.name=ring, in the order of panels or"
-            " curves. May be repeated."
+            help="Include only runs with this KEY=VALUE in their config, such as"
+            " topology.name=ring. May be repeated, which sets the order of panels or curves."
         ),
     ] = [],
     target: Annotated[
         str | None,
         Option(
-            help="COLUMN=NUMBER, such as eval_accuracy=0.95, with a key as x: then y is the"
-            " steps, bytes or time until this value."
+            help="COLUMN=NUMBER, such as eval_accuracy=0.95: plot the steps, bytes or time needed"
+            " to reach this value. Requires a config key as --x."
         ),
     ] = None,
     labels: Annotated[
@@ -197,8 +202,8 @@ def figure(
     spread: Annotated[
         str,
         Option(
-            help="Around the mean over seeds: their range, their standard deviation sd, or none;"
-            " or from the worst to the best of the workers, if y is eval_accuracy_workers."
+            help="Band around the mean: range or sd (standard deviation) over seeds, or none. If y"
+            " is eval_accuracy_workers, workers shows the range from the worst to the best worker."
         ),
     ] = "range",
     log_x: Annotated[
@@ -216,17 +221,18 @@ def figure(
         ),
     ] = None,
     y_limits: Annotated[
-        tuple[float, float] | None, Option(help="The ends of the vertical axis.")
+        tuple[float, float] | None, Option(help="Lower and upper limit of the vertical axis.")
     ] = None,
     size: Annotated[
         str | None,
         Option(
-            help="Width of a column or a page of a paper, or inches such as 5.5x2; by default a"
-            " column, or a page for panels."
+            help="column or page (the widths in a paper), or a size in inches such as 5.5x2; by"
+            " default column, or page if there are panels."
         ),
     ] = None,
     style: Annotated[
-        str | None, Option(help="Name or file of a matplotlib style; it changes decentral's own.")
+        str | None,
+        Option(help="Name or file of a matplotlib style, applied on top of decentral's style."),
     ] = None,
 ) -> None:
     """Draw a figure for a paper from finished runs, or make a table."""

@@ -1,4 +1,4 @@
-"""Commands that train: run, launch, compare; and watch, which follows them."""
+"""Commands that train (run, launch, compare), and watch, which shows their progress."""
 
 from datetime import datetime
 from functools import partial
@@ -55,12 +55,13 @@ def run(
 
 
 def _run(words: list[str], out: Path | None, resume: Path | None, watcher: Terminal) -> "Result":
+    """Start or resume the run that the arguments of `decentral run` describe."""
     from decentral.config.reading import load
 
     config, changes = parse(words)
     if resume is not None:
         if config is not None or out is not None:
-            raise UserError("names the run already; remove CONFIG and --out", "--resume")
+            raise UserError("already identifies the run; remove CONFIG and --out", "--resume")
         with without_garbage_collection():
             from decentral.runner import resume as continue_run
 
@@ -96,52 +97,53 @@ def launch(
         list[str] | None,
         Argument(
             metavar="FILE.py:FUNCTION [NAME=VALUE ...]",
-            help="A function that takes a worker, and its other arguments.",
+            help="A function that takes a worker, followed by its other arguments.",
         ),
     ] = None,
     processes_per_worker: Annotated[
         int | None,
         Option(
-            help="Processes that train one model together; by default one for each GPU, or one."
+            help="Number of processes that train one model together; by default one per GPU, or"
+            " one without GPUs."
         ),
     ] = None,
     gpus_per_worker: Annotated[
-        float, Option(help="GPUs of each worker; with 0.25, four workers share one.")
+        float, Option(help="GPUs per worker; with 0.25, four workers share one GPU.")
     ] = 0,
     cpus_per_worker: Annotated[
         float | None,
-        Option(help="CPUs that Ray reserves for each worker; by default one for each process."),
+        Option(help="CPUs that Ray reserves per worker; by default one per process."),
     ] = None,
     resources: Annotated[
         list[str],
         Option(
-            help="NAME=AMOUNT of a custom resource of Ray that each worker needs, such as a100=1."
+            help="NAME=AMOUNT of a custom Ray resource that each worker needs, such as a100=1."
             " May be repeated."
         ),
     ] = [],
     sizes: Annotated[
         list[str],
         Option(
-            help="How many times the processes, GPUs and CPUs above each worker has, such as 1,2"
-            " if the second of two has twice as many. May be repeated."
+            help="For each worker, a multiplier of its processes, GPUs and CPUs. With 1,2 the"
+            " second of two workers is twice as large. May be repeated."
         ),
     ] = [],
     address: Annotated[
         str | None,
-        Option(help="Of a Ray cluster, or auto; by default one is started on this machine."),
+        Option(help="Address of a Ray cluster, or auto; by default a new cluster on this machine."),
     ] = None,
     on_worker_failure: Annotated[
         str,
         Option(
-            help="If a worker fails, start another in its place (replace), go on without it"
+            help="If a worker fails, start a replacement (replace), continue without it"
             " (shrink), or stop."
         ),
     ] = "replace",
     min_workers: Annotated[
         int | None,
         Option(
-            help="Start with as many workers as fit, but at least so many; others join when"
-            " there is room. With fewer the run stops."
+            help="Minimum number of workers. The run starts with as many as fit, and the rest join"
+            " when resources become free. It stops if fewer remain."
         ),
     ] = None,
     save_every: Annotated[
@@ -149,31 +151,33 @@ def launch(
     ] = None,
     record_every: Annotated[int, Option(help="Steps between records.")] = 10,
     seed: Annotated[
-        int, Option(help="Of the order of the data, and of each worker's random numbers.")
+        int, Option(help="Seed for the data order and for each worker's random numbers.")
     ] = 0,
     loggers: Annotated[
         list[str],
-        Option(help="Where records go too, as in a config, such as tensorboard. May be repeated."),
+        Option(help="Additional logger, as in a config, such as tensorboard. May be repeated."),
     ] = [],
-    workers: Annotated[int | None, Option(help="Models that train side by side.")] = None,
+    workers: Annotated[
+        int | None, Option(help="Number of workers. Each trains its own copy of the model.")
+    ] = None,
     out: Annotated[Path | None, Option(help="New run directory; default: runs/NAME-TIME.")] = None,
     resume: Annotated[
         Path | None,
-        Option(help="Directory of a run to continue. What you leave out stays as it was."),
+        Option(help="Directory of a run to continue. Omitted options keep their previous values."),
     ] = None,
 ) -> None:
-    """Run a training loop of your own on workers that may fail and be replaced.
+    """Run your own training loop on workers that may fail and be replaced.
 
-    docs/launch.md shows how to write it.
+    docs/launch.md shows how to write the loop.
     """
     options = {k: v for k, v in locals().items() if k not in ("context", "words", "out", "resume")}
     if resume is not None and out is not None:
-        raise UserError("names the folder already; remove --out", "--resume")
+        raise UserError("already identifies the folder; remove --out", "--resume")
     from decentral.config.reading import parse_overrides
 
     sources = {name: context.get_parameter_source(name) for name in options}
-    typed = [name for name, source in sources.items() if source and source.name == "COMMANDLINE"]
-    given = {name: options[name] for name in typed}
+    explicit = [name for name, source in sources.items() if source and source.name == "COMMANDLINE"]
+    given = {name: options[name] for name in explicit}
     if "resources" in given:
         given["resources"] = parse_overrides(given["resources"])
     if "sizes" in given:
@@ -196,16 +200,16 @@ def launch(
         name, *changes = words
         arguments: dict[str, Any] = {}
     elif resume is not None:
-        name, arguments, before = loop_of(resume)
-        given, changes = before | given, words or []
+        name, arguments, previous = loop_of(resume)
+        given, changes = previous | given, words or []
     else:
         raise UserError("name a function, for example: decentral launch train.py:train --workers 2")
     if "workers" not in given:
-        raise UserError("say how many there are", "--workers")
+        raise UserError("is required; give the number of workers", "--workers")
     function = find_function(name, "FILE.py:FUNCTION")
     arguments |= parse_overrides(changes)
-    new = Path("runs") / f"{function.__name__}-{datetime.now():%Y%m%d-%H%M%S}"
-    folder = resume or out or new
+    default_folder = Path("runs") / f"{function.__name__}-{datetime.now():%Y%m%d-%H%M%S}"
+    folder = resume or out or default_folder
     try:
         launch(partial(function, **arguments), **given, out=folder, resume=resume is not None)
     except KeyboardInterrupt as stop:
@@ -228,15 +232,15 @@ def compare(
         str | None,
         Option(
             metavar="ADDRESS",
-            help="Run on the Ray cluster at this address; auto: the cluster that this machine is"
-            " in; local: a new one on this machine.",
+            help="Run on the Ray cluster at this address. auto uses the cluster that this machine"
+            " belongs to, and local starts a new cluster on this machine.",
         ),
     ] = None,
-    figures: Annotated[bool, Option(help="Also write PNG and SVG.")] = True,
+    figures: Annotated[bool, Option(help="Also write the figures as PNG and SVG files.")] = True,
 ) -> None:
     """Run a config with each combination of keys and seeds, and report which was best.
 
-    The same command continues a sweep that was stopped. Exit code 1 if runs have failed.
+    Repeat the command to continue a stopped sweep. The exit code is 1 if any run has failed.
     """
     from decentral.config.reading import check_cluster
 
@@ -248,7 +252,7 @@ def compare(
         )
     if resume is not None:
         if out is not None:
-            raise UserError("names the directory already; remove --out", "--resume")
+            raise UserError("already identifies the directory; remove --out", "--resume")
         if not (resume / "compare.yaml").is_file():
             raise UserError(f"{resume} holds no sweep: it has no compare.yaml", "--resume")
         config, out = str(resume / "compare.yaml"), resume
@@ -281,7 +285,7 @@ def compare(
 def watch(
     directories: Annotated[
         list[str],
-        Argument(metavar="DIR ...", help="Run directories, or the URL of sites' bucket."),
+        Argument(metavar="DIR ...", help="Run directories, or the bucket URL of a run with sites."),
     ],
 ) -> None:
     """Follow runs from another terminal or machine. Ctrl-C ends this command, not the runs."""
@@ -291,7 +295,7 @@ def watch(
     try:
         if is_bucket(directories[0]):
             if len(directories) > 1:
-                raise UserError("shows one bucket at a time; name one", "DIR")
+                raise UserError("watch shows one bucket at a time; give a single URL", "DIR")
             from decentral.tools.watch_sites import watch_sites  # it imports torch
 
             watch_sites(directories[0], partial(print_line, console))

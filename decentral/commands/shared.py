@@ -1,4 +1,4 @@
-"""What several commands have in common."""
+"""Consoles, argument types and helpers that several commands share."""
 
 import json
 import sys
@@ -19,15 +19,15 @@ Words = Annotated[
     list[str] | None,
     Argument(
         metavar="CONFIG [KEY=VALUE ...]",
-        help="A YAML file, then keys to change, such as steps=100; KEY=null removes a key."
-        " docs/config.md lists all keys. With --resume, leave CONFIG out.",
+        help="A YAML file, followed by overrides such as steps=100; KEY=null removes a key."
+        " docs/config.md lists all keys. With --resume, omit CONFIG.",
     ),
 ]
-AsJson = Annotated[bool, Option("--json", help="Print JSON, with everything.")]
+AsJson = Annotated[bool, Option("--json", help="Print the complete result as JSON.")]
 
 
 def print_result(as_json: bool, content: Any, *tables: RenderableType) -> None:
-    """Print the content as JSON, or the tables."""
+    """Print `content` as JSON if `as_json` is set, and `tables` otherwise."""
     if as_json:
         print(json.dumps(content, indent=2))
     else:
@@ -35,15 +35,15 @@ def print_result(as_json: bool, content: Any, *tables: RenderableType) -> None:
 
 
 def parse(words: list[str]) -> tuple[str | None, dict[str, Any]]:
-    """The config's name, if it is there, and the keys to change."""
+    """Split command-line arguments into the config's path (None if absent) and its overrides."""
     from decentral.config.reading import parse_overrides
 
     find_user_code()
-    # The configs of a sweep have a = in their paths.
+    # The paths of a sweep's configs contain a "=".
     config = words[0] if words and ("=" not in words[0] or Path(words[0]).is_file()) else None
     return config, parse_overrides(words if config is None else words[1:])
 
 
 def find_user_code() -> None:
-    """Let configs name tasks and methods of the user in the working directory."""
+    """Add the working directory to `sys.path`, so that configs can name the user's own code."""
     sys.path.insert(0, "")

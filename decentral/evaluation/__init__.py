@@ -1,1 +1,1 @@
-"""What is computed of the averaged model: loss, accuracy, sharpness, gradient norms."""
+"""Evaluation of models during a run: loss, accuracy, sharpness and gradient norms."""

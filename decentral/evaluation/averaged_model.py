@@ -23,22 +23,25 @@ from decentral.training.weighting import start_weighted_mean
 
 log = logging.getLogger(__name__)
 
-BATCH = 512  # samples in a pass, at least
-RECALIBRATION = (8, 256)  # for BatchNorm's statistics: at most so many batches, and samples in each
+BATCH = 512  # lower limit of the batch size in an evaluation
+# The maximum number of batches, and the batch size, for recomputing BatchNorm's statistics.
+RECALIBRATION = (8, 256)
 _STREAM = int.from_bytes(b"recalibr", "little")
-# Memory for activations. It gives the number of models x samples in a pass, from BATCH to MOST. In
-# much larger passes, a ResNet takes three times as long.
+# Memory budget for activations. It determines the number of models x samples in a forward pass,
+# within the limits above and below. In much larger passes, a ResNet takes three times as long.
 PASS_BYTES = 2**28
 MOST = 2**18
 
 
 def mean_of_workers(replica: Replica | AsynchronousReplica, step: int) -> tuple[Tensor, Tensor]:
-    """The mean of the workers' parameters and float buffers, without those that are not finite.
+    """Return the mean of the workers' parameters and of their floating-point buffers.
 
-    Workers have the weights of a global average. Both broadcast against the replica's own. All
-    workers call this, and it is not counted.
+    Workers whose values are not finite are excluded, and the rest are weighted as in a global
+    average. Both results broadcast against the replica's tensors. All workers must call this
+    function. Its communication is not counted in the run's statistics.
     """
-    comm, weighting = replica.comm, replica.weighting if isinstance(replica, Replica) else None
+    comm = replica.comm
+    weighting = replica.weighting if isinstance(replica, Replica) else None
 
     def mean(v: Tensor) -> Tensor:
         if weighting is None:
@@ -52,19 +55,21 @@ def mean_of_workers(replica: Replica | AsynchronousReplica, step: int) -> tuple[
 def averaged_metrics(
     model: FlatModel, experiment: Experiment, x: Tensor, buffers: Tensor
 ) -> dict[str, float]:
-    """The columns of a record for the averaged model, x [D] and buffers [B].
+    """Evaluate the averaged model, with parameters `x` [D] and `buffers` [B].
 
-    On the test set `eval_loss`, and `eval_accuracy` and so on for the task's `metrics`. On the
-    held-out samples `validation_loss` and so on. On the training samples of all workers TRAIN_LOSS.
-    Columns are missing if the task has no such samples.
+    Returns:
+        Columns for a record: `eval_loss` and `eval_<metric>` on the test set, `validation_loss`
+        and `validation_<metric>` on the held-out samples, and TRAIN_LOSS on the training samples
+        of all workers. Columns for which the task has no samples are omitted.
     """
-    task, held_out, columns = experiment.task, experiment.validation, {}
+    task, held_out = experiment.task, experiment.validation
+    columns: dict[str, float] = {}
     if task.test is not None:
-        found = evaluate(model, task, x, buffers)
-        columns |= {f"eval_{name}": value for name, value in found.items()}
+        metrics = evaluate(model, task, x, buffers)
+        columns |= {f"eval_{name}": value for name, value in metrics.items()}
     if held_out is not None:
-        found = evaluate(model, task, x, buffers, held_out)
-        columns |= {f"validation_{name}": value for name, value in found.items()}
+        metrics = evaluate(model, task, x, buffers, held_out)
+        columns |= {f"validation_{name}": value for name, value in metrics.items()}
     if len(samples := experiment.train_samples):
         seed_generators(0, model.device)  # the training data may be augmented
         columns[TRAIN_LOSS] = evaluate(model, task, x, buffers, samples, ())["loss"]
@@ -76,17 +81,25 @@ def evaluate(
     task: Task,
     x: Tensor,
     buffers: Tensor,
-    of_train: Tensor | None = None,
+    train_indices: Tensor | None = None,
     metrics: Sequence[str] | None = None,
 ) -> dict[str, float]:
-    """The mean `loss` and some `metrics` of a model, x [D] and buffers [B], by default all of the
-    task's. On the test set, or on the training samples `of_train` [v]."""
-    data = task.test if of_train is None else task.train
-    assert data is not None, "without a test set, there are samples `of_train`"
-    samples = torch.arange(length(data)) if of_train is None else of_train
+    """Return the mean loss and metrics of one model, by name.
+
+    Args:
+        model: The module to run.
+        task: Provides the data, the loss and the metrics.
+        x: The parameters, [D].
+        buffers: The buffers, [B].
+        train_indices: Training samples to evaluate on, [v]. By default the test set is used.
+        metrics: Names of the metrics to compute besides `loss`. By default all of the task's.
+    """
+    data = task.test if train_indices is None else task.train
+    assert data is not None, "a task without a test set requires `train_indices`"
+    samples = torch.arange(length(data)) if train_indices is None else train_indices
     names = ["loss", *(task.all_metrics if metrics is None else metrics)]
-    found = means(model, task, names, data, samples, x.unsqueeze(0), buffers.unsqueeze(0))
-    return dict(zip(names, found[:, 0].tolist(), strict=True))
+    values = means(model, task, names, data, samples, x.unsqueeze(0), buffers.unsqueeze(0))
+    return dict(zip(names, values[:, 0].tolist(), strict=True))
 
 
 def means(
@@ -98,27 +111,35 @@ def means(
     x: Tensor,
     buffers: Tensor,
 ) -> Tensor:
-    """The means of the loss or metrics with these names, for each of m models: float64 [names, m].
+    """Return the mean loss or metrics of m models, as float64 [names, m].
 
-    samples: the same for all models, [s], or those of each model, [m, s].
+    Args:
+        model: The module to run.
+        task: Provides the loss and the metrics.
+        names: `loss` or names of metrics.
+        data: The data set that `samples` index.
+        samples: Indices shared by all models, [s], or separate indices per model, [m, s].
+        x: The parameters, [m, D].
+        buffers: The buffers, [m, B].
     """
     models = len(x) if model.takes_vmap else 1
-    room = PASS_BYTES // model.sample_bytes if model.sample_bytes else 0
-    at_once = min(MOST, max(BATCH, room))
-    size = max(BATCH, at_once // models)
-    every = torch.arange(len(x), device=x.device)
-    sums = torch.zeros(2, len(names), len(x), dtype=torch.float64, device=x.device)  # and weights
+    capacity = PASS_BYTES // model.sample_bytes if model.sample_bytes else 0
+    pass_size = min(MOST, max(BATCH, capacity))
+    size = max(BATCH, pass_size // models)
+    all_rows = torch.arange(len(x), device=x.device)
+    # sums[0] accumulates the weighted values, and sums[1] their weights.
+    sums = torch.zeros(2, len(names), len(x), dtype=torch.float64, device=x.device)
     model.module.eval()
     try:
         for number, indices in enumerate(samples.split(size, dim=-1)):
             is_shared, count = indices.dim() == 1, indices.shape[-1]
             batch = model.cast(fetch(data, indices)) if is_shared else ()
             seed_generators(number, model.device)  # a loss may draw random numbers
-            for rows in every.split(max(1, at_once // count)):
+            for rows in all_rows.split(max(1, pass_size // count)):
                 if not is_shared:
                     batch = model.cast(fetch(data, indices[rows.cpu()]))
-                own = x[rows], buffers[rows]
-                values, weights = _metrics(model, task, names, *own, batch, is_shared)
+                selected = x[rows], buffers[rows]
+                values, weights = _metrics(model, task, names, *selected, batch, is_shared)
                 sums[0, :, rows] += torch.where(weights > 0, values * weights, 0)
                 sums[1, :, rows] += weights
     finally:
@@ -135,9 +156,12 @@ def _metrics(
     batch: tuple[Tensor, ...],
     is_shared: bool,
 ) -> Tensor:
-    """`Task.evaluate` on one batch of all models, or on one of each: [2, names, m]."""
+    """Run `Task.evaluate` for m models, and return values and weights, [2, names, m].
 
-    def of(x: Tensor, buffers: Tensor, batch: tuple[Tensor, ...]) -> Tensor:
+    If `is_shared`, all models use the same batch. Otherwise `batch` stacks one batch per model.
+    """
+
+    def evaluate_one(x: Tensor, buffers: Tensor, batch: tuple[Tensor, ...]) -> Tensor:
         return model(
             model.parameters.views(x),
             model.buffers.views(buffers),
@@ -147,18 +171,23 @@ def _metrics(
     with torch.no_grad():
         if model.takes_vmap and model.evaluates_stacked and len(x) > 1:
             try:
-                places = 0, 0, None if is_shared else 0
-                return vmap(of, places, out_dims=2, randomness="different")(x, buffers, batch)
+                in_dims = 0, 0, None if is_shared else 0
+                stacked = vmap(evaluate_one, in_dims, out_dims=2, randomness="different")
+                return stacked(x, buffers, batch)
             except (RuntimeError, NotImplementedError) as error:
                 reason = first_line(error)
                 log.warning("vmap cannot take a metric, so models are tested in turn: %s", reason)
                 model.evaluates_stacked = False
         batches = [batch if is_shared else tuple(part[i] for part in batch) for i in range(len(x))]
-        return torch.stack([*map(of, x, buffers, batches)], dim=2)
+        return torch.stack([*map(evaluate_one, x, buffers, batches)], dim=2)
 
 
 def averaged_buffers(model: FlatModel, experiment: Experiment, x: Tensor, mean: Tensor) -> Tensor:
-    """The buffers [B] of the averaged model x [D]: the `mean` of the workers', or recalibrated."""
+    """Return the buffers [B] of the averaged model `x` [D].
+
+    These are `mean`, the mean of the workers' buffers, with recomputed BatchNorm statistics if the
+    config has `buffers: recalibrate`.
+    """
     if experiment.config.buffers != "recalibrate":
         return mean
     batches = recalibration_batches(experiment.shards, experiment.config.seed)
@@ -166,7 +195,7 @@ def averaged_buffers(model: FlatModel, experiment: Experiment, x: Tensor, mean: 
 
 
 def recalibration_batches(shards: Sequence[Tensor], seed: int) -> Tensor:
-    """Equal batches from all workers' data, drawn without replacement: int64 [batches, batch]."""
+    """Draw batches from all workers' data without replacement: int64 indices [batches, batch]."""
     samples = torch.cat(list(shards))
     batches, batch = RECALIBRATION
     batch = min(batch, len(samples)) or 1  # the shards of a stream are empty
@@ -178,10 +207,10 @@ def recalibration_batches(shards: Sequence[Tensor], seed: int) -> Tensor:
 def recalibrated(
     model: FlatModel, task: Task, x: Tensor, buffers: Tensor, batches: Tensor
 ) -> Tensor:
-    """`buffers` [B] with new BatchNorm statistics: those of the model x [D] on training `batches`.
+    """Return `buffers` [B] with BatchNorm statistics recomputed for the parameters `x` [D].
 
-    Each running mean and variance becomes the mean over the batches. Other buffers and the module
-    itself do not change.
+    Each running mean and variance becomes the mean over `batches`, which index the training data.
+    Other buffers and the module itself do not change.
     """
     names = [
         f"{name}.{statistic}".lstrip(".")
@@ -192,9 +221,9 @@ def recalibrated(
     if not names:
         return buffers
     if not len(batches):
-        raise UserError("BatchNorm's statistics cannot be computed anew from a stream", "task.name")
+        raise UserError("BatchNorm's statistics cannot be recomputed from a stream", "task.name")
     fresh, result = buffers.clone(), buffers.clone()
-    views, into = model.buffers.views(fresh), model.buffers.views(result)
+    views, result_views = model.buffers.views(fresh), model.buffers.views(result)
     counters = {name: counter.clone() for name, counter in model.counters().items()}
 
     def losses() -> Iterator[Callable[[nn.Module], object]]:
@@ -206,5 +235,5 @@ def recalibrated(
     tensors = model.parameters.views(x), views | counters
     model(*tensors, lambda module: update_bn(losses(), model.caller))
     for name in names:
-        into[name].copy_(views[name])
+        result_views[name].copy_(views[name])
     return result

@@ -1,7 +1,7 @@
-"""Computes what config.diagnostics asks for: gradient norms, sharpness and trace.
+"""The measurements of `config.diagnostics`: gradient norms, sharpness and the Hessian's trace.
 
-Both engines call this for the averaged model. It does not change the run: random numbers depend
-only on (seed, step), and it works on a copy of the model, in float32 or float64.
+Both engines compute them for the averaged model. They do not affect the run: random numbers depend
+only on (seed, step), and the computation uses a copy of the model, in float32 or float64.
 """
 
 import logging
@@ -16,7 +16,7 @@ from torch import Tensor
 
 from decentral.config.schema import DiagnosticsConfig
 from decentral.counter_random import hash64, normal, signs
-from decentral.evaluation.objective import Objective, fixed_sample, of_workers
+from decentral.evaluation.objective import Objective, fixed_sample, weighted_parts
 from decentral.experiment import Experiment
 from decentral.network.comm import accumulation_dtype
 from decentral.tasks import Sampler
@@ -30,7 +30,7 @@ log = logging.getLogger(__name__)
 _BATCHES = int.from_bytes(b"norms", "little")
 _START = int.from_bytes(b"lanczos", "little")
 _SIGNS = int.from_bytes(b"trace", "little")
-RESTARTS = 30  # of Lanczos, each of at most 20 products
+MAX_RESTARTS = 30  # of the Lanczos iteration; each takes at most 20 Hessian-vector products
 
 Product = Callable[[Tensor], Tensor]  # v [D] -> H v [D]
 
@@ -40,28 +40,33 @@ class Diagnostics:
 
     def __init__(self, experiment: Experiment, device: str):
         config = experiment.config
-        assert config.diagnostics is not None, "asked for"
+        assert config.diagnostics is not None, "the config enables diagnostics"
         self._config: DiagnosticsConfig = config.diagnostics
         self._task = experiment.task
         self._seed = config.seed
         dtype = accumulation_dtype(experiment.dtype)
         self._model = FlatModel(copy_module(experiment.task.model), dtype, device)
         self._model.module.eval()
-        # Batches have the size of a step's, and are drawn in the same way.
+        # Batches have the same size and sampling as in a training step.
         batch = config.task.batch_size * config.gradient.accumulate
-        self._shards, self._sampler = experiment.shards, None
+        self._shards = experiment.shards
+        self._sampler = None
         if config.task.sampling != "full":
-            seed, workers = int(hash64(_BATCHES, config.seed)), range(config.workers)
+            seed = int(hash64(_BATCHES, config.seed))
+            workers = range(config.workers)
             self._sampler = Sampler(self._shards, batch, seed, config.task.sampling, workers)
         # Batches this far apart are in different epochs, so they are independent.
         self._stride = max(len(shard) for shard in experiment.shards) // batch + 2
-        shards, most = experiment.shards, self._config.samples_per_worker
+        shards = experiment.shards
+        max_samples = self._config.samples_per_worker
         self._weights = [*map(len, shards)] if config.weighting == "samples" else None
-        self._sample = fixed_sample(shards, most, config.seed, self._weights)
+        self._sample = fixed_sample(shards, max_samples, config.seed, self._weights)
 
     def measure(self, step: int, x: Tensor, buffers: Tensor) -> dict[str, float]:
-        """The columns for the model x [D] with buffers [B], after `step` steps."""
-        device, config, metrics = self._model.device, self._config, {}
+        """Return the diagnostic columns at `step` for parameters `x` [D] and `buffers` [B]."""
+        device = self._model.device
+        config = self._config
+        metrics: dict[str, float] = {}
         x, buffers = x.to(self._model.dtype), buffers.to(self._model.dtype)
         with forked_generators(device):
             if config.gradient_norms is not None:
@@ -86,17 +91,17 @@ class Diagnostics:
         return metrics
 
     def _gradients(self, step: int, x: Tensor, buffers: Tensor, m: int) -> Iterator[Tensor]:
-        """m stochastic gradients [D] at x, each the mean over one batch of every worker."""
+        """Yield `m` stochastic gradients [D] at `x`, each averaged over one batch per worker."""
         for number in range(step * m, (step + 1) * m):
             batches = self._shards
             if self._sampler is not None:
                 batches = self._sampler.indices(number * self._stride).unbind()
-            parts = of_workers(batches, self._weights)
+            parts = weighted_parts(batches, self._weights)
             yield Objective(self._model, self._task, buffers, parts).gradient(x)
 
 
 def diagnostics_of(experiment: Experiment, device: str) -> Diagnostics | None:
-    """The diagnostics of a run, or None if the config asks for none of the averaged model."""
+    """Build the run's `Diagnostics`, or return None if none concern the averaged model."""
     chosen = experiment.config.diagnostics
     return Diagnostics(experiment, device) if chosen is not None and chosen.of_the_model else None
 
@@ -110,9 +115,9 @@ class GradientNorms(NamedTuple):
 
 
 def gradient_norms(gradients: Iterable[Tensor]) -> GradientNorms:
-    """Unbiased estimates from m >= 2 independent stochastic gradients g_b, [D] each.
+    """Estimate squared gradient norms from m >= 2 independent stochastic gradients g_b, [D] each.
 
-    With gbar = (1/m) sum_b g_b:
+    With gbar = (1/m) sum_b g_b, the unbiased estimates are:
 
         noise      = 1/(m-1) sum_b ||g_b - gbar||^2
         stochastic = 1/m sum_b ||g_b||^2
@@ -139,10 +144,16 @@ def gradient_norms(gradients: Iterable[Tensor]) -> GradientNorms:
 
 
 def top_eigenvalue(product: Product, start: Tensor, tolerance: float) -> float:
-    """The largest eigenvalue of H, with the relative error `tolerance`. If not found, NaN.
+    """Return the largest eigenvalue of a symmetric matrix H, or NaN if it does not converge.
 
-    This is not the one of largest absolute value: negative curvature does not limit the step size.
-    ARPACK's restarted Lanczos iteration finds it, from `start` [D], on the CPU with 20 vectors.
+    This is the most positive eigenvalue, and not the largest in magnitude, because negative
+    curvature does not limit the step size. ARPACK's restarted Lanczos iteration computes it on the
+    CPU with 20 vectors.
+
+    Args:
+        product: Computes H v for a vector v [D].
+        start: The initial vector, [D].
+        tolerance: The relative error of the result.
     """
     if len(start) == 1:
         return (product(start) / start).item()
@@ -150,16 +161,16 @@ def top_eigenvalue(product: Product, start: Tensor, tolerance: float) -> float:
     def matvec(v: np.ndarray) -> np.ndarray:
         return product(torch.from_numpy(np.array(v).reshape(-1)).to(start)).cpu().numpy()
 
-    own = start.cpu().numpy()
-    operator = LinearOperator((len(own), len(own)), matvec=matvec, dtype=own.dtype)  # pyright: ignore[reportCallIssue]
+    v0 = start.cpu().numpy()
+    operator = LinearOperator((len(v0), len(v0)), matvec=matvec, dtype=v0.dtype)  # pyright: ignore[reportCallIssue]
     try:
         values = eigsh(
             operator,
             k=1,
             which="LA",
-            v0=own,
+            v0=v0,
             tol=tolerance,  # pyright: ignore[reportArgumentType]
-            maxiter=RESTARTS,
+            maxiter=MAX_RESTARTS,
             return_eigenvectors=False,
         )
     except ArpackNoConvergence:
@@ -167,14 +178,17 @@ def top_eigenvalue(product: Product, start: Tensor, tolerance: float) -> float:
             "no sharpness with a relative error of %g after %d restarts of Lanczos; raise"
             " diagnostics.sharpness.tolerance",
             tolerance,
-            RESTARTS,
+            MAX_RESTARTS,
         )
         return math.nan
     return float(np.ravel(values)[0])
 
 
 def hutchinson(product: Product, vectors: Iterable[Tensor]) -> tuple[float, float]:
-    """Trace of H and its standard error, from two or more random `vectors` of signs. E v'Hv = tr H
-    for independent signs v_d = +-1. Hutchinson 1990."""
+    """Estimate the trace of a matrix H, and return the estimate and its standard error.
+
+    E v'Hv = tr H for independent signs v_d = +-1 (Hutchinson 1990). `product` computes H v, and
+    `vectors` are two or more such random vectors.
+    """
     values = np.array([torch.dot(v.double(), product(v).double()).item() for v in vectors])
     return float(values.mean()), float(values.std(ddof=1) / math.sqrt(len(values)))

@@ -1,6 +1,6 @@
 """Gradient and Hessian products of the training loss, on a fixed sample of the workers' data.
 
-The loss is without weight decay, and the model in evaluation mode.
+The loss excludes weight decay, and the model is in evaluation mode.
 """
 
 from collections.abc import Iterator, Sequence
@@ -17,12 +17,12 @@ from decentral.tasks import Task, fetch
 from decentral.tasks.generators import seed_generators
 from decentral.training.flat_model import FlatModel
 
-PASS = 512  # samples in a pass, at most: this limits the memory for activations
+PASS = 512  # limits the memory for activations
 _STREAM = int.from_bytes(b"sampled", "little")
 
 
 class WeightedSamples(NamedTuple):
-    """Samples for one pass, int64 [m], and the weight of their mean loss in the objective."""
+    """Sample indices for one forward pass, int64 [m], and the weight of their mean loss."""
 
     samples: Tensor
     weight: float
@@ -38,14 +38,20 @@ class Objective:
     parts: Sequence[WeightedSamples]
 
     def gradient(self, x: Tensor) -> Tensor:
+        """Return the gradient of F at `x`, [D]."""
         total = torch.zeros_like(x)
         for leaves, loss in self._losses(x):
             self._add(total, torch.autograd.grad(loss, leaves, materialize_grads=True))
         return total
 
     def hessian_product(self, x: Tensor, v: Tensor) -> Tensor:
-        """The Hessian of F at x times v, [D]: the gradient of x -> <gradient of F, v>. Raises
-        RuntimeError if an operation of the model has no second derivative."""
+        """Return the Hessian of F at `x` times `v`, [D].
+
+        This is the gradient of x -> <gradient of F, v>.
+
+        Raises:
+            RuntimeError: If an operation of the model has no second derivative.
+        """
         total = torch.zeros_like(x)
         along = tuple(self.model.parameters.views(v).values())
         # Fused attention has no second derivative, but the plain form has.
@@ -55,14 +61,14 @@ class Objective:
                 slope = torch.stack([(g * u).sum() for g, u in zip(first, along, strict=True)])
                 if not slope.requires_grad:  # the loss is linear in x
                     continue
-                # torch.autograd.grad would take a function without a second derivative for a
-                # constant. `backward` raises an error for it.
+                # torch.autograd.grad would treat a function without a second derivative as a
+                # constant, whereas `backward` raises an error.
                 slope.sum().backward()
                 self._add(total, [leaf.grad for leaf in leaves])
         return total
 
     def _losses(self, x: Tensor) -> Iterator[tuple[tuple[Tensor, ...], Tensor]]:
-        """For each part: the parameters that the pass was taken at, and its weighted loss."""
+        """Yield the leaf parameters and the weighted loss of each part's forward pass."""
         for number, (samples, weight) in enumerate(self.parts):
             batch = self.model.cast(fetch(self.task.train, samples))
             # If the model draws random numbers, they are the same for each product.
@@ -75,6 +81,7 @@ class Objective:
                 yield tuple(leaves.values()), weight * self.model(leaves, buffers, loss)[0]
 
     def _add(self, total: Tensor, parts: Sequence[Tensor | None]) -> None:
+        """Add per-parameter gradients to the flat vector `total`, skipping those that are None."""
         for view, part in zip(self.model.parameters.views(total).values(), parts, strict=True):
             if part is not None:
                 view += part
@@ -83,35 +90,45 @@ class Objective:
 def fixed_sample(
     shards: Sequence[Tensor], per_worker: int, seed: int, weights: Sequence[int] | None = None
 ) -> list[WeightedSamples]:
-    """At most `per_worker` samples of each worker, drawn without replacement; always the same.
-    F is the mean of the workers' losses: see `of_workers`."""
+    """Draw at most `per_worker` samples from each shard, and return the parts of an `Objective`.
+
+    Samples are drawn without replacement and depend only on `seed`. The objective is the mean of
+    the workers' losses, weighted by `weights` (equally by default).
+    """
     drawn = []
     for worker, shard in enumerate(shards):
         if len(shard) > per_worker:
             order = shuffled(hash64(_STREAM, seed, worker).reshape(1), len(shard))[0]
             shard = shard[order[:per_worker]]
         drawn.append(shard)
-    return of_workers(drawn, weights)
+    return weighted_parts(drawn, weights)
 
 
-def of_workers(samples: Sequence[Tensor], weights: Sequence[int] | None) -> list[WeightedSamples]:
-    """The parts of the mean of the workers' losses on their `samples`, [m_i] each, with equal
-    `weights` by default."""
+def weighted_parts(
+    samples: Sequence[Tensor], weights: Sequence[int] | None
+) -> list[WeightedSamples]:
+    """Return the parts of an `Objective` that is the weighted mean of the workers' losses.
+
+    Args:
+        samples: The sample indices of each worker, [m_i].
+        weights: The weight of each worker, or None for equal weights.
+    """
     weights = weights or [1] * len(samples)
-    alike: dict[tuple[int, int], list[Tensor]] = {}
-    for own, weight in zip(samples, weights, strict=True):
-        alike.setdefault((len(own), weight), []).append(own)
+    # Workers with the same number of samples and the same weight can share forward passes.
+    groups: dict[tuple[int, int], list[Tensor]] = {}
+    for indices, weight in zip(samples, weights, strict=True):
+        groups.setdefault((len(indices), weight), []).append(indices)
     total = sum(weights)
     return [
         part
-        for (count, weight), each in alike.items()
-        for part in split(torch.cat(each), weight * len(each) / total)
+        for (count, weight), group in groups.items()
+        for part in split(torch.cat(group), weight * len(group) / total)
         if count
     ]
 
 
 def split(samples: Tensor, weight: float = 1.0) -> list[WeightedSamples]:
-    """Samples [m] of equal weight, which add up to `weight`, in parts that fit a pass."""
+    """Split `samples` [m] into parts that fit a forward pass, with weights that sum to `weight`."""
     return [
-        WeightedSamples(some, weight * len(some) / len(samples)) for some in samples.split(PASS)
+        WeightedSamples(chunk, weight * len(chunk) / len(samples)) for chunk in samples.split(PASS)
     ]

@@ -13,25 +13,32 @@ from decentral.tasks.task import tensors_of
 from decentral.training.flat_model import FlatModel, trained_parts
 from decentral.training.module_copies import copy_module
 
-ROUNDING = 1e-13  # a gap below 0 by this share of the loss is 0
+GAP_TOLERANCE = 1e-13  # a negative gap within this fraction of the loss is rounding error
 
 
 class Optimality:
-    """f(x) - f* and ||x - x*|| in float64. f is the mean loss on the samples of all workers."""
+    """Computes f(x) - f* and ||x - x*|| in float64. f is the mean loss on all workers' samples."""
 
     def __init__(self, experiment: Experiment, optimum: Tensor):
         task = self._task = experiment.task
         self._model = FlatModel(copy_module(task.model), torch.float64)
-        self._names, self._samples = [*trained_parts(task.model)], experiment.train_samples
+        self._names = [*trained_parts(task.model)]
+        self._samples = experiment.train_samples
         self._is_float64 = experiment.dtype == torch.float64
         self._optimum = torch.as_tensor(optimum).detach().double().cpu().flatten()
-        self._least = self._loss(self._optimum)
+        self._optimal_loss = self._loss(self._optimum)
 
     def columns(self, state: Mapping[str, Tensor], known: Mapping[str, float]) -> dict[str, float]:
-        """For the state_dict of the averaged model. known: the other columns of its evaluation."""
+        """Return the optimality gap and the distance to the optimum, as columns of a record.
+
+        Args:
+            state: The `state_dict` of the averaged model.
+            known: The other columns of the same evaluation. A float64 run reuses their training
+                loss.
+        """
         x = torch.cat([state[name].flatten() for name in self._names]).double()
-        gap = (known[TRAIN_LOSS] if self._is_float64 else self._loss(x)) - self._least
-        if -ROUNDING * abs(self._least) < gap < 0:
+        gap = (known[TRAIN_LOSS] if self._is_float64 else self._loss(x)) - self._optimal_loss
+        if -GAP_TOLERANCE * abs(self._optimal_loss) < gap < 0:
             gap = 0.0
         return {GAP: gap, DISTANCE: float((x - self._optimum).norm())}
 
@@ -40,9 +47,10 @@ class Optimality:
 
 
 def optimality_of(experiment: Experiment, notify: Callable[[str], None]) -> Optimality | None:
-    """Solves the pooled problem if the task can. None if the optimum is not known.
+    """Build the run's `Optimality`, or return None if the optimum is unknown.
 
-    `notify` is told if there is no optimum, or if the run does not aim at it.
+    If the task has a solver, this solves the problem on the pooled samples of all workers. `notify`
+    receives a warning if no optimum is found, or if the run's settings cannot converge to it.
     """
     if not experiment.knows_optimum:
         return None
@@ -57,27 +65,28 @@ def optimality_of(experiment: Experiment, notify: Callable[[str], None]) -> Opti
         )
         return None
     size = sum(part.numel() for part in trained_parts(task.model).values())
-    if (given := torch.as_tensor(optimum).numel()) != size:
+    if (optimum_size := torch.as_tensor(optimum).numel()) != size:
         notify(
-            f"warning: the task's optimum has {given} numbers, and its model trains {size}, so the"
-            f" run records no {GAP}"
+            f"warning: the task's optimum has {optimum_size} numbers, and its model trains {size},"
+            f" so the run records no {GAP}"
         )
         return None
-    for warning in _other_objectives(experiment):
+    for warning in _objective_mismatches(experiment):
         notify(f"warning: {warning}")
     return Optimality(experiment, optimum)
 
 
-def _other_objectives(experiment: Experiment) -> Iterator[str]:
-    """Yield a warning for each setting with which the run does not converge to the optimum of f."""
-    config, sizes = experiment.config, [len(shard) for shard in experiment.shards]
+def _objective_mismatches(experiment: Experiment) -> Iterator[str]:
+    """Yield a warning for each setting that keeps the run from converging to the optimum."""
+    config = experiment.config
+    sizes = [len(shard) for shard in experiment.shards]
     if max(sizes) > min(sizes) + 1 and config.weighting == "equal":
         yield (
             f"workers have {min(sizes)} to {max(sizes)} samples, but equal weights, so no"
             f" method brings the {GAP} of the pooled samples to 0; see weighting=samples"
         )
     size = sum(part.numel() for part in trained_parts(experiment.task.model).values())
-    # The optimizer knows its defaults: AdamW and Muon decay weights unless they are told not to.
+    # Build the optimizer to see its defaults: AdamW and Muon apply weight decay by default.
     groups = experiment.make_optimizer([torch.zeros(size)]).param_groups
     if decay := max(group.get("weight_decay", 0) for group in groups):
         yield (
@@ -104,7 +113,7 @@ def _other_objectives(experiment: Experiment) -> Iterator[str]:
 
 
 def _pooled(experiment: Experiment, samples: Tensor) -> tuple[Tensor, ...]:
-    """These training samples, without a copy if they are all."""
+    """Fetch the training samples with these indices, without a copy if they are the whole set."""
     train = experiment.task.train
     tensors = tensors_of(train)
     return tensors if tensors and len(samples) == length(train) else fetch(train, samples)

@@ -1,13 +1,13 @@
-"""`launch` runs a training loop of your own on a Ray cluster, and goes on when workers fail.
+"""`launch` runs the user's training loop on a Ray cluster, and continues when workers fail.
 
-    request.py  the arguments, as the config of a run
-    driver.py   lets workers run your function; cluster/worker_group.py starts them
-    process.py  what runs in each process: your function
-    worker.py   what your function gets: its batches, and where to log
-    batches.py  which batches a process trains on
-    records.py  the run directory, with what workers log
+    request.py  validates the arguments as the config of a run
+    driver.py   runs the user's function on the workers; cluster/worker_group.py starts them
+    process.py  the entry point of each worker process
+    worker.py   the `Worker` that the user's function receives, for batches and logging
+    batches.py  assigns batches to processes
+    records.py  writes the values that workers log to the run directory
 
-How workers go on after a failure is in wrapper/elastic.py and elastic/.
+Recovery from failures is in wrapper/elastic.py and elastic/.
 """
 
 import inspect
@@ -49,36 +49,47 @@ def launch(
     seed: int = 0,
     loggers: Sequence[str | Mapping[str, Any]] = (),
 ) -> list[Any]:
-    """Call `train(worker)` in each process of each worker. Returns what it returned, by worker.
+    """Run `train(worker)` in each process of each worker on a Ray cluster.
 
-    `train` builds a model, wraps its optimizer with `decentral.wrap`, and loops over
-    `worker.steps(...)`. In each process, torch.distributed's default group has the processes of one
-    worker, so FSDP and DDP work as on one machine.
+    In each process, the default group of torch.distributed contains the processes of one worker,
+    so FSDP and DDP work as on a single machine.
 
-    processes_per_worker: processes that train one model together; by default one for each GPU, or
-        one.
-    gpus_per_worker: GPUs of each worker; with 0.25, four workers share one.
-    cpus_per_worker: CPUs that Ray reserves for each worker; by default one for each process.
-    resources: Ray's custom resources that each worker needs, such as {"a100": 1}.
-    sizes: how many times the processes, GPUs and CPUs above each worker has, such as 1,2 if the
-        second of two has twice as many.
-    address: of a Ray cluster, or auto; by default one is started on this machine.
-    on_worker_failure: if a worker fails, start another in its place (replace), go on without it
-        (shrink), or stop.
-    min_workers: start with as many workers as fit, but at least so many; others join when there is
-        room. With fewer the run stops.
-    out: the run directory to create, on storage that all machines share.
-    save_every: steps between checkpoints; by default one is written at the end.
-    record_every: steps between records.
-    resume: go on from the checkpoint in `out`. There may be other numbers of workers.
-    seed: of the order of the data, and of each worker's random numbers.
-    loggers: where records go too, as in a config, such as tensorboard.
+    Ctrl-C, SIGTERM and SIGHUP stop the run after the workers' next exchange, and save a checkpoint
+    if `out` is set. A second Ctrl-C stops the run immediately.
 
-    Ctrl-C, SIGTERM and SIGHUP stop the run after the next exchange of the workers, with a
-    checkpoint if there is `out`. Then KeyboardInterrupt is raised. A second Ctrl-C stops at once.
+    Args:
+        train: A function that builds a model, wraps its optimizer with `decentral.wrap`, and loops
+            over `worker.steps(...)`.
+        workers: The number of workers. Each trains its own copy of the model.
+        processes_per_worker: The number of processes that train one model together. The default is
+            one per GPU, or one without GPUs.
+        gpus_per_worker: The number of GPUs per worker. With 0.25, four workers share one GPU.
+        cpus_per_worker: The number of CPUs that Ray reserves per worker; by default one per
+            process.
+        resources: Custom Ray resources that each worker needs, such as `{"a100": 1}`.
+        sizes: For each worker, a multiplier of its processes, GPUs and CPUs. With `(1, 2)`, the
+            second of two workers is twice as large.
+        address: The address of a Ray cluster, or `"auto"`. By default a cluster is started on this
+            machine.
+        on_worker_failure: What to do if a worker fails: start a replacement (`"replace"`), continue
+            without it (`"shrink"`), or `"stop"`.
+        min_workers: The minimum number of workers. The run starts with as many as fit, and the rest
+            join when resources become free. It stops if fewer remain.
+        out: The run directory to create, on storage that all machines share.
+        save_every: The number of steps between checkpoints. By default a checkpoint is written only
+            at the end.
+        record_every: The number of steps between records.
+        resume: Whether to continue from the checkpoint in `out`. The number of workers may change.
+        seed: The seed for the data order and for each worker's random numbers.
+        loggers: Additional loggers, as in a config, such as `"tensorboard"`.
 
-    Raises UserError before anything starts if an argument is wrong, and WorkerError if the run
-    cannot go on.
+    Returns:
+        The return value of `train` in each worker's first process, in the order of the workers.
+
+    Raises:
+        UserError: If an argument is invalid. This is checked before anything starts.
+        WorkerError: If the run cannot continue after a failure.
+        KeyboardInterrupt: If a signal has stopped the run.
     """
     processes = processes_per_worker or max(1, int(gpus_per_worker))
     arguments: dict[str, Any] = {
@@ -99,9 +110,9 @@ def launch(
     folder = None if out is None else Path(out).absolute()
     request = Request(as_config(train, arguments), folder, resume)
     request.check()
-    given = train if isinstance(train, partial) else partial(train)
+    bound = train if isinstance(train, partial) else partial(train)
     try:
-        inspect.signature(given.func).bind(*given.args, None, **given.keywords)
+        inspect.signature(bound.func).bind(*bound.args, None, **bound.keywords)
     except TypeError as error:
         raise UserError(f"cannot be called with a worker: {error}", "train") from None
     with ExitStack() as stack:

@@ -1,7 +1,7 @@
-"""Which batches a process trains on.
+"""Assigns batches to the processes of a launched run.
 
-All batches of the run stand in one endless sequence. In each step, each process takes the next that
-is its own. So no batch is taken twice, whoever fails or joins.
+All batches of the run form one endless sequence, and each process takes every `stride`-th batch
+from its own offset. So no batch is used twice, even if workers fail or join.
 """
 
 from collections.abc import Iterator
@@ -11,16 +11,18 @@ from decentral.wrapper.core.loaders import Data, order_of_epoch
 
 
 def samples_of_batches(data: Data, first: int, stride: int, seed: int) -> Iterator[list[int]]:
-    """The samples of the batches `first`, `first + stride`, and so on, for ever."""
+    """Yield the sample indices of the batches `first`, `first + stride`, and so on, endlessly.
+
+    If `data` is a function instead of a data set, each list holds only the batch number.
+    """
     if data.samples is None:
         yield from ([number] for number in count(first, stride))
         return
-    size, known, order = data.batch_size, 0, None
+    size = data.batch_size
+    order, order_epoch = None, 0
     for number in count(first, stride):
-        epoch, place = divmod(number, data.samples // size)
-        if order is None or epoch != known:
-            order, known = (
-                order_of_epoch(data.samples, seed if data.shuffles else None, epoch),
-                epoch,
-            )
-        yield order[place * size : (place + 1) * size].tolist()
+        epoch, position = divmod(number, data.samples // size)
+        if order is None or epoch != order_epoch:
+            order = order_of_epoch(data.samples, seed if data.shuffles else None, epoch)
+            order_epoch = epoch
+        yield order[position * size : (position + 1) * size].tolist()

@@ -1,4 +1,4 @@
-"""The driver of `launch`: it lets workers run the user's function, and keeps their records."""
+"""The driver of `launch`: runs the user's function on the workers and collects their records."""
 
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -18,19 +18,22 @@ from decentral.records.progress import Watcher
 
 
 class Driver:
-    """Runs a function on the workers of a `request`, inside `with`."""
+    """A context manager that runs a function on the workers that a `Request` describes."""
 
     def __init__(self, function: Callable[[Any], Any], request: Request, watcher: Watcher):
-        self._function, self._request, self._watcher = function, request, watcher
+        self._function = function
+        self._request = request
+        self._watcher = watcher
         self._records = Records(request, watcher)
         self._results: dict[int, Any] = {}
 
     def __enter__(self) -> "Driver":
-        config, notify = self._request.config, self._watcher.say
+        config = self._request.config
+        notify = self._watcher.say
         with ExitStack() as stack:
-            stays = ray.is_initialized()
+            stays_connected = ray.is_initialized()
             with naming_arguments():
-                # Without Ray, which reads the environment when it is imported.
+                # Preload a module that does not import Ray, which reads the environment on import.
                 stack.push(connect(config.ray, config.workers, notify=notify, module=LAUNCHED))
                 expected = workers_to_start(config)
             saves = config.checkpoint.every is not None
@@ -42,7 +45,7 @@ class Driver:
                 handle.call(train, shipped)
 
             self._worker_group = WorkerGroup(
-                needs_of(config), expected, begin, notify, lambda: remedy, stays
+                needs_of(config), expected, begin, notify, lambda: remedy, stays_connected
             )
             stack.callback(self._worker_group.close)
             self._stack = stack.pop_all()
@@ -52,8 +55,9 @@ class Driver:
         self._stack.__exit__(*error)
 
     def run(self) -> list[Any]:
-        """Run to the end: what the first process of each worker returned, by worker."""
-        worker_group, status, error = self._worker_group, "failed", {}
+        """Run the function to its end, and return the result of each worker's first process."""
+        worker_group = self._worker_group
+        status, error = "failed", {}
         try:
             self._run()
             status = "done"
@@ -69,6 +73,7 @@ class Driver:
         return [self._results[worker] for worker in sorted(self._results)]
 
     def _run(self) -> None:
+        """Start the workers, and record their messages until they have finished or stopped."""
         worker_group, server = self._worker_group, self._worker_group.server
         worker_group.reserve()
         for worker in range(self._request.config.workers):
@@ -89,8 +94,11 @@ class Driver:
             raise KeyboardInterrupt(f"stopped after step {server.step}")
 
     def _wants_stop(self) -> bool:
-        """Whether workers stop at the next rendezvous; raises KeyboardInterrupt if nothing is
-        saved."""
+        """Return whether the user has asked to stop, and if so, request a rendezvous.
+
+        Raises:
+            KeyboardInterrupt: If the user has asked to stop and there is no directory to save to.
+        """
         if not self._watcher.wants_stop():
             return False
         if self._request.out is None:
@@ -99,7 +107,7 @@ class Driver:
         return True
 
     def _is_done(self) -> bool:
-        """Whether all have finished, but for workers that were about to join."""
+        """Collect results, and return whether all workers have finished, ignoring joining ones."""
         handles = self._worker_group.workers.values()
         for handle in handles:
             if 0 in handle.answers:

@@ -1,4 +1,4 @@
-"""What runs in each process of a launched worker: the user's function."""
+"""The entry point of each process of a launched worker."""
 
 from typing import Any
 
@@ -11,7 +11,10 @@ from decentral.wrapper.elastic import Launched
 
 
 def train(process: Process, shipped: Shipped) -> Any:
-    """What the user's function returns. shipped: that function, and the `Request`."""
+    """Call the user's function in this process, and return its result.
+
+    `shipped` contains the function and the `Request`.
+    """
     function, request = shipped.opened()
     config = request.config
     torch.manual_seed(int(hash64(config.seed, process.number)))

@@ -1,4 +1,4 @@
-"""What a launched run leaves: its run directory, and the records that loggers get."""
+"""The output of a launched run: its run directory, and the records for loggers."""
 
 import math
 import time
@@ -15,18 +15,19 @@ from decentral.records.writer import RecordWriter, bytes_of_absent
 
 
 class Records:
-    """Makes records of what the workers log, and shows them to `watcher`."""
+    """Combines the values that workers log into records, and passes them to `watcher`."""
 
     def __init__(self, request: Request, watcher: Watcher):
-        self.config, self._watcher = request.config, watcher
+        self.config = request.config
+        self._watcher = watcher
         self._writer = RecordWriter(request.out, watcher.say)
-        self._parameters = 0  # of the model
-        # By step and the incarnation of a worker: the bytes that it has sent, and its numbers.
+        self._parameters = 0  # the number of trained parameters
+        # step -> incarnation of a worker -> (bytes sent so far, logged values)
         self._logged: dict[int, dict[str, tuple[int, Mapping[str, float]]]] = {}
-        self._sent: dict[str, int] = {}  # until the last record, also by workers that failed
-        self._sent_at_start: dict[str, int] = {}  # more than 0 in a resumed run
-        self._recorded_at_start = 0  # bytes in the last record before that
-        self._step = -1  # of the last record; -1: nobody trains yet
+        self._sent: dict[str, int] = {}  # up to the last record; includes failed workers
+        self._sent_at_start: dict[str, int] = {}  # positive in a resumed run
+        self._recorded_at_start = 0  # `bytes_sent` of the last record before the run resumed
+        self._step = -1  # of the last record; -1 until training begins
         self._started = self._began = time.monotonic()
 
     def begin(
@@ -38,9 +39,15 @@ class Records:
         chosen: Mapping[str, Any],
         parameters: int,
     ) -> None:
-        """A worker trains from `step` to `steps`, and has sent so many bytes before.
+        """Register that a worker has entered a training loop.
 
-        chosen: what its loop has chosen, by the key of a config.
+        Args:
+            incarnation: Identifies the worker. A replacement has a new incarnation.
+            step: The step at which the worker starts.
+            steps: The step at which the loop ends.
+            sent: The bytes that the worker has sent before.
+            chosen: The optimizer, algorithm and topology of the loop, as config sections.
+            parameters: The number of trained parameters.
         """
         self._sent_at_start.setdefault(incarnation, sent)
         is_first = self._step < 0
@@ -48,11 +55,13 @@ class Records:
             return
         self._watcher.begin(steps, step)  # from now on, a signal ends the run with a checkpoint
         self.config = load(self.config, {**chosen, "steps": steps})
-        if not is_first:  # the function has another loop
+        if not is_first:  # the function has entered a further loop
             if self._writer.directory is not None:
                 self._writer.directory.save_config(self.config)
             return
-        self._step, self._parameters, self._began = step, parameters, time.monotonic()
+        self._step = step
+        self._parameters = parameters
+        self._began = time.monotonic()
         self._writer.open_loggers(self.config)
         self._writer.start(self.config, step)
         for last in self._writer.records[-1:]:
@@ -60,17 +69,17 @@ class Records:
             self._recorded_at_start = int(last.get("bytes_sent") or 0)
 
     def add(self, incarnation: str, step: int, sent: int, values: Mapping[str, float]) -> None:
-        """What a worker has logged at a step, and how many bytes it had sent by then."""
-        if step > self._step:  # a worker that was behind may be late
-            _, others = self._logged.setdefault(step, {}).get(incarnation, (0, {}))
-            self._logged[step][incarnation] = sent, {**others, **values}
+        """Store the `values` that a worker has logged at `step`, and its total bytes `sent`."""
+        if step > self._step:  # ignore late values for steps that are already written
+            _, earlier = self._logged.setdefault(step, {}).get(incarnation, (0, {}))
+            self._logged[step][incarnation] = sent, {**earlier, **values}
 
     def write(self, members: Collection[str], absent: Mapping[str, int]) -> None:
-        """Write the steps that all members have logged.
+        """Write the records up to the latest step that all `members` have logged.
 
-        The last one is written in `close`, because a function may log more after its loop.
+        The final step is written by `close`, because a function may log more after its loop.
         """
-        complete = [step for step, of in self._logged.items() if {*members} <= {*of}]
+        complete = [step for step, by_worker in self._logged.items() if {*members} <= {*by_worker}]
         self._write(min(max(complete, default=0), self.config.steps - 1), absent)
 
     def close(
@@ -80,9 +89,9 @@ class Records:
         absent: Mapping[str, int],
         **error: str,
     ) -> None:
-        """Write what is left, also what only some workers have logged, and how the run has ended.
+        """Write the remaining records, including incomplete ones, and the run's summary.
 
-        status: done, stopped or failed.
+        `status` is `done`, `stopped` or `failed`. `error` holds additional summary entries.
         """
         if self._step < 0:
             return
@@ -100,27 +109,28 @@ class Records:
             )
             self._writer.finish(summary | error)
         except RunError:
-            if not error:  # else the caller raises what ended the run
+            if not error:  # otherwise the caller raises the error that ended the run
                 raise
         finally:
             self._writer.close_loggers(status)
 
     def _write(self, newest: int, absent: Mapping[str, int]) -> None:
-        """Write the records up to the step `newest`."""
-        sent_by_gone = bytes_of_absent(self._recorded_at_start, sum(self._sent_at_start.values()))
+        """Write the records up to step `newest`, averaging each logged value over the workers."""
+        sent_by_absent = bytes_of_absent(self._recorded_at_start, sum(self._sent_at_start.values()))
         for step in sorted(step for step in self._logged if step <= newest):
-            self._step, of = step, self._logged.pop(step)
-            self._sent |= {incarnation: sent for incarnation, (sent, _) in of.items()}
+            self._step = step
+            by_worker = self._logged.pop(step)
+            self._sent |= {incarnation: sent for incarnation, (sent, _) in by_worker.items()}
             record: Record = {"step": step}
-            for name in dict.fromkeys(name for _, values in of.values() for name in values):
-                numbers = [values[name] for _, values in of.values() if name in values]
+            for name in dict.fromkeys(name for _, values in by_worker.values() for name in values):
+                numbers = [values[name] for _, values in by_worker.values() if name in values]
                 finite = all(map(math.isfinite, numbers))
                 record[name] = math.fsum(numbers) / len(numbers) if finite else None
             record |= {
                 "step": step,
-                "bytes_sent": sent_by_gone + sum(self._sent.values()),
+                "bytes_sent": sent_by_absent + sum(self._sent.values()),
                 "time_s": time.monotonic() - self._began,
-                "workers": len(of),
+                "workers": len(by_worker),
                 **absent,
             }
             self._writer.add(record)

@@ -1,5 +1,7 @@
-"""What `launch` was asked for, as the config of a run: its schema checks the arguments, and the run
-directory keeps them."""
+"""Converts the arguments of `launch` to a run config.
+
+The config's schema validates the arguments, and the run directory stores them.
+"""
 
 import json
 from collections.abc import Callable, Iterator, Mapping
@@ -16,7 +18,7 @@ from decentral.records import run_directory
 from decentral.records.loggers import build
 from decentral.wrapper.saving import folder as checkpoint_folder
 
-ARGUMENTS = {  # of `launch`, by the key of a config
+ARGUMENTS = {  # config key -> argument of `launch`
     "workers": "workers",
     "min_workers": "min_workers",
     "on_worker_failure": "on_worker_failure",
@@ -31,13 +33,18 @@ ARGUMENTS = {  # of `launch`, by the key of a config
     "record.every": "record_every",
     "loggers": "loggers",
 }
-LONGEST = 1000  # characters of an argument that is written out
+MAX_ARGUMENT_CHARS = 1000  # a longer argument is stored in the config by name only
 
 
 class Request(NamedTuple):
-    """A loop to run. `out`: its run directory, if it has one.
+    """A validated call of `launch`.
 
-    probe: a file in there, which shows each worker that it sees the driver's folder.
+    Attributes:
+        config: The arguments, as the config of a run.
+        out: The run directory, or None if nothing is saved.
+        resumes: Whether to continue from the checkpoint in `out`.
+        probe: The name of a file in `out`. Workers look for it to verify that they see the same
+            directory as the driver.
     """
 
     config: Config
@@ -51,7 +58,7 @@ class Request(NamedTuple):
         return self.out / "checkpoint"
 
     def check(self) -> None:
-        """Raise UserError if the arguments do not fit each other."""
+        """Raise UserError if the arguments are inconsistent with each other or with `out`."""
         ray, every = self.config.ray, self.config.checkpoint.every
         if ray.processes_per_worker > 1 and ray.gpus_per_worker % ray.processes_per_worker:
             raise UserError(
@@ -71,29 +78,39 @@ class Request(NamedTuple):
 
 
 def as_config(train: Callable[..., Any], arguments: Mapping[str, Any]) -> Config:
-    """The config of a run that calls `train`. Raises UserError if an argument of `launch` is wrong.
+    """Return the config of a run that calls `train` with these `arguments` of `launch`.
 
-    The loop will say which method, optimizer and number of steps it has (see records.py).
+    The method, optimizer and number of steps are placeholders until the loop reports them (see
+    records.py).
+
+    Raises:
+        UserError: If an argument is invalid.
     """
     function = train.func if isinstance(train, partial) else train
-    given = train.keywords if isinstance(train, partial) else {}
+    keywords = train.keywords if isinstance(train, partial) else {}
     task: dict[str, Any] = {"name": function}
-    if given:
-        task["arguments"] = {name: written_out(value) for name, value in given.items()}
-    unknown = {"steps": 1, "optimizer": "unknown", "algorithm": "unknown"}
+    if keywords:
+        task["arguments"] = {name: to_config_value(value) for name, value in keywords.items()}
+    placeholders = {"steps": 1, "optimizer": "unknown", "algorithm": "unknown"}
     name = as_name(getattr(function, "__name__", type(function).__name__))
-    raw = {"name": name, "engine": "launch", "task": task, **unknown}
+    raw = {"name": name, "engine": "launch", "task": task, **placeholders}
     keys = {key: arguments[name] for key, name in ARGUMENTS.items() if arguments[name] is not None}
     with naming_arguments():
         return Config(**override(raw, keys))
 
 
 def loop_of(folder: Path) -> tuple[str, dict[str, Any], dict[str, Any]]:
-    """The name and the arguments of the function that a run has called, and the arguments of
-    `launch`, without the address: a folder from a stranger must not choose a cluster."""
+    """Read the call that started the launched run in `folder`, in order to resume it.
+
+    Returns:
+        The function as `FILE.py:FUNCTION`, its arguments, and the arguments of `launch`. The
+        address is omitted, because an untrusted folder must not choose the cluster.
+    """
     config = run_directory.read_config(folder)
     if config.engine != "launch":
-        raise UserError(f"the run has a config; decentral run --resume {folder}", "--resume")
+        raise UserError(
+            f"this run was not started by launch; use decentral run --resume {folder}", "--resume"
+        )
     module, _, name = config.task.name.rpartition(":")
     if not module or module == "__main__":
         raise UserError(
@@ -113,15 +130,15 @@ def loop_of(folder: Path) -> tuple[str, dict[str, Any], dict[str, Any]]:
     return function, config.task.options.get("arguments", {}), arguments
 
 
-def written_out(value: Any) -> Any:
-    """The value as a config can hold it: a text stands for an object, and for what is too long."""
+def to_config_value(value: Any) -> Any:
+    """Convert `value` to JSON types for a config, replacing objects and long values by names."""
     text = json.dumps(value, default=lambda part: str(name_of(part)), skipkeys=True)
-    return json.loads(text) if len(text) <= LONGEST else str(name_of(value))
+    return json.loads(text) if len(text) <= MAX_ARGUMENT_CHARS else str(name_of(value))
 
 
 @contextmanager
 def naming_arguments() -> Iterator[None]:
-    """Let a UserError name arguments of `launch` in the place of keys."""
+    """Replace config keys by the argument names of `launch` in a UserError from the block."""
 
     def renamed(text: str) -> str:
         for key, name in ARGUMENTS.items():

@@ -1,4 +1,4 @@
-"""What a function gets that `launch` runs: its worker."""
+"""The `Worker` object that `launch` passes to the user's function."""
 
 import os
 import time
@@ -12,29 +12,34 @@ from torch import Tensor
 
 from decentral.errors import NodeError, UserError
 from decentral.launcher.batches import samples_of_batches
-from decentral.launcher.request import Request, written_out
+from decentral.launcher.request import Request, to_config_value
 from decentral.wrapper.advice import warn_of_short_training
 from decentral.wrapper.checkpoint import Stateful, load_peers, save_peers
 from decentral.wrapper.core.loaders import IDLE, Data, Source
 from decentral.wrapper.elastic import ElasticPeers, Launched
 
-LOOKS = 10  # into the run directory, a second apart: a shared file system may be late
+LOOKS = 10  # one per second: a shared file system may show new files with a delay
 
 
 class Worker:
-    """This process's part in a run.
+    """The handle through which a launched function gets its batches and logs values.
 
-    number: of the worker, among `workers`. Some may be absent for a while.
-    process: the number of this process, among the `processes` of its worker.
-    device: "cuda" if the process has a GPU, or "cpu".
+    Attributes:
+        number: The index of this worker, from 0 to `workers` - 1.
+        workers: The number of workers in the run, including any that are temporarily absent.
+        process: The index of this process within its worker, from 0 to `processes` - 1.
+        processes: The number of processes of this worker.
+        device: `"cuda"` if the process has a GPU, and `"cpu"` otherwise.
     """
 
     def __init__(self, request: Request, launched: Launched, process: int, device: str):
         self.number, self.workers = launched.worker, len(launched.processes)
         self.processes = launched.processes[self.number]
-        self.process, self.device = process, device
-        self._request, self._launched = request, launched
-        self._drawn = 0  # batches, by all processes, also absent ones
+        self.process = process
+        self.device = device
+        self._request = request
+        self._launched = launched
+        self._drawn = 0  # batches assigned to all processes, including absent ones
         self._logged: dict[str, float | Tensor] = {}  # since the last record
         self._sent = 0  # bytes, by all processes of this worker
         self._is_over = False  # whether the loop has ended
@@ -48,32 +53,43 @@ class Worker:
         frozen: bool = True,
         **others: Stateful,
     ) -> Iterator[tuple[int, Any]]:
-        """The number and the batch of each step, from the one at which the others are.
+        """Iterate over the training steps, starting at the run's current step.
 
-        Call it after `decentral.wrap`, and `optimizer.step()` in the loop. Each process gets
-        batches of its own. A worker that takes the place of a failed one goes on with its batches.
+        Call this after `decentral.wrap`, and call `optimizer.step()` in the loop. Each process gets
+        different batches. A worker that replaces a failed one continues with that worker's batches.
 
-        data: a DataLoader over all samples, or a function that makes the batch of a number. The
-            numbers are different in all processes and steps.
-        steps: until when to train; by default until all samples were used once.
-        same_batch: whether all processes of a worker get the same batch, for tensor parallelism.
-        frozen: False leaves frozen layers out of the checkpoints, as in `decentral.save`.
-        others: objects with `state_dict` and `load_state_dict`, such as a learning rate scheduler,
-            whose state is saved, and which new workers take over.
+        Args:
+            data: A DataLoader over all samples, or a function that maps a batch number to a batch.
+                Batch numbers are unique across processes and steps.
+            steps: The step at which training ends. The default is one pass over the DataLoader.
+            same_batch: Whether all processes of a worker get the same batch, for tensor
+                parallelism.
+            frozen: Whether checkpoints include frozen layers, as in `decentral.save`.
+            **others: Objects with `state_dict` and `load_state_dict`, such as a learning rate
+                scheduler. Their state is saved in checkpoints and copied to new workers.
+
+        Returns:
+            An iterator of `(step, batch)` pairs.
+
+        Raises:
+            UserError: If `decentral.wrap` has not been called, if `data` is a function and `steps`
+                is missing, or if the loop does not call `optimizer.step()`.
         """
         peers = self._launched.peers
         if peers is None:
             raise UserError("call decentral.wrap before the loop over worker.steps")
-        source, self._is_over = Data.of(data, "worker.steps"), False
-        each, part = self._launched.processes, self.process
+        source = Data.of(data, "worker.steps")
+        self._is_over = False
+        sizes, index = self._launched.processes, self.process
         if same_batch:
-            each, part = [1] * self.workers, 0
-        stride, own = sum(each), sum(each[: self.number]) + part
+            sizes, index = [1] * self.workers, 0
+        stride = sum(sizes)
+        offset = sum(sizes[: self.number]) + index
         if steps is None:
             if source.samples is None:
                 raise UserError("a function has no last batch; say how many steps to take", "steps")
             steps = source.samples // source.batch_size // stride
-        return self._steps(peers, source, steps, stride, own, frozen, others)
+        return self._steps(peers, source, steps, stride, offset, frozen, others)
 
     def _steps(
         self,
@@ -81,13 +97,15 @@ class Worker:
         source: Data,
         steps: int,
         stride: int,
-        own: int,
+        offset: int,
         frozen: bool,
         others: dict[str, Stateful],
     ) -> Iterator[tuple[int, Any]]:
-        request, others = self._request, {**others, "position": self}
+        """Run the loop of `steps`: join or resume, yield batches, record, and save checkpoints."""
+        request = self._request
+        others = {**others, "position": self}
         config, save_every = request.config, request.config.checkpoint.every
-        saving: tuple[int, Future[None]] | None = None  # the last checkpoint, and its step
+        saving: tuple[int, Future[None]] | None = None  # step and future of the last checkpoint
 
         def begin_saving() -> tuple[int, Future[None]]:
             return peers.steps, save_peers(request.checkpoint, peers.module, peers, frozen, others)
@@ -97,7 +115,7 @@ class Worker:
 
         self._check_folder()
         peers.start(others)
-        if not peers.is_new:  # it has joined others between two steps
+        if not peers.is_new:  # this worker has joined a run in progress
             saving = begin_saving() if saves_now() else None
         elif request.resumes:
             load_peers(request.checkpoint, peers.module, peers, others)
@@ -109,8 +127,9 @@ class Worker:
         if self.process == 0:
             about = describe(peers) | {"sent": self._sent}
             self._launched.channel.send(kind="begin", step=peers.steps, steps=steps, **about)
-        samples = samples_of_batches(source, self._drawn + own, stride, config.seed)
-        batches, idle = source.batches(samples), 0
+        samples = samples_of_batches(source, self._drawn + offset, stride, config.seed)
+        batches = source.batches(samples)
+        idle = 0  # consecutive batches without an optimizer step
         while peers.steps < steps and not peers.stops:
             step = peers.steps
             self._drawn += stride
@@ -139,19 +158,22 @@ class Worker:
             return
         for _ in range(LOOKS):
             with suppress(OSError):
-                if probe in os.listdir(out):  # NFS would remember that one name is missing
+                if probe in os.listdir(out):  # NFS would cache a failed lookup of the name
                     return
             time.sleep(1)
         raise NodeError(
-            f"does not see the files in {out}, so no checkpoint would be whole; give --out a folder"
-            " that all machines share"
+            f"does not see the files in {out}, so checkpoints would be incomplete; give --out a"
+            " folder that all machines share"
         )
 
     def log(self, **values: float | Tensor) -> None:
-        """Add numbers, such as loss=loss, to the next record, which has their means over workers.
+        """Log values for the next record, which contains their means over the workers.
 
-        The newest number of each name counts, and those of a worker's first process. After the loop
-        they are added to the last record.
+        Only the latest value of each name in a worker's first process is used. Values that are
+        logged after the loop are added to the final record.
+
+        Args:
+            **values: Numbers or one-element tensors, such as `loss=loss`.
         """
         self._logged |= {
             name: value.detach().clone() if isinstance(value, Tensor) else value
@@ -162,14 +184,16 @@ class Worker:
             self._record(peers)
 
     def _record(self, peers: ElasticPeers) -> None:
-        """Tell the driver what was logged in this step, with what the run itself records."""
-        if not self._is_over:  # later, not all processes need to come here
+        """Send the logged values to the driver, with the learning rate, period and bytes sent."""
+        if not self._is_over:  # a collective; after the loop, only some processes may get here
             self._count_bytes(peers)
         if self.process:
             return
-        period, lr = peers.period, peers.optimizers.param_groups[0]["lr"]
+        period = peers.period
+        lr = peers.optimizers.param_groups[0]["lr"]
         values = {"lr": lr} | ({} if period is None else {"period": period}) | self._logged
-        self._logged, step = {}, peers.steps
+        self._logged = {}
+        step = peers.steps
         numbers = {name: float(value) for name, value in values.items()}
         self._launched.channel.send(kind="log", step=step, sent=self._sent, values=numbers)
 
@@ -177,10 +201,11 @@ class Worker:
         self._sent = int(peers.replica_groups.sum(torch.tensor(peers.bytes_sent)))
 
     def state_dict(self) -> dict[str, Any]:
-        """Where the worker is in the data."""
+        """Return the worker's position in the data, for checkpoints."""
         return {"drawn": self._drawn}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore the position in the data from the result of `state_dict`."""
         self._drawn = int(state["drawn"])
 
     def __repr__(self) -> str:
@@ -188,10 +213,10 @@ class Worker:
 
 
 def describe(peers: ElasticPeers) -> dict[str, Any]:
-    """What the loop has chosen, by the key of a config, and how many numbers the model learns."""
+    """Return the loop's settings as config sections, and the number of trained parameters."""
     sections = peers.choices.model_dump(exclude_none=True)
-    given = peers.optimizers.defaults.items()
-    options = {name: value for name, value in given if value is not None and value is not False}
+    defaults = peers.optimizers.defaults.items()
+    options = {name: value for name, value in defaults if value is not None and value is not False}
     chosen = {
         "optimizer": {"name": peers.choices.optimizer.name, **options},
         "algorithm": sections["algorithm"],
@@ -199,6 +224,6 @@ def describe(peers: ElasticPeers) -> dict[str, Any]:
     }
     trained = (p.numel() for p in peers.module.parameters() if p.requires_grad)
     return {
-        "chosen": {name: written_out(section) for name, section in chosen.items()},
+        "chosen": {name: to_config_value(section) for name, section in chosen.items()},
         "parameters": sum(trained),
     }
