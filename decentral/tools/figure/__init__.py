@@ -1,7 +1,7 @@
-"""`decentral figure`: a figure for a paper, from finished runs.
+"""`decentral figure`: draw a figure for a paper from finished runs.
 
-parts.py finds out which runs are in which panel and on which curve. decentral.tools.report reads
-the runs and draws.
+`selection.py` selects the runs, `parts.py` assigns them to panels and curves, and `table.py` writes
+the same numbers as a table. `decentral.tools.report` reads the runs and does the drawing.
 """
 
 import inspect
@@ -65,33 +65,42 @@ __all__ = ["figure", "write"]
 Spread = Literal["range", "sd", "workers", "none"]
 FORMATS = ("pdf", "png", "svg", "eps")
 TABLES = {"tex": tables.latex, "md": tables.markdown}
-WORKER = "worker"  # as a horizontal axis
+WORKER = "worker"  # the value of `x` that plots one point per worker
 SIZES = {"column": plot.COLUMN, "page": plot.PAGE}
-NUMBER = r"(\d+(?:\.\d+)?(?:e[-+]\d+)?)"  # in a label
-MAX_TICKS = 10  # an axis of a key with more values has the ticks that matplotlib chooses
+NUMBER = r"(\d+(?:\.\d+)?(?:e[-+]\d+)?)"  # matches a number in a label
+MAX_TICKS = 10  # if a config key has more values, matplotlib chooses the ticks
 
-Points = list[tuple[float, np.ndarray]]  # of a curve: a place, and the values of the seeds there
+Points = list[tuple[float, np.ndarray]]  # a curve: pairs of x and the y values of all seeds
 
 
 def write(directories: Sequence[str | Path], out: Path, **options: Any) -> None:
-    """Write `figure(directories, **options)` to a file, or the same numbers as a table, for LaTeX
-    (.tex) or Markdown (.md). Raises UserError if that is impossible."""
+    """Write a figure, or a table of the same numbers, to a file.
+
+    Args:
+        directories: Directories to search for runs.
+        out: Output file. The suffix selects a figure (.pdf, .png, .svg, .eps), a LaTeX table (.tex)
+            or a Markdown table (.md).
+        **options: Keyword arguments of `figure`.
+
+    Raises:
+        UserError: If the suffix is unknown, an option is invalid, or the file cannot be written.
+    """
     suffix = out.suffix.removeprefix(".").lower()
     if suffix in TABLES:
         defaults = {name: p.default for name, p in inspect.signature(figure).parameters.items()}
-        made = TABLES[suffix]([table(directories, defaults, **options)])
+        content = TABLES[suffix]([table(directories, defaults, **options)])
     elif suffix in FORMATS:
-        made = figure(directories, **options)
+        content = figure(directories, **options)
     else:
         allowed = ", .".join([*FORMATS, *TABLES])
         raise UserError(f"must end with .{allowed}; got {out}", "--out")
     try:
         out.parent.mkdir(parents=True, exist_ok=True)
         with atomic(out) as file:
-            if isinstance(made, str):
-                file.write(made.encode("utf-8", "replace"))
+            if isinstance(content, str):
+                file.write(content.encode("utf-8", "replace"))
             else:
-                made.savefig(file, format=suffix)
+                content.savefig(file, format=suffix)
     except OSError as error:
         raise UserError(f"cannot write {out}: {error.strerror or error}", "--out") from None
 
@@ -115,38 +124,49 @@ def figure(
     style: str | Path | None = None,
     say: Callable[[str], None] = print,
 ) -> plot.StyledFigure:
-    """Draw the runs at and below some directories. Returns a matplotlib figure.
+    """Plot the runs found in `directories` and their subdirectories.
 
-    x         horizontal axis: step, bytes, rounds, time (simulated), wall, or any column of the
-              records; or a key of the configs, such as `workers`: then y is the last value of each
-              run; or `worker`: then y is the last value of each worker, such as eval_accuracy
-    y         vertical axis: any column of the records, or bytes, time, wall; by default
-              eval_accuracy, and loss for the buckets of sites
-    group     `method`, or a `KEY` of the configs: runs with the same value are a curve. By default
-              runs are a curve if they differ only in their seeds
-    panels    a `KEY` of the configs: each value has a panel. Runs without the key are in all panels
-    only      names of runs, such as `ours*`, in the order of their curves
-    where     `KEY=VALUE` of configs, such as `topology.name=ring`, in the order of panels or curves
-    target    `COLUMN=NUMBER`, such as `eval_accuracy=0.95`, with a key as x: then y is the steps,
-              bytes or time until this value
-    labels    `TEXT=NEW` replaces a text in the figure, such as `ours=Our method`
-    spread    around the mean over seeds: their `range`, their standard deviation `sd`, or `none`;
-              or from the worst to the best of the `workers`, if y is eval_accuracy_workers
-    log_x     whether the horizontal axis is logarithmic; by default it depends on the values
-    log_y     whether the vertical axis is logarithmic; by default it depends on the values
-    y_limits  the ends of the vertical axis
-    size      width of a `column` or a `page` of a paper, or inches such as `5.5x2`; by default a
-              column, or a page for panels
-    style     name or file of a matplotlib style; it changes decentral's own
+    Args:
+        directories: One or more directories with runs, or URLs of the buckets of sites.
+        x: Horizontal axis: `step`, `bytes`, `rounds`, `time` (simulated), `wall`, or any recorded
+            column. With a config key such as `workers`, the figure shows the final value of each
+            run. With `worker`, it shows the final value of each worker.
+        y: Vertical axis: any recorded column, or `bytes`, `time` or `wall`. Defaults to
+            `eval_accuracy`, or to `loss` for the buckets of sites.
+        group: `method`, or config keys. Runs with the same values form one curve. By default, runs
+            form one curve if they differ only in their seed.
+        panels: A config key. Each of its values gets a panel. Runs without the key appear in all
+            panels.
+        only: Name patterns of the runs to include, such as `ours*`. They also order the curves.
+        where: Filters on the config as `KEY=VALUE`, such as `topology.name=ring`. They also order
+            the panels or curves.
+        target: `COLUMN=NUMBER`, such as `eval_accuracy=0.95`. The figure then shows the steps,
+            bytes or time (as chosen by `y`) needed to reach this value. Requires a config key as
+            `x`.
+        labels: Replacements for texts in the figure, as strings such as `ours=Our method` or as a
+            mapping such as `{"ours": "Our method"}`.
+        spread: The band around the mean: `range` or `sd` (standard deviation) over seeds, `none`,
+            or `workers` for the worst to the best worker. `workers` requires a `y` such as
+            `eval_accuracy_workers`.
+        log_x: Whether the horizontal axis is logarithmic. By default, chosen from the values.
+        log_y: Whether the vertical axis is logarithmic. By default, chosen from the values.
+        y_limits: Lower and upper limit of the vertical axis.
+        size: `column` or `page` for that width of a paper, or width and height in inches such as
+            `5.5x2`. Defaults to `column`, or to `page` if there are panels.
+        style: Name or file of a matplotlib style, applied on top of decentral's style.
+        say: Called with a message for everything that the figure leaves out.
 
-    `labels` may also be a mapping, such as {"ours": "Our method"}. `say` receives a message for
-    everything that the figure leaves out.
+    Returns:
+        A matplotlib figure.
 
-    Raises UserError for wrong names, and if a curve would mix runs that differ in more than seeds.
+    Raises:
+        UserError: If a name or option is invalid, or if a curve would mix runs that differ in more
+            than their seed.
     """
     if spread not in get_args(Spread):
         raise UserError(f"must be {', '.join(get_args(Spread))}; got {spread!r}", "--spread")
-    inches, styles = _inches(size or ("page" if panels else "column")), plot.with_style(style)
+    inches = _inches(size or ("page" if panels else "column"))
+    styles = plot.with_style(style)
     directories = [directories] if isinstance(directories, str | Path) else directories
     by, only, where = (
         [words] if isinstance(words, str) else list(words) for words in (group, only, where)
@@ -156,65 +176,70 @@ def figure(
         raise UserError(f"must be two numbers, the lower one first; got {y_limits}", "--y-limits")
     if spread == "workers" and not y.endswith("_workers"):
         raise UserError(f"needs a --y such as eval_accuracy_workers; got {y!r}", "--spread")
-    found = choose_runs(directories, only, where, {x, panels or "", *by}, say)
-    every_run, made, wanted = found.every_run, found.groups, found.wanted
-    keys, known = parts.keys(made), known_columns(made)
+    selection = choose_runs(directories, only, where, {x, panels or "", *by}, say)
+    every_run, run_groups, wanted = selection.every_run, selection.groups, selection.wanted
+    keys = parts.keys(run_groups)
+    known = known_columns(run_groups)
     if x == WORKER:
-        known |= _of_workers(made)
+        known |= _worker_axes(run_groups)
     for key, option in [*((key, "--group") for key in by), (panels or METHOD, "--panels")]:
         if key not in keys:
-            choose(parts.differing(made), key, option, "key")
+            choose(parts.differing(run_groups), key, option, "key")
     if x not in keys | known:
-        choose(parts.differing(made) | known, x, "--x", "key or column")
-    if y not in known and any(y in run.columns for group in made for run in group.runs):
+        choose(parts.differing(run_groups) | known, x, "--x", "key or column")
+    if y not in known and any(y in run.columns for group in run_groups for run in group.runs):
         raise UserError(f"no run has a finite {y}", "--y")
     y_axis = choose(known, y, "--y", "column")
-    columns.warn_of_own_models(made, [y_axis.column], say)
-    arranged = parts.arrange(made, by, panels, x if x in keys else None, found.picked)
+    columns.warn_if_models_identical(run_groups, [y_axis.column], say)
+    arranged = parts.arrange(run_groups, by, panels, x if x in keys else None, selection.picked)
 
     listed = sweeps.order(every_run)
 
     def order(part: Part) -> tuple[Any, ...]:
-        """As the user has named methods and values, then as the sweep has the methods, and then by
-        name, with H=8 before H=16."""
-        named = [parts.place_in(names, part.group.method) for names in (only, listed)]
-        named += [parts.place_in(wanted[key], value(part.group, key)) for key in by]
-        words = re.split(NUMBER, part.curve)  # each second one is a number
+        """Return the sort key of a curve.
+
+        The order of the user's arguments comes first, then the sweep's order of methods, then the
+        name with numbers compared by value (H=8 before H=16).
+        """
+        named = [parts.match_index(names, part.group.method) for names in (only, listed)]
+        named += [parts.match_index(wanted[key], value(part.group, key)) for key in by]
+        words = re.split(NUMBER, part.curve)  # the items at odd indices are numbers
         return *named, [float(w) if place % 2 else w for place, w in enumerate(words)]
 
     names = list(dict.fromkeys(part.curve for part in sorted(arranged, key=order)))
-    told: dict[str, None] = {}  # each line once, although a curve may be in several panels
+    messages: dict[str, None] = {}  # an ordered set, because a curve may be in several panels
     if x in keys:
         places = parts.ordered([part.place for part in arranged], wanted[x])
-        x_scale, at = _scale_of_key(x, places, log_x)
+        x_scale, coordinates = _scale_of_key(x, places, log_x)
         kind = "names" if any(isinstance(place, str) for place in places) else "points"
-        result = result_of(y_axis, target, made)
+        result = result_of(y_axis, target, run_groups)
         y_axis = Axis(y, result.name, result.title, result.unit)
 
-        def points(own: Sequence[Part], column: str) -> Points:
+        def points(candidates: Sequence[Part], column: str) -> Points:
             value = result.value if column == y_axis.column else partial(Run.final, column=column)
-            return _results(own, at, replace(result, value=value), told)
+            return _points_over_key(candidates, coordinates, replace(result, value=value), messages)
 
     elif target is not None:
         raise UserError("needs a key of the configs as --x, such as workers", "--target")
     elif x == WORKER:
-        x_scale, kind = plot.Scale(known[x], bool(log_x)), "line"
-        points = partial(_of_each_worker, told=told)
+        x_scale = plot.Scale(known[x], bool(log_x))
+        kind = "line"
+        points = partial(_points_over_workers, messages=messages)
     else:
         x_scale = plot.Scale(known[x], bool(log_x))
         kind = "steps" if y_axis.column in columns.SETTINGS else "line"
-        points = partial(_records, x=known[x].column, told=told)
+        points = partial(_points_over_records, x=known[x].column, messages=messages)
 
     panel_values = parts.ordered([part.panel for part in arranged], wanted[panels or ""]) or [None]
     drawn: list[list[Curve]] = []
     for panel in panel_values:
-        own = [part for part in arranged if part.panel in (None, panel)]
+        candidates = [part for part in arranged if part.panel in (None, panel)]
         lines = []
         for number, name in enumerate(names):
-            of_curve = [part for part in own if part.curve == name]
-            if here := points(of_curve, y_axis.column):
-                lines.append(_curve(number, x_scale.axis.name, here, spread))
-            if here and spread == "workers":
+            of_curve = [part for part in candidates if part.curve == name]
+            if curve_points := points(of_curve, y_axis.column):
+                lines.append(_curve(number, x_scale.axis.name, curve_points, spread))
+            if curve_points and spread == "workers":
                 ends = [
                     f"{y_axis.column.removesuffix('workers')}{end}" for end in ("worst", "best")
                 ]
@@ -222,7 +247,7 @@ def figure(
                 low, high = np.sort(np.array(means), axis=0)
                 lines[-1] = replace(lines[-1], low=low, high=high)
         drawn.append(lines)
-    for line in told:
+    for line in messages:
         say(line)
     if len(names) > looks.MOST:
         say(f"there are {len(names)} curves, of which only {looks.MOST} can look different")
@@ -240,12 +265,12 @@ def figure(
 
     def as_drawn(text: str) -> str:
         new = texts.replaced(text)
-        return plot.plain(text) if new is None else _checked(new)
+        return plot.plain(text) if new is None else _check_formulas(new)
 
     methods = {
         name: {part.group.method for part in arranged if part.curve == name} for name in names
     }
-    variants = [(own.pop() if len(own) == 1 else "", name) for name, own in methods.items()]
+    variants = [(used.pop() if len(used) == 1 else "", name) for name, used in methods.items()]
     figure = plot.draw(
         [titles.get(panel, "") for panel in panel_values],
         drawn,
@@ -257,34 +282,40 @@ def figure(
         kind=kind,
         size=inches,
         style=styles,
-        together=[[*own] for _, own in groupby(range(len(names)), lambda at: variants[at][0])],
+        together=[[*block] for _, block in groupby(range(len(names)), lambda i: variants[i][0])],
     )
     texts.check()
     return figure
 
 
-def _checked(text: str) -> str:
-    """The text. Raises UserError if matplotlib cannot draw a formula in it."""
+def _check_formulas(text: str) -> str:
+    """Return `text`, or raise UserError if matplotlib cannot render a formula in it."""
     try:
         for line in text.split("\n"):
             if cbook.is_math_text(line):
                 MathTextParser("path").parse(line)
     except ValueError as error:
-        told = str(error).strip().splitlines()[-1]
-        raise UserError(f"matplotlib cannot draw {text!r}: {told}", "--label") from None
+        reason = str(error).strip().splitlines()[-1]
+        raise UserError(f"matplotlib cannot draw {text!r}: {reason}", "--label") from None
     return text
 
 
 def _scale_of_key(
     key: str, places: Sequence[Any], log: bool | None
 ) -> tuple[plot.Scale, dict[Any, float]]:
-    """An axis for the values of a key, and where each is on it. Texts stand side by side."""
+    """Build the horizontal axis for the values of a config key.
+
+    Returns:
+        The axis, and the x coordinate of each value. Non-numeric values are spaced evenly.
+    """
     title = columns.title(key.removesuffix(".name").rpartition(".")[2])
     axis = Axis(key, key, title, "number")
     if not all(isinstance(place, int | float) for place in places):
-        at = {place: float(number) for number, place in enumerate(places)}
+        coordinates = {place: float(number) for number, place in enumerate(places)}
         names = without_folders([str(place) for place in places])
-        return plot.Scale(axis, ticks=dict(zip(at.values(), names, strict=True))), at
+        return plot.Scale(
+            axis, ticks=dict(zip(coordinates.values(), names, strict=True))
+        ), coordinates
     if log is None:
         log = bool(min(places) > 0 and max(places) >= curves.LOG_RATIO * min(places))
     ticks = {float(place): groups.short(place) for place in places}
@@ -292,66 +323,82 @@ def _scale_of_key(
     return scale, {place: float(place) for place in places}
 
 
-def _records(own: Sequence[Part], column: str, x: str, told: dict[str, None]) -> Points:
-    """The points of a curve along its records. `told` collects what it leaves out."""
-    group = parts.group_at(own, None)
+def _points_over_records(
+    curve_parts: Sequence[Part], column: str, x: str, messages: dict[str, None]
+) -> Points:
+    """Return the points of one curve over training. Omissions are added to `messages`."""
+    group = parts.group_at(curve_parts, None)
     if group is None:
         return []
     if len(group.finished) < len(group.runs):
-        told[f"{group.label}: {group.status}"] = None
-    found = curves.over_seeds(group.shown, [column, x])
-    if found is None:
-        told[f"{group.label} is left out: it has no record with {x} and {column}"] = None
+        messages[f"{group.label}: {group.status}"] = None
+    stacked = curves.over_seeds(group.shown, [column, x])
+    if stacked is None:
+        messages[f"{group.label} is left out: it has no record with {x} and {column}"] = None
         return []
-    return list(zip(found[x].mean(axis=0).tolist(), found[column].T, strict=True))
+    return list(zip(stacked[x].mean(axis=0).tolist(), stacked[column].T, strict=True))
 
 
-def _results(
-    own: Sequence[Part], at: Mapping[Any, float], result: Column, told: dict[str, None]
+def _points_over_key(
+    curve_parts: Sequence[Part],
+    coordinates: Mapping[Any, float],
+    result: Column,
+    messages: dict[str, None],
 ) -> Points:
-    """The points of a curve at the values of a key. `told` collects what it leaves out."""
+    """Return one curve's result at each value of a config key.
+
+    Args:
+        curve_parts: The groups on the curve.
+        coordinates: The x coordinate of each value of the key.
+        result: The result to plot.
+        messages: Collects a message for each omitted run or point.
+    """
     points = []
-    for place, where in at.items():
-        group = parts.group_at(own, place)
+    for place, where in coordinates.items():
+        group = parts.group_at(curve_parts, place)
         if group is None:
             continue
         if len(group.finished) < len(group.runs):
-            told[f"{group.label}: {group.status}"] = None
+            messages[f"{group.label}: {group.status}"] = None
         values = np.array([result.value(run) for run in group.finished])
         finite = np.isfinite(values)
         if len(values) and finite.all():
             points.append((where, values))
         else:
-            few = f"{finite.sum()} of {len(values)} {result.missing}"
-            told[f"{group.label} has no point, {result.title}: {few}"] = None
+            counts = f"{finite.sum()} of {len(values)} {result.missing}"
+            messages[f"{group.label} has no point, {result.title}: {counts}"] = None
     return points
 
 
-def _of_each_worker(own: Sequence[Part], column: str, told: dict[str, None]) -> Points:
-    """The last value of each worker, the lowest first, at its share of the workers."""
-    group = parts.group_at(own, None)
+def _points_over_workers(
+    curve_parts: Sequence[Part], column: str, messages: dict[str, None]
+) -> Points:
+    """Return the workers' final values in ascending order, with their quantile as x."""
+    group = parts.group_at(curve_parts, None)
     rows = [] if group is None else [run.workers.get(column, np.empty(0)) for run in group.shown]
     if group is None or not rows or {len(row) for row in rows} != {len(rows[0]) or 1}:
-        told["runs without the same number of workers in each seed are left out"] = None
+        messages["runs without the same number of workers in each seed are left out"] = None
         return []
     places = (np.arange(len(rows[0])) + 0.5) / len(rows[0])
     return list(zip(places.tolist(), np.sort(np.array(rows)).T, strict=True))
 
 
 def _curve(number: int, axis: str, points: Points, spread: Spread) -> Curve:
-    where, values = np.array([place for place, _ in points]), [own for _, own in points]
-    mean = np.array([own.mean() for own in values])
+    """Reduce the values of the seeds to a curve with a mean and a band."""
+    where = np.array([place for place, _ in points])
+    values = [seeds for _, seeds in points]
+    mean = np.array([seeds.mean() for seeds in values])
     low = high = mean
     if spread == "range":
-        low, high = (np.array([end(own) for own in values]) for end in (np.min, np.max))
+        low, high = (np.array([end(seeds) for seeds in values]) for end in (np.min, np.max))
     elif spread == "sd":
-        deviation = np.array([own.std(ddof=1) if len(own) > 1 else 0.0 for own in values])
+        deviation = np.array([seeds.std(ddof=1) if len(seeds) > 1 else 0.0 for seeds in values])
         low, high = mean - deviation, mean + deviation
     return Curve(number, {axis: where}, mean, low, high)
 
 
 def _inches(size: str | tuple[float, float]) -> tuple[float, float | None]:
-    """Width and height; without a height it fits the content."""
+    """Parse `size` into width and height in inches. A height of None fits the content."""
     if isinstance(size, str) and size in SIZES:
         return SIZES[size], None
     try:
@@ -364,7 +411,7 @@ def _inches(size: str | tuple[float, float]) -> tuple[float, float | None]:
     return width, height
 
 
-def _of_workers(made: Sequence[Group]) -> dict[str, Axis]:
-    """The axis of workers, and the metrics that each of them has."""
-    names = sorted({name for group in made for run in group.runs for name in run.workers})
+def _worker_axes(run_groups: Sequence[Group]) -> dict[str, Axis]:
+    """Return the `worker` axis and an axis for each per-worker metric."""
+    names = sorted({name for group in run_groups for run in group.runs for name in run.workers})
     return {WORKER: Axis(WORKER, WORKER, "share of the workers", "number")} | axes_of(names)

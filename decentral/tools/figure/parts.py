@@ -1,6 +1,7 @@
-"""Which runs a figure shows in which panel, on which curve, and where on a horizontal axis of keys.
+"""Assign each group of runs to a panel, a curve and a horizontal position of a figure.
 
-A key is one of the config, a section such as `topology`, which stands for its name, or `method`.
+A "key" here is a config key, a config section such as `topology` (short for `topology.name`), or
+`method`.
 """
 
 from collections.abc import Collection, Iterable, Sequence
@@ -17,7 +18,14 @@ from decentral.tools.units import without_folders
 
 @dataclass(frozen=True)
 class Part:
-    """Where a group is: None means in all panels, or all along the axis."""
+    """The position of one group of runs in a figure.
+
+    Attributes:
+        group: The runs.
+        curve: Label of the group's curve.
+        panel: The group's value of the panel key. None puts the group in all panels.
+        place: The group's value of the x key. None puts the group at every x position.
+    """
 
     group: Group
     curve: str
@@ -25,21 +33,26 @@ class Part:
     place: Any
 
 
-def keys(made: Sequence[Group]) -> dict[str, None]:
-    """All that `value` knows of these groups."""
-    return {METHOD: None} | groups.with_sections(key for group in made for key in group.config)
+def keys(run_groups: Sequence[Group]) -> dict[str, None]:
+    """Return all keys that these groups have, as an ordered set."""
+    return {METHOD: None} | groups.with_sections(
+        key for group in run_groups for key in group.config
+    )
 
 
-def differing(made: Sequence[Group]) -> dict[str, None]:
-    """The keys whose values differ between the groups, for messages."""
-    different = groups.differing([group.config for group in made])
+def differing(run_groups: Sequence[Group]) -> dict[str, None]:
+    """Return the keys whose values differ between the groups, to suggest them in errors."""
+    different = groups.differing([group.config for group in run_groups])
     return {METHOD: None} | groups.with_sections(different)
 
 
 def texts(key: str, values: Iterable[Any]) -> dict[Any, str]:
-    """Each value, but None, as a title: a number with its key, and a path as the file's name."""
+    """Return a title for each value of `key`, skipping None.
+
+    A number is prefixed with its key, and a path is shortened to the file name.
+    """
     titles = {
-        value: value if isinstance(value, str) else groups.words_of({key: value}, [key])[0]
+        value: value if isinstance(value, str) else groups.label_words({key: value}, [key])[0]
         for value in values
         if value is not None
     }
@@ -47,61 +60,75 @@ def texts(key: str, values: Iterable[Any]) -> dict[Any, str]:
 
 
 def arrange(
-    made: Sequence[Group],
+    run_groups: Sequence[Group],
     by: Sequence[str],
     panels: str | None,
     x: str | None,
     picked: Collection[str],
 ) -> list[Part]:
-    """The part of each group. `by`: the keys that make a curve. By default, a curve has the runs
-    that differ only in their seeds, in `panels` and `x`, and in the values that a sweep picked."""
+    """Assign each group to a curve, a panel and an x position.
+
+    Args:
+        run_groups: The groups to arrange.
+        by: The keys whose values define a curve. If empty, a curve contains the groups that differ
+            only in `panels`, `x` and `picked`.
+        panels: The key whose values define the panels, if any.
+        x: The key on the horizontal axis, if any.
+        picked: The keys for which a sweep has picked the best value.
+    """
     if by:
-        titles = {key: texts(key, [value(group, key) for group in made]) for key in by}
-        named = [[titles[key][v] for key in by if (v := value(g, key)) is not None] for g in made]
+        titles = {key: texts(key, [value(group, key) for group in run_groups]) for key in by}
+        named = [
+            [titles[key][v] for key in by if (v := value(g, key)) is not None] for g in run_groups
+        ]
         curves = [", ".join(words) or f"no {by[0]}" for words in named]
     else:
-        # An option of a topology is part of the topology, and so on.
+        # Exclude whole sections: with `topology` as a key, its options must not split curves.
         outside = tuple(f"{key.removesuffix('.name')}." for key in (panels, x, *picked) if key)
         rest = [
             {key: v for key, v in group.config.items() if not f"{key}.".startswith(outside)}
-            for group in made
+            for group in run_groups
         ]
-        methods = ["" if METHOD in (panels, x) else group.method for group in made]
-        different = {repr(one): one for one in zip(methods, rest, strict=True)}
+        methods = ["" if METHOD in (panels, x) else group.method for group in run_groups]
+        different = {repr(variant): variant for variant in zip(methods, rest, strict=True)}
         labels = dict(zip(different, groups.name(list(different.values())), strict=True))
-        curves = [labels[repr(one)] for one in zip(methods, rest, strict=True)]
+        curves = [labels[repr(variant)] for variant in zip(methods, rest, strict=True)]
     return [
         Part(group, curve, *(None if key is None else value(group, key) for key in (panels, x)))
-        for group, curve in zip(made, curves, strict=True)
+        for group, curve in zip(run_groups, curves, strict=True)
     ]
 
 
 def group_at(parts: Sequence[Part], place: Any) -> Group | None:
-    """The group at a place of a curve, if there is one. Raises UserError if there are several."""
-    found = [part for part in parts if part.place in (None, place)]
-    if len(found) > 1:
-        keys = groups.differing([part.group.config for part in found])
+    """Return the group of a curve at the x position `place`, or None if there is none.
+
+    Raises:
+        UserError: If several groups are at this position.
+    """
+    matches = [part for part in parts if part.place in (None, place)]
+    if len(matches) > 1:
+        keys = groups.differing([part.group.config for part in matches])
         key = keys[0]
         raise UserError(
-            f"the curve {found[0].curve!r} would mix runs that differ in {', '.join(keys)};"
-            f" choose some with --where {key}={value(found[0].group, key)}, or make more curves"
+            f"the curve {matches[0].curve!r} would mix runs that differ in {', '.join(keys)};"
+            f" choose some with --where {key}={value(matches[0].group, key)}, or make more curves"
             f" with --group {key}",
             "--group",
         )
-    return found[0].group if found else None
+    return matches[0].group if matches else None
 
 
 def ordered(values: Iterable[Any], wanted: Sequence[str] = ()) -> list[Any]:
-    """Different values without None: first as `wanted` names them, then numbers, then texts."""
+    """Sort distinct values: matches of `wanted` first, then numbers, then strings. Drop None."""
 
     def rank(value: Any) -> tuple[Any, ...]:
         is_number = isinstance(value, int | float)
-        return place_in(wanted, value), not is_number, value if is_number else 0, str(value)
+        return match_index(wanted, value), not is_number, value if is_number else 0, str(value)
 
     return sorted(set(values) - {None}, key=rank)
 
 
-def place_in(wanted: Sequence[str], value: Any) -> int:
-    """The place of the first pattern that fits a value; the last place if none does."""
-    fits = [fnmatchcase(str(value), pattern) for pattern in wanted]
-    return fits.index(True) if True in fits else len(fits)
+def match_index(wanted: Sequence[str], value: Any) -> int:
+    """Return the index of the first pattern that matches `value`, or `len(wanted)` if none does."""
+    matches = [fnmatchcase(str(value), pattern) for pattern in wanted]
+    return matches.index(True) if True in matches else len(matches)

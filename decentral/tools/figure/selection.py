@@ -1,4 +1,4 @@
-"""What a figure or a table is made of: runs, their columns, and texts that the user may replace."""
+"""Select the runs, columns and texts of a figure or table."""
 
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -18,8 +18,14 @@ from decentral.tools.watch import is_bucket
 
 
 class Chosen(NamedTuple):
-    """The runs of a figure. picked: keys for which a sweep has chosen the best values. wanted: the
-    values that the user has named for a key."""
+    """The runs selected for a figure.
+
+    Attributes:
+        every_run: All runs that were read, before filtering.
+        groups: The selected runs, grouped by config.
+        picked: The keys for which a sweep has picked the best value.
+        wanted: The values that the user gave for each key with `where`.
+    """
 
     every_run: list[Run]
     groups: list[Group]
@@ -34,33 +40,41 @@ def choose_runs(
     asked: Collection[str],
     notify: Callable[[str], None],
 ) -> Chosen:
+    """Read the runs in `directories`, filter them by `only` and `where`, and group them.
+
+    Only a sweep's best runs are kept, unless a picked key is in `where` or in `asked`, the keys
+    that the figure displays.
+    """
     wanted: dict[str, list[str]] = defaultdict(list)
     keys = {*asked}
     for word in where:
         key, _, value = word.partition("=")
         keys.add(key)
-        for name in {key, key.removesuffix(".name")}:  # a section stands for its name
+        for name in {key, key.removesuffix(".name")}:  # `topology` is short for `topology.name`
             wanted[name].append(value)
     every_run = runs.read_all(directories, notify)
     chosen = choice.choose(every_run, only, where, notify)
-    best, picked = sweeps.without_others(chosen, keys)
+    best, picked = sweeps.keep_picked(chosen, keys)
     best, _ = sweeps.split_references(best, only)
     return Chosen(every_run, groups.group(best, notify), picked, wanted)
 
 
 class Texts:
-    """The texts of a figure, some of which the user has replaced: `TEXT=NEW`.
+    """Applies the user's replacements to the texts of a figure.
 
-    names  a second name of some texts, which the user may have written instead
+    Args:
+        labels: Replacements in the form `TEXT=NEW`.
+        names: Aliases of some texts, which are also accepted as `TEXT`.
     """
 
     def __init__(self, labels: Sequence[str], names: Mapping[str, str]):
-        self._labels, self._names = labels, names
+        self._labels = labels
+        self._names = names
         self._seen: dict[str, None] = {}
         self._used: set[str] = set()
 
     def replaced(self, text: str) -> str | None:
-        """What the user wants in the place of a text, if anything."""
+        """Return the user's replacement for `text`, or None if there is none."""
         self._seen[text] = None
         for known in (text, self._names.get(text, text), OLD_TITLES.get(text, text)):
             for label in self._labels:
@@ -70,7 +84,7 @@ class Texts:
         return None
 
     def check(self) -> None:
-        """Raise UserError for a label that has replaced nothing."""
+        """Raise UserError if a replacement has not matched any text."""
         for label in self._labels:
             if label not in self._used:
                 texts = "; ".join(self._seen)
@@ -81,33 +95,41 @@ class Texts:
 
 
 def default_y(directories: Sequence[str | Path]) -> str:
-    """Sites record no evaluations."""
+    """Return the default y column: `eval_accuracy`, or `loss` for sites, which do not evaluate."""
     return "loss" if all(is_bucket(str(place)) for place in directories) else "eval_accuracy"
 
 
-def result_of(axis: Axis, target: str | None, made: Sequence[Group]) -> Column:
-    """What a run has at its end; or with a target, how far along the axis it reaches it."""
+def result_of(axis: Axis, target: str | None, run_groups: Sequence[Group]) -> Column:
+    """Build the result to show for each run.
+
+    This is the final value of `axis`, or, with `target`, the value of `axis` when the run first
+    reaches the target.
+    """
     if target is None:
-        value, higher = partial(Run.final, column=axis.column), higher_is_better(axis.column)
+        value = partial(Run.final, column=axis.column)
+        higher = higher_is_better(axis.column)
         return Column(axis.column, axis.title, value, axis.unit, higher)
     if axis not in columns.AXES:
         raise UserError("needs step, bytes, rounds, time or wall as --y", "--target")
-    return tables.cost(axis, *columns.parse_targets([target], made)[0])
+    return tables.cost(axis, *columns.parse_targets([target], run_groups)[0])
 
 
-def known_columns(made: Sequence[Group]) -> dict[str, Axis]:
-    """The columns of the records, and other names for some: step, bytes, rounds, time, wall."""
-    axes = curves.axes(made)
-    recorded = {name for group in made for run in group.runs for name in run.columns}
-    names = [*columns.measured(made), *(name for name in columns.SETTINGS if name in recorded)]
-    asked = {name for group in made for run in group.runs for name in run.asked}
+def known_columns(run_groups: Sequence[Group]) -> dict[str, Axis]:
+    """Return the plottable columns by name, including aliases such as `bytes` and `time`."""
+    axes = curves.axes(run_groups)
+    recorded = {name for group in run_groups for run in group.runs for name in run.columns}
+    names = [
+        *columns.measured(run_groups),
+        *(name for name in columns.SETTINGS if name in recorded),
+    ]
+    asked = {name for group in run_groups for run in group.runs for name in run.asked}
     names += [name for name in sorted(asked) if name not in names]
     by_name, by_column = ({getattr(a, of): a for a in axes} for of in ("name", "column"))
-    if "rounds_closed" in recorded:  # of sites
+    if "rounds_closed" in recorded:  # recorded by sites
         by_column["rounds_closed"] = by_name["rounds"]
     return by_name | axes_of(names) | by_column
 
 
 def axes_of(names: Sequence[str]) -> dict[str, Axis]:
-    """For columns with plain numbers."""
+    """Return an axis without a unit for each column name."""
     return {name: Axis(name, name, columns.title(name), "number") for name in names}

@@ -1,4 +1,4 @@
-"""The numbers of a figure as a table."""
+"""Write the numbers of a figure as a table."""
 
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -33,26 +33,32 @@ def table(
     say: Callable[[str], None] = print,
     **others: Any,
 ) -> Table:
-    """What `figure` would draw with a key as x: a row for each curve, and a column for each value.
+    """Tabulate what `figure` would plot with a config key as `x`.
 
-    defaults: of the `others`, which only a picture has. Raises UserError if one is set.
+    The table has a row for each curve and a column for each value of the key. The keyword arguments
+    are the same as for `figure`.
+
+    Raises:
+        UserError: If an option in `others`, which applies only to figures, differs from its value
+            in `defaults`.
     """
     for name, given in others.items():
         if given != defaults[name]:
             raise UserError("is for pictures; remove it", f"--{name.replace('_', '-')}")
     y = y or default_y(directories)
-    found = choose_runs(directories, only, where, {x, *group}, say)
-    keys, known = parts.keys(found.groups), known_columns(found.groups)
+    selection = choose_runs(directories, only, where, {x, *group}, say)
+    keys = parts.keys(selection.groups)
+    known = known_columns(selection.groups)
     for key, option in (*((key, "--group") for key in group), (x, "--x")):
         if key not in keys:
-            choose(parts.differing(found.groups), key, option, "key")
-    result = result_of(choose(known, y, "--y", "column"), target, found.groups)
-    columns.warn_of_own_models(found.groups, [result.name], say)
-    arranged = parts.arrange(found.groups, group, None, x, found.picked)
-    order = [*only, *sweeps.order(found.every_run)]
-    arranged.sort(key=lambda part: parts.place_in(order, part.group.method))
+            choose(parts.differing(selection.groups), key, option, "key")
+    result = result_of(choose(known, y, "--y", "column"), target, selection.groups)
+    columns.warn_if_models_identical(selection.groups, [result.name], say)
+    arranged = parts.arrange(selection.groups, group, None, x, selection.picked)
+    order = [*only, *sweeps.order(selection.every_run)]
+    arranged.sort(key=lambda part: parts.match_index(order, part.group.method))
     rows = list(dict.fromkeys(part.curve for part in arranged))
-    places = parts.ordered([part.place for part in arranged], found.wanted[x])
+    places = parts.ordered([part.place for part in arranged], selection.wanted[x])
     texts = Texts(labels, {})
     titles = parts.texts(x, places)
 
@@ -61,6 +67,6 @@ def table(
 
     heads = [titles[place] for place in places]
     row_titles, heads = ([texts.replaced(text) or text for text in part] for part in (rows, heads))
-    made = grids.table(result, row_titles, heads, group_at)
+    grid = grids.table(result, row_titles, heads, group_at)
     texts.check()
-    return made
+    return grid

@@ -1,4 +1,4 @@
-"""Which runs a user wants to see: by their names, and by keys of their configs."""
+"""Filter runs by name and by config values."""
 
 import difflib
 import re
@@ -19,15 +19,18 @@ def choose(
     where: Sequence[str],
     notify: Callable[[str], None] = print,
 ) -> list[Run]:
-    """The runs that a user wants to see.
+    """Return the runs that match the user's filters.
 
-    only   names such as `ours*`: of a run, which in a sweep is that of its method, or of its
-           directory. One of them must fit.
-    where  `KEY=VALUE` of the config, such as `algorithm.name=gossip*` or `optimizer.lr=0.1`. Each
-           key must have one of its values; null means that the config does not have the key.
-    notify    is told which methods are left out because they do not have a key
+    Args:
+        runs: The runs to filter.
+        only: Patterns such as `ours*`. At least one must match the run's name (in a sweep, the name
+            of its method) or the name of its directory.
+        where: Filters as `KEY=VALUE`, such as `algorithm.name=gossip*` or `optimizer.lr=0.1`. Each
+            key must match one of its values. `null` matches configs without the key.
+        notify: Called with a message when methods are dropped because they lack a key.
 
-    Raises UserError for a key that no run has, and if no run is left.
+    Raises:
+        UserError: If no run has one of the keys, or if no run matches.
     """
     names = sweeps.names(runs)
     chosen = [run for run, name in zip(runs, names, strict=True) if _is_named(run, name, only)]
@@ -45,36 +48,44 @@ def choose(
         wanted.setdefault(key, []).append(value)
     for key, values in wanted.items():
         configs = [flat(run.config) for run in chosen]
-        found = [value_of(config, key) for config in configs]
-        if all(value is None for value in found) and values != [None]:
+        actual = [value_of(config, key) for config in configs]
+        if all(value is None for value in actual) and values != [None]:
             keys = with_sections(name for config in configs for name in config)
             close = difflib.get_close_matches(key, sorted(keys), n=1)
             hint = f"; did you mean {close[0]}?" if close else ""
             raise UserError(f"no run has the key {key}{hint}", "--where")
-        fitting = [any(_fits(one, value) for value in values) for one in found]
-        if not any(fitting):
-            told = f"no run has {key}={' or '.join(map(str, values))}; there are {_listed(found)}"
-            raise UserError(told, "--where")
-        left_out = [run for run, fits in zip(chosen, fitting, strict=True) if not fits]
+        matches = [
+            any(_value_matches(candidate, value) for value in values) for candidate in actual
+        ]
+        if not any(matches):
+            message = (
+                f"no run has {key}={' or '.join(map(str, values))}; there are {_listed(actual)}"
+            )
+            raise UserError(message, "--where")
+        left_out = [run for run, fits in zip(chosen, matches, strict=True) if not fits]
         without = [run for run in left_out if value_of(flat(run.config), key) is None]
         if without:
             names = _listed(sweeps.names(without))
             notify(
                 f"{names}: left out, because there is no {key}; to see all, add --where {key}=null"
             )
-        chosen = [run for run, fits in zip(chosen, fitting, strict=True) if fits]
+        chosen = [run for run, fits in zip(chosen, matches, strict=True) if fits]
     return chosen
 
 
 def _is_named(run: Run, name: str, patterns: Sequence[str]) -> bool:
+    """Return whether the run's name or folder matches a pattern, or there are no patterns."""
     names = name, run.path.resolve().name
-    return not patterns or any(fnmatchcase(one, pattern) for one in names for pattern in patterns)
+    return not patterns or any(
+        fnmatchcase(candidate, pattern) for candidate in names for pattern in patterns
+    )
 
 
-def _fits(value: Any, wanted: Any) -> bool:
+def _value_matches(value: Any, wanted: Any) -> bool:
     return value == wanted or (isinstance(wanted, str) and fnmatchcase(str(value), wanted))
 
 
 def _listed(values: Iterable[Any]) -> str:
+    """Format the distinct values as a sorted list of at most 20 items, for a message."""
     texts = sorted({"null" if value is None else str(value) for value in values})
     return ", ".join(texts[:20]) + (", ..." if len(texts) > 20 else "")

@@ -1,6 +1,6 @@
-"""The columns of metrics.jsonl: their titles, and whether higher is better.
+"""Titles and properties of the columns of metrics.jsonl.
 
-A report shows every numeric column. Those in TITLES have a better title than their name.
+A report shows every numeric column. A column that is not in TITLES is titled by its name.
 """
 
 import math
@@ -35,8 +35,8 @@ TITLES = {
 }
 
 
-# Of columns such as eval_accuracy_p10.
-ENDS = {
+# Titles for the suffixes of per-worker statistics, such as eval_accuracy_p10.
+SUFFIX_TITLES = {
     "worst": "worst worker",
     "best": "best worker",
     "spread": "spread over workers",
@@ -62,60 +62,64 @@ AXES = (
     Axis("time", "sim_time_s", "simulated time", "seconds"),
     Axis("wall", "time_s", "wall-clock time", "seconds"),
     Axis("rounds", ROUNDS, "rounds", "count"),
-    Axis("tokens", "tokens_trained", "tokens", "count"),  # of sites
+    Axis("tokens", "tokens_trained", "tokens", "count"),  # recorded by sites
 )
-# These have a figure if they change during a run.
+# Settings get a chart only if they change during a run.
 SETTINGS = ("period", "lr", "workers", "workers_lost", "workers_waiting", "batch_size")
 
 
 def title(column: str) -> str:
+    """Return the display title of a column."""
     if column in TITLES:
         return TITLES[column]
-    of, _, end = column.rpartition("_")
-    if end in ENDS and f"{of}_workers" in TITLES:
-        return f"{TITLES.get(of, TITLES[f'{of}_workers'])}, {ENDS[end]}"
+    metric, _, suffix = column.rpartition("_")
+    if suffix in SUFFIX_TITLES and f"{metric}_workers" in TITLES:
+        return f"{TITLES.get(metric, TITLES[f'{metric}_workers'])}, {SUFFIX_TITLES[suffix]}"
     return column.replace("_", " ")
 
 
-def is_of_own_models(column: str) -> bool:
-    """Whether a column is about the workers' own models, and not about their mean."""
-    of, _, end = column.rpartition("_")
-    return end == "workers" or (end in ENDS and f"{of}_workers" in TITLES)
+def is_local_model_metric(column: str) -> bool:
+    """Return whether a column measures the workers' local models rather than the mean model."""
+    metric, _, suffix = column.rpartition("_")
+    return suffix == "workers" or (suffix in SUFFIX_TITLES and f"{metric}_workers" in TITLES)
 
 
-def is_of_workers(column: str) -> bool:
-    """Whether a column is about the workers, and neither about the mean model nor about costs."""
-    return column in ("loss", "consensus_distance") or is_of_own_models(column)
+def is_worker_metric(column: str) -> bool:
+    """Return whether a column measures the workers rather than the mean model or a cost."""
+    return column in ("loss", "consensus_distance") or is_local_model_metric(column)
 
 
 def moment(column: str) -> str:
-    """When a column of a run is measured, relative to the averaging of its step; or nothing."""
+    """Describe when a column is measured relative to the averaging, or return "" if irrelevant."""
     if column == "loss":
         return "over the steps since the last record"
     if column == "consensus_distance" or column.startswith("drift_"):
         return "before the step's average"
-    return "after the step's average" if is_of_own_models(column) else ""
+    return "after the step's average" if is_local_model_metric(column) else ""
 
 
 def quantity(column: str) -> str:
-    """What a column measures. Charts of the same quantity have the same range."""
-    if "accuracy" in column:  # the worst worker would squeeze the mean model's curves into a line
+    """Return the quantity that a column measures. Charts of one quantity share their y range."""
+    if "accuracy" in column:  # sharing a range with the worst worker would flatten the other curves
         return column
-    if "loss" in column and (column in TITLES or is_of_own_models(column)):
+    if "loss" in column and (column in TITLES or is_local_model_metric(column)):
         return "loss"
     return column
 
 
-def warn_of_own_models(
+def warn_if_models_identical(
     groups: Sequence[Group], shown: Collection[str], notify: Callable[[str], None]
 ) -> None:
-    """Say if workers' own models are evaluated just after an average of all workers, when they are
-    the same. shown: the columns that the user has asked for."""
-    if not any(map(is_of_own_models, shown)):
+    """Warn if local models were evaluated right after a global average, when all are identical.
+
+    The warning is given only if `shown`, the columns that the user requested, includes a metric of
+    the local models.
+    """
+    if not any(map(is_local_model_metric, shown)):
         return
     always, sometimes = [], []
     for group in groups:
-        evaluations = [found for run in group.runs for found in _just_averaged(run)]
+        evaluations = [averaged for run in group.runs for averaged in _just_averaged(run)]
         if any(evaluations):
             (always if all(evaluations) else sometimes).append(group.label)
     if always:
@@ -132,21 +136,23 @@ def warn_of_own_models(
 
 
 def _just_averaged(run: Run) -> list[bool]:
-    """For each evaluation, whether it follows a global average. Empty unless the run has one period
-    of several steps."""
+    """Return, for each evaluation, whether it directly follows a global average.
+
+    The list is empty unless the run has a constant period of more than one step.
+    """
     periods = {*run.columns.get("period", run.columns["step"] * math.nan)[run.columns["step"] > 0]}
     period = periods.pop() if len(periods) == 1 else math.nan
-    own = [values for name, values in run.columns.items() if is_of_own_models(name)]
-    if not (own and 1 < period < math.inf):
+    local_metrics = [values for name, values in run.columns.items() if is_local_model_metric(name)]
+    if not (local_metrics and 1 < period < math.inf):
         return []
-    steps = run.columns["step"][~np.isnan(own[0])]
+    steps = run.columns["step"][~np.isnan(local_metrics[0])]
     return (steps[steps > 0] % period == 0).tolist()
 
 
 def measured(groups: Sequence[Group], asked: Collection[str] = ()) -> list[str]:
-    """The columns that are results, those in TITLES first, then the others by name.
+    """Return the names of the result columns: first in the order of TITLES, then alphabetically.
 
-    asked: by the user, who can also see the columns in `Run.asked`.
+    An optional column (see `Run.asked`) is included only if the user requested it in `asked`.
     """
     runs = [run for group in groups for run in group.runs]
     columns = [item for run in runs for item in run.columns.items()]
@@ -157,15 +163,20 @@ def measured(groups: Sequence[Group], asked: Collection[str] = ()) -> list[str]:
 
 
 def changing(groups: Sequence[Group]) -> list[str]:
-    """The SETTINGS that change during some run."""
+    """Return the columns in SETTINGS whose value changes during at least one run."""
     columns = [item for group in groups for run in group.runs for item in run.columns.items()]
     changing = {name for name, values in columns if len(np.unique(values[np.isfinite(values)])) > 1}
     return [name for name in SETTINGS if name in changing]
 
 
 def parse_targets(words: Sequence[str], groups: Sequence[Group]) -> list[tuple[str, float]]:
-    """`["eval_loss=0.1"]` to `[("eval_loss", 0.1)]`. Raises UserError for other columns."""
-    targets, known = [], measured(groups, [word.partition("=")[0] for word in words])
+    """Parse targets such as `["eval_loss=0.1"]` into `[("eval_loss", 0.1)]`.
+
+    Raises:
+        UserError: If a column is unknown or a value is not a finite number.
+    """
+    targets = []
+    known = measured(groups, [word.partition("=")[0] for word in words])
     for word in words:
         column, _, number = word.partition("=")
         try:

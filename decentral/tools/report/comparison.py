@@ -1,4 +1,4 @@
-"""Is one group better than another, or is it chance? Two-sided t tests on values per seed."""
+"""Test whether two groups differ significantly, with two-sided t-tests over seeds."""
 
 import math
 from bisect import bisect_left
@@ -15,13 +15,16 @@ MAX_SEEDS = 10_000
 
 @dataclass(frozen=True)
 class Comparison:
-    """How a group's mean differs from the baseline's.
+    """The difference between the mean of a group and the mean of the baseline.
 
-    low, high  the 95% confidence interval of `difference`
-    p          the p-value, not corrected for other comparisons
-    paired     whether the test is paired by seed; otherwise it is Welch's test
-    needed     seeds that each group needs to show this difference, if it is real, in 80 of 100
-               experiments; None: more than MAX_SEEDS
+    Attributes:
+        difference: The group's mean minus the baseline's mean.
+        low: Lower end of the 95% confidence interval of `difference`.
+        high: Upper end of that interval.
+        p: The p-value, not corrected for multiple comparisons.
+        paired: True for a test paired by seed, False for Welch's test.
+        needed: Number of seeds per group needed to detect this difference with 80% power, or None
+            if that exceeds MAX_SEEDS.
     """
 
     difference: float
@@ -33,20 +36,24 @@ class Comparison:
 
 
 def compare(values: Mapping[int, float], baseline: Mapping[int, float]) -> Comparison | None:
-    """Compare values by seed with the baseline's. The test is paired if both have the same seeds,
-    because runs with the same seed have the same data.
+    """Run a t-test of a group's values against the baseline's. Both map seeds to values.
 
-    Returns None if there is nothing to test: fewer than two values, one that is not finite, or no
-    spread.
+    The test is paired if both have the same seeds, because runs with the same seed see the same
+    data.
+
+    Returns:
+        The comparison, or None if there are fewer than two values, a value is not finite, or the
+        variance is zero.
     """
-    from scipy import stats  # it takes more than a second
+    from scipy import stats  # importing it takes more than a second
 
     paired = values.keys() == baseline.keys()
     a = np.array(list(values.values()))
     b = np.array([baseline[seed] for seed in (values if paired else baseline)])
     if min(len(a), len(b)) < 2 or not (np.isfinite(a).all() and np.isfinite(b).all()):
         return None
-    difference, round_off = a.mean() - b.mean(), 1e-12 * max(np.abs(a).max(), np.abs(b).max())
+    difference = a.mean() - b.mean()
+    round_off = 1e-12 * max(np.abs(a).max(), np.abs(b).max())
     if max(map(np.ptp, [a - b] if paired else [a, b])) <= round_off:
         return None
     if paired:
@@ -63,31 +70,35 @@ def compare(values: Mapping[int, float], baseline: Mapping[int, float]) -> Compa
 
 
 def holm(p: Sequence[float], weights: Sequence[float] | None = None) -> list[float]:
-    """Correct p-values for their number, so that chance alone rarely puts any of them below 0.05.
-    A p-value with more weight is corrected less.
+    """Correct p-values for multiple comparisons with the weighted Holm method.
 
-    Holm 1979, Scandinavian Journal of Statistics 6.
+    A p-value with a larger weight is corrected less. See Holm 1979, Scandinavian Journal of
+    Statistics 6.
     """
     shares = np.ones(len(p)) if weights is None else np.array(weights)
     order = np.argsort(p / shares)
     corrected = np.empty(len(p))
-    left = np.cumsum(shares[order][::-1])[::-1]  # the weight of this p-value and all larger ones
-    scaled = left * np.array(p)[order] / shares[order]
+    remaining = np.cumsum(shares[order][::-1])[
+        ::-1
+    ]  # the weight of this p-value and all larger ones
+    scaled = remaining * np.array(p)[order] / shares[order]
     corrected[order] = np.maximum.accumulate(scaled).clip(max=1)
     return corrected.tolist()
 
 
 def seeds_needed(effect: float, freedom: float) -> int | None:
-    """The fewest seeds n with which a test has the power; None if they are more than MAX_SEEDS.
+    """Return the minimum number of seeds n at which the t-test reaches POWER.
 
-    The t statistic has (n-1) * freedom degrees of freedom, and is centred at effect * sqrt(n).
+    The t statistic has `(n - 1) * freedom` degrees of freedom and noncentrality `effect * sqrt(n)`.
+    Returns None if n exceeds MAX_SEEDS.
     """
     from scipy import stats
 
     def is_enough(n: int) -> bool:
-        degrees, centre = (n - 1) * freedom, abs(effect) * math.sqrt(n)
+        degrees = (n - 1) * freedom
+        centre = abs(effect) * math.sqrt(n)
         critical = stats.t.ppf(1 - LEVEL / 2, degrees)
-        # scipy's distribution fails for larger centres, where the power is 1.
+        # scipy's distribution fails for a large noncentrality, where the power is 1 anyway.
         return bool(centre > 30 + critical or stats.nct.sf(critical, degrees, centre) >= POWER)
 
     n = 2 + bisect_left(range(2, MAX_SEEDS + 1), True, key=is_enough)

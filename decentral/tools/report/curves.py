@@ -1,4 +1,4 @@
-"""Curves: the mean of a column over the seeds of a group, and its range."""
+"""Compute curves: the mean and range of a column over the seeds of a group."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -10,19 +10,22 @@ from decentral.tools.report import columns as names
 from decentral.tools.report.groups import Group
 from decentral.tools.report.runs import Run
 
-MAX_POINTS = 300  # of a curve; a screen cannot show more
-LOG_RATIO = 10.0  # a curve that spans more than this gets a logarithmic axis
-EARLY_SHARE = 0.5  # of a curve's steps; their accuracies may be below the axis
+MAX_POINTS = 300  # per curve; a screen cannot show more
+LOG_RATIO = 10.0  # a curve whose maximum / minimum exceeds this gets a logarithmic axis
+EARLY_SHARE = 0.5  # accuracies in this first fraction of the steps may fall below the y range
 
 
 @dataclass(frozen=True)
 class Curve:
-    """The curve of group number `group`; arrays [points].
+    """The curve of one group. All arrays have shape [points].
 
-    x          by the name of the axis, the mean over seeds
-    mean       over seeds, at the steps that all of them recorded
-    low, high  the range of the seeds
-    floor      the lowest value that the vertical axis must show; None for all values
+    Attributes:
+        group: Index of the group.
+        x: The x coordinates by axis name, averaged over seeds.
+        mean: The mean over seeds, at the steps that all seeds recorded.
+        low: Lower edge of the band, by default the minimum over seeds.
+        high: Upper edge of the band, by default the maximum over seeds.
+        floor: The lowest value that the vertical axis must show. None shows all values.
     """
 
     group: int
@@ -35,9 +38,10 @@ class Curve:
 
 @dataclass(frozen=True)
 class Chart:
-    """A figure with the curves of one column. `steps`: the value holds until the next record.
+    """The curves of all groups for one column.
 
-    moment, quantity: see columns.py.
+    If `steps` is true, each value holds until the next record. `moment` and `quantity` come from
+    the functions of these names in `columns.py`.
     """
 
     column: str
@@ -50,37 +54,40 @@ class Chart:
 
 
 def charts(groups: Sequence[Group]) -> list[Chart]:
-    """A chart for each column that is a result, and for each setting that changes."""
-    made, settings = [], names.changing(groups)
+    """Build a chart for each result column and for each setting that changes during a run."""
+    result = []
+    settings = names.changing(groups)
     for column in (*names.measured(groups), *settings):
-        found = [curve(number, group, column) for number, group in enumerate(groups)]
-        curves = [one for one in found if one is not None]
+        candidates = [curve(number, group, column) for number, group in enumerate(groups)]
+        curves = [line for line in candidates if line is not None]
         if curves:
-            log = is_log(column, [one.mean for one in curves])
+            log = is_log(column, [line.mean for line in curves])
             about = names.moment(column), names.quantity(column)
-            made.append(Chart(column, names.title(column), log, column in settings, curves, *about))
-    logs = {chart.quantity for chart in made if chart.log}
-    return [replace(chart, log=chart.quantity in logs) for chart in made]
+            result.append(
+                Chart(column, names.title(column), log, column in settings, curves, *about)
+            )
+    logs = {chart.quantity for chart in result if chart.log}
+    return [replace(chart, log=chart.quantity in logs) for chart in result]
 
 
 def is_log(column: str, curves: Sequence[np.ndarray]) -> bool:
-    """Whether a column's axis is logarithmic, unless the user chooses: if a curve spans much."""
-    positive = [own[own > 0] for own in curves]
-    spans = any(len(own) and own.max() > LOG_RATIO * own.min() for own in positive)
+    """Return whether a column defaults to a logarithmic axis, based on the span of its curves."""
+    positive = [values[values > 0] for values in curves]
+    spans = any(len(values) and values.max() > LOG_RATIO * values.min() for values in positive)
     return spans and column not in names.SETTINGS and not higher_is_better(column)
 
 
 def curve(number: int, group: Group, column: str) -> Curve | None:
-    """The curve of a group; None if its runs have no finite value at a common step."""
+    """Compute a group's curve, or return None if its runs share no step with finite values."""
     others = {axis.name: axis.column for axis in axes([group])}
-    found = over_seeds(group.shown, [column], list(others.values()))
-    if found is None:
+    stacked = over_seeds(group.shown, [column], list(others.values()))
+    if stacked is None:
         return None
-    x = {name: found[other].mean(axis=0) for name, other in others.items() if other in found}
+    x = {name: stacked[other].mean(axis=0) for name, other in others.items() if other in stacked}
     x = {name: along for name, along in x.items() if np.isfinite(along).all()}
-    values = found[column]
+    values = stacked[column]
     floor = None
-    if "accuracy" in column:  # the rise from chance would squeeze the results into a line
+    if "accuracy" in column:  # showing the rise from chance level would flatten the final results
         floor = float(values[:, x["step"] >= EARLY_SHARE * x["step"][-1]].min())
     return Curve(number, x, values.mean(axis=0), values.min(axis=0), values.max(axis=0), floor)
 
@@ -88,13 +95,18 @@ def curve(number: int, group: Group, column: str) -> Curve | None:
 def over_seeds(
     runs: Sequence[Run], columns: Sequence[str], others: Sequence[str] = ()
 ) -> dict[str, np.ndarray] | None:
-    """Columns, [runs, points], at the steps at which all runs have finite values of them.
+    """Stack the columns of several runs at the steps where all runs have finite values.
 
-    others  columns that need not be finite; one that not all runs have is left out
+    Runs with a budget may end at different steps. Their last records then form one extra point.
 
-    Seeds with a budget may end at different steps. Their last records are then one more point.
+    Args:
+        runs: The seeds of one group.
+        columns: Columns that must be finite.
+        others: Additional columns that need not be finite. They are omitted unless all runs have
+            them.
 
-    Returns None if there is no such step.
+    Returns:
+        Arrays of shape [runs, points] by column name, or None if there is no common step.
     """
     if any(column not in run.columns for run in runs for column in columns):
         return None
@@ -108,18 +120,23 @@ def over_seeds(
     if len({run.steps for run in runs}) > 1 and all(run.budget and run.finished for run in runs):
         ends = [run.columns[column][-1] for run in runs for column in columns]
         if np.isfinite(ends).all():
-            rows = [np.append(at, -1) for at in rows]
+            rows = [np.append(indices, -1) for indices in rows]
     if not len(rows[0]):
         return None
     return {
-        name: np.array([run.columns[name][at] for run, at in zip(runs, rows, strict=True)])
+        name: np.array(
+            [run.columns[name][indices] for run, indices in zip(runs, rows, strict=True)]
+        )
         for name in {*columns, *others}
         if all(name in run.columns for run in runs)
     }
 
 
 def axes(groups: Sequence[Group]) -> list[names.Axis]:
-    """The horizontal axes that some run has; wall-clock time only if some were not simulated."""
+    """Return the horizontal axes that any run has recorded.
+
+    Wall-clock time is omitted if all runs were simulated.
+    """
     recorded = {name for group in groups for run in group.runs for name in run.columns}
     if all(group.config["engine"] == "sim" for group in groups):
         recorded.discard("time_s")

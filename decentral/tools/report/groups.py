@@ -1,4 +1,4 @@
-"""Runs with the same config but different seeds are a group. Its label says what is special."""
+"""Group runs that differ only in their seed, and label each group by what distinguishes it."""
 
 import json
 import math
@@ -20,19 +20,22 @@ from decentral.tools.report.looks import choose as choose_looks
 from decentral.tools.report.runs import Run
 from decentral.tools.units import in_words
 
-IGNORED = ("seed", "name", "checkpoint", "loggers")  # keys that do not change a group
-LONGEST = 48  # characters of a value in a label
+IGNORED = ("seed", "name", "checkpoint", "loggers")  # keys that may differ within a group
+MAX_VALUE_CHARS = 48  # maximum length of a value in a label
 PERIOD = "algorithm.period"
-FIRST = (PERIOD, "topology.name", "optimizer.lr")  # in a label
+FIRST = (PERIOD, "topology.name", "optimizer.lr")  # keys that come first in a label
 
 
 @dataclass(frozen=True)
 class Group:
-    """Runs that differ only in their seed, sorted by seed.
+    """Runs that differ only in their seed.
 
-    method  its name in a sweep, or else `algorithm.name`
-    look    of its curve
-    config  with dotted keys
+    Attributes:
+        label: Unique name of the group in tables and legends.
+        method: The method's name in the sweep, or `algorithm.name` outside a sweep.
+        look: Colour and dash pattern of the group's curve.
+        config: The shared config, flattened to dotted keys.
+        runs: The runs, sorted by seed.
     """
 
     label: str
@@ -47,12 +50,12 @@ class Group:
 
     @property
     def shown(self) -> list[Run]:
-        """The runs in the curves: the finished ones, or all if none has finished."""
+        """The runs to plot: the finished runs, or all runs if none has finished."""
         return self.finished or self.runs
 
     @property
     def status(self) -> str:
-        """Such as `3 seeds`, or `2 of 3 finished, 1 failed at step 40 of 100`."""
+        """A summary such as `3 seeds` or `2 of 3 finished, 1 failed at step 40 of 100`."""
         if len(self.finished) == len(self.runs):
             return f"{len(self.runs)} seed{'s' if len(self.runs) > 1 else ''}"
         others = Counter(
@@ -60,12 +63,12 @@ class Group:
             for run in self.runs
             if not run.finished
         )
-        told = [f"{count} {what}" for what, count in others.items()]
-        return ", ".join([f"{len(self.finished)} of {len(self.runs)} finished", *told])
+        counts = [f"{count} {what}" for what, count in others.items()]
+        return ", ".join([f"{len(self.finished)} of {len(self.runs)} finished", *counts])
 
 
 def flat(config: Config, without: Collection[str] = ()) -> dict[str, Any]:
-    """The config with dotted keys, without nulls and these keys."""
+    """Flatten a config to dotted keys, omitting null values and the keys in `without`."""
     leaves: dict[str, Any] = {}
 
     def add(value: Any, key: str) -> None:
@@ -81,16 +84,18 @@ def flat(config: Config, without: Collection[str] = ()) -> dict[str, Any]:
 
 
 def value_of(config: Mapping[str, Any], key: str) -> Any:
-    """The value of a key in a flat config, or None. A section such as `topology` stands for its
-    name, or for that of its file."""
-    found = config.get(key, config.get(f"{key}.name"))
-    if found is None and f"{key}.file" in config:
+    """Look up `key` in a flat config, and return None if it is missing.
+
+    For a section such as `topology`, return its `name`, or the stem of its `file`.
+    """
+    value = config.get(key, config.get(f"{key}.name"))
+    if value is None and f"{key}.file" in config:
         return Path(config[f"{key}.file"]).stem
-    return found
+    return value
 
 
 def with_sections(keys: Iterable[str]) -> dict[str, None]:
-    """The keys, after the sections that stand for their name."""
+    """Return the keys as an ordered set, preceded by each section that has a `name` key."""
     known = dict.fromkeys(keys)
     return dict.fromkeys(key.rpartition(".")[0] for key in known if key.endswith(".name")) | known
 
@@ -98,43 +103,50 @@ def with_sections(keys: Iterable[str]) -> dict[str, None]:
 def group(
     runs: Sequence[Run], notify: Callable[[str], None], methods: Iterable[str] = ()
 ) -> list[Group]:
-    """The groups of these runs, in the order of their first runs.
+    """Group runs by config, in the order in which each config first appears.
 
-    If two runs have the same config and seed, the one with more steps is taken, and `notify`
-    is told.
-    `methods`: others that keep their colours.
+    Args:
+        runs: The runs to group. If two have the same config and seed, the finished or longer run is
+            kept.
+        notify: Called with a message for each duplicate that is dropped.
+        methods: Additional methods whose colours stay reserved.
     """
-    found: dict[str, tuple[str, dict[str, Any], dict[int, Run]]] = {}
+    by_config: dict[str, tuple[str, dict[str, Any], dict[int, Run]]] = {}
     configs = [*map(_shared_keys, runs, sweeps.lengths(runs))]
-    _name_own_graphs(configs)
+    _shorten_custom_graph_names(configs)
     codes: dict[str, set[str | None]] = defaultdict(set)
     for run, config in zip(runs, configs, strict=True):
         codes[_key(config)].add(run.code)
     for run, config, method in zip(runs, configs, sweeps.methods(runs), strict=True):
-        if run.code and len(codes[_key(config)]) > 1:  # only then it tells groups apart
+        if run.code and len(codes[_key(config)]) > 1:  # add the key only if it separates groups
             config |= {"code": run.code}
         key = _key(config)
-        _, _, seeds = found.setdefault(key, (method, config, {}))
+        _, _, seeds = by_config.setdefault(key, (method, config, {}))
         same = seeds.setdefault(run.config.seed, run)
         if same is not run:
-            worse, better = sorted((run, same), key=lambda one: (one.finished, one.steps))
+            worse, better = sorted(
+                (run, same), key=lambda candidate: (candidate.finished, candidate.steps)
+            )
             seeds[run.config.seed] = better
             notify(f"{worse.path}: left out, because {better.path} has the same config and seed")
-    labels = name([(method, config) for method, config, _ in found.values()])
+    labels = name([(method, config) for method, config, _ in by_config.values()])
     looks = choose_looks(
-        [(own[0], label) for label, own in zip(labels, found.values(), strict=True)], methods
+        [(entry[0], label) for label, entry in zip(labels, by_config.values(), strict=True)],
+        methods,
     )
     return [
         Group(label, method, look, config, [seeds[seed] for seed in sorted(seeds)])
-        for label, look, (method, config, seeds) in zip(labels, looks, found.values(), strict=True)
+        for label, look, (method, config, seeds) in zip(
+            labels, looks, by_config.values(), strict=True
+        )
     ]
 
 
 def _shared_keys(run: Run, length: float) -> dict[str, Any]:
-    """Return the flat config that all seeds of a run share. A budget replaces the steps.
+    """Return the flat config that all seeds of a run share. A budget replaces `steps`.
 
-    A run of `compare.one_machine`, whose `length` is not NaN, has no keys for workers and links.
-    That puts it in every panel and column of these keys, like a method without a topology.
+    A run of `compare.one_machine` (its `length` is not NaN) gets no keys for workers and links. It
+    therefore appears in every panel and column of these keys, like a method without a topology.
     """
     if run.planned is None or run.budget is None:
         keys = flat(run.config, IGNORED)
@@ -148,9 +160,12 @@ def _shared_keys(run: Run, length: float) -> dict[str, Any]:
     }
 
 
-def _name_own_graphs(configs: Sequence[dict[str, Any]]) -> None:
-    """Shorten the names of graphs from a script or notebook, such as `__main__:star` to `star`, and
-    `__main__:<Graph, 6dc9e238>` to `own graph`. They stay different."""
+def _shorten_custom_graph_names(configs: Sequence[dict[str, Any]]) -> None:
+    """Shorten, in place, the names of topologies defined in a script or notebook.
+
+    `__main__:star` becomes `star`, and `__main__:<Graph, 6dc9e238>` becomes `own graph`. Distinct
+    names remain distinct.
+    """
     names = {config["topology.name"] for config in configs if "topology.name" in config}
     graphs = [name for name in names if name.startswith("__main__:<Graph, ")]
     for config in configs:
@@ -167,9 +182,9 @@ def _key(config: Mapping[str, Any]) -> str:
 
 
 def differing(configs: Sequence[Mapping[str, Any]]) -> list[str]:
-    """The keys whose values differ between the configs, in the order of the schema."""
+    """Return the keys whose values differ between the configs, in schema order."""
     keys = dict.fromkeys(key for config in configs for key in config)
-    order = {key: place for place, key in enumerate(Config.model_fields)}
+    order = {key: index for index, key in enumerate(Config.model_fields)}
     keys = sorted(keys, key=lambda key: order.get(key.partition(".")[0], len(order)))
     return [
         key for key in keys if any(config.get(key) != configs[0].get(key) for config in configs)
@@ -177,25 +192,26 @@ def differing(configs: Sequence[Mapping[str, Any]]) -> list[str]:
 
 
 def name(groups: Sequence[tuple[str, Mapping[str, Any]]]) -> list[str]:
-    """A label for each method and config, all different, such as `gossip_pga H=8, ring`.
+    """Return a unique label, such as `gossip_pga H=8, ring`, for each (method, config) pair.
 
-    It has the method, unless there is only one, and the keys that tell the method's configs apart.
+    A label consists of the method, if there are several, and the keys that distinguish the configs
+    of that method.
     """
     groups = [(method, _with_file_name(config)) for method, config in groups]
     labels = [""] * len(groups)
     methods = dict.fromkeys(method for method, _ in groups)
     for method in methods:
-        places = [place for place, (own, _) in enumerate(groups) if own == method]
-        configs = [groups[place][1] for place in places]
+        indices = [index for index, (other, _) in enumerate(groups) if other == method]
+        configs = [groups[index][1] for index in indices]
         keys = differing(configs)
         keys = [key for key in FIRST if key in keys] + [key for key in keys if key not in FIRST]
         keys = _without_repeats(configs, keys)
-        for place, config in zip(places, shortened(configs, keys), strict=True):
-            words = words_of(config, keys)
+        for index, config in zip(indices, shortened(configs, keys), strict=True):
+            words = label_words(config, keys)
             if len(methods) > 1 or not words:
                 period = words.pop(0) if words and keys[0] == PERIOD and PERIOD in config else ""
                 words.insert(0, f"{method} {period}".strip())
-            labels[place] = ", ".join(words)
+            labels[index] = ", ".join(words)
     counts = Counter(labels)
     return [
         f"{label} #{labels[: i + 1].count(label)}" if counts[label] > 1 else label
@@ -204,8 +220,10 @@ def name(groups: Sequence[tuple[str, Mapping[str, Any]]]) -> list[str]:
 
 
 def _without_repeats(configs: Sequence[Mapping[str, Any]], keys: Sequence[str]) -> list[str]:
-    """The keys without those that only repeat another one, such as the argument `lr` of a launched
-    loop, which is also that of its optimizer."""
+    """Drop keys that duplicate an earlier key in both last name component and value.
+
+    For example, the `lr` argument of a launched loop often equals `optimizer.lr`.
+    """
     kept: list[str] = []
     for key in keys:
         same_end = [other for other in kept if other.rpartition(".")[2] == key.rpartition(".")[2]]
@@ -216,21 +234,22 @@ def _without_repeats(configs: Sequence[Mapping[str, Any]], keys: Sequence[str]) 
 
 
 def _with_file_name(config: Mapping[str, Any]) -> Mapping[str, Any]:
-    """The config with the name of a graph file in the place of a topology's name."""
+    """Return the config with `topology.file` replaced by the file name as `topology.name`."""
     if "topology.file" not in config:
         return config
     name = {"topology.name": Path(config["topology.file"]).name}
     return {key: value for key, value in config.items() if key != "topology.file"} | name
 
 
-def words_of(config: Mapping[str, Any], keys: Sequence[str]) -> list[str]:
-    """The values of these keys, each with as much of its key as a reader needs."""
+def label_words(config: Mapping[str, Any], keys: Sequence[str]) -> list[str]:
+    """Format the values of `keys` for a label, each with the shortest unambiguous key name."""
     ends = Counter(key.rpartition(".")[2] for key in keys)
     words = []
     for key in keys:
         if key not in config:
             continue
-        value, (section, _, last) = short(config[key]), key.rpartition(".")
+        value = short(config[key])
+        section, _, last = key.rpartition(".")
         if last in ("file", "path"):
             value = Path(str(config[key])).name
         if key == PERIOD:
@@ -245,30 +264,35 @@ def words_of(config: Mapping[str, Any], keys: Sequence[str]) -> list[str]:
 
 
 def short(value: Any) -> str:
-    """A value of a config in a few characters."""
+    """Format a config value as a short string."""
     if isinstance(value, float):
         return f"{value:g}"
     value = in_words(value)
     if not isinstance(value, str):
         value = yaml.safe_dump(value, default_flow_style=True, width=10_000).removesuffix("...\n")
     text = " ".join(value.split())
-    return text if len(text) <= LONGEST else "…" + text[1 - LONGEST :]
+    return text if len(text) <= MAX_VALUE_CHARS else "…" + text[1 - MAX_VALUE_CHARS :]
 
 
 def by_method(groups: Sequence[Group]) -> list[list[int]]:
-    """The places of the groups of each method, in the order of the methods' first groups."""
-    places: dict[str, list[int]] = defaultdict(list)
-    for place, group in enumerate(groups):
-        places[group.method].append(place)
-    return [*places.values()]
+    """Return the group indices of each method, in the order in which the methods first appear."""
+    indices: dict[str, list[int]] = defaultdict(list)
+    for index, group in enumerate(groups):
+        indices[group.method].append(index)
+    return [*indices.values()]
 
 
 def choose_baseline(groups: Sequence[Group], wanted: str | None) -> Group:
-    """The group that the others are compared with.
+    """Return the group that all other groups are compared with.
 
-    `wanted` is its label, a part that only this label has, or the directory of one of its runs. By
-    default it is the first group with the method in the sweep's `compare.baseline`, or else with
-    parallel SGD, or else the first of all. Raises UserError if `wanted` fits no group, or several.
+    Args:
+        groups: The candidates.
+        wanted: A label, a unique part of a label, or a run directory. If None, the baseline is the
+            first group of the sweep's `compare.baseline`, then the first group with parallel SGD,
+            then the first group.
+
+    Raises:
+        UserError: If `wanted` matches no group or several groups.
     """
     if wanted is None:
         method = sweeps.baseline([group.runs[0] for group in groups])
@@ -276,9 +300,9 @@ def choose_baseline(groups: Sequence[Group], wanted: str | None) -> Group:
         parallel = [g for g in groups if g.config.get("algorithm.name") == "parallel_sgd"]
         return (named or parallel or groups)[0]
     exact = [g for g in groups if g.label == wanted or Path(wanted) in [run.path for run in g.runs]]
-    fitting = exact or [g for g in groups if wanted in g.label]
-    if len(fitting) != 1:
-        labels = "; ".join(g.label for g in (fitting or groups)[:20])
-        what = "is part of several labels" if fitting else "is no label"
+    matches = exact or [g for g in groups if wanted in g.label]
+    if len(matches) != 1:
+        labels = "; ".join(g.label for g in (matches or groups)[:20])
+        what = "is part of several labels" if matches else "is no label"
         raise UserError(f"{wanted!r} {what}; use one of: {labels}", "--baseline")
-    return fitting[0]
+    return matches[0]

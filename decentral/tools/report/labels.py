@@ -1,19 +1,19 @@
-"""Which keys the label of a group shows: only those that tell it from other groups."""
+"""Shorten the label of a group to the keys that distinguish it from other groups."""
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-MAX_KEYS = 4  # that all labels show, if no more differ
+MAX_KEYS = 4  # if at most this many keys differ, every label shows all of them
 FIRST = ("algorithm", "topology", "task", "optimizer", "workers", "lr_schedule", "gradient")
 LAST = ("steps", "engine", "network", "on_worker_failure", "record", "ray", "sim")
 
 
 def shortened(configs: Sequence[Mapping[str, Any]], keys: Sequence[str]) -> list[dict[str, Any]]:
-    """Each config with the keys that its label needs. `keys` differ between the configs.
+    """Reduce each config to the keys that its label needs.
 
-    The most important key divides the configs, then another key divides each part, and so on. A
-    label needs the keys that have divided its parts.
+    The configs are split by the most important of the differing `keys`, then each subset by the
+    next key, and so on. A config keeps only the keys that split one of its subsets.
     """
     if len(keys) <= MAX_KEYS:
         return [dict(config) for config in configs]
@@ -31,11 +31,13 @@ def shortened(configs: Sequence[Mapping[str, Any]], keys: Sequence[str]) -> list
                 for number in part:
                     needed[number][key] = configs[number].get(key)
         parts = divided
-    return [{key: value for key, value in own.items() if value not in (None, [])} for own in needed]
+    return [
+        {key: value for key, value in kept.items() if value not in (None, [])} for kept in needed
+    ]
 
 
 def _importance(key: str) -> tuple[int, bool]:
-    """Smaller for keys that say more about a run."""
+    """Return a sort key that puts the most informative config keys first."""
     section, _, rest = key.partition(".")
     if section in FIRST:
         return FIRST.index(section), rest != "name"

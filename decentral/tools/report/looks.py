@@ -1,6 +1,7 @@
-"""The colour and the dash of each curve.
+"""Assign a colour and a dash pattern (a "look") to each curve.
 
-A method has the same ones in all reports and figures, unless another method there has its colour.
+A method has the same look in all reports and figures, unless another method in the same figure has
+its colour.
 """
 
 import math
@@ -9,13 +10,13 @@ from collections.abc import Collection, Iterable, Sequence
 from itertools import product
 from typing import NamedTuple
 
-# Colour-blind readers can tell these apart: "vibrant" from Paul Tol's technical note
-# SRON/EPS/TN/09-002, with his indigo instead of its grey. page.css has the same colours.
+# A colour-blind-safe palette: "vibrant" from Paul Tol's technical note SRON/EPS/TN/09-002, with his
+# indigo instead of its grey. page.css has the same colours.
 BUILT_IN = ("#0077bb", "#ee7733", "#009988", "#cc3377", "#33bbee", "#882255", "#777777")
-# For names that users give to methods.
-OWN = ("#222222", "#332288", "#999933", "#cc3311", "#117733", "#ddaa33", "#7a4a1f")
-COLOURS = (*BUILT_IN, *OWN)
-DASHES = (  # points of line and gap
+# Colours for user-defined method names.
+CUSTOM = ("#222222", "#332288", "#999933", "#cc3311", "#117733", "#ddaa33", "#7a4a1f")
+COLOURS = (*BUILT_IN, *CUSTOM)
+DASHES = (  # alternating lengths of line and gap, in points
     (),
     (5, 2),
     (1.5, 1.5),
@@ -23,10 +24,10 @@ DASHES = (  # points of line and gap
     (14, 2),
     (6, 1.5, 1.5, 1.5, 1.5, 1.5),
 )
-MOST = len(COLOURS) * len(DASHES)  # different looks
-OWN_DASHES = (0, 4, 1)  # places of those that stand out
-# A method's place here decides its look, so that built-in methods have different ones. Those in the
-# first row have solid lines. All other names have a look by their hash.
+MOST = len(COLOURS) * len(DASHES)
+CUSTOM_DASHES = (0, 4, 1)  # indices of the most distinctive dash patterns
+# The index in this list determines a built-in method's look, so all of them differ. The methods in
+# the first row have solid lines. Any other name gets a look from its hash.
 METHODS = (
     *("parallel_sgd", "local_sgd", "gossip_sgd", "gossip_pga", "gossip_aga", "d2", "diloco"),
     *("post_local_sgd", "qsr", "hierarchical_sgd", "slowmo", "gradient_tracking", "gt_pga"),
@@ -38,64 +39,70 @@ METHODS = (
 
 
 class Look(NamedTuple):
-    """Places in COLOURS and DASHES."""
+    """A line style, as indices into COLOURS and DASHES."""
 
     colour: int
     dash: int
 
 
 def look_of(method: str) -> Look:
-    """The look that a method has unless it is taken.
+    """Return a method's default look.
 
-    It depends on a built-in method's place in METHODS, or on the letters of another name. Names
-    such as `Local-SGD` mean built-in methods too.
+    The look depends on the index in METHODS for a built-in method, and on a hash of the name
+    otherwise. Spellings such as `Local-SGD` count as built-in methods.
     """
-    if (place := _place(method)) < len(METHODS):
+    if (place := _method_index(method)) < len(METHODS):
         dash, colour = divmod(place, len(BUILT_IN))
         return Look(colour, dash)
-    dash, colour = divmod(zlib.crc32(method.encode()), len(OWN))
-    return Look(len(BUILT_IN) + colour, OWN_DASHES[dash % len(OWN_DASHES)])
+    dash, colour = divmod(zlib.crc32(method.encode()), len(CUSTOM))
+    return Look(len(BUILT_IN) + colour, CUSTOM_DASHES[dash % len(CUSTOM_DASHES)])
 
 
-def _place(method: str) -> int:
-    """Its place in METHODS; after the last one for other names."""
+def _method_index(method: str) -> int:
+    """Return the index of `method` in METHODS, or `len(METHODS)` if it is not built in."""
     built_in = method.lower().replace("-", "_")
     return METHODS.index(built_in) if built_in in METHODS else len(METHODS)
 
 
 def choose(curves: Sequence[tuple[str, str]], methods: Iterable[str] = ()) -> list[Look]:
-    """A look for each curve: a method, and a variant of it.
+    """Choose a look for each curve.
 
-    Each method has a colour of its own, as long as there are enough. The first variant has the look
-    of its method, the others have its colour and another dash. If there is only one method, its
-    variants have colours of their own. Up to MOST curves have different looks.
+    Each method gets a distinct colour while there are enough colours. Its first variant gets the
+    method's look, and further variants get the same colour with other dashes. If there is only one
+    method, its variants get distinct colours. Up to MOST curves are distinguishable.
 
-    methods  others whose looks stay free, so that they can have them in another figure
+    Args:
+        curves: The (method, variant) pair of each curve.
+        methods: Additional methods whose looks stay reserved for use in other figures.
     """
     variants: dict[str, list[str]] = {}
     for method, variant in sorted(set(curves)):
         variants.setdefault(method, []).append(variant)
     if len(variants) == 1 and len(curves) > 1:
-        (own,) = variants.values()
-        numbers = {variant: i for i, variant in enumerate(own)}
+        (names,) = variants.values()
+        numbers = {variant: i for i, variant in enumerate(names)}
         return [_numbered(numbers[variant]) for _, variant in curves]
     looks: dict[str, Look] = {}
-    for method in sorted({*variants, *methods}, key=lambda name: (_place(name), name)):
-        wanted, taken = look_of(method), {look.colour for look in looks.values()}
+    for method in sorted({*variants, *methods}, key=lambda name: (_method_index(name), name)):
+        wanted = look_of(method)
+        taken = {look.colour for look in looks.values()}
         if wanted.colour in taken and len(taken) < len(COLOURS):
             wanted = wanted._replace(colour=_other_colour(wanted.colour, taken))
-        looks[method] = _free(wanted, looks.values())
-    chosen = {(method, own[0]): looks[method] for method, own in variants.items()}
-    for method, own in variants.items():
-        for variant in own[1:]:
+        looks[method] = _unused_look(wanted, looks.values())
+    chosen = {(method, names[0]): looks[method] for method, names in variants.items()}
+    for method, names in variants.items():
+        for variant in names[1:]:
             taken = {*looks.values(), *chosen.values()}
-            chosen[method, variant] = _free(looks[method], taken)
+            chosen[method, variant] = _unused_look(looks[method], taken)
     return [chosen[curve] for curve in curves]
 
 
 def _other_colour(wanted: int, taken: Collection[int]) -> int:
-    """The free colour that is least like those taken. Colours for the same kind of names come
-    first, so that a built-in method has its own one in another figure."""
+    """Return the unused colour that differs most from the colours in `taken`.
+
+    Colours from the same palette as `wanted` (built-in or custom) are preferred, so that a custom
+    method does not take the colour that a built-in method has in another figure.
+    """
 
     def rank(colour: int) -> tuple[bool, float]:
         is_same_kind = (colour < len(BUILT_IN)) == (wanted < len(BUILT_IN))
@@ -109,14 +116,14 @@ def _rgb(colour: int) -> bytes:
 
 
 def _numbered(number: int) -> Look:
-    """Different looks for the numbers below MOST. The first ones differ in colour and dash."""
+    """Return a distinct look for each `number` below MOST, varying both colour and dash."""
     colours, dashes = len(COLOURS), len(DASHES)
-    before = number // math.lcm(colours, dashes)  # from then on the same pairs would come again
-    return Look(number % colours, (number + before) % dashes)
+    shift = number // math.lcm(colours, dashes)  # shift the dashes when the pairs would repeat
+    return Look(number % colours, (number + shift) % dashes)
 
 
-def _free(wanted: Look, taken: Collection[Look]) -> Look:
-    """The look `wanted`; if it is taken, another dash of its colour, or else another colour."""
+def _unused_look(wanted: Look, taken: Collection[Look]) -> Look:
+    """Return `wanted` if it is unused, else the first unused look, trying other dashes first."""
     for colour, dash in product(range(len(COLOURS)), range(len(DASHES))):
         look = Look((wanted.colour + colour) % len(COLOURS), (wanted.dash + dash) % len(DASHES))
         if look not in taken:

@@ -1,4 +1,4 @@
-"""The topologies of a report, each with the split of the data."""
+"""Build the pictures of a report's topologies, including each worker's share of the data."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -11,15 +11,22 @@ from decentral.topology.draw import Picture, picture
 
 MAX_PICTURES = 8
 MAX_WORKERS = 128
-MAX_HISTOGRAMS = 32  # workers
+MAX_HISTOGRAMS = 32  # with more workers, the class histograms are omitted
 MAX_CLASSES = 30
-SAME_SPLIT = ("task.batch_size", "task.sampling", "task.model")  # do not change a picture
+SAME_SPLIT = ("task.batch_size", "task.sampling", "task.model")  # keys that leave the split as is
 
 
 @dataclass(frozen=True)
 class Network:
-    """A topology. `held` says what each worker is and holds; `groups` are the labels of those that
-    use it."""
+    """A topology as shown in a report.
+
+    Attributes:
+        picture: Layout of the workers and links.
+        title: Name of the topology and number of workers.
+        caption: Explanation of the picture's elements.
+        held: For each worker, a tooltip with its name and its samples per class.
+        groups: Labels of the groups that use this topology.
+    """
 
     picture: Picture
     title: str
@@ -31,9 +38,13 @@ class Network:
 def networks(
     groups: Sequence[Group], notify: Callable[[str], None], *, runs_code: bool = False
 ) -> list[Network]:
-    """One for each different topology and split of the data; `notify` hears of missing ones.
+    """Build a picture for each distinct combination of topology and data split.
 
-    runs_code: whether to call the functions that the configs name. They may be a stranger's.
+    Args:
+        groups: The groups in the report.
+        notify: Called with a message when a topology gets no picture.
+        runs_code: Whether to call the topology functions that the configs name. These may be
+            untrusted code.
     """
     kinds: dict[str, list[Group]] = {}
     for group in groups:
@@ -47,43 +58,47 @@ def networks(
             kinds.setdefault(repr(sorted(shown.items())), []).append(group)
     if len(kinds) > MAX_PICTURES:
         notify(f"only {MAX_PICTURES} of {len(kinds)} topologies have a picture")
-    made = []
+    result = []
     for same in list(kinds.values())[:MAX_PICTURES]:
         try:
-            made.append(network(same, runs_code))
+            result.append(network(same, runs_code))
         except UserError as error:
             notify(f"the topology of {same[0].label} has no picture: {error}")
-    return made
+    return result
 
 
 def network(groups: Sequence[Group], runs_code: bool) -> Network:
-    """The network of groups with the same topology and split. It shows their first seed.
+    """Build the picture for groups that share a topology and data split, from their first seed.
 
-    Raises UserError if there are too many workers, or if a graph file no longer exists.
+    Raises:
+        UserError: If there are too many workers, a graph file no longer exists, or the topology is
+            a function and `runs_code` is false.
     """
     run = groups[0].shown[0]
-    config, n = run.config, run.config.workers
+    config = run.config
+    n = config.workers
     if n > MAX_WORKERS:
         raise UserError(f"it has {n} workers, more than {MAX_WORKERS}")
-    chosen, cluster = config.topology, config.network.file
+    chosen = config.topology
+    cluster = config.network.file
     assert chosen is not None
     if ":" in (chosen.name or "") and not runs_code:
         raise UserError("a function has made it, and a report does not run the code of its runs")
     for file in (chosen.file, cluster):
         if file is not None and not Path(file).is_file():
             raise UserError(f"{Path(file).name} no longer exists")
-    # The picture has no weights, so the default ones will do.
+    # The picture does not show mixing weights, so the defaults suffice.
     topology = topologies.build(n, chosen.name, chosen.file, **chosen.options)
     classes, counts = run.labels or ((), None)
     has_bars = n <= MAX_HISTOGRAMS and 0 < len(classes) <= MAX_CLASSES
     cables = None if cluster is None else topologies.read(cluster, workers=n)
     drawn = picture(topology, cables, counts if has_bars else None)
     held = ["worker " + f"{worker.number} {worker.name}".strip() for worker in drawn.workers]
-    for i, own in enumerate([] if counts is None else counts):
-        words = [f"{k} of class {c}" for c, k in zip(classes, own, strict=True) if k]
+    for i, worker_counts in enumerate([] if counts is None else counts):
+        words = [f"{k} of class {c}" for c, k in zip(classes, worker_counts, strict=True) if k]
         if len(words) > MAX_CLASSES:
             words[MAX_CLASSES:] = [f"{len(words) - MAX_CLASSES} more classes"]
-        held[i] += f"; {own.sum()} samples: {', '.join(words)}" if words else ""
+        held[i] += f"; {worker_counts.sum()} samples: {', '.join(words)}" if words else ""
     captions = []
     if topology.period > 1:
         captions.append(f"all links of {topology.period} graphs; each step uses one graph")

@@ -17,7 +17,7 @@
     make("text", attributes, parent).textContent = text;
   };
 
-  // Numbers as people read them.
+  // Number formatting.
   const UNITS = {
     bytes: [[1e12, "TB"], [1e9, "GB"], [1e6, "MB"], [1e3, "kB"], [1, "B"]],
     seconds: [[3600, "h"], [60, "min"], [1, "s"], [1e-3, "ms"]],
@@ -40,7 +40,7 @@
     return `${digits(value / factor)} ${name}`.trim();
   };
 
-  // Where ticks stand: 1, 2 or 5 times a power of ten; or powers of ten.
+  // Tick positions: 1, 2 or 5 times a power of ten, or powers of ten on a logarithmic axis.
   const linearTicks = (low, high, count) => {
     const rough = (high - low) / count;
     const power = 10 ** Math.floor(Math.log10(rough));
@@ -124,7 +124,7 @@
       const svg = (this.svg = make("svg", { viewBox: `0 0 ${width} ${height}` }, this.plot));
       const [logX, logY] = [this.logX.ariaPressed === "true", this.logY.ariaPressed === "true"];
       const curves = this.shownCurves();
-      // All charts have one horizontal range, and those of one quantity have one vertical range.
+      // All charts share the x range, and charts of the same quantity share the y range.
       const alike = charts.filter(
         (chart) =>
           chart.content.quantity === this.content.quantity &&
@@ -191,7 +191,7 @@
       this.cross = make("g", {}, svg);
     }
 
-    // Corners of a line; of one that holds its value from record to record, a staircase's.
+    // The vertices of a line, or of a staircase if each value holds until the next record.
     path(points, reversed = false) {
       const corners = [];
       points.forEach(([px, py], i) => {

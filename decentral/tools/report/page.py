@@ -1,7 +1,7 @@
-"""report.html: one file that contains everything it shows, and loads nothing from the network.
+"""Render report.html, a self-contained page that loads nothing from the network.
 
-All text from run directories is escaped, by Jinja in the page, and in the JSON for the script. The
-page's policy allows only that script to run, by its hash.
+All text from run directories is escaped: by Jinja in the page, and by `_data` in the script's JSON.
+The content security policy allows only the page's own script, identified by its hash.
 """
 
 import base64
@@ -37,9 +37,20 @@ def html(
     crossed: Sequence[Table] = (),
     warnings: Sequence[str] = (),
 ) -> str:
-    """The page. `x` is its first horizontal axis, `noted` lists what the report leaves out, and
-    `chosen` says which runs the user has chosen. `crossed`: tables of two keys. `warnings`: those
-    of the runs and their sweeps."""
+    """Render the report as HTML.
+
+    Args:
+        results: The final results of all groups.
+        charts: The charts to draw.
+        axes: The horizontal axes that the reader can switch between.
+        visible: Indices of the groups whose curves are visible initially.
+        networks: The pictures of the topologies.
+        x: Name of the initial horizontal axis.
+        noted: Messages about what the report leaves out.
+        chosen: Description of the user's filters, if any.
+        crossed: Additional tables, such as methods against another key.
+        warnings: Warnings of the runs and their sweeps.
+    """
     environment = jinja2.Environment(
         loader=jinja2.PackageLoader("decentral.tools.report", "."),
         autoescape=True,
@@ -92,7 +103,7 @@ def html(
 def _data(
     results: Results, charts: Sequence[Chart], axes: Sequence[Axis], visible: Sequence[int], x: str
 ) -> str:
-    """What the script draws: JSON that cannot end a script element or open a comment."""
+    """Serialize the chart data as JSON that is safe to embed in a script element."""
     groups = [
         {
             "label": group.label,

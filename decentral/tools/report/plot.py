@@ -1,4 +1,4 @@
-"""Figures with matplotlib, for reports and for papers."""
+"""Draw figures for reports and papers with matplotlib."""
 
 import re
 import textwrap
@@ -32,21 +32,21 @@ from decentral.tools.units import scale
 from decentral.topology.draw import draw as draw_network
 
 STYLE = Path(__file__).with_name("paper.mplstyle")
-COLUMN, PAGE = 3.25, 6.75  # inches: a column of a paper, and two with the gap between them
-LOWEST = 0.5  # inches of a panel with its axis
-PANEL = 0.72  # height of a panel, as a part of its width
-SIDE = 0.07  # between points at the same name, as a part of the distance to the next
-LONGEST_BLOCK = 6  # curves of one method that a legend keeps in one column
-MARKERS = "osD^vP"  # instead of the dashes, where there are no lines
+COLUMN, PAGE = 3.25, 6.75  # widths in inches of one column of a paper, and of two with their gap
+MIN_PANEL_INCHES = 0.5  # including the panel's axis
+PANEL_ASPECT = 0.72  # height of a panel divided by its width
+POINT_OFFSET = 0.07  # offset between points of one category, as a fraction of the category spacing
+MAX_LEGEND_BLOCK = 6  # curves of one method that a legend keeps in one column
+MARKERS = "osD^vP"  # replace the dash patterns in figures without lines
 EDGE, LINK = "#8a92a0", "#9aa3b2"
-WITHOUT_DATE = {"pdf": {"CreationDate": None}, "svg": {"Date": None}}  # always the same file
+WITHOUT_DATE = {"pdf": {"CreationDate": None}, "svg": {"Date": None}}  # for reproducible files
 
 Kind = Literal["line", "steps", "points", "names"]
-Style = Sequence[str | Path]  # names or files of matplotlib; a later one changes an earlier one
+Style = Sequence[str | Path]  # matplotlib style names or files; later entries override earlier ones
 
 
 class StyledFigure(Figure):
-    """A figure that `savefig` writes in the style in which it was drawn."""
+    """A figure whose `savefig` applies the style that the figure was drawn with."""
 
     style: Style = ()
 
@@ -58,10 +58,13 @@ class StyledFigure(Figure):
 
 @dataclass(frozen=True)
 class Scale:
-    """An axis of a figure: what it shows, and how.
+    """The content and scaling of one axis of a figure.
 
-    ticks   what is written at which value, if matplotlib should not choose
-    limits  its ends, if they should not fit the curves
+    Attributes:
+        axis: The quantity on the axis.
+        log: Whether the axis is logarithmic.
+        ticks: Tick labels by position. None lets matplotlib choose.
+        limits: Lower and upper limit. None fits the axis to the curves.
     """
 
     axis: Axis
@@ -71,7 +74,7 @@ class Scale:
 
 
 def with_style(style: str | Path | None) -> Style:
-    """decentral's style, changed by another one. Raises UserError if that cannot be read."""
+    """Return decentral's style with `style` on top. Raise UserError if `style` is unreadable."""
     if style is None:
         return (STYLE,)
     try:
@@ -85,7 +88,10 @@ def with_style(style: str | Path | None) -> Style:
 
 
 def plain(text: str) -> str:
-    """Text that matplotlib shows as it is, and not as a formula. Call it in the figure's style."""
+    """Escape `text` so that matplotlib does not parse it as a formula.
+
+    Call this inside the figure's style context, because the escaping depends on `text.usetex`.
+    """
     if matplotlib.rcParams["text.usetex"]:
         return text.translate(LATEX)
     return text.replace("$", r"\$")
@@ -105,35 +111,43 @@ def draw(
     style: Style = (STYLE,),
     together: Sequence[Sequence[int]] | None = None,
 ) -> StyledFigure:
-    """A figure with curves in one panel or more, which share both axes.
+    """Draw curves in one or more panels that share both axes.
 
-    titles         of the panels
-    labels, looks  of the curves, by `Curve.group`
-    kind           with `steps`, a value holds until the next one; `points` have bars for the range,
-                   and no line between them if the horizontal axis has `names`
-    text           makes what matplotlib reads from each text in the figure
-    size           inches; without a height, it fits the panels and the legend
-    together       the curves of each method, which stand together in the legend
+    Args:
+        titles: The title of each panel.
+        panels: The curves of each panel.
+        labels: Legend labels, indexed by `Curve.group`.
+        looks: Line styles, indexed by `Curve.group`.
+        x: The horizontal axis.
+        y: The vertical axis.
+        text: Converts each text of the figure before it is passed to matplotlib.
+        kind: `line` for lines with bands, `steps` for step functions, `points` for connected points
+            with error bars, or `names` for unconnected points on a categorical axis.
+        size: Width and height in inches. A height of None fits the panels and the legend.
+        style: The matplotlib styles to apply.
+        together: The curve indices of each method, which are kept together in the legend.
     """
     width, height = size
-    across = min(len(panels), 4 if width > 1.5 * COLUMN else 2)
-    down = -(-len(panels) // across)
-    every = [curve for curves in panels for curve in curves]
-    x_factor, x_unit = _unit(x.axis, [curve.x[x.axis.name] for curve in every])
-    y_factor, y_unit = _unit(y.axis, [curve.mean for curve in every])
+    num_columns = min(len(panels), 4 if width > 1.5 * COLUMN else 2)
+    num_rows = -(-len(panels) // num_columns)
+    all_curves = [curve for curves in panels for curve in curves]
+    x_factor, x_unit = _unit(x.axis, [curve.x[x.axis.name] for curve in all_curves])
+    y_factor, y_unit = _unit(y.axis, [curve.mean for curve in all_curves])
     with styles.context(style):  # pyright: ignore
         figure = StyledFigure(layout="constrained")
         figure.style = style
         x_title, y_title = text(x.axis.title) + x_unit, text(y.axis.title) + y_unit
-        areas = figure.subplots(down, across, sharex=True, sharey=True, squeeze=False).flat
+        areas = figure.subplots(num_rows, num_columns, sharex=True, sharey=True, squeeze=False).flat
         for title, curves, area in zip(titles, panels, areas, strict=False):
             area.set_title(text(title) if title else "")
             for number, curve in enumerate(curves):
                 along = curve.x[x.axis.name] / x_factor
                 if kind == "names":  # side by side
-                    along = along + SIDE * (number - (len(curves) - 1) / 2)
-                _add(area, curve, along, y_factor, _line_style(looks[curve.group], kind), kind)
-        for area in areas[: len(panels)]:  # after all curves, because a limit ends the scaling
+                    along = along + POINT_OFFSET * (number - (len(curves) - 1) / 2)
+                _plot_curve(
+                    area, curve, along, y_factor, _line_style(looks[curve.group], kind), kind
+                )
+        for area in areas[: len(panels)]:  # last, because setting a limit disables autoscaling
             _set_axes(area, x, y, x_factor, y_factor, text)
             area.tick_params(labelbottom=True)
         for area in areas[len(panels) :]:
@@ -145,26 +159,31 @@ def draw(
             figure.supxlabel(x_title, fontsize=size)
             figure.supylabel(y_title, fontsize=size)
         handles = {}
-        for group in sorted({curve.group for curve in every}):
-            means = [curve.mean for curve in every if curve.group == group]
+        for group in sorted({curve.group for curve in all_curves}):
+            means = [curve.mean for curve in all_curves if curve.group == group]
             is_zero = y.log and not any((mean > 0).any() for mean in means)
             label = text(labels[group]) + (" (0)" if is_zero else "")
             handles[group] = Line2D([], [], label=label, **_line_style(looks[group], kind))
-        blocks = [[handles[g] for g in own if g in handles] for own in together or [[*handles]]]
+        blocks = [
+            [handles[g] for g in block_indices if g in handles]
+            for block_indices in together or [[*handles]]
+        ]
         legend = _add_legend(figure, [block for block in blocks if block], width)
-        if height is not None and height < legend + LOWEST * down:
+        if height is not None and height < legend + MIN_PANEL_INCHES * num_rows:
             raise UserError(
                 f"leaves no room for the curves, because the legend has {legend:.1f} inches; choose"
                 " a larger height, or fewer curves with --only or --where",
                 "--size",
             )
-        figure.set_size_inches(width, height or down * PANEL * width / across + legend)
+        figure.set_size_inches(
+            width, height or num_rows * PANEL_ASPECT * width / num_columns + legend
+        )
     return figure
 
 
 def _unit(axis: Axis, values: Sequence[np.ndarray]) -> tuple[float, str]:
-    """What to divide the values by, and the unit that they then have, for the title."""
-    factor, unit = scale(max(float(own.max()) for own in values), axis.unit)
+    """Return the divisor for the values of an axis, and the unit suffix for its title."""
+    factor, unit = scale(max(float(array.max()) for array in values), axis.unit)
     return factor, f" ({unit})" if unit else ""
 
 
@@ -175,9 +194,10 @@ def _line_style(look: Look, kind: Kind) -> dict[str, Any]:
     return {"color": colour, "dashes": dashes, "marker": "o" if kind == "points" else None}
 
 
-def _add(
+def _plot_curve(
     area: Axes, curve: Curve, x: np.ndarray, factor: float, look: dict[str, Any], kind: Kind
 ) -> None:
+    """Plot one curve with its band or error bars, dividing the y values by `factor`."""
     mean, low, high = (values / factor for values in (curve.mean, curve.low, curve.high))
     if kind in ("points", "names"):
         area.errorbar(x, mean, yerr=[mean - low, high - mean], elinewidth=0.8, **look)
@@ -197,7 +217,7 @@ def _set_axes(
     elif x.ticks is None:
         area.margins(x=0)
         area.set_xlim(left=0)
-    if x.ticks is not None:  # those of a key
+    if x.ticks is not None:  # the values of a config key
         area.set_xticks([value / x_factor for value in x.ticks], list(map(text, x.ticks.values())))
         area.minorticks_off()
     if y.log:
@@ -207,7 +227,10 @@ def _set_axes(
 
 
 def _columns(blocks: Sequence[Sequence[Line2D]], rows: int) -> list[list[Line2D]]:
-    """The columns of a legend with so many rows. A block that fits into one is not divided."""
+    """Split legend entries into columns of at most `rows` entries.
+
+    A block that fits into one column is not split.
+    """
     columns: list[list[Line2D]] = [[]]
     for block in blocks:
         for place, handle in enumerate(block):
@@ -219,17 +242,20 @@ def _columns(blocks: Sequence[Sequence[Line2D]], rows: int) -> list[list[Line2D]
 
 
 def _add_legend(figure: Figure, blocks: Sequence[Sequence[Line2D]], width: float) -> float:
-    """Put a legend above the panels, in as few rows as fit the width. Returns its height.
+    """Add a legend above the panels with as few rows as fit `width`. Return its height in inches.
 
-    blocks: the curves of each method. With several methods, a column has room for all of one.
+    Each of the `blocks` holds the curves of one method. With several methods, a block of up to
+    MAX_LEGEND_BLOCK curves stays in one column.
     """
-    renderer, room = FigureCanvasAgg(figure).get_renderer(), width * figure.dpi
-    least = min(max(map(len, blocks)), LONGEST_BLOCK) if len(blocks) > 1 else 1
+    renderer = FigureCanvasAgg(figure).get_renderer()
+    room = width * figure.dpi
+    min_rows = min(max(map(len, blocks)), MAX_LEGEND_BLOCK) if len(blocks) > 1 else 1
 
     def add(columns: list[list[Line2D]]) -> Legend:
-        rows, empty = max(map(len, columns)), Line2D([], [], label=" ", linestyle="none")
+        rows = max(map(len, columns))
+        empty = Line2D([], [], label=" ", linestyle="none")
         handles = [*chain(*([*column, *[empty] * (rows - len(column))] for column in columns))]
-        if least == 1:  # any division will do, so matplotlib may choose it
+        if min_rows == 1:  # no block must stay whole, so matplotlib may fill the columns
             handles = [*chain(*columns)]
         return figure.legend(handles=handles, loc="outside upper center", ncols=len(columns))
 
@@ -238,9 +264,9 @@ def _add_legend(figure: Figure, blocks: Sequence[Sequence[Line2D]], width: float
         legend.remove()
         return legend.get_window_extent(renderer).width
 
-    # The fewest rows for each number of columns: with more, some places would be empty.
-    every = [_columns(blocks, rows) for rows in range(sum(map(len, blocks)), least - 1, -1)]
-    columns = [*{len(each): each for each in every}.values()]
+    # For each number of columns, keep the layout with the fewest rows; others have empty cells.
+    layouts = [_columns(blocks, rows) for rows in range(sum(map(len, blocks)), min_rows - 1, -1)]
+    columns = [*{len(each): each for each in layouts}.values()]
     fitting = bisect_right(columns, room, key=width_of)
     legend = add(columns[max(0, fitting - 1)])
     if not fitting:
@@ -253,7 +279,7 @@ def _add_legend(figure: Figure, blocks: Sequence[Sequence[Line2D]], width: float
 
 
 def _break_lines(text: Text, room: float, renderer: Any) -> None:
-    """Break the lines of a text that are wider than `room` pixels, but not those with a formula."""
+    """Wrap the lines of `text` that are wider than `room` pixels, except lines with a formula."""
     lines = []
     for line in text.get_text().split("\n"):
         text.set_text(line)
@@ -263,7 +289,7 @@ def _break_lines(text: Text, room: float, renderer: Any) -> None:
         else:
             letters = max(1, int(0.9 * len(line) * room / width))  # some lines have wider letters
             lines += textwrap.wrap(line, letters)
-    text.set_text("\n".join(lines).replace("\\\n$", "\n\\$"))  # \$ is one letter
+    text.set_text("\n".join(lines).replace("\\\n$", "\n\\$"))  # never split the escape \$
 
 
 def _limits(curves: Sequence[Curve]) -> tuple[float, float] | None:
@@ -283,9 +309,10 @@ def write(
     axes: Sequence[Axis],
     networks: Sequence[Network],
 ) -> None:
-    """Write the figures of a report: COLUMN-AXIS.png and .svg for each chart, and topology-N.*.
+    """Write the figures of a report to `folder` as PNG and SVG files.
 
-    groups: the first ones, whose curves are drawn.
+    The files are named COLUMN-AXIS for charts and topology-N for topologies. `groups` may be only
+    the first groups of the report; the curves of the remaining groups are omitted.
     """
     folder.mkdir(parents=True, exist_ok=True)
 
@@ -295,7 +322,8 @@ def write(
                 figure.savefig(file, format=suffix)
             figure.set_layout_engine("none")  # the layout takes half the time: do it once
 
-    labels, looks = [group.label for group in groups], [group.look for group in groups]
+    labels = [group.label for group in groups]
+    looks = [group.look for group in groups]
     methods = by_method(groups)
     for chart, axis in product(charts, axes):
         known = [curve for curve in chart.curves if curve.group < len(groups)]

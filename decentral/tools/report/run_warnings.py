@@ -1,19 +1,19 @@
-"""Collects the warnings of runs and sweeps, for readers who have not seen the terminal."""
+"""Collect the warnings of runs and sweeps, for readers who have not seen the terminal output."""
 
 from collections.abc import Sequence
 
 from decentral.tools.report import sweeps
 from decentral.tools.report.groups import Group
 
-MAX_LINES = 20  # with warnings of runs
-MAX_LABELS = 5  # of groups, before a warning
+MAX_LINES = 20  # warnings of runs that a report lists
+MAX_LABELS = 5  # group labels listed before a warning; more are only counted
 
 
 def collect(groups: Sequence[Group]) -> list[str]:
     """Collect the warnings that concern a report.
 
     Args:
-        groups: the groups in the report.
+        groups: The groups in the report.
 
     Returns:
         The warnings of their sweeps, then each distinct warning of their runs with its groups.

@@ -1,6 +1,6 @@
-"""Read run directories for a report, and runs of sites. This never executes code from them.
+"""Read run directories and runs of sites for a report, without executing any of their code.
 
-A damaged directory raises UserError, which says what is wrong.
+A damaged directory raises a UserError that describes the damage.
 """
 
 import hashlib
@@ -23,32 +23,36 @@ from decentral.tools.report import workers
 from decentral.tools.watch import is_bucket
 
 MAX_COLUMNS = 200
-MAX_SPLIT = 2**30  # bytes of split.npz, also unpacked: 130 million samples
-LARGEST = 1e100  # a run with larger numbers has diverged, and their squares would overflow
+MAX_SPLIT = 2**30  # bytes of split.npz, compressed or not; enough for 130 million samples
+MAX_MAGNITUDE = 1e100  # a run with larger values has diverged, and their squares would overflow
 STATUSES = ("done", "stopped", "failed")
-# Where all workers have the same model, the consensus distance is the rounding error of their mean:
-# about 1e-15, 1e-6 and 1e-4. If it never exceeds this, it is zero.
+# If all workers have the same model, the consensus distance is only the rounding error of the mean
+# (about 1e-15, 1e-6 and 1e-4). A distance that never exceeds these limits is reported as zero.
 ROUNDING = {"float64": 1e-13, "float32": 1e-5, "bfloat16": 1e-3}
 
 
 @dataclass(frozen=True)
 class Run:
-    """One run directory.
+    """The contents of one run directory.
 
-    columns  the numbers of initial.json and metrics.jsonl by name, float64 [records]: nan if a
-             record has no such number, inf if it is not finite (null in the file) or beyond LARGEST
-    status   done, stopped or failed, as in summary.json; unfinished without this file
-    labels   the classes [classes], and each worker's samples of them [workers, classes], if known
-    code     eight letters for the user's own code, if the run has a copy of it: other code, others
-    asked    columns that are shown only if somebody asks for them
-    workers  the metrics of each worker at the last evaluation, by name: float64 [workers]
-    url      of the bucket, if it is a run of sites
-    rounds   of sites: the steps of each one that took part
-    sites    how each of them does: the caption, head and rows of a table
-    data     the task's description of its data, if the run has recorded one
-    warnings those that the run has printed
-    budget   what it was allowed to spend, in a sweep with `compare.budget`
-    planned  then its config before the steps were fitted to that budget
+    Attributes:
+        path: The run directory.
+        config: The run's config.
+        columns: The numeric columns of initial.json and metrics.jsonl, float64 [records]. A missing
+            value is NaN. A value that is not finite (null in the file) or exceeds MAX_MAGNITUDE is
+            inf.
+        status: `done`, `stopped` or `failed` from summary.json, or `unfinished` without that file.
+        labels: The classes [classes] and the sample counts [workers, classes], if known.
+        code: An eight-character hash of the user's code, if the run has a copy of the code.
+        asked: Optional columns, which are shown only on request.
+        workers: Per-worker metrics at the last evaluation, float64 [workers].
+        url: The URL of the bucket, for a run of sites.
+        rounds: For a run of sites, the steps of each participating site in each round.
+        sites: For a run of sites, the caption, header and rows of the table of site statuses.
+        data: The task's description of its data, if recorded.
+        warnings: The warnings that the run printed.
+        budget: The run's budget, in a sweep with `compare.budget`.
+        planned: With a budget, the config before `steps` was fitted to the budget.
     """
 
     path: Path
@@ -73,65 +77,72 @@ class Run:
 
     @property
     def steps(self) -> int:
-        """Steps recorded so far."""
+        """The last recorded step."""
         steps = self.columns["step"]
         return int(steps[-1]) if len(steps) else 0
 
     def final(self, column: str) -> float:
-        """The last value of a column: nan if it has none, inf if the last is not finite."""
+        """Return the last value of a column: NaN if there is none, inf if it is not finite."""
         values = self.columns.get(column, np.empty(0))
         known = values[~np.isnan(values)]
         return float(known[-1]) if len(known) else math.nan
 
 
 def find(directories: Sequence[Path]) -> list[Path]:
-    """The run directories at and below these, sorted by name. Raises UserError for none."""
-    found: dict[Path, Path] = {}
+    """Find the run directories in `directories` and their subdirectories, sorted by name.
+
+    Raises:
+        UserError: If one of the directories does not exist or contains no run.
+    """
+    paths: dict[Path, Path] = {}
     for directory in directories:
         if not directory.is_dir():
             raise UserError(f"{directory} is no directory; name one with runs", "DIR")
-        before = len(found)
-        for folder, below, _ in os.walk(directory):
-            below.sort()
+        before = len(paths)
+        for folder, subfolders, _ in os.walk(directory):
+            subfolders.sort()
             if records.is_run(Path(folder)):
-                below.clear()  # do not look inside a run
-                found.setdefault(Path(folder).resolve(), Path(folder))
-        if len(found) == before and directory.resolve() not in found:
+                subfolders.clear()  # do not look inside a run
+                paths.setdefault(Path(folder).resolve(), Path(folder))
+        if len(paths) == before and directory.resolve() not in paths:
             raise UserError(
                 f"{directory} holds no run: there is no config.yaml in it or below", "DIR"
             )
-    return list(found.values())
+    return list(paths.values())
 
 
 def read_all(directories: Sequence[str | Path], notify: Callable[[str], None]) -> list[Run]:
-    """The runs at and below some directories, and those at URLs of sites' buckets. `notify`
-    hears of
-    damaged directories, which are left out.
+    """Read all runs in the given directories and bucket URLs.
 
-    Raises UserError if there is no readable run.
+    Damaged runs are skipped and reported to `notify`.
+
+    Raises:
+        UserError: If no run is readable.
     """
     buckets = [str(place) for place in directories if is_bucket(str(place))]
-    found = []
+    runs = []
     for path in find([Path(place) for place in directories if str(place) not in buckets]):
         try:
-            found.append(read(path))
+            runs.append(read(path))
         except UserError as error:
             notify(f"{path}: left out; {error}")
-    found += [read_sites(url) for url in buckets]
-    if not found:
+    runs += [read_sites(url) for url in buckets]
+    if not runs:
         raise UserError("none of the runs can be read", "DIR")
-    return found
+    return runs
 
 
 def read(path: Path) -> Run:
-    """The run in `path`. Raises UserError if it is damaged."""
+    """Read the run in `path`. Raise UserError if it is damaged."""
     records.check_format(path)
     config = records.read_config(path)
     try:
         rows = records.read(path / "metrics.jsonl")
-        first, own_first = records.read_initial(path) if rows and rows[0]["step"] else ([], [])
+        first, initial_worker_rows = (
+            records.read_initial(path) if rows and rows[0]["step"] else ([], [])
+        )
         columns = _columns([*first, *rows])
-        own = records.read_workers(path)
+        worker_rows = records.read_workers(path)
         distance = columns.get("consensus_distance", np.empty(0))
         if (distance <= ROUNDING[config.dtype]).all():
             distance[:] = 0
@@ -141,16 +152,16 @@ def read(path: Path) -> Run:
     except OSError as error:
         reason = error.strerror or str(error)
         raise UserError(f"cannot read {Path(error.filename or path).name}: {reason}") from None
-    more = workers.columns([*own_first, *own], columns["step"])
+    worker_columns = workers.columns([*initial_worker_rows, *worker_rows], columns["step"])
     run = Run(
         path,
         config,
-        more | columns,
+        worker_columns | columns,
         status,
         labels,
         _code(path, config),
-        frozenset(more.keys() - columns.keys()),
-        workers.of_each(own[-1]) if own else {},
+        frozenset(worker_columns.keys() - columns.keys()),
+        workers.per_worker_metrics(worker_rows[-1]) if worker_rows else {},
         data=data,
         warnings=warnings,
         budget=fitted.budget if fitted else None,
@@ -164,7 +175,7 @@ def read(path: Path) -> Run:
 
 
 def read_sites(url: str) -> Run:
-    """The run of sites that exchange at a URL. Raises UserError if there is none."""
+    """Read the run of sites in the bucket at `url`. Raise UserError if there is none."""
     from decentral.tools.report import sites  # it imports torch
 
     config, rows, rounds, table = sites.read(url)
@@ -172,6 +183,7 @@ def read_sites(url: str) -> Run:
 
 
 def _code(path: Path, config: Config) -> str | None:
+    """Return a short hash of the user code that the run used, or None if there is no copy."""
     functions = own_code.functions(config)
     texts = records.read_code(path) if functions else {}
     if not texts:
@@ -180,12 +192,14 @@ def _code(path: Path, config: Config) -> str | None:
 
 
 def _columns(rows: Sequence[dict[str, Any]]) -> dict[str, np.ndarray]:
+    """Convert records to float64 arrays by column name. See `Run.columns`."""
+
     def is_number(value: Any) -> bool:
         return isinstance(value, int | float) and not isinstance(value, bool)
 
     def number(value: Any) -> float:
-        # Compared before the conversion, because a large int is no float.
-        return float(value) if is_number(value) and abs(value) <= LARGEST else math.inf
+        # Compare before converting, because a very large int would overflow a float.
+        return float(value) if is_number(value) and abs(value) <= MAX_MAGNITUDE else math.inf
 
     numeric = (
         name for row in rows for name, value in row.items() if value is None or is_number(value)
@@ -197,7 +211,7 @@ def _columns(rows: Sequence[dict[str, Any]]) -> dict[str, np.ndarray]:
         name: np.array([number(row[name]) if name in row else math.nan for row in rows], float)
         for name in names
     }
-    if "rounds_closed" in columns:  # of sites
+    if "rounds_closed" in columns:  # recorded by sites
         columns[records.ROUNDS] = np.where(columns["step"] == 0, 0.0, columns["rounds_closed"])
     steps = columns["step"]
     if len(steps) and not (steps[0] >= 0 and np.all(np.diff(steps) > 0)):
@@ -223,6 +237,7 @@ def _summary(path: Path) -> tuple[str, str | None, list[str]]:
 
 
 def _labels(split: Path, workers: int) -> tuple[np.ndarray, np.ndarray] | None:
+    """Read the classes and each worker's class counts from split.npz, if it has them."""
     try:
         with (
             records.open_file(split, MAX_SPLIT) as file,
@@ -239,7 +254,7 @@ def _labels(split: Path, workers: int) -> tuple[np.ndarray, np.ndarray] | None:
         raise
     except Exception:  # zipfile and numpy do not document what they raise
         raise UserError("split.npz is damaged") from None
-    is_sound = counts.dtype.kind == classes.dtype.kind == "i" and counts.size and counts.min() >= 0
-    if not is_sound or counts.shape != (workers, *classes.shape):
+    is_valid = counts.dtype.kind == classes.dtype.kind == "i" and counts.size and counts.min() >= 0
+    if not is_valid or counts.shape != (workers, *classes.shape):
         raise UserError("the label counts of split.npz are wrong")
     return classes, counts

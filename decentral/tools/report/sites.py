@@ -1,4 +1,4 @@
-"""Read the rounds of sites that exchange through a bucket, as the records of a run."""
+"""Convert the rounds in a bucket of sites into the records of a run."""
 
 import math
 from collections import Counter
@@ -14,9 +14,13 @@ from decentral.tools import site_table
 
 
 class Sites(NamedTuple):
-    """A run of sites. rounds: the steps of each site that took part.
+    """A run of sites, converted for a report.
 
-    table: how each site does, as a caption, a head and rows.
+    Attributes:
+        config: A config that describes the run.
+        records: One record for each closed round with contributions.
+        rounds: For each round, the steps of each participating site.
+        table: The caption, header and rows of the table of site statuses.
     """
 
     config: Config
@@ -26,12 +30,13 @@ class Sites(NamedTuple):
 
 
 def read(url: str) -> Sites:
-    """The run at a URL, with a record for each round that is closed by now.
+    """Read the run at `url`, with one record for each round that has closed so far.
 
-    The steps of a round are those of the site that has taken most. So if all sites are equally
-    fast, steps are those of each site, as in other runs.
+    A round counts as many steps as its fastest site took. If all sites are equally fast, the steps
+    are therefore per site, as they are per worker in other runs.
 
-    Raises UserError if there is no run, or no closed round.
+    Raises:
+        UserError: If there is no run at `url`, or no round has closed.
     """
     overview = Overview(url)
     try:
@@ -42,11 +47,12 @@ def read(url: str) -> Sites:
     if not overview.rounds:
         raise UserError(f"no round of {url} is closed yet; try again later", "DIR")
 
-    records, attendance = list[Record](), list[Counter[str]]()
+    records: list[Record] = []
+    attendance: list[Counter[str]] = []
     step = tokens = sent = 0
-    for number, of_fragments in enumerate(zip(*overview.rounds, strict=False), 1):
-        # The other fragments have nearly the same, as in `decentral watch`.
-        contributions = of_fragments[0].counted if of_fragments[0] else []
+    for number, fragments in enumerate(zip(*overview.rounds, strict=False), 1):
+        # As in `decentral watch`, use the first fragment; the others have nearly the same sites.
+        contributions = fragments[0].counted if fragments[0] else []
         steps = Counter[str]()
         for contribution in contributions:
             steps[contribution.site] += contribution.steps
@@ -55,7 +61,7 @@ def read(url: str) -> Sites:
             continue
         step += max(steps.values())
         tokens += sum(each.tokens for each in contributions)
-        sent += sum(each.size for closed in of_fragments if closed for each in closed.counted)
+        sent += sum(each.size for closed in fragments if closed for each in closed.counted)
         record: Record = {"step": step, "workers": len(steps), "bytes_sent": sent}
         record["rounds_closed"] = number
         if tokens:
@@ -72,11 +78,11 @@ def read(url: str) -> Sites:
         if closed is not None and closed.back_to is not None
     ]
     known = {
-        "engine": "launch",  # a loop of the user's own
+        "engine": "launch",  # the user's own training loop
         "name": as_name(url.rstrip("/").rpartition("/")[2]),
         "workers": max(1, *map(len, attendance)),
         "steps": max(1, step),
-        "task": {"name": "sites", "path": url},  # tells runs with the same method apart
+        "task": {"name": "sites", "path": url},  # distinguishes runs with the same method
         "optimizer": "unknown",
         "algorithm": "unknown",
     }

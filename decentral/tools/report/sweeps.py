@@ -1,4 +1,4 @@
-"""What the directory of a sweep (`decentral compare`) says of its runs."""
+"""Read what the directory of a sweep (`decentral compare`) records about its runs."""
 
 import csv
 import io
@@ -16,7 +16,7 @@ from decentral.tools.units import written_worth
 
 
 def names(runs: Sequence[Run]) -> list[str]:
-    """The name of each run: that of its method in the sweep, or else `name` of its config."""
+    """Return each run's method name in its sweep, or `config.name` outside a sweep."""
     known = cache(_names)
     return [
         run.config.name if sweep is None else known(sweep).get(run.path.name, run.config.name)
@@ -25,7 +25,7 @@ def names(runs: Sequence[Run]) -> list[str]:
 
 
 def methods(runs: Sequence[Run]) -> list[str]:
-    """The method of each run: its name in the sweep, or else `algorithm.name`."""
+    """Return each run's method name in its sweep, or `algorithm.name` outside a sweep."""
     return [
         run.config.algorithm.name if _sweep(run) is None else name
         for run, name in zip(runs, names(runs), strict=True)
@@ -33,16 +33,16 @@ def methods(runs: Sequence[Run]) -> list[str]:
 
 
 def order(runs: Sequence[Run]) -> list[str]:
-    """The methods of the runs' sweeps, in the order in which `compare.methods` has them."""
-    found: dict[str, None] = {}
+    """Return the method names of the runs' sweeps, in the order of `compare.methods`."""
+    method_names: dict[str, None] = {}
     for sweep in dict.fromkeys(filter(None, map(_sweep, runs))):
         with suppress(UserError, KeyError, TypeError):  # it may have no methods
-            found |= dict.fromkeys(read(sweep / "compare.yaml")["compare"]["methods"])
-    return list(found)
+            method_names |= dict.fromkeys(read(sweep / "compare.yaml")["compare"]["methods"])
+    return list(method_names)
 
 
 def baseline(runs: Sequence[Run]) -> str | None:
-    """The method that `compare.baseline` names, in the first sweep of these runs that has one."""
+    """Return `compare.baseline` from the first sweep of these runs that sets it."""
     for sweep in dict.fromkeys(filter(None, map(_sweep, runs))):
         with suppress(UserError, KeyError, TypeError):
             return str(read(sweep / "compare.yaml")["compare"]["baseline"])
@@ -58,31 +58,31 @@ def pick_metric(runs: Sequence[Run]) -> str | None:
 
 
 def worths(runs: Sequence[Run]) -> list[str]:
-    """Return each run's worth as a text, which is a dash if its sweep has not measured it."""
+    """Format each run's worth (see `compare.one_machine`), or a dash if it was not measured."""
     rows = [row if row.get("worth_by") else {} for row in _rows_of(runs)]
     return [written_worth(_number(row.get("worth")), row.get("worth_bound")) for row in rows]
 
 
 def worth_column(runs: Sequence[Run]) -> str | None:
-    """Return the column by which a sweep has measured the worth of these runs, if one has."""
+    """Return the column that a sweep used to measure the worth of these runs, if any."""
     return next((row["worth_by"] for row in _rows_of(runs) if row.get("worth_by")), None)
 
 
 def lengths(runs: Sequence[Run]) -> list[float]:
-    """Return the length of each run of `compare.one_machine`, and NaN for all other runs."""
+    """Return the relative training length of each `compare.one_machine` run, NaN for other runs."""
     return [
         _number(row.get("length")) if row.get("worth_by") else math.nan for row in _rows_of(runs)
     ]
 
 
 def split_references(runs: Sequence[Run], only: Sequence[str]) -> tuple[list[Run], list[Run]]:
-    """Separate the runs of one machine that are shorter or longer than the others.
+    """Separate the one-machine runs that train shorter or longer than the compared runs.
 
-    Such runs only serve to measure the worth. They are not separated if the user has named runs in
-    `only`, or if there are no others.
+    These reference runs only serve to measure the worth. They are not separated if the user has
+    named runs in `only`, or if there are no other runs.
 
     Returns:
-        The runs to compare, and the separated runs.
+        The runs to compare, and the reference runs.
     """
     is_apart = [math.isfinite(length) and length != 1 for length in lengths(runs)]
     if all(is_apart) or any(pattern != "*" for pattern in only):
@@ -93,17 +93,18 @@ def split_references(runs: Sequence[Run], only: Sequence[str]) -> tuple[list[Run
 
 def warnings(runs: Sequence[Run]) -> list[str]:
     """Return the warnings that the sweeps of these runs have recorded."""
-    found = []
+    lines = []
     for sweep in dict.fromkeys(filter(None, map(_sweep, runs))):
         with suppress(UserError, KeyError, TypeError):  # it may have none
-            found += [str(line) for line in read(sweep / "warnings.yaml")["warnings"]]
-    return found
+            lines += [str(line) for line in read(sweep / "warnings.yaml")["warnings"]]
+    return lines
 
 
 def in_order(runs: Sequence[Run]) -> list[Run]:
-    """The runs, with those of a sweep in the order of its table."""
+    """Sort the runs of each sweep into the order of the sweep's table."""
     places = cache(lambda sweep: {name: place for place, name in enumerate(_names(sweep))})
-    keys, first = [], {}
+    keys = []
+    first = {}
     for number, run in enumerate(runs):
         sweep = _sweep(run)
         place = 0 if sweep is None else places(sweep).get(run.path.name, len(runs))
@@ -111,14 +112,18 @@ def in_order(runs: Sequence[Run]) -> list[Run]:
     return [runs[number] for *_, number in sorted(keys)]
 
 
-def without_others(runs: Sequence[Run], asked: Collection[str]) -> tuple[list[Run], set[str]]:
-    """The runs with the best values of `compare.pick`, and the keys for which it has chosen them.
+def keep_picked(runs: Sequence[Run], asked: Collection[str]) -> tuple[list[Run], set[str]]:
+    """Keep only the runs with the best values found by `compare.pick`.
 
-    Runs stay if their sweep has no such choice. All runs stay if one of the keys is in `asked`: the
-    user wants to see its other values too.
+    Runs of sweeps without a pick are kept. If a picked key is in `asked`, the user wants to see its
+    other values too, so all runs are kept and no keys are returned.
+
+    Returns:
+        The remaining runs, and the picked keys.
     """
     choices = cache(_choices)
-    keys, chosen = set(), []
+    keys = set()
+    chosen = []
     for run in runs:
         sweep = _sweep(run)
         choice = None if sweep is None else choices(sweep)
@@ -130,29 +135,29 @@ def without_others(runs: Sequence[Run], asked: Collection[str]) -> tuple[list[Ru
 
 
 def _sweep(run: Run) -> Path | None:
-    """The directory of the sweep that has made a run, if one has."""
+    """Return the directory of the sweep that a run belongs to, or None."""
     folder = run.path.absolute().parent
     is_sweep = folder.name == "points" and (folder.parent / "compare.yaml").is_file()
     return folder.parent if is_sweep else None
 
 
 def _names(sweep: Path) -> dict[str, str]:
-    """The method of each run directory. Since the run it may have a new name."""
+    """Map each run directory to its method's current name, which may have changed since the run."""
     return {name: row["method"] for name, row in _rows(sweep).items() if "method" in row}
 
 
 def _rows(sweep: Path) -> dict[str, dict[str, str]]:
-    """Read the sweep's table.csv, by the name of each run directory."""
+    """Read the rows of the sweep's table.csv, keyed by the name of the run directory."""
     try:
         with records.open_file(sweep / "table.csv") as file:
             rows = csv.DictReader(io.StringIO(file.read().decode()))
             return {Path(row["directory"]).name: row for row in rows}
     except (OSError, ValueError, KeyError, TypeError, csv.Error):
-        return {}  # the sweep has not come to its end, and the runs have the names of its config
+        return {}  # the sweep has not finished; the runs keep the names in their configs
 
 
 def _rows_of(runs: Sequence[Run]) -> list[dict[str, str]]:
-    """Return each run's row in the table of its sweep, which is empty if there is none."""
+    """Return each run's row in the table of its sweep, or an empty dict if it has no row."""
     rows = cache(_rows)
     return [
         {} if sweep is None else rows(sweep).get(run.path.name, {})
@@ -168,10 +173,10 @@ def _number(text: str | None) -> float:
 
 
 def _choices(sweep: Path) -> tuple[set[str], set[str]] | None:
-    """The keys that `compare.pick` chooses, and the names of the chosen run directories."""
+    """Return the keys of `compare.pick` and the names of the picked run directories, or None."""
     try:
         keys = read(sweep / "compare.yaml")["compare"]["pick"]["keys"]
         rows = read(sweep / "picked.yaml")["picked"]
         return {*keys}, {str(name) for row in rows for name in row["directories"]}
     except (UserError, KeyError, TypeError):
-        return None  # there is no choice, or not yet
+        return None  # the sweep has no pick, or has not made it yet

@@ -1,4 +1,4 @@
-"""Final results of each group, and how they differ from the baseline: Markdown, LaTeX and CSV."""
+"""Tabulate final results and differences from the baseline as Markdown, LaTeX and CSV."""
 
 import html
 import math
@@ -22,34 +22,43 @@ from decentral.tools.report.runs import Run
 from decentral.tools.units import scale, written_with_spread
 
 MAIN = ("eval_accuracy", "eval_loss", GAP, TRAIN_LOSS, "loss")  # see `main_column`
-LONGEST_HEAD = 16  # characters in a line of a column's title in LaTeX
-MAX_ROWS = 500  # of the table of sites
-MAIN_WEIGHT = 0.8  # of the main column in the correction of p-values; the others share the rest
+MAX_HEADER_CHARS = 16  # per line of a column title in LaTeX
+MAX_ROWS = 500  # in the attendance table of sites
+MAIN_WEIGHT = 0.8  # the main column's weight in the Holm correction; the others share the rest
 
 
 @dataclass(frozen=True)
 class Column:
-    """A result of a run.
+    """A result that can be computed for each run.
 
-    value    nan if the run has none, inf if it is not finite
-    missing  what is said of runs without a finite value: "1 of 3 finite"
+    Attributes:
+        name: Identifier in options and in the CSV file.
+        title: Display title.
+        value: Returns the result of a run: NaN if it is missing, inf if it is not finite.
+        unit: Kind of unit, such as `number`, `bytes` or `seconds`.
+        higher: Whether higher values are better.
+        missing: The last words of a cell in which some values are not finite: "1 of 3 finite".
+        is_target: Whether the result is the cost of reaching a target.
     """
 
     name: str
     title: str
     value: Callable[[Run], float]
     unit: str = "number"
-    higher: bool = False  # is better
+    higher: bool = False
     missing: str = "finite"
-    is_target: bool = False  # the cost of reaching a target
+    is_target: bool = False
 
 
 @dataclass(frozen=True)
 class Cell:
-    """A result of a group: the values of its finished runs by seed, compared with the baseline's.
+    """One result of one group, compared with the baseline.
 
-    holm: the p-value, corrected for all comparisons of the report.
-    difference: of the means, also where nothing can be tested; None if one is not finite.
+    Attributes:
+        values: The values of the finished runs, by seed.
+        comparison: The t-test against the baseline, if one is possible.
+        holm: The p-value, corrected for all comparisons in the report.
+        difference: The difference of the means, even without a test. None if it is not finite.
     """
 
     values: dict[int, float]
@@ -59,13 +68,13 @@ class Cell:
 
     @property
     def mean(self) -> float:
-        """nan without values; inf if one is not finite."""
+        """The mean over seeds: NaN without values, inf if any value is not finite."""
         return float(np.mean(list(self.values.values()))) if self.values else math.nan
 
 
 @dataclass(frozen=True)
 class Table:
-    """Text in rows. `best` are the (row, column) to highlight."""
+    """A table of strings. `best` holds the (row, column) indices of the cells to highlight."""
 
     caption: str
     head: list[str]
@@ -75,10 +84,17 @@ class Table:
 
 @dataclass(frozen=True)
 class Results:
-    """All results: cells [column][group]. `main` is the column that ranks the groups.
+    """The final results of all groups.
 
-    `before` and `after` are columns of text on either side of the main result, by their titles: the
-    picked values, the steps that fitted into a budget, and the worth.
+    Attributes:
+        groups: The groups, one per table row.
+        baseline: The group that the others are compared with.
+        columns: The results.
+        cells: The values, indexed as [column][group].
+        main: The column that ranks the groups.
+        before: Text columns to show before the main result, by title: the picked values and the
+            steps that fit into the budget.
+        after: Text columns to show after the main result, by title: the worth.
     """
 
     groups: Sequence[Group]
@@ -91,32 +107,33 @@ class Results:
 
     @property
     def is_main_chosen(self) -> bool:
-        """Whether a sweep's pick, budget or worth has decided `main`, which then comes first."""
+        """Whether a sweep's pick, budget or worth determined `main`, which is then shown first."""
         return bool(self.before or self.after)
 
 
 def main_column(groups: Sequence[Group]) -> str | None:
-    """Return the column that ranks the groups, or None if they have no known result.
+    """Return the name of the column that ranks the groups, or None if no candidate is recorded.
 
-    It is the metric that their sweep picks by, or else the first of MAIN. A metric of the
-    validation set is replaced by that of the test set, because picking has made it look too good.
+    This is the metric that the sweep picks by, or else the first available column of MAIN. A
+    validation metric is replaced by the test metric, because picking biases the validation metric.
     """
     known = names.measured(groups)
     runs = [run for group in groups for run in group.finished]
-    # Runs of earlier releases have none of OF_TRAINING, so these count only if all runs have them.
-    of_all = {name for name in OF_TRAINING if all(name in run.columns for run in runs)}
+    # Runs of earlier releases lack the columns of OF_TRAINING. Use these only if all runs have
+    # them.
+    in_all_runs = {name for name in OF_TRAINING if all(name in run.columns for run in runs)}
     preferred = MAIN[1:] if any(run.budget for run in runs) else MAIN  # races compare losses
     if worth_column := sweeps.worth_column(runs):
         preferred = (worth_column, *preferred)
     if metric := sweeps.pick_metric(runs):
         preferred = (metric.replace("validation_", "eval_"), metric, *preferred)
     return next(
-        (n for n in preferred if n in known and (n in of_all or n not in OF_TRAINING)), None
+        (n for n in preferred if n in known and (n in in_all_runs or n not in OF_TRAINING)), None
     )
 
 
 def ranked(groups: Sequence[Group]) -> list[Group]:
-    """By their mean of the main column, the best first. Groups without a finite mean come last."""
+    """Sort groups by their mean of the main column, best first and non-finite means last."""
     main = main_column(groups) or "loss"
     sign = -1 if higher_is_better(main) else 1
 
@@ -134,8 +151,15 @@ def final_results(
     asked: Collection[str] = (),
     picked: Collection[str] = (),
 ) -> Results:
-    """All final results, and the steps, bytes and simulated time to each target. `asked`: see
-    `measured`. `picked`: the keys whose values a sweep has chosen."""
+    """Compute each group's final results and compare them with the baseline.
+
+    Args:
+        groups: The groups to compare.
+        baseline: One of `groups`.
+        targets: (column, value) pairs. Each adds the steps, bytes and simulated time to reach it.
+        asked: Optional columns that the user requested.
+        picked: The keys for which a sweep has picked the best value.
+    """
 
     def final(column: str, title: str, unit: str = "number") -> Column:
         higher = higher_is_better(column)
@@ -165,15 +189,16 @@ def _value(group: Group, key: str) -> str:
 
 
 def cost(axis: names.Axis, column: str, target: float) -> Column:
-    """How far along an axis a run is when a column reaches the target."""
+    """Build the result "steps (or bytes, or time) until `column` reaches `target`"."""
     goal = f"{names.title(column)} {'≥' if higher_is_better(column) else '≤'} {target:g}"
-    name, title = f"{axis.column} to {column} {target:g}", f"{axis.title} to {goal}"
+    name = f"{axis.column} to {column} {target:g}"
+    title = f"{axis.title} to {goal}"
     value = partial(first_at, column=column, target=target, axis=axis.column)
     return Column(name, title, value, axis.unit, missing="reach it", is_target=True)
 
 
 def first_at(run: Run, column: str, target: float, axis: str) -> float:
-    """Where on the axis a run first reaches the target; inf if it never does."""
+    """Return the value of `axis` when `column` first reaches `target`, or inf if it never does."""
     values = run.columns.get(column, np.empty(0))
     reached = values >= target if higher_is_better(column) else values <= target
     reached &= np.isfinite(values)
@@ -181,24 +206,31 @@ def first_at(run: Run, column: str, target: float, axis: str) -> float:
 
 
 def _compared(column: Column, groups: Sequence[Group], baseline: Group) -> list[Cell]:
-    """The cells of a column."""
+    """Compute each group's cell of one column, including its comparison with the baseline."""
     values = [{run.config.seed: column.value(run) for run in group.finished} for group in groups]
-    values = [{s: value for s, value in own.items() if not math.isnan(value)} for own in values]
-    against = next(own for group, own in zip(groups, values, strict=True) if group is baseline)
+    values = [
+        {s: value for s, value in by_seed.items() if not math.isnan(value)} for by_seed in values
+    ]
+    baseline_values = next(
+        by_seed for group, by_seed in zip(groups, values, strict=True) if group is baseline
+    )
     cells = []
-    for own in values:
-        difference = Cell(own).mean - Cell(against).mean
-        if own is against or not math.isfinite(difference):
-            cells.append(Cell(own))
+    for by_seed in values:
+        difference = Cell(by_seed).mean - Cell(baseline_values).mean
+        if by_seed is baseline_values or not math.isfinite(difference):
+            cells.append(Cell(by_seed))
         else:
-            cells.append(Cell(own, compare(own, against), difference=difference))
+            cells.append(Cell(by_seed, compare(by_seed, baseline_values), difference=difference))
     return cells
 
 
 def _corrected(
     cells: list[list[Cell]], columns: Sequence[Column], main: Column
 ) -> list[list[Cell]]:
-    """Correct all p-values together: in 95 of 100 reports on equal groups, none is below 0.05."""
+    """Apply the Holm correction to all p-values together.
+
+    If the groups are truly equal, 95% of reports then show no corrected p-value below 0.05.
+    """
     counts = [sum(cell.comparison is not None for cell in row) for row in cells]
     others = sum(counts) - counts[columns.index(main)]
     p, weights = [], []
@@ -214,10 +246,13 @@ def _corrected(
 
 
 def choose_columns(results: Results, wanted: Sequence[str]) -> list[Column]:
-    """The results with these names, and the costs of reaching the targets.
+    """Return the results named in `wanted`, followed by the costs of reaching the targets.
 
-    `bytes` and `time` are names too. Without `wanted`, these are what a paper has room for: the
-    main result, and what it costs. Raises UserError for an unknown name.
+    `bytes` and `time` are valid names too. If `wanted` is empty, return the main result and its
+    costs, which is as much as fits into a paper.
+
+    Raises:
+        UserError: If a name is unknown.
     """
     known = {column.name: column for column in results.columns if not column.is_target}
     short = {axis.name: known[axis.column] for axis in names.AXES if axis.column in known}
@@ -228,7 +263,7 @@ def choose_columns(results: Results, wanted: Sequence[str]) -> list[Column]:
 
 
 def finals(results: Results, columns: Sequence[Column] | None = None) -> Table:
-    """A row for each group: mean and standard deviation over seeds of these results, or of all."""
+    """Tabulate each group's mean and standard deviation over seeds of `columns` (default: all)."""
     if columns is None:
         columns = results.columns
         if results.is_main_chosen:
@@ -243,7 +278,7 @@ def finals(results: Results, columns: Sequence[Column] | None = None) -> Table:
     best = set()
     for column, cells in shown:
         means = [cell.mean for cell in cells if math.isfinite(cell.mean)]
-        # Workers that agree less fit their own data better, so the lowest `loss` is not the best.
+        # Workers that agree less fit their local data better, so the lowest `loss` is not the best.
         is_ranked = column.name != "loss" or column is results.main
         is_ranked = is_ranked and column.name not in budgeted
         if is_ranked and len(means) > 1 and min(means) < max(means):
@@ -269,14 +304,14 @@ def _worth_column(groups: Sequence[Group]) -> str:
 
 
 def one_machine(groups: Sequence[Group]) -> list[Table]:
-    """Return a table of the shorter and longer runs of one machine, if there are any."""
+    """Tabulate the shorter and longer one-machine runs. Return an empty list if there are none."""
     name = _worth_column(groups)
     loss = Column(name, names.title(name), partial(Run.final, column=name))
     rows = [
         [
             group.label,
             _range([run.steps for run in group.shown]),
-            cell_of(loss, [loss.value(run) for run in group.finished]),
+            format_cell(loss, [loss.value(run) for run in group.finished]),
         ]
         for group in groups
     ]
@@ -285,41 +320,55 @@ def one_machine(groups: Sequence[Group]) -> list[Table]:
 
 
 def _moments(columns: Sequence[Column], results: Results) -> list[str]:
-    """Sentences that say when these columns were measured."""
-    if any(group.config["engine"] == "launch" for group in results.groups):  # the loop decides it
+    """Return caption sentences that state when the columns were measured."""
+    # In a launched run, the user's loop decides when to measure.
+    if any(group.config["engine"] == "launch" for group in results.groups):
         return []
     subjects = {"loss": "The workers' loss", "consensus_distance": "The consensus distance"}
     sentences = {}
     for column in columns:
         if not column.is_target and (moment := names.moment(column.name)):
             subject = subjects.get(column.name, column.title.capitalize())
-            subject = "Each worker's own model" if names.is_of_own_models(column.name) else subject
+            subject = (
+                "Each worker's own model" if names.is_local_model_metric(column.name) else subject
+            )
             sentences[f"{subject} is measured {moment}."] = None
     return [*sentences]
 
 
 def for_page(results: Results) -> list[Table]:
-    """Final results in tables that fit a window: the main result, its costs and all else of the
-    mean model; the costs of the targets; and what is about the workers."""
+    """Split the final results into up to three tables that fit a browser window.
+
+    The tables hold the mean model's results and their costs, the costs of reaching the targets, and
+    the workers' results.
+    """
     targets = [column for column in results.columns if column.is_target]
     others = [c for c in results.columns if not c.is_target and c is not results.main]
-    of_workers = [column for column in others if names.is_of_workers(column.name)]
-    rest = sorted((c for c in others if c not in of_workers), key=lambda c: c.unit == "number")
-    made = [finals(results, [results.main, *rest])]
+    worker_columns = [column for column in others if names.is_worker_metric(column.name)]
+    rest = sorted((c for c in others if c not in worker_columns), key=lambda c: c.unit == "number")
+    tables = [finals(results, [results.main, *rest])]
     repeated = ["runs", *results.before]
-    for about, columns in ("What targets cost.", targets), ("The workers at the end.", of_workers):
+    for about, columns in (
+        ("What targets cost.", targets),
+        ("The workers at the end.", worker_columns),
+    ):
         if columns:
             caption = " ".join([about, *_moments(columns, results)])
-            made.append(replace(_without(finals(results, columns), repeated), caption=caption))
-    return made
+            tables.append(
+                replace(_drop_columns(finals(results, columns), repeated), caption=caption)
+            )
+    return tables
 
 
 def _cell(column: Column, cell: Cell) -> str:
-    return cell_of(column, [*cell.values.values()])
+    return format_cell(column, [*cell.values.values()])
 
 
-def cell_of(column: Column, values: Sequence[float], typical: float = 0.0) -> str:
-    """The mean and spread of a result over the seeds. `typical`: see `written_with_spread`."""
+def format_cell(column: Column, values: Sequence[float], typical: float = 0.0) -> str:
+    """Format the mean and spread of a result over seeds.
+
+    `typical` is passed on to `written_with_spread`.
+    """
     values = [value for value in values if not math.isnan(value)]
     finite = sum(map(math.isfinite, values))
     if finite < len(values):
@@ -328,26 +377,29 @@ def cell_of(column: Column, values: Sequence[float], typical: float = 0.0) -> st
 
 
 def differences(results: Results, column: Column) -> Table:
-    """A row for each group except the baseline: its difference, and whether it is chance."""
+    """Tabulate each group's difference from the baseline in `column`, with significance tests."""
     cells = results.cells[results.columns.index(column)]
-    against = next(c for g, c in zip(results.groups, cells, strict=True) if g is results.baseline)
+    baseline_cell = next(
+        c for g, c in zip(results.groups, cells, strict=True) if g is results.baseline
+    )
     rows = []
     for group, cell in zip(results.groups, cells, strict=True):
         if group is results.baseline:
             continue
-        found, row = cell.comparison, ["–"] * 6
-        if found is not None and cell.holm is not None:
-            factor, unit = scale(max(abs(found.low), abs(found.high)), column.unit)
-            numbers = (found.difference, found.low, found.high)
+        comparison = cell.comparison
+        row = ["–"] * 6
+        if comparison is not None and cell.holm is not None:
+            factor, unit = scale(max(abs(comparison.low), abs(comparison.high)), column.unit)
+            numbers = (comparison.difference, comparison.low, comparison.high)
             difference, low, high = (f"{number / factor:+.3g}" for number in numbers)
             row = [f"{difference} {unit}".strip(), f"{low} to {high} {unit}".strip()]
-            row += ["< 0.001" if p < 0.001 else f"{p:.3f}" for p in (found.p, cell.holm)]
-            row.append("paired" if found.paired else "Welch")
-            row.append(f"> {MAX_SEEDS}" if found.needed is None else str(found.needed))
+            row += ["< 0.001" if p < 0.001 else f"{p:.3f}" for p in (comparison.p, cell.holm)]
+            row.append("paired" if comparison.paired else "Welch")
+            row.append(f"> {MAX_SEEDS}" if comparison.needed is None else str(comparison.needed))
         elif cell.difference is not None:
             factor, unit = scale(abs(cell.difference), column.unit)
             row[0] = f"{cell.difference / factor:+.3g} {unit}".strip() if cell.difference else "0"
-            seeds = min(len(cell.values), len(against.values))
+            seeds = min(len(cell.values), len(baseline_cell.values))
             row[1] = "the same in each seed" if seeds > 1 else "one seed"
         rows.append([group.label, *row])
     title = f"{column.title[0].upper()}{column.title[1:]}"
@@ -356,11 +408,15 @@ def differences(results: Results, column: Column) -> Table:
 
 
 def attendance(run: Run) -> Table:
-    """The steps of each site in each round. Rounds in a row with the same sites are together."""
-    sites, rows = sorted({site for steps in run.rounds for site in steps}), []
+    """Tabulate each site's steps per round, merging consecutive rounds with the same sites."""
+    sites = sorted({site for steps in run.rounds for site in steps})
+    rows = []
     for present, same in groupby(enumerate(run.rounds, 1), key=lambda item: item[1].keys()):
         numbers, steps = zip(*same, strict=True)
-        cells = [_range([of[site] for of in steps]) if site in present else "–" for site in sites]
+        cells = [
+            _range([round_steps[site] for round_steps in steps]) if site in present else "–"
+            for site in sites
+        ]
         rows.append([_range(numbers), *cells])
     caption = f"Steps of each site in a round of {run.url}. A dash: it did not take part."
     if len(rows) > MAX_ROWS:
@@ -369,23 +425,24 @@ def attendance(run: Run) -> Table:
 
 
 def _range(values: Sequence[int]) -> str:
+    """Format the range of `values` as `LOW to HIGH`, or as one number if all are equal."""
     low, high = min(values), max(values)
     return f"{low:,}" if low == high else f"{low:,} to {high:,}"
 
 
 def for_papers(results: Results, wanted: Sequence[str]) -> list[Table]:
-    """Final results with the columns of `choose_columns`, and the differences in the main one."""
-    made = finals(results, choose_columns(results, wanted))
+    """Build compact tables of the `wanted` results and of the differences in the main result."""
+    final_table = finals(results, choose_columns(results, wanted))
     statuses = {group.status for group in results.groups}
     if len(statuses) == 1 and all(group.finished == group.runs for group in results.groups):
-        caption = made.caption.replace("over seeds", f"over {statuses.pop()}")
-        made = replace(_without(made, ["runs"]), caption=caption)
-    differing = _without(differences(results, results.main), ["p", "test", "seeds needed"])
-    return [made, differing] if differing.rows else [made]
+        caption = final_table.caption.replace("over seeds", f"over {statuses.pop()}")
+        final_table = replace(_drop_columns(final_table, ["runs"]), caption=caption)
+    differing = _drop_columns(differences(results, results.main), ["p", "test", "seeds needed"])
+    return [final_table, differing] if differing.rows else [final_table]
 
 
-def _without(table: Table, titles: Collection[str]) -> Table:
-    """The table without the columns that have these titles."""
+def _drop_columns(table: Table, titles: Collection[str]) -> Table:
+    """Return `table` without the columns that have these titles."""
     kept = [place for place, title in enumerate(table.head) if title not in titles]
     head, *rows = ([row[place] for place in kept] for row in (table.head, *table.rows))
     best = frozenset((row, kept.index(place)) for row, place in table.best if place in kept)
@@ -393,19 +450,19 @@ def _without(table: Table, titles: Collection[str]) -> Table:
 
 
 def markdown(tables: Sequence[Table]) -> str:
-    """As GitHub shows them."""
+    """Render tables as GitHub-flavoured Markdown."""
     lines: list[str] = []
     for table in tables:
-        head, *rows = _escaped(table, _plain, "**{}**")
+        head, *rows = _escaped(table, _escape_markdown, "**{}**")
         rule = ["---"] + ["---:"] * (len(head) - 1)
-        lines += [_plain(table.caption), ""]
+        lines += [_escape_markdown(table.caption), ""]
         lines += [f"| {' | '.join(row)} |" for row in (head, rule, *rows)]
         lines.append("")
     return "\n".join(lines)
 
 
 def _escaped(table: Table, escape: Callable[[str], str], bold: str) -> list[list[str]]:
-    """Head and rows in a markup language."""
+    """Return the header and rows, escaped with `escape`. The best cells use the `bold` format."""
     rows = [
         [
             bold.format(escape(cell)) if (number, place) in table.best else escape(cell)
@@ -416,8 +473,8 @@ def _escaped(table: Table, escape: Callable[[str], str], bold: str) -> list[list
     return [[escape(cell) for cell in table.head], *rows]
 
 
-def _plain(text: str) -> str:
-    """Text that Markdown shows as it is, also if it contains HTML."""
+def _escape_markdown(text: str) -> str:
+    """Escape Markdown and HTML syntax in `text`."""
     return re.sub(r"([\\`*_\[\]|#~$!])", r"\\\1", html.escape(text, quote=False))
 
 
@@ -439,11 +496,16 @@ LATEX = str.maketrans(
 
 
 def latex(tables: Sequence[Table]) -> str:
-    r"""For \input; needs booktabs and graphicx, which makes a table smaller if it is too wide."""
+    r"""Render tables as LaTeX for `\input`.
+
+    The output requires booktabs, and graphicx to shrink tables that are too wide.
+    """
     lines = [r"% \usepackage{booktabs,graphicx}"]
     for table in tables:
-        _, *rows = (" & ".join(row) + r" \\" for row in _escaped(table, _latex, r"\textbf{{{}}}"))
-        lines += [r"\begin{table}", r"\centering", rf"\caption{{{_latex(table.caption)}}}"]
+        _, *rows = (
+            " & ".join(row) + r" \\" for row in _escaped(table, _escape_latex, r"\textbf{{{}}}")
+        )
+        lines += [r"\begin{table}", r"\centering", rf"\caption{{{_escape_latex(table.caption)}}}"]
         lines += [r"\resizebox{\ifdim\width>\linewidth\linewidth\else\width\fi}{!}{%"]
         lines += [rf"\begin{{tabular}}{{l{'r' * (len(table.head) - 1)}}}", r"\toprule"]
         lines += [" & ".join(map(_latex_head, table.head)) + r" \\"]
@@ -451,20 +513,20 @@ def latex(tables: Sequence[Table]) -> str:
     return "\n".join(lines)
 
 
-def _latex(text: str) -> str:
+def _escape_latex(text: str) -> str:
     text = " ".join(text.split()).translate(LATEX)
     return re.sub(r"(?<!\S)-(?=\d)", "$-$", text)  # a minus, not a hyphen
 
 
 def _latex_head(text: str) -> str:
-    """The title of a column, in several lines if it is long."""
+    """Render a column title as LaTeX, wrapped into several lines if it is long."""
     together = re.sub(r"(?<=[≥≤]) ", "\N{NO-BREAK SPACE}", text)
-    lines = [_latex(line) for line in textwrap.wrap(together, LONGEST_HEAD)]
-    return r"\shortstack[r]{" + r" \\ ".join(lines) + "}" if len(lines) > 1 else _latex(text)
+    lines = [_escape_latex(line) for line in textwrap.wrap(together, MAX_HEADER_CHARS)]
+    return r"\shortstack[r]{" + r" \\ ".join(lines) + "}" if len(lines) > 1 else _escape_latex(text)
 
 
 def comma_separated(results: Results) -> str:
-    """Everything, with all digits: a row for each group and result."""
+    """Render all results as CSV at full precision, with one row per group and result."""
     rows = []
     for column, cells in zip(results.columns, results.cells, strict=True):
         for group, cell in zip(results.groups, cells, strict=True):
@@ -479,10 +541,10 @@ def comma_separated(results: Results) -> str:
                 "baseline": results.baseline.label,
                 "difference": cell.difference,
             }
-            if (found := cell.comparison) is not None:
-                row |= {name: getattr(found, name) for name in ("low", "high", "p")}
-                row |= {"p_holm": cell.holm, "test": "paired" if found.paired else "welch"}
-                row["seeds_needed"] = found.needed or f">{MAX_SEEDS}"
+            if (comparison := cell.comparison) is not None:
+                row |= {name: getattr(comparison, name) for name in ("low", "high", "p")}
+                row |= {"p_holm": cell.holm, "test": "paired" if comparison.paired else "welch"}
+                row["seeds_needed"] = comparison.needed or f">{MAX_SEEDS}"
             rows.append(row)
     head = ["group", "figure", "runs", "finite", "mean", "sd", "baseline"]
     head += ["difference", "low", "high", "p", "p_holm", "test", "seeds_needed"]

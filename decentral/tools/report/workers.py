@@ -1,4 +1,4 @@
-"""What a run says of its workers' own models: columns, and the metrics of each worker."""
+"""Compute statistics over the per-worker metrics of a run."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -7,32 +7,38 @@ import numpy as np
 
 from decentral.records.run_directory import higher_is_better
 
-QUANTILES = {"p10": 0.1, "median": 0.5, "p90": 0.9}  # of the workers have a lower value
+QUANTILES = {"p10": 0.1, "median": 0.5, "p90": 0.9}  # the fraction of workers with a lower value
 
 
 def columns(rows: Sequence[Mapping[str, Any]], steps: np.ndarray) -> dict[str, np.ndarray]:
-    """For `eval_accuracy` and the like: `eval_accuracy_workers`, the mean over workers, and others
-    that end with `worst`, `best`, `spread` (the standard deviation) and QUANTILES. [records], NaN
-    where no models were evaluated.
+    """Compute columns of statistics over workers for each per-worker metric.
 
-    rows: what `read_workers` gives. steps: of the records.
+    For `eval_accuracy`, the columns are `eval_accuracy_workers` (the mean) and the same name with
+    the suffixes `worst`, `best`, `spread` (the standard deviation) and the keys of QUANTILES.
+
+    Args:
+        rows: The result of `read_workers`.
+        steps: The step of each record, shape [records].
+
+    Returns:
+        Arrays of shape [records] by column name, with NaN at steps without an evaluation.
     """
-    made: dict[str, np.ndarray] = {}
+    result: dict[str, np.ndarray] = {}
     for row in rows:
-        for name, values in of_each(row).items():
+        for name, values in per_worker_metrics(row).items():
             ends = [values.min(), values.max()]
             worst, best = ends if higher_is_better(name) else reversed(ends)
-            found = {"workers": values.mean(), "worst": worst, "best": best}
-            found |= {"spread": values.std()}
-            found |= {key: np.quantile(values, share) for key, share in QUANTILES.items()}
-            for end, value in found.items():
-                column = made.setdefault(f"{name}_{end}", np.full(len(steps), np.nan))
+            statistics = {"workers": values.mean(), "worst": worst, "best": best}
+            statistics |= {"spread": values.std()}
+            statistics |= {key: np.quantile(values, share) for key, share in QUANTILES.items()}
+            for suffix, value in statistics.items():
+                column = result.setdefault(f"{name}_{suffix}", np.full(len(steps), np.nan))
                 column[steps == row["step"]] = value
-    return made
+    return result
 
 
-def of_each(row: Mapping[str, Any]) -> dict[str, np.ndarray]:
-    """The metrics of each worker at an evaluation, float64 [workers]; inf if one is not finite."""
+def per_worker_metrics(row: Mapping[str, Any]) -> dict[str, np.ndarray]:
+    """Return the per-worker metrics of one evaluation as float64 [workers], with inf for null."""
     return {
         name: np.array([np.inf if value is None else value for value in values], float)
         for name, values in row.items()
