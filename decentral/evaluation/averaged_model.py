@@ -28,7 +28,7 @@ BATCH = 512  # lower limit of the batch size in an evaluation
 RECALIBRATION = (8, 256)
 _STREAM = int.from_bytes(b"recalibr", "little")
 # Memory budget for activations. It determines the number of models x samples in a forward pass,
-# within the limits above and below. In much larger passes, a ResNet takes three times as long.
+# from BATCH to MOST. In much larger passes, a ResNet takes three times as long.
 PASS_BYTES = 2**28
 MOST = 2**18
 

@@ -1,1 +1,1 @@
-"""Commands beside `run`: compare, plan, report, doctor, measure, watch, connectivity."""
+"""The implementations of the commands other than `run` and `launch`, such as plan and report."""

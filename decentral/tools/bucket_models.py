@@ -1,4 +1,4 @@
-"""`decentral export` and `decentral rollback`: the common model of sites, without their script."""
+"""`decentral export` and `decentral rollback`: access the sites' model without their script."""
 
 import json
 import math
@@ -25,24 +25,34 @@ from decentral.sites.store import BucketStore, Patient
 from decentral.tools.units import written
 from decentral.validation import refuse, site_errors
 
-Say = Callable[[str], None]
-MODELS = 4  # in memory: the outer one, its momentum, the mean of a round, and the result
+Notify = Callable[[str], None]
+MODEL_COPIES = 4  # in memory: the outer model, its momentum, a round's mean, and the result
 MAX_NAMES = 12  # of buffers in a warning; the metadata of the file lists all
 
 
-def export(url: str, out: Path, number: int | None = None, notify: Say = print) -> None:
-    """Write the common model after the round `number`, by default the newest, as safetensors.
+def export(url: str, out: Path, number: int | None = None, notify: Notify = print) -> None:
+    """Write the sites' shared model to a safetensors file, without changing the bucket.
 
-    Only reads the bucket. Raises UserError if it does not have that model.
+    Args:
+        url: The bucket of the run.
+        out: The file to write.
+        number: The round after which to take the model; by default the latest.
+        notify: Receives the result and warnings.
+
+    Raises:
+        UserError: If the bucket does not have that model, or if `out` cannot be written.
     """
     if out.suffix.lower() != ".safetensors" or out.is_dir():
         raise UserError(f"must be a file that ends in .safetensors; got {out}", "--out")
     models = _Models(url)
-    flat, heads = torch.empty(models.fragments[-1].place.stop, dtype=models.fragments[0].dtype), []
-    for place, fragment in enumerate(models.fragments):
-        heads.append(models.restore(place, number))
-        flat[fragment.place], fragment.state = fragment.phi, {}
-    run, head = models.run, heads[0]
+    flat = torch.empty(models.fragments[-1].place.stop, dtype=models.fragments[0].dtype)
+    heads = []
+    for index, fragment in enumerate(models.fragments):
+        heads.append(models.restore(index, number))
+        flat[fragment.place] = fragment.phi
+        fragment.state = {}
+    run = models.run
+    head = heads[0]
     if models.has_guessed:
         names = ", ".join(each.name for each in run.parameters if each.is_matrix)
         notify(
@@ -50,11 +60,12 @@ def export(url: str, out: Path, number: int | None = None, notify: Say = print) 
             f" matrices, so they are taken to be {names or 'none'}. To be sure, let a site of this"
             " version join once, and export again"
         )
-    about, buffers = {"round": str(head.number), "steps": str(head.steps)}, models.buffers()
+    metadata = {"round": str(head.number), "steps": str(head.steps)}
+    buffers = models.buffers()
     if buffers:
-        about["missing_buffers"] = json.dumps(buffers)
+        metadata["missing_buffers"] = json.dumps(buffers)
     try:
-        write_model(out, run, flat, about)
+        write_model(out, run, flat, metadata)
     except OSError as error:
         raise UserError(f"cannot write {out}: {error.strerror or error}", "--out") from None
     notify(f"the model of round {head.number}, with {head.steps:,} steps of all sites, is in {out}")
@@ -73,43 +84,47 @@ def export(url: str, out: Path, number: int | None = None, notify: Say = print) 
         )
 
 
-def rollback(url: str, number: int, notify: Say = print) -> None:
-    """Let the run go on from its model after the round `number`. Sites may be running.
+def rollback(url: str, number: int, notify: Notify = print) -> None:
+    """Make the run continue from its model after round `number`. Sites may be running.
 
-    Raises UserError if the bucket does not have that model.
+    Raises:
+        UserError: If the bucket does not have that model.
+        RunError: If the bucket cannot be written.
     """
-    models, writer = _Models(url), secrets.token_hex(6)
+    models = _Models(url)
+    writer = secrets.token_hex(6)
     if models.run.format != FORMAT:
         raise UserError(
-            "this run of decentral 0.2 cannot go back yet; let a site of this version join once",
+            "a run of decentral 0.2 must be upgraded before a rollback; let a site of this version"
+            " join once",
             "URL",
         )
-    heads = [models.restore(place, number) for place in range(len(models.fragments))]
+    heads = [models.restore(index, number) for index in range(len(models.fragments))]
     try:
         rounds = [
-            history.roll_back(models.files(place), models.fragments[place], head, writer)
-            for place, head in enumerate(heads)
+            history.roll_back(models.files(index), models.fragments[index], head, writer)
+            for index, head in enumerate(heads)
         ]
     except StorageError as error:
-        raise RunError(f"{error}; mend that, and repeat this command") from None
+        raise RunError(f"{error}; fix that, and repeat this command") from None
     notify(
         f"round {rounds[0]} takes the run back to round {number}, with {heads[0].steps:,} steps of"
-        " all sites. Sites that are running follow, and give up what they have trained since"
+        " all sites. Running sites follow, and discard their training since that round"
     )
 
 
 class _Models:
-    """The outer models of the run at a URL. Raises UserError if there is none."""
+    """Reads the outer models of the run at `url`. Raises UserError if there is no run."""
 
     def __init__(self, url: str):
         self._store = Patient(BucketStore(url, "URL"))
         self.run = joining.open_run(self._store, "URL")
         sizes = {each.name: math.prod(each.shape) for each in self.run.parameters}
         size = sum(t.itemsize * sizes[name] for name, t in joining.dtypes_of(self.run).items())
-        if not 0 < MODELS * size <= (memory := psutil.virtual_memory().total):
+        if not 0 < MODEL_COPIES * size <= (memory := psutil.virtual_memory().total):
             raise UserError(
-                f"this needs the memory of {MODELS} models of {written(size, 'bytes', 3)}, and this"
-                f" machine has {written(memory, 'bytes', 3)}; use a larger one",
+                f"this needs the memory of {MODEL_COPIES} models of {written(size, 'bytes', 3)},"
+                f" and this machine has {written(memory, 'bytes', 3)}; use a larger one",
                 "URL",
             )
         plan = joining.plan_for(self.run, self._algorithm())
@@ -117,7 +132,7 @@ class _Models:
         self.has_guessed = self.run.format != FORMAT and plan.outer.needs_matrices
 
     def _algorithm(self) -> Algorithm:
-        """The run's method. A bucket may be a stranger's, so no code that it names is run."""
+        """Build the run's method. Only presets are allowed, because the bucket may be untrusted."""
         method = {k.removeprefix("algorithm."): v for k, v in self.run.same.items() if "." in k}
         if not isinstance(method.get("name"), str) or method["name"] not in PRESETS:
             raise UserError(
@@ -134,26 +149,31 @@ class _Models:
     def buffers(self) -> list[str] | None:
         """Return the keys of the model's buffers, or None if the bucket does not record them."""
         try:
-            found = read(self._store, buffers_file(self.run.id), Buffers)
+            manifest = read(self._store, buffers_file(self.run.id), Buffers)
         except Damaged:  # the parameters can still be exported
             return None
         except StorageError as error:
             raise UserError(f"{error}; check the URL and the keys", "URL") from None
-        return None if found is None else [*map(state_dict_key, found.names)]
+        return None if manifest is None else [*map(state_dict_key, manifest.names)]
 
-    def files(self, place: int) -> FragmentFiles:
-        return FragmentFiles(self._store, self.run.id, place)
+    def files(self, index: int) -> FragmentFiles:
+        return FragmentFiles(self._store, self.run.id, index)
 
-    def restore(self, place: int, number: int | None) -> Head:
-        """Give a fragment its outer model after a round. A later fragment may be a round behind."""
-        files, fragment, saved = self.files(place), self.fragments[place], list[int]()
+    def restore(self, index: int, number: int | None) -> Head:
+        """Load the model after round `number` (None: the latest) into the fragment at `index`.
+
+        Later fragments may be one round behind the first. They get their latest round instead.
+        """
+        files = self.files(index)
+        fragment = self.fragments[index]
+        saved: list[int] = []
         try:
             saved = files.models() if self.run.format == FORMAT else []
-            old = Files(self._store, place)
+            old = Files(self._store, index)
             newest = max(files.open_round() or 0, *saved) if saved else 0
             if self.run.is_upgraded and not saved:
                 newest = len([*upgrade.closed_rounds(old)])
-            if number is not None and (number < 0 or (place == 0 and number > newest)):
+            if number is not None and (number < 0 or (index == 0 and number > newest)):
                 raise UserError(f"must be 0 to {newest}, the newest; got {number}", "--round")
             wanted = None if number is None else min(number, newest)
             if self.run.is_upgraded and (not saved or (wanted is not None and wanted < saved[0])):

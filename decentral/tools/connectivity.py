@@ -42,9 +42,16 @@ class End(NamedTuple):
 
 @dataclass(frozen=True)
 class Interpolation:
-    """Loss, and accuracy if the task has one, at (1-t) a + t b for each t in `at`, from 0 to 1.
+    """The loss along the line (1-t) a + t b between two models a and b.
 
-    matched: whether hidden units were matched. data: test or train. distance: ||a - b||.
+    Attributes:
+        ends: The names of a and b.
+        matched: Whether the hidden units of b were permuted to match a.
+        data: `test` or `train`.
+        distance: ||a - b||.
+        at: The values of t, from 0 to 1.
+        loss: The loss at each t.
+        accuracy: The accuracy at each t; None if the task has no accuracy.
     """
 
     ends: tuple[str, str]
@@ -73,15 +80,22 @@ def connectivity(
     match: bool = False,
     data: str | None = None,
 ) -> Interpolation:
-    """The line between the averaged models of two runs, or between two workers of one run.
+    """Evaluate models on the line between two runs' averaged models, or two workers of one run.
 
-    workers  two workers of one run, from its newest checkpoint; by default the first and the last
-    points   number of models on the line, with both ends
-    match    first reorder the hidden units of one model, so that they fit those of the other
-    data     `test` or `train`; by default `test` if the task has test data
+    The task comes from the first run's config. BatchNorm statistics are recomputed at every point.
 
-    The first run's config gives the task. Every point gets its own BatchNorm statistics. Raises
-    UserError if a run has no such model, or if the models do not fit together.
+    Args:
+        directories: Two finished runs, or one run with a checkpoint.
+        workers: With one run, two workers of its latest checkpoint; by default the first and last.
+        points: The number of models on the line, including both ends.
+        match: Whether to first permute the hidden units of one model to match the other.
+        data: `test` or `train`; by default `test` if the task has test data.
+
+    Returns:
+        The loss and accuracy at each point.
+
+    Raises:
+        UserError: If a run does not have the model, or if the models are incompatible.
     """
     if len(directories) not in (1, 2):
         raise UserError(f"takes one or two run directories; got {len(directories)}", "DIR")
@@ -111,31 +125,31 @@ def connectivity(
         b = _matched(model, a, b)
     batches = recalibration_batches(experiment.shards, experiment.config.seed)
     at = [number / (points - 1) for number in range(points)]
-    found = []
+    evaluations = []
     for t in at:
         x = torch.lerp(a.x, b.x, t)
         buffers = torch.where(a.buffers == b.buffers, a.buffers, a.buffers.lerp(b.buffers, t))
         with forked_generators():
             buffers = recalibrated(model, task, x, buffers, batches)
-        found.append(evaluate(model, task, x, buffers))
+        evaluations.append(evaluate(model, task, x, buffers))
     distance = torch.linalg.vector_norm(a.x.double() - b.x.double()).item()
-    accuracy = [value["accuracy"] for value in found if "accuracy" in value] or None
-    loss = [value["loss"] for value in found]
+    accuracy = [value["accuracy"] for value in evaluations if "accuracy" in value] or None
+    loss = [value["loss"] for value in evaluations]
     return Interpolation((a.name, b.name), match, data, distance, at, loss, accuracy)
 
 
 def _matched(model: FlatModel, a: End, b: End) -> End:
-    """b with its hidden units reordered, as close to a as possible."""
+    """Return model `b` with its hidden units permuted to be as close to `a` as possible."""
     chain = chain_of(model.module)
     parameters = model.parameters.views(b.x)
-    places = chain.match(model.parameters.views(a.x), parameters)
-    x = model.parameters.flatten(chain.permuted(parameters, places), b.x.dtype)
-    buffers = chain.permuted(model.buffers.views(b.buffers), places)
+    permutations = chain.match(model.parameters.views(a.x), parameters)
+    x = model.parameters.flatten(chain.permuted(parameters, permutations), b.x.dtype)
+    buffers = chain.permuted(model.buffers.views(b.buffers), permutations)
     return End(b.name, x, model.buffers.flatten(buffers, b.buffers.dtype))
 
 
 def _averaged(directory: Path, model: FlatModel) -> End:
-    """The averaged model of a finished run."""
+    """Load the averaged model of the finished run in `directory`."""
     path = directory / "model.pt"
     try:
         with open_file(path, sys.maxsize) as file:
@@ -155,12 +169,12 @@ def _averaged(directory: Path, model: FlatModel) -> End:
 def _two_workers(
     directory: Path, config: Config, model: FlatModel, workers: tuple[int, int] | None
 ) -> tuple[End, End]:
-    """The models of two workers in the newest checkpoint of a run."""
+    """Load the models of two workers from the latest checkpoint of a run."""
     checkpoints = Checkpoints.of(config.checkpoint, directory)
     folder, files, *_ = checkpoints.newest()
     # Workers of a cluster have a file each. The simulator has one for all.
     matches = (re.fullmatch(r"worker-(\d+)\.pt", name) for name in files)
-    own = {int(match[1]): match[0] for match in matches if match is not None}
+    worker_files = {int(match[1]): match[0] for match in matches if match is not None}
 
     def read(name: str) -> dict[str, Any]:
         state: dict[str, Any] = {}
@@ -170,7 +184,7 @@ def _two_workers(
             raise UserError(f"checkpoint {folder} is damaged: {error}", "DIR") from None
         return state
 
-    members = sorted(own) or read(FILE)["members"]
+    members = sorted(worker_files) or read(FILE)["members"]
     first, last = workers or (members[0], members[-1])
     for worker in (first, last):
         if worker not in members:
@@ -180,8 +194,8 @@ def _two_workers(
         raise UserError(f"must name two different workers; got {first} twice", "--workers")
 
     def end(worker: int) -> End:
-        state = read(own.get(worker, FILE))
-        row = ... if own else members.index(worker)
+        state = read(worker_files.get(worker, FILE))
+        row = ... if worker_files else members.index(worker)
         x, buffers = (state[name][row].to(model.dtype) for name in ("x", "buffers"))
         if x.shape != model.x.shape or buffers.shape != model.b.shape:
             raise UserError(f"the models in {folder} do not fit the run's task", "DIR")
@@ -191,7 +205,7 @@ def _two_workers(
 
 
 def interpolation_table(line: Interpolation) -> Table:
-    """The losses along the line, as `decentral connectivity` prints them."""
+    """Build the table of losses along the line that `decentral connectivity` prints."""
     matched = ", after matching hidden units" if line.matched else ""
     table = Table(
         title=f"from {line.ends[0]}\nto {line.ends[1]}",

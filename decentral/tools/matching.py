@@ -1,6 +1,6 @@
 """Match the hidden units of two networks, for `decentral connectivity --match`.
 
-A network computes the same if its hidden units change places. So the straight line between two
+Permuting a network's hidden units does not change its function. So the straight line between two
 networks says little unless their units are matched first. This is weight matching by Ainsworth,
 Hayase and Srinivasa 2022 (Git Re-Basin, arXiv 2209.04836, algorithm 1), for plain chains of layers.
 """
@@ -32,7 +32,7 @@ class Axis:
     block: int = 1
 
     def rows(self, tensors: Tensors) -> Tensor:
-        """All entries of each unit, float64 [units, entries]."""
+        """Return this axis's tensor with one row per unit, as float64 [units, entries]."""
         tensor = tensors[self.tensor]
         units = tensor.shape[self.axis] // self.block
         return tensor.movedim(self.axis, 0).reshape(units, -1).double()
@@ -45,62 +45,67 @@ class Chain:
     units: Sequence[int]
     axes: Sequence[Axis]
 
-    def permuted(self, tensors: Tensors, places: Sequence[Tensor]) -> dict[str, Tensor]:
-        """The same network in another order: unit u of layer l is unit places[l][u] of this one."""
+    def permuted(self, tensors: Tensors, orders: Sequence[Tensor]) -> dict[str, Tensor]:
+        """Permute the hidden units: unit u of layer l in the result is old unit `orders[l][u]`."""
         result = dict(tensors)
         for axis in self.axes:
             if axis.tensor in result:
-                entries = places[axis.layer][:, None] * axis.block + torch.arange(axis.block)
+                entries = orders[axis.layer][:, None] * axis.block + torch.arange(axis.block)
                 tensor = result[axis.tensor]
                 result[axis.tensor] = tensor.index_select(axis.axis, entries.flatten())
         return result
 
     def match(self, a: Tensors, b: Tensors) -> list[Tensor]:
-        """Places that bring b close to a. They maximise the sum over tensors of <a, permuted b>,
-        and so minimise ||a - permuted b||^2.
+        """Return a permutation for each hidden layer that brings network `b` close to `a`.
+
+        The permutations maximise the sum over tensors of <a, permuted b>, and so minimise
+        ||a - permuted b||^2.
 
         This finds a local optimum: it improves one layer at a time until nothing changes. It starts
-        from b as it is, and from units matched by their inputs, and returns the better result. The
-        second start finds b exactly if b is a permutation of a.
+        once from the identity and once from units matched by their inputs, and returns the better
+        result. The second start is exact if `b` is a permutation of `a`.
         """
         identity = [torch.arange(units) for units in self.units]
         by_input = list(identity)
         for layer in range(len(self.units)):
             by_input[layer] = self._best(a, b, by_input, layer, only_inputs=True)
         results = [self._improve(a, b, start) for start in (identity, by_input)]
-        return max(results, key=lambda places: self._similarity(a, b, places))
+        return max(results, key=lambda orders: self._similarity(a, b, orders))
 
-    def _improve(self, a: Tensors, b: Tensors, places: list[Tensor]) -> list[Tensor]:
-        best = self._similarity(a, b, places)
+    def _improve(self, a: Tensors, b: Tensors, orders: list[Tensor]) -> list[Tensor]:
+        """Optimize one layer's permutation at a time until the similarity stops increasing."""
+        best = self._similarity(a, b, orders)
         while True:
             for layer in range(len(self.units)):
-                places[layer] = self._best(a, b, places, layer)
-            now = self._similarity(a, b, places)
-            if now <= best + 1e-12 * abs(best):
-                return places
-            best = now
+                orders[layer] = self._best(a, b, orders, layer)
+            similarity = self._similarity(a, b, orders)
+            if similarity <= best + 1e-12 * abs(best):
+                return orders
+            best = similarity
 
     def _best(
-        self, a: Tensors, b: Tensors, places: list[Tensor], layer: int, only_inputs: bool = False
+        self, a: Tensors, b: Tensors, orders: list[Tensor], layer: int, only_inputs: bool = False
     ) -> Tensor:
-        """The best places of one layer's units if the other layers stay: an assignment problem."""
+        """Solve the assignment problem for one layer's permutation, keeping other layers fixed."""
         units = self.units[layer]
-        others = self.permuted(b, [*places[:layer], torch.arange(units), *places[layer + 1 :]])
+        others = self.permuted(b, [*orders[:layer], torch.arange(units), *orders[layer + 1 :]])
         gain = torch.zeros(units, units, dtype=torch.float64)
         for axis in self.axes:
             if axis.layer == layer and axis.tensor in a and (axis.axis == 0 or not only_inputs):
                 gain += axis.rows(a) @ axis.rows(others).T
         return torch.from_numpy(linear_sum_assignment(gain.numpy(), maximize=True)[1]).long()
 
-    def _similarity(self, a: Tensors, b: Tensors, places: list[Tensor]) -> float:
-        moved = self.permuted(b, places)
+    def _similarity(self, a: Tensors, b: Tensors, orders: list[Tensor]) -> float:
+        """Return the inner product of `a` and the permuted `b`."""
+        moved = self.permuted(b, orders)
         return sum(float((a[name].double() * moved[name].double()).sum()) for name in a)
 
 
 def chain_of(model: nn.Module) -> Chain:
-    """The hidden layers of a chain of layers. The units of the last layer are the outputs.
+    """Describe the hidden layers of a sequential model. The last layer is not hidden.
 
-    Raises UserError for a model with another structure.
+    Raises:
+        UserError: If the model is not a plain chain of supported layers.
     """
     units: list[int] = []
     axes: list[Axis] = []
@@ -110,12 +115,12 @@ def chain_of(model: nn.Module) -> Chain:
             continue
         parameters = list(module.parameters(recurse=False))
         if any(id(p) in seen or not p.requires_grad for p in parameters):
-            raise _unknown(f"{name} shares parameters with another layer, or is frozen")
+            raise _unsupported_error(f"{name} shares parameters with another layer, or is frozen")
         seen |= {id(p) for p in parameters}
         layer = len(units) - 1  # the layer before this one; -1 for the data
         if isinstance(module, nn.Linear | nn.Conv2d):
             if isinstance(module, nn.Conv2d) and module.groups > 1:
-                raise _unknown(f"{name} is a convolution in groups")
+                raise _unsupported_error(f"{name} is a convolution in groups")
             if layer >= 0:
                 axes.append(Axis(f"{name}.weight", 1, layer, module.weight.shape[1] // units[-1]))
             units.append(module.weight.shape[0])
@@ -123,15 +128,15 @@ def chain_of(model: nn.Module) -> Chain:
         elif isinstance(module, nn.BatchNorm1d | nn.BatchNorm2d):
             if layer >= 0:
                 if module.num_features != units[-1]:
-                    raise _unknown(f"{name} normalises pixels, not units")
+                    raise _unsupported_error(f"{name} normalises pixels, not units")
                 tensors = ("weight", "bias", "running_mean", "running_var")
                 axes += [Axis(f"{name}.{tensor}", 0, layer) for tensor in tensors]
         elif not isinstance(module, ORDERLESS):
-            raise _unknown(f"{name or 'the model'} is a {type(module).__name__}")
+            raise _unsupported_error(f"{name or 'the model'} is a {type(module).__name__}")
     return Chain(units[:-1], [axis for axis in axes if axis.layer < len(units) - 1])
 
 
-def _unknown(what: str) -> UserError:
+def _unsupported_error(what: str) -> UserError:
     return UserError(
         "works only for a torch.nn.Sequential of Linear, Conv2d without groups, BatchNorm, Flatten,"
         f" pooling and activations, but {what}; remove --match",

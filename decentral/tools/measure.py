@@ -34,24 +34,30 @@ log = logging.getLogger(__name__)
 Pair = tuple[int, int]
 Pairs = list[Pair]
 
-ROUND_S = 2.0  # most time for a round of pairs; very slow links take longer
+ROUND_S = 2.0  # maximum time for a round of pairs; very slow links take longer
 COMPUTE_S = 1.0  # all workers compute for this long
-LATENCIES = 20  # most small messages of a pair
-FILLED = 8  # latencies that a large message takes at least: far connections start slowly
-FIRST, LARGEST = 2**18, 2**26  # bytes of a large message, doubled until it takes long enough
+MAX_PINGS = 20  # small messages per pair
+MIN_LATENCY_MULTIPLE = (
+    8  # a large message takes at least this many latencies, because of TCP's slow start
+)
+MIN_MESSAGE_BYTES, LARGEST = 2**18, 2**26  # the large message is doubled until it takes long enough
 
 
 def measure(
     config: Config, notify: Callable[[str], None] = log.info, seconds: float = 60
 ) -> nx.Graph:
-    """Measure the workers of a config in about `seconds`. Returns a complete graph.
+    """Measure the workers of `config` and their links, in about `seconds` seconds.
 
-    nodes  `compute_scale`: time of a step, relative to the fastest worker; `node`: the machine
-    edges  `latency_ms`, `bandwidth_gbps`; links between the same two machines get the same values;
-           between machines also `round_trip_ms`, and `connection_gbps`, what one connection carries
-    graph  `compute_ms`: a step of the fastest worker; `all_reduce_gbps`; and how it was measured
+    Returns:
+        A complete graph. Nodes have `compute_scale` (step time relative to the fastest worker) and
+        `node` (the machine's index). Edges have `latency_ms` and `bandwidth_gbps`, which are equal
+        for all links between the same two machines. Edges between machines also have
+        `round_trip_ms` and `connection_gbps` (the throughput of one connection). The graph has
+        `compute_ms` (the fastest worker's step), `all_reduce_gbps`, and the measurement's settings.
 
-    Raises UserError if the config is wrong or has one worker; WorkerError if a worker fails.
+    Raises:
+        UserError: If the config is invalid or has only one worker.
+        WorkerError: If a worker fails.
     """
     from decentral.cluster.engine import RayEngine  # slow to import, and not needed to read a file
 
@@ -66,15 +72,16 @@ def measure(
     try:
         nodes = engine.addresses
         rounds = rounds_of(nodes)
-        each = min(ROUND_S, seconds / (len(rounds) + 1))
-        notify(f"measuring {math.comb(n, 2)} links, about {each * len(rounds):.0f} s")
+        round_s = min(ROUND_S, seconds / (len(rounds) + 1))
+        notify(f"measuring {math.comb(n, 2)} links, about {round_s * len(rounds):.0f} s")
         began = time.monotonic()
-        steps_s, distances = engine.ask(_step_s), engine.ask(_distances)
+        steps_s = engine.ask(_step_s)
+        distances = engine.ask(_distances)
         links: dict[Pair, tuple[float, float]] = {}
         for pairs in rounds:
-            for own in engine.ask(_links, pairs, each):
-                links |= own
-        mean_bandwidth = statistics.median(engine.ask(_all_reduce, each))
+            for worker_links in engine.ask(_links, pairs, round_s):
+                links |= worker_links
+        mean_bandwidth = statistics.median(engine.ask(_all_reduce, round_s))
         notify(f"measured in {time.monotonic() - began:.0f} s")
     finally:
         engine.close()
@@ -100,16 +107,16 @@ def measure(
         if nodes[u] != nodes[v]:  # the first workers of both machines have measured the link
             u, v = sorted((nodes.index(nodes[u]), nodes.index(nodes[v])))
             if nodes[v] in distances[u]:
-                round_trip_s, carries = distances[u][nodes[v]]
+                round_trip_s, throughput = distances[u][nodes[v]]
                 edge.update(round_trip_ms=_rounded(round_trip_s * 1e3))
-                edge.update(connection_gbps=_gbps(carries))
+                edge.update(connection_gbps=_gbps(throughput))
         latency_s, bandwidth = links[u, v]
         edge.update(latency_ms=_rounded(latency_s * 1e3), bandwidth_gbps=_gbps(bandwidth))
     return graph
 
 
 def thin(cluster: nx.Graph, topology: Topology) -> nx.Graph:
-    """The cluster with only those links that the topology uses."""
+    """Return a copy of `cluster` with only the links that `topology` uses."""
     used = nx.Graph(edge for graph in topology.graphs for edge in graph.edges())
     thinned = cluster.copy()
     thinned.remove_edges_from([edge for edge in cluster.edges() if not used.has_edge(*edge)])
@@ -123,10 +130,12 @@ def measure_command(
     seconds: float = 60,
     used: bool = False,
 ) -> nx.Graph:
-    """Measure a cluster and write it to the GML file `out`.
+    """Measure a cluster, write its graph to the GML file `out`, and return the graph.
 
-    used: write only the links that the config's topology uses. Raises UserError before measuring if
-    the file cannot be written.
+    If `used` is set, the graph has only the links that the config's topology uses.
+
+    Raises:
+        UserError: If `out` is not a .gml file in an existing folder. This is checked first.
     """
     if out.suffix != ".gml":
         raise UserError(f"must end in .gml; got {out.name}", "out")
@@ -155,14 +164,14 @@ def measure_for_plan(config: Path, out: Path | None, notify: Callable[[str], Non
 
 
 def overrides(cluster: nx.Graph, out: Path) -> list[str]:
-    """The config keys for a run that uses the measured cluster."""
+    """Return the KEY=VALUE overrides that make a run use the cluster measured into `out`."""
     keys = ("compute_ms", "all_reduce_gbps")
     measured = [f"network.{key}={cluster.graph[key]}" for key in keys]
     return ["topology.name=null", f"topology.file={out}", *measured]
 
 
 def cluster_table(cluster: nx.Graph) -> Table:
-    """The range of each measured value, as `decentral measure` prints it."""
+    """Build a table of the minimum, median and maximum of each measured value."""
     table = Table("", title=f"{len(cluster)} workers, {cluster.number_of_edges()} links")
     for column in ("lowest", "median", "highest"):
         table.add_column(column, justify="right")
@@ -188,10 +197,10 @@ def cluster_table(cluster: nx.Graph) -> Table:
 
 
 def rounds_of(nodes: Sequence[str]) -> list[Pairs]:
-    """Which pairs measure at the same time. Worker i is on `nodes[i]`.
+    """Schedule the link measurements as rounds of simultaneous pairs. Worker i is on `nodes[i]`.
 
-    First the pairs within each node. Then one worker of each node, so that every pair has both
-    network cards for itself.
+    The pairs within each node come first. Links between nodes are then measured by one worker per
+    node, so that no two pairs share a network card.
     """
     members: dict[str, list[int]] = defaultdict(list)
     for worker, node in enumerate(nodes):
@@ -203,10 +212,10 @@ def rounds_of(nodes: Sequence[str]) -> list[Pairs]:
 
 
 def tournament(players: Sequence[int]) -> list[Pairs]:
-    """Rounds in which every two players meet once, and nobody plays twice in a round.
+    """Schedule a round robin: every two players meet once, and nobody plays twice in a round.
 
-    The circle method: one player keeps the seat, the others move on by one, and those who sit
-    opposite play.
+    This is the circle method: one player keeps their seat, the others rotate by one seat per round,
+    and players in opposite seats meet.
     """
     empty = -1
     seats = [*players, *([empty] if len(players) % 2 else [])]
@@ -219,22 +228,26 @@ def tournament(players: Sequence[int]) -> list[Pairs]:
 
 
 def _step_s(worker: ClusterWorker) -> float:
-    """Seconds of a step. This and the next three run on all workers at the same time."""
-    steps, began = [worker.step_seconds()], time.perf_counter()
+    """Return the worker's median step time. All workers measure at the same time."""
+    steps = [worker.step_seconds()]
+    began = time.perf_counter()
     while time.perf_counter() - began < COMPUTE_S:
         steps.append(worker.step_seconds())
     return statistics.median(steps)
 
 
 def _distances(worker: ClusterWorker) -> dict[str, tuple[float, float]]:
-    """To the address of each other node: seconds of a round trip, and the bytes per second that one
-    connection carries at most. Empty where the system does not say."""
-    seconds, buffer = worker.round_trips(), send_buffer()
-    return {there: (s, carried(s, buffer)) for there, s in seconds.items() if s > 0}
+    """Return the round-trip time and one connection's maximum bytes per second, by node address.
+
+    Nodes for which the operating system reports no round-trip time are omitted.
+    """
+    seconds = worker.round_trips()
+    buffer = send_buffer()
+    return {address: (s, carried(s, buffer)) for address, s in seconds.items() if s > 0}
 
 
 def _links(worker: ClusterWorker, pairs: Pairs, seconds: float) -> dict[Pair, tuple[float, float]]:
-    """The `link` of each pair to which the worker belongs."""
+    """Measure the latency and bandwidth of each pair in `pairs` that includes this worker."""
     comm = worker.new_comm()  # a new one, because it keeps buffers of all sizes that it received
     return {pair: link(comm, sum(pair) - comm.rank, seconds) for pair in pairs if comm.rank in pair}
 
@@ -244,7 +257,7 @@ def _all_reduce(worker: ClusterWorker, seconds: float) -> float:
 
 
 def link(comm: PeerComm, peer: int, seconds: float) -> tuple[float, float]:
-    """Latency in seconds, and bytes per second in each direction, of the link to `peer`.
+    """Measure the link to `peer`: its latency in seconds, and bytes per second in each direction.
 
     An exchange of S bytes takes latency + S / bandwidth. Both ends return the same values.
     """
@@ -252,29 +265,32 @@ def link(comm: PeerComm, peer: int, seconds: float) -> tuple[float, float]:
 
     def trade_s(message: torch.Tensor) -> float:
         value = _seconds(lambda: comm.trade(message, peer, 0), device)
-        mine = torch.tensor([value], dtype=torch.float64, device=device)
-        return (value + comm.trade(mine, peer, 0).item()) / 2
+        local = torch.tensor([value], dtype=torch.float64, device=device)
+        return (value + comm.trade(local, peer, 0).item()) / 2
 
-    few = torch.zeros(8, dtype=torch.uint8, device=device)
-    trade_s(few)  # opens the connection
-    small = [trade_s(few)]
-    while len(small) < LATENCIES and 2 * sum(small) < seconds / 4:
-        small.append(trade_s(few))
-    latency_s = statistics.median(small)
+    tiny = torch.zeros(8, dtype=torch.uint8, device=device)
+    trade_s(tiny)  # opens the connection
+    pings_s = [trade_s(tiny)]
+    while len(pings_s) < MAX_PINGS and 2 * sum(pings_s) < seconds / 4:
+        pings_s.append(trade_s(tiny))
+    latency_s = statistics.median(pings_s)
     return latency_s, _bandwidth(trade_s, latency_s, device, seconds)
 
 
 def all_reduce(comm: PeerComm, seconds: float) -> float:
-    """Bytes per second, b, of an all-reduce: S bytes take t(0) + 2 S (n-1)/n / b."""
+    """Measure the all-reduce bandwidth b, in bytes per second.
+
+    An all-reduce of S bytes takes t(0) + 2 S (n-1)/n / b.
+    """
     device = comm.transport.device
 
     def mean_s(message: torch.Tensor) -> float:
         value = _seconds(lambda: comm.mean(message, 0, counted=False), device)
-        mine = torch.tensor([value], dtype=torch.float64, device=device)
-        return comm.mean(mine, 0, counted=False).item()
+        local = torch.tensor([value], dtype=torch.float64, device=device)
+        return comm.mean(local, 0, counted=False).item()
 
-    few = torch.zeros(2, device=device)
-    latency_s = statistics.median(mean_s(few) for _ in range(5))
+    tiny = torch.zeros(2, device=device)
+    latency_s = statistics.median(mean_s(tiny) for _ in range(5))
     return 2 * (comm.n - 1) / comm.n * _bandwidth(mean_s, latency_s, device, seconds)
 
 
@@ -284,13 +300,15 @@ def _bandwidth(
     device: torch.device,
     seconds: float,
 ) -> float:
-    """Bytes per second, from a message that takes an eighth of `seconds`, or longer if the latency
-    is long, or has LARGEST bytes.
+    """Measure a bandwidth in bytes per second, with messages of increasing size.
 
-    `exchange_s` must return the same time on all workers, so that they agree on the next size. The
-    best of three counts, because other programs can only slow an exchange down.
+    The size doubles until an exchange takes an eighth of `seconds` and several latencies, or
+    reaches its limit. The best of three exchanges counts, because other programs can only slow an
+    exchange down. `exchange_s` must return the same time on all workers, so that they agree on the
+    next size.
     """
-    size, enough_s = FIRST, max(seconds / 8, FILLED * latency_s)
+    size = MIN_MESSAGE_BYTES
+    enough_s = max(seconds / 8, MIN_LATENCY_MULTIPLE * latency_s)
     while exchange_s(torch.zeros(size // 4, device=device)) < enough_s and size < LARGEST:
         size *= 2
     message = torch.zeros(size // 4, device=device)
@@ -298,9 +316,10 @@ def _bandwidth(
     return size / max(taken_s - latency_s, 0.01 * taken_s)
 
 
-def _seconds(do: Callable[[], object], device: torch.device) -> float:
+def _seconds(function: Callable[[], object], device: torch.device) -> float:
+    """Return the duration of a call of `function`, including its work on `device`."""
     start = time.perf_counter()
-    do()
+    function()
     if device.type == "cuda":
         torch.cuda.synchronize()
     return time.perf_counter() - start
@@ -311,5 +330,5 @@ def _gbps(bytes_per_second: float) -> float:
 
 
 def _rounded(value: float) -> float:
-    """Four digits: a measurement has no more."""
+    """Round to four significant digits, which is more than a measurement's precision."""
     return float(f"{value:.4g}")

@@ -56,7 +56,7 @@ _ADVICE = re.compile(r"\s*\bTake\s+it\s+(.*?)\.(?=\s|$)", re.DOTALL)
 
 
 def markdown(rows: list[dict[str, str]]) -> str:
-    """A section for each method."""
+    """Format the methods as Markdown for the terminal, with one section per method."""
     lines = []
     for row in rows:
         lines += [f"## {row['name']}", "", row["summary"], ""]
@@ -69,10 +69,10 @@ def markdown(rows: list[dict[str, str]]) -> str:
 
 
 def page(rows: list[dict[str, str]]) -> str:
-    """docs/methods.md: tables to choose from, and a short section for each method."""
+    """Generate docs/methods.md: overview tables, and a short section for each method."""
     with_all = [row for row in rows if row["requires"] == "nothing"]
     with_neighbours = [row for row in rows if row["requires"] != "nothing"]
-    shown: set[str] = set()  # equations: methods that repeat one name its method in their summary
+    shown: set[str] = set()  # each equation is shown once; later methods refer to the first
     lines = [HEAD]
     for head, group in ((WITH_ALL, with_all), (WITH_NEIGHBOURS, with_neighbours)):
         lines += [head, *map(_choice, group)] if group else []
@@ -89,7 +89,7 @@ def page(rows: list[dict[str, str]]) -> str:
 
 
 def _choice(row: dict[str, str]) -> str:
-    """A row of the table to choose from."""
+    """Format a method's row of the overview table."""
     advice = _ADVICE.search(row["summary"])
     assert advice is not None, f"{row['name']} does not say when to take it"
     sends = re.sub(r"all-reduce of | to each neighbour| at a global average", "", row["sends"])
@@ -101,7 +101,7 @@ def _choice(row: dict[str, str]) -> str:
 
 
 def _facts(row: dict[str, str], shown: set[str]) -> list[str]:
-    """What a section lists."""
+    """Return the list items of a method's section, and add its equation to `shown`."""
     facts = [] if row["equation"] in shown else [f"`{row['equation']}`"]
     shown.add(row["equation"])
     if row["options"]:

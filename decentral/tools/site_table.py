@@ -11,6 +11,8 @@ HEAD = "site", "loss", "rounds", "steps", "steps a second", "sent", "state"
 
 
 def rows_of(sites: Sequence[SiteFigures]) -> list[list[str]]:
+    """Format one table row per site, with the columns in HEAD."""
+
     def number(value: float, digits: int) -> str:
         return f"{value:.{digits}g}" if math.isfinite(value) else "–"
 
@@ -29,6 +31,9 @@ def rows_of(sites: Sequence[SiteFigures]) -> list[list[str]]:
 
 
 def troubles_of(sites: Sequence[SiteFigures]) -> list[str]:
-    """What sites that do not count say about it. Strangers may have written that."""
-    told = [(site.label, site.state(time.time()).trouble) for site in sites]
-    return [f"{label}: {''.join(filter(str.isprintable, why))}" for label, why in told if why]
+    """Return the errors that excluded sites have reported.
+
+    The texts come from the bucket and are untrusted, so unprintable characters are removed.
+    """
+    reports = [(site.label, site.state(time.time()).trouble) for site in sites]
+    return [f"{label}: {''.join(filter(str.isprintable, text))}" for label, text in reports if text]

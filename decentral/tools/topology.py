@@ -23,7 +23,7 @@ LABELS = {
 
 
 def facts_table(facts: dict[str, Any]) -> Table:
-    """The graph, its weights, and how fast workers agree."""
+    """Build the table of a topology's graph, weights and speed of consensus."""
     table = Table(title=facts["name"], show_header=False)
     for name, label in LABELS.items():
         if name not in facts:
@@ -40,7 +40,7 @@ def facts_table(facts: dict[str, Any]) -> Table:
 
 
 def methods_table(facts: dict[str, Any]) -> Table:
-    """For each method, the time of its communication and the length of its transient stage."""
+    """Build the table of each method's communication time and transient stage."""
     n = facts["n"]
     table = Table(
         title="communication of a step, and steps until speed-up",
@@ -68,10 +68,12 @@ def methods_table(facts: dict[str, Any]) -> Table:
 
 
 def _order(value: float | None) -> str:
+    """Format a transient stage with two digits; None means that it never ends."""
     return "never" if value is None else f"{value:.2g}"
 
 
 def _text(value: Any) -> str:
+    """Format a value of `topology.describe` for a table cell."""
     if isinstance(value, dict):
         return ", ".join(f"{_text(item)} ({key.replace('_', ' ')})" for key, item in value.items())
     if value is None:

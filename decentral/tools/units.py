@@ -1,4 +1,4 @@
-"""Numbers as text, with the unit that suits their size, and sections of configs in words."""
+"""Formats numbers with suitable units, and config sections as short texts."""
 
 import math
 import os
@@ -15,13 +15,13 @@ SCALES = {
 
 
 def scale(size: float, unit: str) -> tuple[float, str]:
-    """A factor to divide numbers of about this size by, and the unit that they then have."""
+    """Return the divisor and the unit's symbol for values of about `size`, such as (1e6, "MB")."""
     scales = SCALES.get(unit, [(1.0, "")])
     return next((scale for scale in scales if abs(size) >= scale[0]), scales[-1])
 
 
 def written(value: float, unit: str = "number", digits: int = 4) -> str:
-    """A number with its unit."""
+    """Format `value` with `digits` significant digits, scaling `bytes` and `seconds` to a unit."""
     factor, name = scale(value, unit)
     value /= factor
     text = f"{value:.{digits}g}"
@@ -34,13 +34,14 @@ def written(value: float, unit: str = "number", digits: int = 4) -> str:
 
 
 def written_with_spread(values: Sequence[float], unit: str = "number", typical: float = 0.0) -> str:
-    """Mean and standard deviation, with two digits of the latter: `0.944 ± 0.012`.
+    """Format the mean and standard deviation of `values`, such as `0.944 ± 0.012`.
 
-    typical: a standard deviation that sets the places instead, the same for all cells of a table.
+    The standard deviation gets two significant digits. If `typical` is not 0, it determines the
+    decimal places instead, so that all cells of a table have the same number.
     """
     mean, spread = float(np.mean(values)), deviation(values)
-    like_others = typical and len(values) > 1 and abs(mean) >= 1e-3
-    if not (spread > 1e-12 * abs(mean) or like_others):
+    has_shared_precision = typical and len(values) > 1 and abs(mean) >= 1e-3
+    if not (spread > 1e-12 * abs(mean) or has_shared_precision):
         return written(mean, unit)
     factor, name = scale(mean, unit)
     mean, spread = mean / factor, spread / factor
@@ -51,12 +52,12 @@ def written_with_spread(values: Sequence[float], unit: str = "number", typical: 
 
 
 def deviation(values: Sequence[float]) -> float:
-    """The standard deviation; 0 for one value."""
+    """Return the sample standard deviation, or 0 for a single value."""
     return float(np.std(values, ddof=1)) if len(values) > 1 else 0.0
 
 
 def in_words(value: Any) -> Any:
-    """Sections of a config as text, such as `dirichlet alpha 0.1`. Other values as they are."""
+    """Format a config section as text, such as `dirichlet alpha 0.1`; keep other values as is."""
     if isinstance(value, list) and all(isinstance(item, Mapping) for item in value):
         return "; ".join(str(in_words(item)) for item in value) or "none"
     if not isinstance(value, Mapping):
@@ -71,11 +72,11 @@ def in_words(value: Any) -> Any:
 
 
 def without_folders(texts: Sequence[str]) -> list[str]:
-    """The texts, with paths as names of files, if different texts stay different."""
+    """Shorten absolute paths in `texts` to file names, unless that makes different texts equal."""
     names = [Path(text).name if os.path.isabs(text) else text for text in texts]
     return names if len(set(names)) == len(set(texts)) else list(texts)
 
 
 def written_worth(worth: float, bound: str | None) -> str:
-    """Format a worth, or else its bound such as `> 8`. Without either, return a dash."""
+    """Format a speed-up `worth`, or if it is not finite, its `bound` (such as `> 8`) or a dash."""
     return f"{worth:.2f}" if math.isfinite(worth) else bound or "–"

@@ -24,7 +24,7 @@ POLL_S = 0.5
 
 
 def is_bucket(place: str) -> bool:
-    """Whether sites exchange there, and it is not the directory of a run."""
+    """Return whether `place` is the bucket of a run with sites, rather than a run directory."""
     return "://" in place or Path(place, "run.json").is_file()
 
 
@@ -33,9 +33,10 @@ def watch(
     console: Console,
     wait: Callable[[], None] = lambda: time.sleep(POLL_S),
 ) -> None:
-    """Show the progress of runs until all have ended. Calls `wait` before it looks again.
+    """Show the progress of runs until all have ended, calling `wait` between polls.
 
-    Raises UserError if a directory holds no run, or its records cannot be read.
+    Raises:
+        UserError: If a directory holds no run, or if its records cannot be read.
     """
     bars = Bars(console)
     try:
@@ -47,7 +48,7 @@ def watch(
 
 
 class _Run:
-    """One run, and how far its records have been shown."""
+    """Displays the records of one run as they are written."""
 
     def __init__(self, directory: Path, bars: Bars, name: str):
         if not is_run(directory):
@@ -57,7 +58,7 @@ class _Run:
                 "DIR",
             )
         self._directory = directory
-        self._file, self._position = 0, 0  # which file was read, and up to which byte
+        self._inode, self._position = 0, 0  # inode of the metrics file, and bytes read from it
         last = None
         for record in self._new_records():
             last = record
@@ -67,8 +68,8 @@ class _Run:
         self._display.advance(step, last)
 
     def update(self) -> bool:
-        """Show what is new. Returns whether the run has ended."""
-        end = self._end()  # read it first: then all records are there
+        """Show the new records, and return whether the run has ended."""
+        end = self._end()  # first, so that no record of a finished run is missed
         for record in self._new_records():
             self._step = record["step"]
             self._display.advance(self._step, record)
@@ -77,17 +78,18 @@ class _Run:
         return end is not None
 
     def _new_records(self) -> Iterator[dict[str, Any]]:
-        """The records since the last call.
+        """Yield the records written since the last call.
 
-        A resumed run replaces the file: then all records of the new one. The file is opened again
+        If a resumed run has replaced the file, yield all records of the new file. The file is
+        reopened
         each time, because on a shared file system an open file may not show what others write.
         """
         metrics = self._directory / "metrics.jsonl"
         try:
             with open_file(metrics, MAX_METRICS) as file:
-                number = os.fstat(file.fileno()).st_ino
-                if number != self._file:
-                    self._file, self._position = number, 0
+                inode = os.fstat(file.fileno()).st_ino
+                if inode != self._inode:
+                    self._inode, self._position = inode, 0
                 file.seek(self._position)
                 yield from parse(file)
                 self._position = file.tell()
@@ -97,8 +99,9 @@ class _Run:
             raise UserError(f"cannot read {metrics}: {error.strerror}", "DIR") from None
 
     def _end(self) -> str | None:
-        """How the run has ended, or None if it is still running."""
-        path, ended = self._directory / "summary.json", has_ended(self._directory)
+        """Return a line that says how the run has ended, or None if it is still running."""
+        path = self._directory / "summary.json"
+        ended = has_ended(self._directory)
         try:
             with open_file(path) as file:
                 summary = json.loads(file.read())

@@ -1,4 +1,4 @@
-"""`decentral watch URL`: the rounds of sites that exchange through a bucket, and how each does."""
+"""`decentral watch URL`: show the rounds and the sites of a run that trains through a bucket."""
 
 import time
 from collections.abc import Callable, Iterator
@@ -10,58 +10,70 @@ from decentral.sites.overview import Overview, mean_loss
 from decentral.tools.site_table import HEAD, rows_of, troubles_of
 
 POLL_S = 2.0
-SITES_EVERY = 15  # looks for a round, between two for the heartbeats
+SITES_EVERY = 15  # polls between two reads of the sites' heartbeats
 TABLE_EVERY = 10  # rounds between two tables, unless the state of a site changes
 
 
 def watch_sites(
     url: str, notify: Callable[[str], None], wait: Callable[[], None] = lambda: time.sleep(POLL_S)
 ) -> None:
-    """Show the rounds of the first fragment of the model, and the sites, until the user stops.
+    """Show the rounds of the model's first fragment and the sites' states, until interrupted.
 
-    Calls `wait` before it looks again. Raises UserError if there is no run.
+    Args:
+        url: The bucket of the run.
+        notify: Receives each line of output.
+        wait: Called between polls.
+
+    Raises:
+        UserError: If there is no run at `url`.
     """
-    overview, before = Overview(url), set[str]()
-    shown = looks = tabled = 0
+    overview = Overview(url)
+    previous_sites: set[str] = set()
+    shown = polls = last_table_round = 0
     states = None
     while True:
         try:
-            overview.update(None if looks % SITES_EVERY == 0 else 1)
+            overview.update(None if polls % SITES_EVERY == 0 else 1)
             rounds = overview.rounds[0] if overview.rounds else []
             for number, closed in enumerate(rounds[shown:], shown + 1):
-                notify(line(number, closed, before))
-                before = {each.site for each in closed.counted} if closed else before
+                notify(line(number, closed, previous_sites))
+                previous_sites = (
+                    {each.site for each in closed.counted} if closed else previous_sites
+                )
             shown = len(rounds)
-            if looks % SITES_EVERY == 0:
+            if polls % SITES_EVERY == 0:
                 sites = overview.sites()
-                rows, old = rows_of(sites), states
+                rows = rows_of(sites)
+                previous_states = states
                 states = [(row[0], row[-1]) for row in rows]
-                if rows and (states != old or shown >= tabled + TABLE_EVERY):
-                    tabled, progress = shown, overview.progress()
+                if rows and (states != previous_states or shown >= last_table_round + TABLE_EVERY):
+                    last_table_round = shown
+                    progress = overview.progress()
                     for text in (*_table(rows), *troubles_of(sites)):
                         notify(text)
                     if progress is not None:
                         notify(f"the run has {progress}")
         except StorageError as error:
-            if not looks:
+            if not polls:
                 raise UserError(f"{error}; check the URL and the keys", "DIR") from None
             notify(f"warning: {error}")
-        looks += 1
+        polls += 1
         wait()
 
 
-def line(number: int, closed: Closed | None, before: set[str]) -> str:
-    """A round in words. before: the sites of the round before."""
+def line(number: int, closed: Closed | None, previous_sites: set[str]) -> str:
+    """Describe round `number` in one line, naming the `previous_sites` that are now missing."""
     if closed is None:
         return f"round {number}: its file is missing or damaged"
     if closed.back_to is not None:
         return f"round {number}: back to the model of round {closed.back_to}"
-    counted, left_out = closed.counted, {each.site for each in closed.left_out}
+    counted = closed.counted
+    left_out = {each.site for each in closed.left_out}
     steps, tokens = sum(each.steps for each in counted), sum(each.tokens for each in counted)
     text = f"round {number}: {'1 site' if len(counted) == 1 else f'{len(counted)} sites'}"
     text += f", {steps:,} steps" + (f", {tokens:,} tokens" if tokens else "")
     text += f", loss {mean_loss(counted):.4g}"
-    if missing := before - {each.site for each in counted} - left_out:
+    if missing := previous_sites - {each.site for each in counted} - left_out:
         text += f"; without {', '.join(sorted(missing))}"
     return f"{text}; left out as too large: {', '.join(sorted(left_out))}" if left_out else text
 

@@ -1,4 +1,4 @@
-"""`decentral doctor`: can the nodes of a Ray cluster run workers together?
+"""`decentral doctor`: check whether the nodes of a Ray cluster can run workers together.
 
-probes.py looks at the nodes, findings.py says what is wrong and how to repair it, show.py prints.
+probes.py inspects the nodes, findings.py derives problems and remedies, and show.py prints them.
 """

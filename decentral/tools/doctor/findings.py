@@ -1,4 +1,4 @@
-"""What is wrong with a cluster, from what the probes found, and how to repair it."""
+"""Derives a cluster's problems and their remedies from the results of the probes."""
 
 import math
 import statistics
@@ -11,15 +11,22 @@ from decentral.network.tcp.distance import DATA, LINK_RATE
 from decentral.network.tcp.sockets import GIVE_ADDRESS, is_loopback, unreachable
 from decentral.tools.doctor.probes import PACKAGES, Seen, ip_of
 
-CLOCK_S = 0.5  # clocks may differ by this much
-SLOW = 4  # a link is reported if it is this many times slower than the median link
-ROOM = 1.25  # in buffers, because the round trip is not always the same
+MAX_CLOCK_OFFSET_S = 0.5
+SLOW_LINK_RATIO = 4  # a link is reported if it is this many times slower than the median link
+BUFFER_MARGIN = 1.25  # for TCP buffers, because the round-trip time varies
 GET_TORCH = "https://pytorch.org/get-started/locally"
 
 
 @dataclass(frozen=True)
 class Finding:
-    """`wrong`: a run would fail or give wrong results. Otherwise this is only a note."""
+    """A problem or a note about a cluster.
+
+    Attributes:
+        wrong: True if a run would fail or give wrong results; False for a note.
+        where: The addresses of the affected nodes.
+        what: The observation, as text that follows `where`.
+        remedy: How to fix it.
+    """
 
     wrong: bool
     where: str
@@ -27,25 +34,37 @@ class Finding:
     remedy: str
 
 
-def findings(seen: Seen) -> list[Finding]:
-    """All findings, problems before notes."""
-    rules = (_silent, _versions, _addresses, _unreached, _broken, _slow, _far, _gpus, _clocks)
-    found = [finding for rule in rules for finding in rule(seen)]
-    return sorted(found, key=lambda finding: not finding.wrong)
+def findings(observed: Seen) -> list[Finding]:
+    """Run all checks on the results of the probes, and return problems before notes."""
+    checks = (
+        _check_responses,
+        _check_versions,
+        _check_addresses,
+        _check_connections,
+        _check_exchanges,
+        _check_bandwidths,
+        _check_distant_links,
+        _check_gpus,
+        _check_clocks,
+    )
+    results = [finding for check in checks for finding in check(observed)]
+    return sorted(results, key=lambda finding: not finding.wrong)
 
 
-def _silent(seen: Seen) -> Iterator[Finding]:
+def _check_responses(observed: Seen) -> Iterator[Finding]:
+    """Report nodes that do not respond."""
     remedy = (
         "check that the machine is on, that the network reaches it, and that decentral is installed"
         " there; then run `ray stop` and `ray start --address=HEAD:6379` on it"
     )
-    for address, why in seen.silent.items():
-        yield Finding(True, address, f"does not answer: {why}", remedy)
+    for address, reason in observed.silent.items():
+        yield Finding(True, address, f"does not answer: {reason}", remedy)
 
 
-def _versions(seen: Seen) -> Iterator[Finding]:
+def _check_versions(observed: Seen) -> Iterator[Finding]:
+    """Report nodes whose Python or package versions differ from the majority's."""
     for package in ("python", *PACKAGES):
-        versions = {address: node.versions.get(package) for address, node in seen.nodes.items()}
+        versions = {address: node.versions.get(package) for address, node in observed.nodes.items()}
         known = Counter(version for version in versions.values() if version is not None)
         if not known:
             continue
@@ -61,9 +80,10 @@ def _versions(seen: Seen) -> Iterator[Finding]:
                 yield Finding(True, address, f"{has}, but most nodes have {usual}", remedy)
 
 
-def _addresses(seen: Seen) -> Iterator[Finding]:
-    hidden = unreachable([ip_of(address) for address in seen.nodes])
-    for address, node in seen.nodes.items():
+def _check_addresses(observed: Seen) -> Iterator[Finding]:
+    """Report node addresses that are unusable or public, and host names that resolve badly."""
+    hidden = unreachable([ip_of(address) for address in observed.nodes])
+    for address, node in observed.nodes.items():
         if node.interface is None:
             what = f"no network interface of {node.host} has this address, so workers cannot use it"
             yield Finding(True, address, what, GIVE_ADDRESS)
@@ -82,34 +102,35 @@ def _addresses(seen: Seen) -> Iterator[Finding]:
             yield Finding(False, address, what, remedy)
 
 
-def _unreached(seen: Seen) -> Iterator[Finding]:
-    """One finding for each target and reason, so that a firewall is not reported n times."""
+def _check_connections(observed: Seen) -> Iterator[Finding]:
+    """Report failed connections, grouped by target and reason so that a firewall appears once."""
     sources_of: dict[tuple[str, str], list[str]] = defaultdict(list)
-    for (source, target), why in seen.unreached.items():
-        sources_of[target, why].append(source)
-    for (target, why), sources in sources_of.items():
-        where, what = ", ".join(sorted(sources)), f"cannot connect to {target}: {why}"
-        if len(sources) == 1 and sources_of.get((where, why)) == [target]:
+    for (source, target), reason in observed.unreached.items():
+        sources_of[target, reason].append(source)
+    for (target, reason), sources in sources_of.items():
+        where, what = ", ".join(sorted(sources)), f"cannot connect to {target}: {reason}"
+        if len(sources) == 1 and sources_of.get((where, reason)) == [target]:
             if where > target:
                 continue  # the other direction is the same finding
-            where, what = f"{where} and {target}", f"cannot connect to each other: {why}"
-        yield Finding(True, where, what, _connection_remedy(why, target))
+            where, what = f"{where} and {target}", f"cannot connect to each other: {reason}"
+        yield Finding(True, where, what, _connection_remedy(reason, target))
 
 
-def _connection_remedy(why: str, target: str) -> str:
-    if "timed out" in why:
+def _connection_remedy(reason: str, target: str) -> str:
+    if "timed out" in reason:
         return (
             "packets are lost on the way: allow all TCP ports between the nodes, in firewalls and"
             f" security groups, and check the route with `ip route get {target}`"
         )
-    if "refused" in why:
+    if "refused" in reason:
         return f"a firewall in front of {target} refuses: allow all TCP ports between the nodes"
     return f"there is no route to {target}: check `ip route get {target}`, and its network cable"
 
 
-def _broken(seen: Seen) -> Iterator[Finding]:
-    for (a, b), why in seen.broken.items():
-        what = f"connect, but cannot exchange messages: {why}"
+def _check_exchanges(observed: Seen) -> Iterator[Finding]:
+    """Report pairs of nodes that connect but cannot exchange messages."""
+    for (a, b), reason in observed.broken.items():
+        what = f"connect, but cannot exchange messages: {reason}"
         remedy = (
             "large packets may be lost: give both the same MTU (`ip link`), one that every switch"
             f" and tunnel between them supports (`ping -M do -s 1472 {b}`)"
@@ -117,28 +138,29 @@ def _broken(seen: Seen) -> Iterator[Finding]:
         yield Finding(True, f"{a} and {b}", what, remedy)
 
 
-def _slow(seen: Seen) -> Iterator[Finding]:
-    if len(seen.links) < 3:
+def _check_bandwidths(observed: Seen) -> Iterator[Finding]:
+    """Report links that are much slower than the median link."""
+    if len(observed.links) < 3:
         return
-    usual = statistics.median(bandwidth for _, bandwidth in seen.links.values())
+    usual = statistics.median(bandwidth for _, bandwidth in observed.links.values())
     remedy = (
         "if it should be as fast as the others, check cable, duplex mode and switch port"
         " (`ethtool`); if not, run `decentral measure` and give its file to `decentral plan`"
     )
-    for (a, b), (_, bandwidth) in seen.links.items():
-        if SLOW * bandwidth < usual:
+    for (a, b), (_, bandwidth) in observed.links.items():
+        if SLOW_LINK_RATIO * bandwidth < usual:
             what = f"exchange {gbps(bandwidth)} Gbit/s, but the median link has {gbps(usual)}"
             yield Finding(False, f"{a} and {b}", what, remedy)
 
 
-def _far(seen: Seen) -> Iterator[Finding]:
-    """One finding for all nodes whose settings can be better for long links."""
-    if not seen.far:
+def _check_distant_links(observed: Seen) -> Iterator[Finding]:
+    """Report the nodes whose TCP settings limit long-distance links, in a single finding."""
+    if not observed.far:
         return
-    round_trip_s = max(seen.distances[pair] for pair in seen.far)
+    round_trip_s = max(observed.distances[pair] for pair in observed.far)
     buffer = LINK_RATE * round_trip_s / DATA
-    larger = math.ceil(ROOM * buffer / 2**20) * 2**20
-    nodes = {address: seen.nodes[address] for pair in seen.far for address in pair}
+    larger = math.ceil(BUFFER_MARGIN * buffer / 2**20) * 2**20
+    nodes = {address: observed.nodes[address] for pair in observed.far for address in pair}
     where = [a for a, node in nodes.items() if node.buffer < buffer or node.slows_when_idle]
     if not where:
         return
@@ -148,7 +170,7 @@ def _far(seen: Seen) -> Iterator[Finding]:
     )
     what = (
         f"are up to {round_trip_s * 1e3:.0f} ms from other nodes and back: one connection carries"
-        f" {gbps(min(seen.far.values()))} Gbit/s at most"
+        f" {gbps(min(observed.far.values()))} Gbit/s at most"
     )
     if any(nodes[address].slows_when_idle for address in where):
         what += ", and starts slowly after a pause"
@@ -161,10 +183,11 @@ def _far(seen: Seen) -> Iterator[Finding]:
     yield Finding(False, ", ".join(where), what, remedy)
 
 
-def _gpus(seen: Seen) -> Iterator[Finding]:
-    versions = Counter(node.nccl for node in seen.nodes.values() if node.gpus and node.nccl)
+def _check_gpus(observed: Seen) -> Iterator[Finding]:
+    """Report unusable GPUs, mismatched GPU counts, and missing or differing NCCL versions."""
+    versions = Counter(node.nccl for node in observed.nodes.values() if node.gpus and node.nccl)
     usual = versions.most_common(1)[0][0] if versions else None
-    for address, node in seen.nodes.items():
+    for address, node in observed.nodes.items():
         counts = f"Ray has {node.ray_gpus:g} GPUs there, but torch sees {len(node.gpus)}"
         if len(node.gpus) < node.ray_gpus:
             remedy = (
@@ -185,18 +208,19 @@ def _gpus(seen: Seen) -> Iterator[Finding]:
             yield Finding(False, address, counts, remedy)
 
 
-def _clocks(seen: Seen) -> Iterator[Finding]:
+def _check_clocks(observed: Seen) -> Iterator[Finding]:
+    """Report nodes whose clocks differ too much from this machine's."""
     remedy = (
         "run a time service there (`timedatectl set-ntp true`, or chrony); otherwise logs and"
         " checkpoints of different machines cannot be put in order"
     )
-    for address, clock in seen.clocks.items():
-        if abs(clock.ahead_s) - clock.within_s > CLOCK_S:
+    for address, clock in observed.clocks.items():
+        if abs(clock.ahead_s) - clock.within_s > MAX_CLOCK_OFFSET_S:
             way = "ahead of" if clock.ahead_s > 0 else "behind"
             what = f"its clock is {abs(clock.ahead_s):.1f} s {way} the clock of this machine"
             yield Finding(True, address, what, remedy)
 
 
 def gbps(bytes_per_second: float) -> str:
-    """Bytes per second as Gbit/s."""
+    """Format a bandwidth as a number of Gbit/s, without the unit."""
     return f"{bytes_per_second * 8 / 1e9:.3g}"

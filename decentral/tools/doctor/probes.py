@@ -1,7 +1,7 @@
-"""Look at the nodes of a Ray cluster.
+"""Inspects the nodes of a Ray cluster.
 
 A probe on each node reads versions and GPUs, connects to every other node, and exchanges messages
-with it as workers do. A node that does not answer in time is reported.
+with it as workers do. A node that does not respond in time is reported.
 """
 
 import os
@@ -39,25 +39,31 @@ from decentral.tools.measure import ROUND_S, link, tournament
 
 PACKAGES = ("torch", "ray", "decentral", "numpy", "networkx")
 LINK_TIMEOUT = timedelta(seconds=20)  # to connect and for the first message; later ones have 10 s
-# Ray's reasons for a dead node that are no fault: somebody has stopped it; the cloud has taken it
-# back; the autoscaler did not need it any more. Ray lists such nodes for as long as it runs.
-ENDED = (1, 3, 4)
-PINGS = 5  # how often each node is asked for its time
+# Ray's death reasons that are not failures: the node was stopped, preempted by the cloud, or
+# removed
+# by the autoscaler. Ray lists such nodes for as long as it runs.
+EXPECTED_DEATH_REASONS = (1, 3, 4)
+PINGS = 5  # readings of each node's clock
 
 Pair = tuple[str, str]
 
 
 @dataclass(frozen=True)
 class Node:
-    """What a probe found on its node.
+    """The properties of a node, as read by its probe.
 
-    interface   the network interface that has the node's address; None if there is none
-    gpus        names of the GPUs that torch sees
-    ray_gpus    number of GPUs that Ray has there
-    cuda_error  why torch or NCCL cannot use the GPUs; None if they can
-
-    send_buffer, receive_buffer  the most bytes that the system gives a TCP connection
-    slows_when_idle              whether connections start slowly again after a pause
+    Attributes:
+        host: The host name.
+        resolves_to: The addresses of the host name.
+        interface: The network interface that has the node's address; None if there is none.
+        versions: The versions of Python and of PACKAGES; None for a missing package.
+        gpus: The names of the GPUs that torch sees.
+        ray_gpus: The number of GPUs that Ray has registered for the node.
+        nccl: The version of NCCL; None without GPUs or NCCL.
+        cuda_error: The reason why torch or NCCL cannot use the GPUs; None if they can.
+        send_buffer: The maximum send buffer of a TCP connection, in bytes.
+        receive_buffer: The maximum receive buffer of a TCP connection, in bytes.
+        slows_when_idle: Whether TCP returns to slow start after a pause.
     """
 
     host: str
@@ -74,12 +80,13 @@ class Node:
 
     @property
     def buffer(self) -> int:
+        """The smaller of the two TCP buffers, in bytes."""
         return min(self.send_buffer, self.receive_buffer)
 
 
 @dataclass(frozen=True)
 class Clock:
-    """How far a node's clock is ahead of the clock here, give or take `within_s`."""
+    """The offset of a node's clock from the local clock, with an uncertainty of `within_s`."""
 
     ahead_s: float
     within_s: float
@@ -87,13 +94,16 @@ class Clock:
 
 @dataclass(frozen=True)
 class Seen:
-    """What the probes found, by the addresses of nodes.
+    """The results of the probes, keyed by node address or by pair of addresses.
 
-    silent     why a node does not answer
-    unreached  (from, to): why a node cannot connect to another
-    broken     why two nodes that can connect cannot exchange messages
-    links      seconds of latency, and bytes per second
-    distances  seconds of a round trip, as the nodes' systems have measured it
+    Attributes:
+        nodes: The properties of each responding node.
+        silent: The reason why a node does not respond.
+        clocks: The offset of each node's clock.
+        unreached: For (source, target), the reason why the connection failed.
+        broken: The reason why two connected nodes cannot exchange messages.
+        links: The latency in seconds and the bandwidth in bytes per second.
+        distances: The round-trip time in seconds, as measured by the operating system.
     """
 
     nodes: dict[str, Node]
@@ -106,8 +116,11 @@ class Seen:
 
     @property
     def far(self) -> dict[Pair, float]:
-        """Nodes so far from each other that one connection with usual settings is too slow, and the
-        bytes per second that it carries with theirs."""
+        """The throughput of one connection, in bytes per second, for each distant pair of nodes.
+
+        A pair is distant if one connection with default TCP settings is too slow for it. The
+        throughput is computed from the nodes' actual settings.
+        """
         far = {pair: s for pair, s in self.distances.items() if is_far(s)}
         return {
             pair: carried(s, min(self.nodes[a].buffer for a in pair)) for pair, s in far.items()
@@ -117,12 +130,16 @@ class Seen:
 def diagnose(
     config: RayConfig, notify: Callable[[str], None], seconds: float = 20, timeout_s: float = 60
 ) -> Seen:
-    """Look at all nodes of the cluster that `config` names.
+    """Inspect all nodes of a Ray cluster and the links between them.
 
-    seconds     for measuring all links, roughly
-    timeout_s   for each answer of a node
+    Args:
+        config: Identifies the cluster.
+        notify: Receives progress messages.
+        seconds: The approximate time for measuring all links.
+        timeout_s: The timeout for each response of a node.
 
-    Raises UserError if there is no such cluster.
+    Raises:
+        UserError: If the cluster does not exist.
     """
     import ray  # slow to import, and not needed to read the results
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
@@ -135,41 +152,43 @@ def diagnose(
         for node in ray.nodes():
             address = node["NodeManagerAddress"]
             if node["Alive"]:
-                there = NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)
-                options = {"num_cpus": 0, "scheduling_strategy": there, "max_restarts": 0}
+                affinity = NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)
+                options = {"num_cpus": 0, "scheduling_strategy": affinity, "max_restarts": 0}
                 probe = ray.remote(Probe).options(**options)
                 name = f"{address}#{len(probes)}" if address in probes else address
                 probes[name] = probe.remote(address, node["Resources"].get("GPU", 0.0))
-            elif node.get("DeathReason", 0) not in ENDED:
-                why = node.get("DeathReasonMessage") or "no reason given"
-                silent[address] = f"Ray reports it as dead ({why})"
-        silent = {address: why for address, why in silent.items() if address not in probes}
+            elif node.get("DeathReason", 0) not in EXPECTED_DEATH_REASONS:
+                reason = node.get("DeathReasonMessage") or "no reason given"
+                silent[address] = f"Ray reports it as dead ({reason})"
+        silent = {address: reason for address, reason in silent.items() if address not in probes}
         notify(f"looking at all nodes: {len(probes) + len(silent)}")
         try:
-            return _look(probes, silent, notify, seconds, timeout_s)
+            return _run_probes(probes, silent, notify, seconds, timeout_s)
         finally:
             for probe in probes.values():
                 ray.kill(probe)
 
 
-def _look(
+def _run_probes(
     probes: Mapping[str, Any],
     silent: dict[str, str],
     notify: Callable[[str], None],
     seconds: float,
     timeout_s: float,
 ) -> Seen:
+    """Run all checks with `probes`, adding nodes that do not respond to `silent`."""
     import ray
     from ray.exceptions import RayError
 
     def ask(method: str, arguments: Mapping[str, tuple[Any, ...]]) -> dict[str, Any]:
-        """The answers in time. Nodes that do not answer are silent."""
+        """Call `method` on the probes, return their responses, and add failures to `silent`."""
         calls = {a: getattr(probes[a], method).remote(*given) for a, given in arguments.items()}
         answers, failed = _answers(calls, timeout_s)
         silent.update(failed)
         return answers
 
-    nodes, clocks = ask("look", dict.fromkeys(probes, ())), {}
+    nodes = ask("look", dict.fromkeys(probes, ()))
+    clocks = {}
     for address in nodes:
         now = probes[address].now
         with suppress(RayError):
@@ -178,21 +197,24 @@ def _look(
     sockets = {address: (ip_of(address), port) for address, port in ports.items()}
     others = {a: ({b: at for b, at in sockets.items() if b != a},) for a in sockets}
     reached = ask("reach", others)
-    unreached = {(a, b): why for a, tried in reached.items() for b, why in tried.items() if why}
-    apart = {frozenset(pair) for pair in unreached}
-    links, distances, broken, there = {}, {}, {}, list(reached)
-    rounds = tournament(range(len(there))) if len(there) > 1 else []
-    each = min(ROUND_S, seconds / max(1, len(rounds)))
+    unreached = {
+        (a, b): reason for a, tried in reached.items() for b, reason in tried.items() if reason
+    }
+    disconnected = {frozenset(pair) for pair in unreached}
+    links, distances, broken = {}, {}, {}
+    addresses = list(reached)
+    rounds = tournament(range(len(addresses))) if len(addresses) > 1 else []
+    round_s = min(ROUND_S, seconds / max(1, len(rounds)))
     if rounds:
-        notify(f"measuring the links between them, at most {len(rounds) * each:.0f} s")
+        notify(f"measuring the links between them, at most {len(rounds) * round_s:.0f} s")
     for numbers in rounds:  # no two links of a round share a node
-        pairs = [(there[i], there[j]) for i, j in numbers]
-        pairs = [pair for pair in pairs if frozenset(pair) not in apart]
+        pairs = [(addresses[i], addresses[j]) for i, j in numbers]
+        pairs = [pair for pair in pairs if frozenset(pair) not in disconnected]
         calls = {}
         for a, b in pairs:
-            calls[a, b] = probes[a].link.remote(sockets[a], b, 0, each)
-            calls[b, a] = probes[b].link.remote(sockets[a], b, 1, each)
-        answers, failed = _answers(calls, 3 * LINK_TIMEOUT.total_seconds() + 10 * each)
+            calls[a, b] = probes[a].link.remote(sockets[a], b, 0, round_s)
+            calls[b, a] = probes[b].link.remote(sockets[a], b, 1, round_s)
+        answers, failed = _answers(calls, 3 * LINK_TIMEOUT.total_seconds() + 10 * round_s)
         for pair in pairs:
             if pair in answers:
                 links[pair], distances[pair] = answers[pair]
@@ -201,57 +223,60 @@ def _look(
 
 
 def _answers(calls: dict[Any, Any], limit_s: float) -> tuple[dict[Any, Any], dict[Any, str]]:
-    """The answers that came in time, and why the others did not."""
+    """Wait up to `limit_s` for Ray calls, and return their results and their errors, by key."""
     import ray
     from ray.exceptions import GetTimeoutError, RayError, RayTaskError
 
     answers, failed = {}, {}
     if calls:
         ray.wait(list(calls.values()), num_returns=len(calls), timeout=limit_s)
-    for who, call in calls.items():
+    for key, call in calls.items():
         try:
-            answers[who] = ray.get(call, timeout=0)
+            answers[key] = ray.get(call, timeout=0)
         except GetTimeoutError:
-            failed[who] = f"no answer within {limit_s:.0f} s"
+            failed[key] = f"no answer within {limit_s:.0f} s"
         except RayTaskError as error:
-            failed[who] = _one_line(f"{type(error.cause).__name__}: {error.cause}")
+            failed[key] = _one_line(f"{type(error.cause).__name__}: {error.cause}")
         except RayError as error:
-            failed[who] = _one_line(str(error))
+            failed[key] = _one_line(str(error))
     return answers, failed
 
 
 def _one_line(text: str) -> str:
-    """The text on one line. Of a long text only the end, which has the cause of an error."""
+    """Collapse `text` to one line. Keep only the end of a long text, where an error's cause is."""
     text = " ".join(text.split())
     return text if len(text) <= 300 else "... " + text[-300:]
 
 
 def ip_of(name: str) -> str:
-    """A second node on one address has a number behind it."""
+    """Return the IP address in a node's name, without the `#N` suffix of duplicate addresses."""
     return name.partition("#")[0]
 
 
 def clock(now: Callable[[], float], here: Callable[[], float] = time.time) -> Clock:
-    """How far the clock that `now` reads is ahead of `here`.
+    """Estimate how far the remote clock `now` is ahead of the local clock `here`.
 
-    The other clock was read between question and answer, so the quickest answer of a few is the
-    most precise.
+    The remote clock is read between request and response, so the fastest of several round trips
+    gives the most precise estimate.
     """
-    asked = []
+    estimates = []
     for _ in range(PINGS):
-        before, theirs, after = here(), now(), here()
-        asked.append(Clock(theirs - (before + after) / 2, (after - before) / 2))
-    return min(asked, key=lambda each: each.within_s)
+        before, remote, after = here(), now(), here()
+        estimates.append(Clock(remote - (before + after) / 2, (after - before) / 2))
+    return min(estimates, key=lambda each: each.within_s)
 
 
 class Probe:
-    """Runs on one node, as a Ray actor. `address` is the node's."""
+    """A Ray actor that inspects the node with the given `address`."""
 
     def __init__(self, address: str, ray_gpus: float):
-        self._address, self._ray_gpus = address, ray_gpus
+        self._address = address
+        self._ray_gpus = ray_gpus
 
     def look(self) -> Node:
-        interface, host = None, socket.gethostname()
+        """Read this node's host name, interface, versions, GPUs and TCP settings."""
+        host = socket.gethostname()
+        interface = None
         with suppress(RuntimeError):
             interface = interface_of(self._address)
         versions: dict[str, str | None] = {"python": platform.python_version()}
@@ -274,20 +299,29 @@ class Probe:
         return time.time()
 
     def listen(self) -> int:
-        """The port of a store on this node, which other nodes can connect to."""
+        """Open a store that other nodes can connect to, and return its port."""
         self._store, port = open_store(self._address, LINK_TIMEOUT)
         return port
 
     def reach(self, others: dict[str, tuple[str, int]]) -> dict[str, str | None]:
-        """Why this node cannot connect to each of the others; None if it can."""
+        """Try to connect to each node in `others`, and return each error, or None on success."""
         with ThreadPoolExecutor(max_workers=64) as pool:
             return dict(zip(others, pool.map(why_unreachable, others.values()), strict=True))
 
     def link(
         self, port: tuple[str, int], name: str, rank: int, seconds: float
     ) -> tuple[tuple[float, float], float]:
-        """Seconds of latency and bytes per second of a link, and seconds of a round trip. Its two
-        nodes meet under this name, in the store at `port`."""
+        """Measure the link to another node, whose probe must call this method too.
+
+        Args:
+            port: The address and port of the store in which the two nodes meet.
+            name: Their key prefix in the store.
+            rank: 0 on one node, and 1 on the other.
+            seconds: The approximate duration of the measurement.
+
+        Returns:
+            ((latency in seconds, bytes per second), round-trip time in seconds).
+        """
         os.environ["GLOO_SOCKET_IFNAME"] = interface_of(self._address)
         store = dist.PrefixStore(name, dist.TCPStore(*port, timeout=LINK_TIMEOUT))
         sockets = OwnSockets()
@@ -301,21 +335,21 @@ class Probe:
 
 
 def _addresses_of(host: str, limit_s: float = 3.0) -> tuple[str, ...]:
-    """The addresses of a host name. None if it does not resolve in time."""
-    found: list[str] = []
+    """Resolve `host` to its addresses. Return an empty tuple on failure or after `limit_s`."""
+    addresses: list[str] = []
 
     def ask() -> None:
         with suppress(OSError):
-            found.extend(str(entry[4][0]) for entry in socket.getaddrinfo(host, None))
+            addresses.extend(str(entry[4][0]) for entry in socket.getaddrinfo(host, None))
 
-    asking = threading.Thread(target=ask, daemon=True)  # the name server may not answer
-    asking.start()
-    asking.join(limit_s)
-    return tuple(dict.fromkeys(found))
+    thread = threading.Thread(target=ask, daemon=True)  # the name server may not answer
+    thread.start()
+    thread.join(limit_s)
+    return tuple(dict.fromkeys(addresses))
 
 
 def _cuda_error(has_nccl: bool) -> str | None:
-    """Why a GPU cannot compute or NCCL cannot start; None if both work."""
+    """Test the GPU and NCCL, and return the error message, or None if both work."""
     try:
         x = torch.ones(1, device="cuda")
         if has_nccl:

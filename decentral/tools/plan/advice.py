@@ -1,4 +1,4 @@
-"""The remedies for a training with DDP whose step and link were measured, with their step times."""
+"""Estimates the step times of alternatives to DDP, from a measured step and a measured link."""
 
 from typing import NamedTuple
 
@@ -6,19 +6,19 @@ from decentral.algorithms.quantization import Bits
 from decentral.tools.plan.candidates import Candidate
 from decentral.tools.plan.cluster import Cluster
 from decentral.tools.plan.language_models import clock_of_hosts, seconds_of_step
-from decentral.tools.plan.worth import NEARLY
+from decentral.tools.plan.worth import TIME_TOLERANCE
 
 PERIODS = (10, 20, 30, 50, 100, 200, 500)
-MIN_ROUNDS = 10  # the outer settings were not measured for fewer
+MIN_ROUNDS = 10  # the outer optimizer's settings were not measured with fewer rounds
 DDP_BUCKET_BYTES = 25 * 2**20  # DDP's default
 
 
 class Advice(NamedTuple):
-    """A way to train.
+    """A candidate and its estimated step time.
 
     Attributes:
         candidate: Its `method` and `options` are arguments of `decentral.wrap`.
-        step_s: The mean seconds of a step.
+        step_s: The mean duration of a step.
     """
 
     candidate: Candidate
@@ -26,11 +26,12 @@ class Advice(NamedTuple):
 
 
 class Codec(NamedTuple):
-    """What it costs to quantize a model's gradient.
+    """The cost of quantizing a model's gradient.
 
     Attributes:
-        size: The bytes of the quantized gradient.
-        seconds: The time that one machine spends on encoding and decoding, for one mean.
+        bits: The number of bits per value.
+        size: The size of the quantized gradient, in bytes.
+        seconds: The time that one machine spends on encoding and decoding, per average.
     """
 
     bits: Bits
@@ -73,8 +74,8 @@ def advise_diloco(cluster: Cluster, size: float, steps: float | None) -> Advice:
         steps: The length of the whole training, or None if it is not known.
     """
     periods = [p for p in PERIODS if steps is None or p * MIN_ROUNDS <= steps] or PERIODS[:1]
-    these = [Candidate("diloco", None, p).tuned(steps, cluster.workers) for p in periods]
-    step_s = {each: seconds_of_step(each, clock_of_hosts(cluster), size) for each in these}
-    limit_s = (1 + NEARLY) * cluster.compute_s
-    best = next((each for each in these if step_s[each] <= limit_s), these[-1])
+    candidates = [Candidate("diloco", None, p).tuned(steps, cluster.workers) for p in periods]
+    step_s = {each: seconds_of_step(each, clock_of_hosts(cluster), size) for each in candidates}
+    limit_s = (1 + TIME_TOLERANCE) * cluster.compute_s
+    best = next((each for each in candidates if step_s[each] <= limit_s), candidates[-1])
     return Advice(best, step_s[best])

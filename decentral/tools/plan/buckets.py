@@ -1,7 +1,7 @@
-"""Estimates for hosts that train a language model through a bucket, and not through connections.
+"""Estimates for hosts that train a language model through a bucket instead of direct connections.
 
-Hosts do not wait for each other there, so the time of a training does not depend on their links.
-But if a round takes longer than the period, there are fewer rounds.
+With a bucket, hosts do not wait for each other, so the training time does not depend on their
+links. But if a round takes longer than the period, there are fewer rounds.
 """
 
 from collections.abc import Sequence
@@ -12,17 +12,21 @@ from decentral.sites.closing import merges
 from decentral.sites.costs import dollars_for_requests
 from decentral.tools.plan.candidates import DELAYS, Candidate
 
-REQUESTS = 14  # of a round, one after the other, beside its transfers
+REQUESTS_PER_ROUND = 14  # sequential requests in a round, in addition to its transfers
 
 
 @dataclass(frozen=True)
 class BucketEstimate:
-    """What a candidate costs through a bucket.
+    """The cost of training with a candidate through a bucket.
 
-    every: steps between two rounds of the same fragment of the model, as they really happen.
-    rounds: of each fragment, in the whole training.
-    gigabytes: that all hosts write and read, in the whole training.
-    price: of what they read, in dollars. requests: the price of their requests.
+    Attributes:
+        candidate: The method and its options.
+        every: The actual number of steps between two rounds of the same fragment.
+        rounds: The number of rounds per fragment in the whole training.
+        seconds: The duration of the whole training.
+        gigabytes: The data that all hosts write and read in the whole training.
+        price: The price of the data that the hosts read, in dollars.
+        requests: The price of the hosts' requests, in dollars.
     """
 
     candidate: Candidate
@@ -35,7 +39,10 @@ class BucketEstimate:
 
 
 def for_buckets(candidates: Sequence[Candidate]) -> list[Candidate]:
-    """The candidates that are compared: with int4, or not quantized. A bucket needs no delay."""
+    """Select the candidates to estimate for a bucket: DiLoCo, and Streaming DiLoCo with int4.
+
+    The delay does not matter with a bucket, so only the shortest is kept.
+    """
     return [
         each
         for each in candidates
@@ -44,8 +51,10 @@ def for_buckets(candidates: Sequence[Candidate]) -> list[Candidate]:
 
 
 def distinct(estimates: Sequence[BucketEstimate]) -> list[BucketEstimate]:
-    """Without those whose period is too short for the links, if a longer one is as good, and
-    without those that end before their first round."""
+    """Drop estimates that end before their first round, or whose period is too short for the links.
+
+    A period is too short if a longer period of the same method has about as many rounds.
+    """
     return [
         e
         for e in estimates
@@ -68,12 +77,20 @@ def estimate_for_bucket(
     parameters: float,
     itemsize: float,
 ) -> BucketEstimate:
-    """What a candidate costs for a number of steps.
+    """Estimate the duration, traffic and price of training through a bucket.
 
-    clock: of hosts with equal speed and equal links. size: bytes of the model as it is sent.
-    price_per_gb: of what leaves the bucket. itemsize: bytes of a parameter that is not quantized.
+    Args:
+        candidate: The method and its options.
+        clock: The clock of hosts with equal speeds and equal links.
+        size: The size of the model as it is sent, in bytes.
+        steps: The number of training steps.
+        price_per_gb: The price of data that leaves the bucket, in dollars.
+        parameters: The number of the model's parameters.
+        itemsize: The size of an unquantized parameter, in bytes.
     """
-    n, step_s, parts = len(clock.now), float(clock.usual_s[0]), candidate.fragments
+    n = len(clock.now)
+    step_s = float(clock.usual_s[0])
+    parts = candidate.fragments
     assert candidate.period is not None
     message, mean = round(size / parts), round(parameters * itemsize / parts)
     write_s, read_s = clock.bucket_s(0, message), clock.bucket_s(0, (n - 1) * message)
@@ -83,9 +100,10 @@ def estimate_for_bucket(
         link_s, round_s = round_s + clock.bucket_s(0, mean), round_s + 2 * clock.bucket_s(0, mean)
         written, read = written + mean, (n - 1) * (message + mean)
     # All fragments share the link of a host, and each must be written before it can be read.
-    round_s = max(parts * link_s, round_s + REQUESTS * clock.bucket_s(0, 0) + step_s)
+    round_s = max(parts * link_s, round_s + REQUESTS_PER_ROUND * clock.bucket_s(0, 0) + step_s)
     every = max(candidate.period, round_s / step_s)
-    rounds, seconds = steps / every, steps * step_s
+    rounds = steps / every
+    seconds = steps * step_s
     written, read = (each * parts * rounds * 1e-9 for each in (written, read))
     requests = dollars_for_requests(n, seconds, parts * rounds, parameters / parts, has_merger)
     price = read * price_per_gb

@@ -17,7 +17,7 @@ PERIODS = (4, 8, 16, 32)
 DILOCO_PERIODS = (32, 128)
 CHOCO_BITS = 2
 AGA_PERIOD = 4  # first period of gossip_aga, as in its paper for ResNet-50
-COMPLETE_UP_TO = 16  # the complete graph is a candidate up to this number of workers
+MAX_COMPLETE_WORKERS = 16  # the complete graph is a candidate up to this number of workers
 STATIC_UNDIRECTED = ("ring", "torus", "hypercube", "complete")  # for ad_psgd and choco_sgd
 
 # For language models on hosts with slow links.
@@ -32,13 +32,15 @@ CODECS = (None, "bfloat16", "int8", "int4")  # from the finest quantization to t
 class Candidate:
     """A method with its options.
 
-    topology   the name of a built-in topology or the path of a graph file; None without gossip
-    period     steps between global averages; for gossip_aga, the first period
-    fragments  how many fragments of the model are averaged one after the other
-    delay      steps that the workers train on while an average is on its way
-    code       the codec that quantizes what is sent; None: as they are
-    outer      the settings of DiLoCo's outer optimizer; None: the method's defaults
-    bits       to which parallel_sgd and choco_sgd quantize what they send; None: it is exact
+    Attributes:
+        method: The name of the method.
+        topology: The name of a built-in topology or the path of a graph file; None without gossip.
+        period: The number of steps between global averages; for gossip_aga, the first period.
+        fragments: The number of model fragments, which are averaged in turn.
+        delay: The number of steps that workers continue to train while an average is in flight.
+        code: The codec that quantizes messages; None to send them unchanged.
+        outer: The settings of DiLoCo's outer optimizer; None for the method's defaults.
+        bits: The bits per value that parallel_sgd or choco_sgd send; None for exact values.
     """
 
     method: str
@@ -51,7 +53,10 @@ class Candidate:
     bits: Bits | None = None
 
     def tuned(self, steps: float | None, workers: int) -> "Candidate":
-        """With the outer settings that suit a training of so many steps, if this is diloco."""
+        """Return a copy whose outer optimizer suits the training's length and number of workers.
+
+        Methods other than diloco are returned unchanged.
+        """
         if self.method != "diloco" or self.period is None:
             return self
         rounds = None if steps is None else steps / self.period
@@ -78,7 +83,7 @@ class Candidate:
 
     @property
     def config(self) -> dict[str, Any]:
-        """The sections `algorithm` and `topology` of its config."""
+        """The `algorithm` and `topology` sections of the candidate's config."""
         sections: dict[str, Any] = {"algorithm": {"name": self.method, **self.options}}
         if self.topology is not None:
             kind = "name" if self.topology in GENERATORS else "file"
@@ -87,28 +92,28 @@ class Candidate:
 
     @property
     def every(self) -> int:
-        """Steps between global averages, of one fragment each; 0 if there are none."""
+        """The number of steps between global averages of any fragment; 0 if there are none."""
         period = 1 if self.method == "parallel_sgd" else self.period or 0
         return period // self.fragments
 
     @property
     def topology_name(self) -> str:
-        """The name to show: a file without its folder."""
+        """The topology's name for display; for a graph file, its name without the folder."""
         return "" if self.topology is None else Path(self.topology).name
 
     @property
     def is_ddp(self) -> bool:
-        """Whether it averages exact gradients at every step."""
+        """Whether the candidate averages exact gradients at every step."""
         return self.method == "parallel_sgd" and self.bits is None
 
     @property
     def quantizes_gradients(self) -> bool:
-        """Whether it averages quantized gradients at every step."""
+        """Whether the candidate averages quantized gradients at every step."""
         return self.method == "parallel_sgd" and self.bits is not None
 
     @property
     def precision(self) -> str:
-        """Its bits in words, such as "2 bits"; empty if gradients are not quantized."""
+        """The number of bits as text, such as "2 bits"; empty if `bits` is None."""
         return "" if self.bits is None else f"{self.bits} bit{'s' * (self.bits > 1)}"
 
     def __str__(self) -> str:
@@ -118,7 +123,7 @@ class Candidate:
 
 
 def quantized(exact: Candidate) -> list[Candidate]:
-    """Return the variants of a parallel_sgd with quantized gradients, the most bits first."""
+    """Return the variants of a parallel_sgd candidate with quantized gradients, finest first."""
     return [replace(exact, bits=bits) for bits in sorted(BITS, reverse=True)]
 
 
@@ -129,72 +134,80 @@ def candidates(
     topologies: Sequence[str] = (),
     periods: Sequence[int] = (),
 ) -> list[Candidate]:
-    """All candidates for n workers. Each list that is not empty limits the choice to its items.
+    """List the candidates for `n` workers.
 
-    file: the graph file of the cluster. Its links are a candidate topology too.
+    Args:
+        n: The number of workers.
+        file: The cluster's graph file. Its links form a candidate topology too.
+        methods: If not empty, the only methods to consider.
+        topologies: If not empty, the only topologies to consider.
+        periods: If not empty, the only periods to consider.
 
-    Raises UserError for an unknown method, or if no method can use the topologies.
+    Raises:
+        UserError: If a method is unknown, or if no method can use the topologies.
     """
     _check(methods, METHODS, "method to plan with", periods)
     graphs = list(topologies) or _topologies(n, file)
-    pairs = [g for g in graphs if g in STATIC_UNDIRECTED or g not in GENERATORS]
+    undirected = [g for g in graphs if g in STATIC_UNDIRECTED or g not in GENERATORS]
     options: dict[str, tuple[Sequence[str | None], Sequence[int | None]]] = {
         "parallel_sgd": ([None], [None]),
         "local_sgd": ([None], periods or PERIODS),
         "gossip_sgd": (graphs, [None]),
         "gossip_pga": (graphs, periods or PERIODS),
         "gossip_aga": (graphs, [AGA_PERIOD]),
-        "ad_psgd": (pairs, [None]),
+        "ad_psgd": (undirected, [None]),
         "diloco": ([None], periods or DILOCO_PERIODS),
-        "choco_sgd": (pairs, [None]),
+        "choco_sgd": (undirected, [None]),
     }
-    made = [
+    result = [
         Candidate(method, graph, period, bits=CHOCO_BITS if method == "choco_sgd" else None)
         for method in methods or METHODS
         for graph in options[method][0]
         for period in options[method][1]
     ]
-    if not made:
+    if not result:
         raise UserError(
             f"{', '.join(methods)} cannot use {', '.join(graphs)}; ad_psgd and choco_sgd need a"
             " static undirected topology, such as ring",
             "--topology",
         )
-    return made
+    return result
 
 
 def candidates_for_hosts(
     methods: Sequence[str] = (), periods: Sequence[int] = ()
 ) -> list[Candidate]:
-    """All candidates for a language model. Each list that is not empty limits them to its items.
+    """List the candidates for a language model, limited to `methods` and `periods` if given.
 
-    Raises UserError for an unknown method, or for a period that no method can use.
+    Raises:
+        UserError: If a method is unknown, or if no method can use the periods.
     """
     _check(methods, HOST_METHODS, "method to plan with for --hosts", periods)
-    made = []
+    result = []
     for method in methods or HOST_METHODS:
         if method == "parallel_sgd":
-            made += [Candidate(method, None, 1), *quantized(Candidate(method, None, 1))]
+            result += [Candidate(method, None, 1), *quantized(Candidate(method, None, 1))]
         elif method != "streaming_diloco":
-            made += [Candidate(method, None, period) for period in periods or HOST_PERIODS]
+            result += [Candidate(method, None, period) for period in periods or HOST_PERIODS]
         else:
-            made += [
+            result += [
                 Candidate(method, None, period, FRAGMENTS, delay, codec)
                 for period in periods or HOST_PERIODS
                 for delay in DELAYS
                 if period % FRAGMENTS == 0 and delay < period
                 for codec in CODECS
             ]
-    if not made:
+    if not result:
         raise UserError(
             f"must be a multiple of {FRAGMENTS} above {min(DELAYS)} for streaming_diloco; got"
             f" {', '.join(map(str, periods))}",
             "--period",
         )
-    return made
+    return result
 
 
 def _check(methods: Sequence[str], known: Sequence[str], kind: str, periods: Sequence[int]) -> None:
+    """Raise UserError if a method is not in `known`, or if a period is below 1."""
     for method in methods:
         choose(dict.fromkeys(known), method, "--method", kind)
     if any(period < 1 for period in periods):
@@ -202,12 +215,13 @@ def _check(methods: Sequence[str], known: Sequence[str], kind: str, periods: Seq
 
 
 def _topologies(n: int, file: str | None) -> list[str]:
+    """Return the default topologies for `n` workers, beginning with the cluster's `file`."""
     names = [] if file is None else [file]
     names += ["ring", "one_peer_exponential", "exponential"]
     if any(n % side == 0 for side in range(3, math.isqrt(n) + 1)):
         names.append("torus")
     if n >= 8 and n & (n - 1) == 0:
         names.append("hypercube")
-    if n <= COMPLETE_UP_TO:
+    if n <= MAX_COMPLETE_WORKERS:
         names.append("complete")
     return names

@@ -1,4 +1,4 @@
-"""The cluster that a plan is for, from the options of the command."""
+"""Builds the cluster of a plan from the options of the command."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -11,8 +11,8 @@ from decentral.errors import UserError
 from decentral.tools.plan.options import ClusterOptions
 from decentral.topology import read
 
-# Options that say the same.
-EITHER = (
+# Pairs of options that specify the same quantity.
+EXCLUSIVE_OPTIONS = (
     ("bandwidth_gbps", "exchange_ms"),
     ("all_reduce_gbps", "all_reduce_ms"),
     ("cluster", "exchange_ms"),
@@ -28,9 +28,11 @@ EXAMPLES = {
 class Cluster:
     """Workers and the network between them.
 
-    compute_s  seconds that a worker of usual speed computes for a step
-    file       the graph file of the links, if there is one
-    network    the other keys of the section `network` of a config
+    Attributes:
+        workers: The number of workers.
+        compute_s: The computation time of a step on a worker of normal speed.
+        network: The keys of a config's `network` section, except `file`.
+        file: The graph file of the links, if there is one.
     """
 
     workers: int
@@ -40,24 +42,26 @@ class Cluster:
 
     @property
     def section(self) -> dict[str, Any]:
-        """The section `network` of a config."""
+        """The `network` section of a config."""
         return {**self.network, **({"file": self.file} if self.file is not None else {})}
 
     @classmethod
     def build(cls, options: ClusterOptions, size: int = 0) -> "Cluster":
-        """The cluster that the options describe; `size`: bytes of a model.
+        """Build the cluster that `options` describe, for a model of `size` bytes.
 
         A measured all-reduce of t seconds and a measured exchange of e seconds give the bandwidths.
         With a model of S bytes and latencies of a seconds:
 
             all_reduce bandwidth = 2 S (n-1)/n / (t - 2 (n-1) a),    bandwidth = S / (e - a)
 
-        A graph file that `decentral measure` wrote has compute_ms and all_reduce_gbps too.
+        A graph file from `decentral measure` also provides compute_ms and all_reduce_gbps.
 
-        Raises UserError if an option is missing, or if two options contradict each other.
+        Raises:
+            UserError: If an option is missing, or if two options contradict each other.
         """
-        n, file, exchange_ms = count_workers(options), options.cluster, options.exchange_ms
-        for one, other in EITHER:
+        n = count_workers(options)
+        file, exchange_ms = options.cluster, options.exchange_ms
+        for one, other in EXCLUSIVE_OPTIONS:
             if getattr(options, one) is not None and getattr(options, other) is not None:
                 message = f"says the same as {option_of(other)}; remove one of them"
                 raise UserError(message, option_of(one))
@@ -88,12 +92,12 @@ class Cluster:
             if key not in network:
                 raise UserError(f"give {EXAMPLES[key]}", option_of(key))
         if exchange_ms is not None:
-            # It is part of the time that was measured.
+            # The measured time includes the latency.
             latency_ms = network.setdefault("latency_ms", 0.0)
-            least_ms = Clock(np.zeros(2), latency_ms * 1e-3, np.inf).link_s(0, 1, size) * 1e3
-            if exchange_ms <= least_ms:
+            min_ms = Clock(np.zeros(2), latency_ms * 1e-3, np.inf).link_s(0, 1, size) * 1e3
+            if exchange_ms <= min_ms:
                 raise UserError(
-                    f"must be longer than the {least_ms:.3g} ms that this message needs at"
+                    f"must be longer than the {min_ms:.3g} ms that this message needs at"
                     f" --latency-ms {latency_ms:g}; remove --latency-ms, because the time of an"
                     " exchange includes it",
                     "--exchange-ms",
@@ -111,7 +115,7 @@ class Cluster:
 
 
 def count_workers(options: ClusterOptions) -> int:
-    """How many workers the cluster has. Raises UserError if the options do not say it once."""
+    """Return the number of workers, from exactly one of --cluster and --workers."""
     file, workers = options.cluster, options.workers
     if (file is None) == (workers is None):
         raise UserError(
@@ -127,5 +131,5 @@ def count_workers(options: ClusterOptions) -> int:
 
 
 def option_of(key: str) -> str:
-    """The option of the command for a key."""
+    """Return the command-line option for a field name: `--compute-ms` for `compute_ms`."""
     return f"--{key.replace('_', '-')}"

@@ -1,7 +1,7 @@
-"""The time of a candidate's step on the simulated clock, and what the theory says about it.
+"""Estimates a candidate's step time on the simulated clock, and its transient stage from theory.
 
-This trains no model. It gives the clock the events of a method, with messages of the model's size.
-A run uses the same clock, so it takes the same simulated time.
+No model is trained. The clock receives the method's events, with messages of the model's size.
+A real run uses the same clock, so it takes the same simulated time.
 """
 
 import math
@@ -23,33 +23,40 @@ from decentral.runs.coordinator import clock_of
 from decentral.tools.plan.candidates import Candidate
 from decentral.tools.plan.cluster import Cluster
 from decentral.tools.plan.options import Work
-from decentral.tools.plan.worth import MILDER, drift_steps, extra_steps
+from decentral.tools.plan.worth import MAX_SLOWDOWN, drift_steps, extra_steps
 from decentral.topology import Topology
 from decentral.topology.theory import Transient, c_beta
 from decentral.training.asynchronous import AsynchronousRule
 
 AGA_MEAN_PERIOD = 11  # 9% of steps global: Chen et al. 2021 on ImageNet, with a first period of 4
-SETTLED = 64  # steps after which the clock has settled to its pace, or n if that is fewer
-# The time of random pairs is a mean over so many gradients, and at least so many steps.
+SETTLING_STEPS = (
+    64  # the clock reaches a steady pace after this many steps, or after n if that is fewer
+)
+# Minimum numbers of gradients and steps over which the time of asynchronous methods is averaged.
 PAIR_GRADIENTS, PAIR_STEPS = 1000, 16
-OF_UNKNOWN_LENGTH = Work()
+UNKNOWN_WORK = Work()
 
-StepTime = Callable[..., float]  # the parts that count -> mean seconds of a step
+StepTime = Callable[..., float]  # names of the cost terms to include -> mean seconds per step
 
 
 @dataclass(frozen=True)
 class Estimate:
-    """What a candidate costs.
+    """The estimated cost of a candidate.
 
-    step_s: mean seconds of a step, after the workers have settled to a common pace.
-    terms_s: seconds of a step for computing, the bandwidth of gossip and of all-reduces, and
-        latency. Their sum is step_s, unless communication is hidden behind computation or workers
-        differ in speed.
-    beta: of the topology; None if the method does not gossip.
-    transient_steps: order of the steps before linear speed-up; None if there is no theory for it.
-    work: the training, as far as it is known.
-    extra_steps: how many times as many steps it needs because its gradients are quantized.
-    drift_steps: the same because the workers' models differ; None if this was never measured.
+    Attributes:
+        candidate: The method and its options.
+        step_s: The mean duration of a step, once the workers have reached a steady pace.
+        bytes_per_worker_and_step: The mean traffic that a worker sends.
+        terms_s: The seconds per step for computation, gossip bandwidth, all-reduce bandwidth and
+            latency. They sum to `step_s`, unless communication overlaps computation or workers
+            differ in speed.
+        beta: The topology's beta; None if the method does not gossip.
+        transient_steps: The order of magnitude of the steps before linear speed-up; None if there
+            is no theory for the method.
+        work: The length of the training and the kind of data.
+        extra_steps: The factor by which quantized gradients increase the number of steps.
+        drift_steps: The factor by which drift between the workers' models increases the number of
+            steps; None if it was never measured for the method.
     """
 
     candidate: Candidate
@@ -64,29 +71,29 @@ class Estimate:
 
     @property
     def progress_s(self) -> float:
-        """The seconds in which it lowers the loss as much as one step of DDP does."""
+        """The time that the candidate needs to lower the loss as much as one step of DDP."""
         return self.discounted_step_s * (self.drift_steps or 1.0)
 
     @property
     def seconds_to_loss(self) -> float | None:
-        """The seconds to the loss that DDP reaches in the given steps, or for the given epochs."""
+        """The time to reach DDP's loss after `work.steps`, or to train for `work.epochs`."""
         if self.work.epochs or self.seconds is None:
             return self.seconds
         return None if self.drift_steps is None else self.seconds * self.drift_steps
 
     @property
     def discounted_step_s(self) -> float:
-        """The seconds in which it makes the progress of one step with exact gradients."""
+        """The step time, multiplied by the extra steps that quantized gradients need."""
         return self.step_s * self.extra_steps
 
     @property
     def dominated_by(self) -> str:
-        """The term that takes longest."""
+        """The name of the largest term in `terms_s`."""
         return max(self.terms_s, key=lambda term: self.terms_s[term])
 
     @property
     def seconds(self) -> float | None:
-        """Of the whole training; None if the number of steps is not known."""
+        """The duration of the whole training; None if the number of steps is unknown."""
         work = self.work
         steps: float | None = work.steps
         if work.epochs:
@@ -98,7 +105,7 @@ class Estimate:
 
     @property
     def transient_stage(self) -> float:
-        """`transient_steps` for such data; infinite if there is no theory for it."""
+        """The `transient_steps` for the training's kind of data; infinite without a theory."""
         stages = self.transient_steps
         return math.inf if stages is None else getattr(stages, self.work.data)
 
@@ -118,7 +125,7 @@ def rank(estimates: Sequence[Estimate]) -> list[Estimate]:
     def key(estimate: Estimate) -> tuple[float, ...]:
         if estimate.work.epochs and estimate.seconds is not None:
             return 0, estimate.seconds, estimate.transient_stage
-        bonus = 1 + MILDER if estimate.candidate.is_ddp else 1
+        bonus = 1 + MAX_SLOWDOWN if estimate.candidate.is_ddp else 1
         tier = 2 if estimate.drift_steps is None else 1
         return tier, estimate.progress_s / bonus, estimate.transient_stage
 
@@ -129,17 +136,25 @@ def estimate(
     candidate: Candidate,
     cluster: Cluster,
     size: int,
-    work: Work = OF_UNKNOWN_LENGTH,
+    work: Work = UNKNOWN_WORK,
     codec_s: float = 0.0,
 ) -> Estimate:
-    """What a candidate costs on a cluster, with a model that it sends as `size` bytes.
+    """Estimate the cost of a candidate on a cluster.
 
-    `codec_s` is the time of the codec in a step, if the candidate quantizes gradients.
+    The period of gossip_aga depends on the loss, so AGA_MEAN_PERIOD is assumed.
 
-    The period of gossip_aga depends on the loss; this assumes AGA_MEAN_PERIOD. Raises UserError if
-    the method cannot use the topology.
+    Args:
+        candidate: The method and its options.
+        cluster: The workers and their links.
+        size: The size of the model as the candidate sends it, in bytes.
+        work: The length of the training and the kind of data.
+        codec_s: The codec's time per step. It applies only if the candidate has `bits`.
+
+    Raises:
+        UserError: If the method cannot use the topology.
     """
-    n, topology = cluster.workers, _topology(candidate.topology, cluster.workers)
+    n = cluster.workers
+    topology = _topology(candidate.topology, n)
     config = {
         "workers": n,
         "steps": 1,
@@ -177,15 +192,16 @@ def estimate(
 
 
 def events_of(candidate: Candidate, step: int, workers: int, size: float) -> Iterator[Event]:
-    """What a synchronous method tells the clock at a step. An exchange counts when it ends.
+    """Yield the clock events of a synchronous candidate at `step`.
 
-    size: bytes of the model as the method sends it.
+    An exchange is yielded at the step at which it ends. `size` is the size of the model as the
+    method sends it, in bytes.
     """
     yield Event("compute", step, 0)
     every, delay = candidate.every, candidate.delay
 
     def ends(lag: int) -> bool:
-        """Whether an exchange ends now that belongs to a fragment sent `lag` steps ago."""
+        """Return whether a fragment was sent `lag` steps ago."""
         return every > 0 and step + 1 - lag >= every and (step + 1 - lag) % every == 0
 
     if candidate.quantizes_gradients:
@@ -193,7 +209,8 @@ def events_of(candidate: Candidate, step: int, workers: int, size: float) -> Ite
         yield from [Event("direct", step, round(size / pieces))] * min(pieces, 2)
     elif candidate.code is not None:
         # Each worker adds up a piece of all messages, and then sends the sum to the others.
-        piece, half = round(size / candidate.fragments / workers), (delay + 1) // 2
+        piece = round(size / candidate.fragments / workers)
+        half = (delay + 1) // 2
         if ends(half):
             yield Event("direct", step - half, piece)
         if ends(delay):
@@ -207,7 +224,10 @@ def events_of(candidate: Candidate, step: int, workers: int, size: float) -> Ite
 def mean_step_s(
     clock: Clock, events: Callable[[int], Iterable[Event]], first: int, steps: int
 ) -> float:
-    """Mean seconds of `steps` steps after the `first` ones. events: those of a step."""
+    """Return the mean duration of `steps` simulated steps, after `first` warm-up steps.
+
+    `events(step)` yields the clock events of a step.
+    """
     clock.restart()
     began = 0.0
     for step in range(first + steps):
@@ -221,10 +241,10 @@ def mean_step_s(
 def _synchronous(
     candidate: Candidate, topology: Topology | None, clock: Clock, size: int
 ) -> tuple[StepTime, float]:
-    """The time of a step, and the bytes that a worker sends in it."""
+    """Return a synchronous method's step-time function, and its bytes per worker and step."""
     n = len(clock.now)
-    lap = math.lcm(candidate.period or 1, topology.period if topology else 1)  # events repeat
-    steps = lap * math.ceil(min(n, SETTLED) / lap)
+    cycle = math.lcm(candidate.period or 1, topology.period if topology else 1)  # events repeat
+    steps = cycle * math.ceil(min(n, SETTLING_STEPS) / cycle)
 
     def step_s(*parts: str) -> float:
         def events(step: int) -> Iterator[Event]:
@@ -237,7 +257,7 @@ def _synchronous(
         return mean_step_s(clock, events, steps, steps)
 
     sent = 0
-    for event in (event for step in range(lap) for event in events_of(candidate, step, n, size)):
+    for event in (event for step in range(cycle) for event in events_of(candidate, step, n, size)):
         if event.kind == "everyone":
             sent += all_reduce_bytes(size, n)
         elif event.kind == "direct":
@@ -246,18 +266,19 @@ def _synchronous(
             assert topology is not None
             W = topology.matrix(event.step)
             sent += (W.nnz - np.count_nonzero(W.diagonal())) * size
-    return step_s, sent / lap / n
+    return step_s, sent / cycle / n
 
 
 def _asynchronous(experiment: Experiment, clock: Clock, size: int) -> tuple[StepTime, float]:
-    """The same for a method in which pairs of workers meet. They send each other a message."""
+    """Return the step-time function and the bytes per worker and step of pairwise gossip."""
     rule, topology, n = experiment.algorithm.rule, experiment.topology, experiment.config.workers
     assert isinstance(rule, AsynchronousRule)
     assert topology is not None
     matchings = Matchings(topology.graphs[0], experiment.config.seed)
     matchings.partners = cache(matchings.partners)  # it repeats the same rounds
     steps = max(PAIR_STEPS, math.ceil(PAIR_GRADIENTS / n))
-    compute_s_at, one_way_s = cache(lambda m: clock.compute_s_at(m).tolist()), cache(clock.link_s)
+    compute_s_at = cache(lambda m: clock.compute_s_at(m).tolist())
+    one_way_s = cache(clock.link_s)
 
     @cache
     def seconds(*parts: str) -> float:
@@ -280,9 +301,8 @@ def _asynchronous(experiment: Experiment, clock: Clock, size: int) -> tuple[Step
         return (ends[-1] - ends[steps - 1]) / steps
 
     def step_s(*parts: str) -> float:
-        return seconds(
-            *(part for part in parts if part not in ("everyone", "direct"))
-        )  # they never average
+        # Asynchronous methods have no global averages.
+        return seconds(*(part for part in parts if part not in ("everyone", "direct")))
 
     turns = range(rounds(n * steps, n, rule.exchanges))
     paired = sum(np.count_nonzero(matchings.partners(turn) != np.arange(n)) for turn in turns)
@@ -291,6 +311,7 @@ def _asynchronous(experiment: Experiment, clock: Clock, size: int) -> tuple[Step
 
 @cache
 def _topology(topology: str | None, n: int) -> Topology | None:
+    """Build a topology for `n` workers from its name or the path of its graph file."""
     if topology is None:
         return None
     named = topology in topologies.GENERATORS
@@ -299,7 +320,7 @@ def _topology(topology: str | None, n: int) -> Topology | None:
 
 @cache
 def _mixing(topology: Topology) -> tuple[float, float, int]:
-    """beta, and the rate for the theory: see `better_rate`."""
+    """Return the topology's beta, followed by the two results of `better_rate`."""
     beta = topologies.beta(topology)
     at_random = topologies.beta_random(topology) if topology.period > 1 else None
     return beta, *topologies.better_rate(topology, beta, at_random)

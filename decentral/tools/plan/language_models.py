@@ -1,7 +1,7 @@
 """Estimates for the training of a language model on machines with slow links between them.
 
-Each host is a worker. Its GPUs share one model, as with FSDP, and a method connects the hosts. The
-simulated clock gives the time of a step, and `quality` what the literature reports on the loss.
+Each host is a worker whose GPUs share one model, as with FSDP, and a method connects the hosts.
+The simulated clock gives the step time, and `quality` gives the losses reported in papers.
 """
 
 import math
@@ -23,7 +23,7 @@ from decentral.tools.plan.cluster import Cluster
 from decentral.tools.plan.estimate import events_of, mean_step_s
 from decentral.tools.plan.options import PlanOptions
 from decentral.tools.plan.quality import Reported, reported
-from decentral.tools.plan.worth import NEARLY, Range, extra_steps
+from decentral.tools.plan.worth import TIME_TOLERANCE, Range, extra_steps
 
 # Data parallel training sends gradients during the backward pass, which takes two thirds of a step.
 BACKWARD = 2 / 3
@@ -31,14 +31,16 @@ BACKWARD = 2 / 3
 
 @dataclass(frozen=True)
 class HostEstimate:
-    """What a candidate costs.
+    """The estimated cost of a candidate on hosts.
 
-    step_s         mean seconds of a step
-    seconds        of the whole training
-    computing      share of the time in which the GPUs compute
-    bytes_per_gpu  memory for the copies of the model on each GPU, without activations
-    reported       what is known about the loss; None if nothing is
-    seconds_to_loss  until it has the loss with which data parallel training ends
+    Attributes:
+        candidate: The method and its options.
+        step_s: The mean duration of a step.
+        seconds: The duration of the whole training.
+        computing: The fraction of the time in which the GPUs compute.
+        bytes_per_gpu: The memory for copies of the model on each GPU, without activations.
+        reported: The most similar published experiment, or None if there is none.
+        seconds_to_loss: The time to reach the final loss of data parallel training.
     """
 
     candidate: Candidate
@@ -53,15 +55,17 @@ class HostEstimate:
 def estimate_for_hosts(
     candidate: Candidate, cluster: Cluster, options: PlanOptions, steps: float
 ) -> HostEstimate:
-    """What a candidate costs for a number of steps. The links between all hosts are equal."""
+    """Estimate the cost of `steps` steps with a candidate, on hosts with equal links."""
     parameters, dtype = options.parameters, options.dtype
     assert parameters is not None
     # `wrap`, which connects hosts that shard their model, sends after the backward pass.
     clock = clock_of_hosts(cluster, overlap=BACKWARD * candidate.is_ddp, delay=candidate.delay)
     if candidate.bits is None:
-        size, codec_s = round(parameters) * bytes_of_number(sent_as(candidate, dtype)), 0.0
+        size = round(parameters) * bytes_of_number(sent_as(candidate, dtype))
+        codec_s = 0.0
     else:
-        size, codec_s = parameters * quantized_bytes(candidate.bits), options.codec_ms * 1e-3
+        size = parameters * quantized_bytes(candidate.bits)
+        codec_s = options.codec_ms * 1e-3
     step_s = seconds_of_step(candidate, clock, size) + codec_s
     model_bytes = model_copies(candidate) * parameters * DTYPES[dtype].itemsize
     return HostEstimate(
@@ -76,7 +80,7 @@ def estimate_for_hosts(
 
 
 def clock_of_hosts(cluster: Cluster, **options: Any) -> Clock:
-    """A clock for hosts with equal links; `options`: of `Clock`."""
+    """Build a clock for hosts with equal links. `options` are passed to `Clock`."""
     return Clock(
         np.full(cluster.workers, cluster.compute_s),
         cluster.network["latency_ms"] * 1e-3,
@@ -88,15 +92,15 @@ def clock_of_hosts(cluster: Cluster, **options: Any) -> Clock:
 def rank_for_hosts(estimates: Sequence[HostEstimate]) -> list[HostEstimate]:
     """Sort the estimates, the best first.
 
-    Of those that take at most 10% longer to the same loss than the fastest, the first is the one
-    that is most like data parallel training: it averages most often, then with the least delay and
-    the most bits. The others follow by their time. A method comes later if nothing is known about
-    its loss.
+    Candidates within 10% of the shortest time to the same loss come first, ordered by similarity to
+    data parallel training: the shortest period, then the shortest delay, then the most bits. Among
+    them, methods without a reported loss come last. The remaining candidates follow by their time.
     """
-    limit = (1 + NEARLY) * min(e.seconds_to_loss.typical for e in estimates)
+    limit = (1 + TIME_TOLERANCE) * min(e.seconds_to_loss.typical for e in estimates)
 
     def key(estimate: HostEstimate) -> tuple[float, ...]:
-        candidate, seconds = estimate.candidate, estimate.seconds_to_loss.typical
+        candidate = estimate.candidate
+        seconds = estimate.seconds_to_loss.typical
         is_unknown = candidate.method != "parallel_sgd" and estimate.reported is None
         coarseness = CODECS.index(candidate.code), -(candidate.bits or math.inf)
         likeness = candidate.period or 1, candidate.delay, *coarseness
@@ -108,18 +112,19 @@ def rank_for_hosts(estimates: Sequence[HostEstimate]) -> list[HostEstimate]:
 
 
 def seconds_of_step(candidate: Candidate, clock: Clock, size: float) -> float:
-    """Mean seconds of a step on the clock, once exchanges follow each other at a common pace.
+    """Return a candidate's mean step time on `clock`, once exchanges have a steady pace.
 
-    size: bytes of the model as it is sent.
+    `size` is the size of the model as it is sent, in bytes.
     """
-    hosts, every, delay = len(clock.now), candidate.every, candidate.delay
-    lap = every * math.ceil((2 * delay + 1) / every)
-    first = 2 * lap if delay else 0  # without a delay, all laps are equal
-    return mean_step_s(clock, lambda step: events_of(candidate, step, hosts, size), first, lap)
+    hosts = len(clock.now)
+    every, delay = candidate.every, candidate.delay
+    cycle = every * math.ceil((2 * delay + 1) / every)
+    first = 2 * cycle if delay else 0  # without a delay, all cycles are equal
+    return mean_step_s(clock, lambda step: events_of(candidate, step, hosts, size), first, cycle)
 
 
 def sent_as(candidate: Candidate, dtype: str) -> str:
-    """The type or codec of the numbers that are sent, if the parameters have this type."""
+    """Return the name of the dtype or codec in which a candidate sends a model of `dtype`."""
     if candidate.method != "parallel_sgd" and dtype == "bfloat16":
         dtype = "float32"  # decentral adds up models in float32
     return candidate.precision or candidate.code or dtype
@@ -127,7 +132,7 @@ def sent_as(candidate: Candidate, dtype: str) -> str:
 
 @cache
 def bytes_of_number(sent: str) -> float:
-    """Bytes of a number that is sent as this type or codec, with its share of the scales."""
+    """Return the bytes per value of the dtype or codec named `sent`, including its scales."""
     if sent in DTYPES:
         return DTYPES[sent].itemsize
     numbers = torch.zeros(1024)  # a whole number of blocks
@@ -140,11 +145,14 @@ def quantized_bytes(bits: Bits) -> float:
 
 
 def model_copies(candidate: Candidate) -> float:
-    """Copies of the model in memory: the parameters, gradients and AdamW's two moments, and what
-    the method needs. Data parallel training is that of torch, which needs no more."""
+    """Return the memory that a candidate needs, in copies of the model.
+
+    This counts the parameters, the gradients, AdamW's two moments and the method's state. Data
+    parallel training uses torch alone, and has no further state.
+    """
     if candidate.is_ddp:
         return 4
     algorithm = PRESETS[candidate.method](**candidate.options)
     remembered = len(algorithm.rule.remembers) + 2 * (algorithm.outer is not None)
-    # `decentral.wrap` keeps a flat copy of the parameters, and one of what is on its way.
+    # `decentral.wrap` keeps a flat copy of the parameters, and a copy of the fragment in flight.
     return 4 + 1 + remembered + 1 / candidate.fragments

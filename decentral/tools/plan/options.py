@@ -19,11 +19,11 @@ METHODS = (
 )
 
 
-def _parse_epochs(given: Any) -> Any:
-    """`["gossip_pga=109"]` to `{"gossip_pga": 109.0}`."""
-    if isinstance(given, dict):
-        return given
-    pairs = [word.partition("=") for word in given]
+def _parse_epochs(value: Any) -> Any:
+    """Convert `["gossip_pga=109"]` to `{"gossip_pga": 109.0}`."""
+    if isinstance(value, dict):
+        return value
+    pairs = [word.partition("=") for word in value]
     try:
         return {method: float(number) for method, _, number in pairs}
     except ValueError:
@@ -61,7 +61,7 @@ class HostOptions(_Options):
 
 
 class Work(_Options):
-    """How long the training is, as far as it is known."""
+    """The length of the training, if known, and whether the workers' data are iid."""
 
     steps: int | None = Field(default=None, ge=1)
     data: Literal["iid", "non_iid"] = "iid"
@@ -80,7 +80,7 @@ class PlanOptions(Work, HostOptions, ClusterOptions):
     topology: list[str] = []
     period: list[int] = []
     task: str | None = None
-    changes: dict[str, Any] = {}  # keys of the task's config; no option of its own
+    changes: dict[str, Any] = {}  # KEY=VALUE overrides for the task's config
     target: str | None = None
     lr: list[float] = [0.1, 0.3, 1.0]
     seeds: int = Field(default=3, ge=1)
@@ -91,7 +91,7 @@ class PlanOptions(Work, HostOptions, ClusterOptions):
 
 
 def checked_options(**values: Any) -> PlanOptions:
-    """The options with these values. Raises UserError, which names the option, if one is wrong."""
+    """Validate `values` as `PlanOptions`, and raise a UserError that names an invalid option."""
     try:
         return PlanOptions(**values)
     except ValidationError as error:

@@ -43,8 +43,8 @@ from decentral.tools.plan.search import Found, Search, Target, config_of
 from decentral.tools.plan.worth import mildest
 from decentral.training.flat_model import trained_parts
 
-# Keys of a config that a plan sets itself, and the options that change them.
-RESERVED = {
+# Config keys that a plan sets itself, and the options that control them.
+RESERVED_KEYS = {
     "algorithm": "--method and --period",
     "topology": "--topology",
     "workers": "--workers or --cluster",
@@ -55,8 +55,8 @@ RESERVED = {
     "optimizer.lr": "--lr",
     "dtype": "--dtype",
 }
-# Options of other plans that count with --hosts too.
-SHARED = {
+# Options that apply both with and without --hosts.
+SHARED_OPTIONS = {
     "hosts",
     "parameters",
     "dtype",
@@ -72,14 +72,18 @@ TOKENS_PER_PARAMETER = 20  # Hoffmann et al. 2022, arXiv 2203.15556
 
 @dataclass(frozen=True)
 class Plan:
-    """The result of a plan.
+    """The result of a plan without --hosts.
 
-    size          bytes of the model
-    codec_s       seconds of a step in which a worker quantizes gradients
-    estimates     of all candidates, the best first
-    best          the config of the best candidate, if there is a task
-    found         the results of the search, the best first, if there is a target
-    worker_steps  steps that the search simulated, over all workers
+    Attributes:
+        cluster: The workers and their links.
+        size: The size of the model, in bytes.
+        codec_s: The time per step that a worker spends on quantizing gradients.
+        work: The length of the training and the kind of data.
+        estimates: The estimates of all candidates, the best first.
+        best: The config of the best candidate, if there is a task.
+        target: The target of the search, if there is one.
+        found: The results of the search, the best first.
+        worker_steps: The steps that the search simulated, summed over all workers.
     """
 
     cluster: Cluster
@@ -103,8 +107,9 @@ class Plan:
         path.write_text(dump(self.best))
 
     def json(self) -> dict[str, Any]:
-        """Everything in plain types."""
-        candidate, search = ("method", "topology", "period", "bits"), None
+        """Return the whole plan in JSON types."""
+        candidate = "method", "topology", "period", "bits"
+        search = None
         if self.found is not None and self.target is not None:
             names = "lr", "time_s", "spread_s", "times_s", "steps", "dropped"
             found = [_pick(row.candidate, *candidate) | _pick(row, *names) for row in self.found]
@@ -126,8 +131,12 @@ class Plan:
 
 @dataclass(frozen=True)
 class HostPlan:
-    """The result of a plan for hosts. `estimates`: of all candidates, the best first. `buckets`: of
-    some of them, if hosts exchange through a bucket."""
+    """The result of a plan with --hosts.
+
+    Attributes:
+        estimates: The estimates of all candidates, the best first.
+        buckets: The estimates of selected candidates if the hosts exchange through a bucket.
+    """
 
     options: PlanOptions
     cluster: Cluster
@@ -138,7 +147,7 @@ class HostPlan:
     buckets: list[BucketEstimate]
 
     def json(self) -> dict[str, Any]:
-        """Everything in plain types."""
+        """Return the whole plan in JSON types."""
         candidate = "method", "period", "fragments", "delay", "code", "outer", "bits"
         names = "step_s", "seconds", "computing", "bytes_per_gpu", "reported"
         names += ("seconds_to_loss",)
@@ -159,21 +168,23 @@ class HostPlan:
 
 
 def _pick(source: object, *names: str) -> dict[str, Any]:
-    """These attributes, in plain types."""
+    """Return the named attributes of `source` as a dict, converting named tuples to dicts."""
     values = {name: getattr(source, name) for name in names}
     return {k: v._asdict() if hasattr(v, "_asdict") else v for k, v in values.items()}
 
 
 def plan(options: PlanOptions, notify: Callable[[str], None] = print) -> Plan | HostPlan:
-    """Estimate every candidate, and search if there is a target.
+    """Estimate every candidate, and run a search if there is a target.
 
-    Raises UserError if options are missing or contradict each other.
+    Raises:
+        UserError: If options are missing or contradict each other.
     """
     check(options)
     return _plan(options, notify) if options.hosts is None else _plan_for_hosts(options)
 
 
 def _plan(options: PlanOptions, notify: Callable[[str], None]) -> Plan:
+    """Make a plan without --hosts. `notify` receives the progress of the search."""
     target = None if options.target is None else Target.parse(options.target)
     workers = count_workers(options)
     base = {"workers": workers, "task": {"name": options.task}, "dtype": options.dtype}
@@ -182,7 +193,8 @@ def _plan(options: PlanOptions, notify: Callable[[str], None]) -> Plan:
     def config(candidate: Candidate, lr: float, steps: int) -> Config:
         return config_of(base, candidate, lr, steps, 0, options.every)
 
-    lr, steps = options.lr[0], options.steps or options.max_steps
+    lr = options.lr[0]
+    steps = options.steps or options.max_steps
     if options.parameters is not None:
         size = round(options.parameters * DTYPES[options.dtype].itemsize)
         encoded = {bits: round(options.parameters * quantized_bytes(bits)) for bits in BITS}
@@ -191,8 +203,9 @@ def _plan(options: PlanOptions, notify: Callable[[str], None]) -> Plan:
         size = experiment.message_size
         shapes = tuple(part.shape for part in trained_parts(experiment.task.model).values())
         encoded = {bits: encoded_size(split_into_chunks(shapes, bits), workers) for bits in BITS}
-    cluster, codec_s = Cluster.build(options, size), options.codec_ms * 1e-3
-    these = candidates(workers, cluster.file, options.method, options.topology, options.period)
+    cluster = Cluster.build(options, size)
+    codec_s = options.codec_ms * 1e-3
+    considered = candidates(workers, cluster.file, options.method, options.topology, options.period)
     rotated = Rotated(CHOCO_BITS).quantizer
     numbers = size / DTYPES[options.dtype].itemsize
     choco_size = math.ceil(numbers / rotated.size) * rotated.record_bytes
@@ -200,7 +213,7 @@ def _plan(options: PlanOptions, notify: Callable[[str], None]) -> Plan:
         estimate(each.tuned(options.steps, workers), cluster, size, options)
         if each.bits is None
         else estimate(each, cluster, choco_size, options, codec_s)
-        for each in these
+        for each in considered
     ]
     for exact in [each for each in estimates if each.candidate.is_ddp]:
         variants = [exact] + [
@@ -225,6 +238,7 @@ def _plan(options: PlanOptions, notify: Callable[[str], None]) -> Plan:
 
 
 def _plan_for_hosts(options: PlanOptions) -> HostPlan:
+    """Make a plan for a language model on --hosts machines."""
     hosts, parameters = options.hosts, options.parameters
     assert hosts is not None
     assert parameters is not None
@@ -238,11 +252,11 @@ def _plan_for_hosts(options: PlanOptions) -> HostPlan:
     latency_ms = LATENCY_MS if options.latency_ms is None else options.latency_ms
     network = {"latency_ms": latency_ms, "bandwidth_gbps": options.wan_gbps}
     cluster = Cluster(hosts, compute_s, network)
-    these = [  # longer runs keep the momentum with which the reported losses were reached
+    considered = [  # longer runs keep the momentum with which the reported losses were reached
         each.tuned(steps, hosts) if steps <= MAX_ROUNDS * (each.period or 1) else each
         for each in candidates_for_hosts(options.method, options.period)
     ]
-    ranked = rank_for_hosts([estimate_for_hosts(c, cluster, options, steps) for c in these])
+    ranked = rank_for_hosts([estimate_for_hosts(c, cluster, options, steps) for c in considered])
     buckets = [
         estimate_for_bucket(
             candidate,
@@ -253,16 +267,16 @@ def _plan_for_hosts(options: PlanOptions) -> HostPlan:
             parameters,
             bytes_of_number(options.dtype),
         )
-        for candidate in for_buckets(these)
+        for candidate in for_buckets(considered)
     ]
     return HostPlan(options, cluster, parameters, tokens, steps, ranked, distinct(buckets))
 
 
 def check(options: PlanOptions) -> None:
-    """Raise UserError for options that are missing, or that do not fit together."""
+    """Raise UserError if options are missing or inconsistent."""
     is_for_hosts = options.hosts is not None
     for name, field in PlanOptions.model_fields.items():
-        if getattr(options, name) == field.default or name in SHARED:
+        if getattr(options, name) == field.default or name in SHARED_OPTIONS:
             continue
         if is_for_hosts and name not in HostOptions.model_fields:
             option = next(iter(options.changes)) if name == "changes" else option_of(name)
@@ -294,6 +308,6 @@ def check(options: PlanOptions) -> None:
         if is_wrong:
             raise UserError(message, option)
     for key in options.changes:
-        for reserved, by in RESERVED.items():
+        for reserved, options_to_use in RESERVED_KEYS.items():
             if f"{key}.".startswith(f"{reserved}."):
-                raise UserError(f"cannot be set here; use {by}", key)
+                raise UserError(f"cannot be set here; use {options_to_use}", key)

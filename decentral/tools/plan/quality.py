@@ -1,8 +1,8 @@
-"""What fewer averages have cost language models, in the literature and in our benchmark.
+"""The increase in loss from less frequent averaging, in published work and in our benchmark.
 
-The reports are losses on held-out text of C4, after about 20 tokens for each parameter. They are
-from tables 4 and 5 of arXiv 2503.09799, and tables 5 and 6 of arXiv 2501.18512. Nothing is
-estimated: `reported` looks up the experiment that is most like a given one.
+The reports are losses on held-out text of C4, after about 20 tokens per parameter. They are from
+tables 4 and 5 of arXiv 2503.09799, and tables 5 and 6 of arXiv 2501.18512. Nothing is
+interpolated: `reported` looks up the most similar experiment.
 """
 
 import math
@@ -14,13 +14,16 @@ from decentral.tools.plan.worth import WORTH_OF_TWO, nearest_measured
 class Reports(NamedTuple):
     """The experiments of a paper.
 
-    settings  workers, and steps between two averages
-    losses    for each number of parameters: with data parallel training, and for each of the
-              `settings`, as far as they were tried
+    Attributes:
+        source: The paper.
+        details: Further settings that all experiments share, as text.
+        settings: Pairs of the number of workers and the period.
+        losses: By number of parameters: the loss of data parallel training, followed by the loss
+            for each of `settings`, or None where it was not tried.
     """
 
     source: str
-    details: str  # what else the experiments share
+    details: str
     settings: tuple[tuple[int, int], ...]
     losses: dict[float, tuple[float | None, ...]]
 
@@ -58,7 +61,7 @@ REPORTS = {
     ),
 }
 
-# What a delay of up to 10 steps in place of 1 adds to the loss of streaming_diloco.
+# The increase in the loss of streaming_diloco if the delay is up to 10 steps instead of 1.
 DELAY_COSTS = "0.2%, with 500M parameters (arXiv 2501.18512)"
 
 # By workers: the lowest and the highest increase of the loss with the settings of `outer_settings`,
@@ -67,11 +70,12 @@ MEASURED = {2: (-0.003, 0.043), 8: (0.004, 0.126)}
 
 
 class Reported(NamedTuple):
-    """An experiment from the literature.
+    """A published experiment.
 
-    increase   of the loss over that of data parallel training, as a share of it
-    is_milder  whether it had fewer workers, or averaged more often, than the training in question.
-               The reports agree that both make the loss lower
+    Attributes:
+        increase: The relative increase in loss over data parallel training.
+        is_milder: Whether the experiment had fewer workers or a shorter period than the planned
+            training. According to the reports, both lower the loss.
     """
 
     increase: float
@@ -84,8 +88,11 @@ class Reported(NamedTuple):
 
 
 def reported(method: str, parameters: float, workers: int, period: int) -> Reported | None:
-    """The experiment with the nearest number of parameters. Of those, the one with the most workers
-    and the longest period that are not above the given ones. None if there is no report."""
+    """Return the published experiment that is most similar to a training, or None.
+
+    The experiment has the nearest number of parameters, and the largest number of workers and the
+    longest period that do not exceed the given values (or else the shortest period).
+    """
     if method not in REPORTS:
         return None
     source, details, settings, sizes = REPORTS[method]
@@ -93,27 +100,28 @@ def reported(method: str, parameters: float, workers: int, period: int) -> Repor
     base, *tried = sizes[size]
     assert base is not None
     losses = {key: loss for key, loss in zip(settings, tried, strict=True) if loss is not None}
-    most = max(n for n, _ in losses if n <= workers)
-    periods = [every for n, every in losses if n == most]
-    longest = max((every for every in periods if every <= period), default=min(periods))
-    is_milder = most < workers or longest < period
-    increase = losses[most, longest] / base - 1
-    return Reported(increase, size, most, longest, details, source, is_milder)
+    max_workers = max(n for n, _ in losses if n <= workers)
+    periods = [every for n, every in losses if n == max_workers]
+    nearest_period = max((every for every in periods if every <= period), default=min(periods))
+    is_milder = max_workers < workers or nearest_period < period
+    increase = losses[max_workers, nearest_period] / base - 1
+    return Reported(increase, size, max_workers, nearest_period, details, source, is_milder)
 
 
 def cost_in_words(workers: int) -> str:
-    """Two sentences on what DiLoCo has cost in loss with about so many workers."""
-    few = nearest_measured(workers)
-    (lowest, highest), size = MEASURED[few], min(REPORTS["diloco"].losses)
-    paper = reported("diloco", size, few, 30)
+    """Describe the increase in loss that DiLoCo has caused with a similar number of workers."""
+    nearest = nearest_measured(workers)
+    lowest, highest = MEASURED[nearest]
+    size = min(REPORTS["diloco"].losses)
+    paper = reported("diloco", size, nearest, 30)
     assert paper is not None
     return (
-        f"With {few} workers and such settings, the held-out loss of tiny language models was"
+        f"With {nearest} workers and such settings, the held-out loss of tiny language models was"
         f" {lowest:.1%} to {highest:.1%} above that with DDP (benchmarks/README.md). A paper"
         f" reports {paper.increase:.1%} for {size / 1e6:.0f}M parameters, an average every"
         f" {paper.period} steps and tuned learning rates ({paper.source})."
         + " Expect more with more workers."
-        * (workers > few)
+        * (workers > nearest)
     )
 
 

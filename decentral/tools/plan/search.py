@@ -1,8 +1,8 @@
 """Find the candidate that reaches a target first, with short runs in the simulator.
 
-This is a race on the simulated clock. An arm is a candidate with a learning rate. All arms run for
-the same simulated time, the better half for twice as long, and so on until one reaches the target.
-Then other seeds decide between the first to arrive.
+This is successive halving on the simulated clock. An arm is a candidate with a learning rate. All
+arms run for the same simulated time, the better half for twice as long, and so on until an arm
+reaches the target. The fastest arms are then repeated with more seeds.
 """
 
 import math
@@ -28,8 +28,9 @@ from decentral.tools.plan.estimate import Estimate
 from decentral.tools.plan.options import PlanOptions
 
 FIRST_SHARE = 1 / 16  # the first budget lets the fastest candidate run this share of max_steps
-FEWEST = 4  # keep at least this many arms until one reaches the target
-CLOSE, FINALISTS = 1.5, 4  # other seeds for at most 4 arms, within 1.5 times the best time
+MIN_ARMS = 4  # keep at least this many arms until one reaches the target
+MAX_FINALISTS = 4  # arms that are repeated with more seeds
+MAX_TIME_RATIO = 1.5  # a finalist needs at most this multiple of the best time
 A = TypeVar("A", bound=Hashable)
 
 
@@ -41,7 +42,7 @@ class Target(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> "Target":
-        """From `accuracy=0.95` or `loss=0.2`. Raises UserError for anything else."""
+        """Parse `accuracy=0.95` or `loss=0.2`, and raise UserError for anything else."""
         metric, _, number = text.partition("=")
         try:
             value = float(number)
@@ -52,7 +53,7 @@ class Target(NamedTuple):
         return cls(metric, value)
 
     def shortfall(self, record: Mapping[str, Any]) -> float:
-        """How far a record is from the target: 0 or less if it is reached, infinite for NaN."""
+        """Return a record's distance to the target: at most 0 if reached, infinite for NaN."""
         if f"eval_{self.metric}" not in record:
             raise UserError(
                 f"the task has no test {self.metric}; use another metric or another task",
@@ -61,12 +62,12 @@ class Target(NamedTuple):
         value = record[f"eval_{self.metric}"]
         if value is None:  # a stored record has null in place of NaN
             return math.inf
-        short = self.value - value if self.metric == "accuracy" else value - self.value
-        return math.inf if math.isnan(short) else short
+        shortfall = self.value - value if self.metric == "accuracy" else value - self.value
+        return math.inf if math.isnan(shortfall) else shortfall
 
 
 class Arm(NamedTuple):
-    """One run of the race. `step_s`: simulated seconds of a step."""
+    """One run of the search. `step_s` is the simulated duration of a step."""
 
     candidate: Candidate
     lr: float
@@ -77,9 +78,11 @@ class Arm(NamedTuple):
 class ArmProgress(NamedTuple):
     """The progress of an arm.
 
-    shortfall  None before the first evaluation
-    reached_s  simulated time at which it reached the target
-    over       whether it has no steps left, or has reached the target
+    Attributes:
+        shortfall: The distance to the target; None before the first evaluation.
+        reached_s: The simulated time at which the arm reached the target, or None.
+        over: Whether the arm has reached the target, has diverged or has no steps left.
+        steps: The number of steps so far.
     """
 
     shortfall: float | None = None
@@ -89,12 +92,13 @@ class ArmProgress(NamedTuple):
 
 
 class Found(NamedTuple):
-    """The result for a candidate, at its best learning rate.
+    """The result of the search for a candidate, at its best learning rate.
 
-    times_s    simulated seconds to the target for each seed; None if it was not reached
-    steps      of its longest run
-    shortfall  of its first seed, at the end
-    dropped    whether it was dropped before its last step
+    Attributes:
+        times_s: For each seed, the simulated time to the target; None if it was not reached.
+        steps: The number of steps of the longest run.
+        shortfall: The first seed's final distance to the target.
+        dropped: Whether the first seed was eliminated before its last step.
     """
 
     candidate: Candidate
@@ -111,17 +115,17 @@ class Found(NamedTuple):
 
     @property
     def time_s(self) -> float | None:
-        """Mean over the seeds; None if one of them did not reach the target."""
+        """The mean time to the target over the seeds; None if any seed did not reach it."""
         return mean(self.reached_s) if len(self.reached_s) == len(self.times_s) else None
 
     @property
     def spread_s(self) -> float | None:
-        """Standard deviation over the seeds, if there are several."""
+        """The standard deviation of the time over the seeds, if there are several."""
         return stdev(self.reached_s) if self.time_s is not None and len(self.times_s) > 1 else None
 
     @property
     def rank(self) -> tuple[float, ...]:
-        """The best first: all seeds reached the target, more seeds, less time."""
+        """A sort key that prefers success with all seeds, then more seeds, then less time."""
         if self.time_s is not None:
             return 0, -len(self.times_s), self.time_s
         return 1, -len(self.reached_s), math.inf if self.shortfall is None else self.shortfall
@@ -133,11 +137,20 @@ Advance = Callable[[Sequence[A], float], list[ArmProgress]]  # runs arms up to a
 def race(
     arms: Sequence[A], advance: Advance[A], budget_s: float, notify: Callable[[str], None] = print
 ) -> dict[A, ArmProgress]:
-    """Successive halving on the simulated clock, until an arm reaches the target or all are over.
+    """Run successive halving until an arm reaches the target or all arms have ended.
 
-    `advance(arms, budget_s)` runs arms up to this time. The better half of them, but at least
-    FEWEST, continues with twice the time. An arm that has no evaluation yet, because its steps are
-    long, also continues. If none of them reaches the target, the dropped ones continue.
+    After each round, the better half of the arms, but at least MIN_ARMS, continue with twice the
+    time. Arms that have no evaluation yet, because their steps are long, also continue. If all of
+    these end without reaching the target, the eliminated arms resume.
+
+    Args:
+        arms: The competitors.
+        advance: `advance(arms, budget_s)` runs arms up to a simulated time.
+        budget_s: The simulated time of the first round.
+        notify: Receives a line of progress after each round.
+
+    Returns:
+        The last progress of each arm.
     """
     latest: dict[A, ArmProgress] = {arm: ArmProgress() for arm in arms}
     alive, dropped = list(arms), list[A]()
@@ -148,12 +161,12 @@ def race(
         if arrived:
             break
         running = [arm for arm in alive if not latest[arm].over]
-        unseen = [arm for arm in running if latest[arm].shortfall is None]
-        seen = [arm for arm in running if latest[arm].shortfall is not None]
-        seen.sort(key=lambda arm: latest[arm].shortfall or 0.0)
-        keep = max(FEWEST - len(unseen), math.ceil(len(seen) / 2), 0)
-        dropped += seen[keep:]
-        alive = seen[:keep] + unseen
+        unevaluated = [arm for arm in running if latest[arm].shortfall is None]
+        evaluated = [arm for arm in running if latest[arm].shortfall is not None]
+        evaluated.sort(key=lambda arm: latest[arm].shortfall or 0.0)
+        keep = max(MIN_ARMS - len(unevaluated), math.ceil(len(evaluated) / 2), 0)
+        dropped += evaluated[keep:]
+        alive = evaluated[:keep] + unevaluated
         if not alive:
             alive, dropped = dropped, []
         budget_s *= 2
@@ -164,8 +177,10 @@ def race(
 class Search:
     """Trains with candidates until they reach a target.
 
-    base: a config without algorithm and topology.
-    options: those for a search count, such as `lr` and `max_steps`.
+    Attributes:
+        base: A config without algorithm and topology.
+        target: The test result to reach.
+        options: Provides the settings of the search, such as `lr` and `max_steps`.
     """
 
     base: Mapping[str, Any]
@@ -175,10 +190,7 @@ class Search:
     def fastest(
         self, estimates: Sequence[Estimate], notify: Callable[[str], None] = print
     ) -> tuple[list[Found], int]:
-        """Find the first to reach the target, by a race between the candidates.
-
-        Returns the `results`.
-        """
+        """Race the candidates to the target, and return the outcome as `results` does."""
         lrs, seeds, every = self.options.lr, self.options.seeds, self.options.every
         kept = undominated(estimates)
         notify(f"{len(kept)} of {len(estimates)} candidates, {len(lrs)} learning rates each")
@@ -190,69 +202,75 @@ class Search:
             reached = {a: t for a in arms if (t := latest[a].reached_s) is not None}
             if reached:
                 best = min(reached.values())
-                order = sorted(reached, key=lambda arm: reached[arm])[:FINALISTS]
-                close = [arm for arm in order if reached[arm] <= CLOSE * best]
+                order = sorted(reached, key=lambda arm: reached[arm])[:MAX_FINALISTS]
+                close = [arm for arm in order if reached[arm] <= MAX_TIME_RATIO * best]
                 more = [arm._replace(seed=seed) for arm in close for seed in range(1, seeds)]
                 notify(f"trying the best {len(close)} with {seeds - 1} more seeds")
-                latest |= zip(more, advance(more, 2 * CLOSE * best), strict=True)
+                latest |= zip(more, advance(more, 2 * MAX_TIME_RATIO * best), strict=True)
         return results(latest)
 
     @contextmanager
     def runs(self) -> Iterator[Advance[Arm]]:
-        """A function that continues runs from their checkpoints, in several processes."""
+        """Provide an `advance` function that resumes runs from checkpoints in a process pool."""
         max_steps, every = self.options.max_steps, self.options.every
-        places: dict[Arm, Path] = {}
+        directories: dict[Arm, Path] = {}
         runner = Processes(self.options.jobs, threads=1)
         with tempfile.TemporaryDirectory() as folder, closing(runner):
 
             def advance(arms: Sequence[Arm], budget_s: float) -> list[ArmProgress]:
                 jobs = []
                 for arm in arms:
-                    place = places.setdefault(arm, Path(folder, str(len(places))))
-                    before = self._progress(place)
-                    until, affordable = max_steps, budget_s / arm.step_s + 1e-9
-                    if affordable < until:  # only whole evaluations
+                    directory = directories.setdefault(arm, Path(folder, str(len(directories))))
+                    before = self._progress(directory)
+                    until = max_steps
+                    affordable = budget_s / arm.step_s + 1e-9
+                    if affordable < until:  # stop at an evaluation
                         until = math.floor(affordable / every) * every
                     if not before.over and until > before.steps:
-                        stop = Until(self.target, until)
-                        jobs.append(Job(self._point(arm), place, stop, resumes=before.steps > 0))
-                run_jobs(runner, jobs, 0, Failures())
-                return [self._progress(places[arm]) for arm in arms]
+                        stop = StopAtTarget(self.target, until)
+                        jobs.append(
+                            Job(self._point(arm), directory, stop, resumes=before.steps > 0)
+                        )
+                run_jobs(runner, jobs, 0, AbortOnFailure())
+                return [self._progress(directories[arm]) for arm in arms]
 
             yield advance
 
     def _point(self, arm: Arm) -> Point:
+        """Return the sweep point that runs `arm` in the simulator."""
         steps, every = self.options.max_steps, self.options.every
         config = config_of(self.base, arm.candidate, arm.lr, steps, arm.seed, every)
-        # What else the config says of these is for a run after the search.
-        own = {"engine": "sim", "on_not_finite": "warn", "loggers": []}
-        config = config.model_copy(update={**own, "checkpoint": CheckpointConfig()})
+        # The user's values for these keys apply only to the config that the plan writes.
+        overrides = {"engine": "sim", "on_not_finite": "warn", "loggers": []}
+        config = config.model_copy(update={**overrides, "checkpoint": CheckpointConfig()})
         return Point(config, str(arm.candidate), {"lr": arm.lr}, "")
 
     def _progress(self, directory: Path) -> ArmProgress:
-        """The progress of the run in a directory. Raises RunError if it cannot continue."""
+        """Read the progress of the run in `directory`. Raise RunError if it cannot resume."""
         summary = summary_of(directory)
         if not summary:
             return ArmProgress()
-        unsaved = summary.get("checkpoint_error", "")
-        has_diverged = unsaved.endswith("not finite")
-        if unsaved and not has_diverged:
-            raise RunError(f"the search cannot continue: {unsaved}")
+        checkpoint_error = summary.get("checkpoint_error", "")
+        has_diverged = checkpoint_error.endswith("not finite")
+        if checkpoint_error and not has_diverged:
+            raise RunError(f"the search cannot continue: {checkpoint_error}")
         last = summary["final"]
-        short = self.target.shortfall(last)
-        if short <= 0:
-            return ArmProgress(short, last["sim_time_s"], True, last["step"])
-        return ArmProgress(short, None, has_diverged or summary["status"] == "done", last["step"])
+        shortfall = self.target.shortfall(last)
+        if shortfall <= 0:
+            return ArmProgress(shortfall, last["sim_time_s"], True, last["step"])
+        return ArmProgress(
+            shortfall, None, has_diverged or summary["status"] == "done", last["step"]
+        )
 
 
-class Failures(Observer):
+class AbortOnFailure(Observer):
     """Ends a search when one of its runs fails."""
 
     def failure(self, point: Point, error: str) -> None:
         raise RunError(f"the run {point.label} has failed: {error}")
 
 
-class Until(Watcher):
+class StopAtTarget(Watcher):
     """Stops a run at a step, or when it reaches the target."""
 
     def __init__(self, target: Target, step: int):
@@ -268,8 +286,11 @@ class Until(Watcher):
 
 
 def undominated(estimates: Sequence[Estimate]) -> list[Estimate]:
-    """The estimates without those that another beats in everything: the time of a step, and the
-    transient stage for both kinds of data. Estimates without a theory stay."""
+    """Drop the estimates that another estimate dominates.
+
+    The criteria are the step time and the transient stages for iid and non-iid data. Estimates
+    without a transient stage are kept.
+    """
     costs = {
         i: (e.discounted_step_s, *e.transient_steps)
         for i, e in enumerate(estimates)
@@ -284,7 +305,12 @@ def undominated(estimates: Sequence[Estimate]) -> list[Estimate]:
 
 
 def results(latest: Mapping[Arm, ArmProgress]) -> tuple[list[Found], int]:
-    """Each candidate at its best learning rate, the best first, and the steps of all runs."""
+    """Summarize the arms of a search.
+
+    Returns:
+        Each candidate's result at its best learning rate, the best first, and the total number of
+        steps of all runs.
+    """
     runs: dict[tuple[Candidate, float], dict[int, ArmProgress]] = {}
     for arm, progress in latest.items():
         runs.setdefault((arm.candidate, arm.lr), {})[arm.seed] = progress
@@ -301,8 +327,8 @@ def results(latest: Mapping[Arm, ArmProgress]) -> tuple[list[Found], int]:
 def config_of(
     base: Mapping[str, Any], candidate: Candidate, lr: float, steps: int, seed: int, every: int
 ) -> Config:
-    """The config of a candidate's run."""
+    """Build the config of a candidate's run, with an evaluation every `every` steps."""
     optimizer = {"name": "sgd", **base.get("optimizer", {}), "lr": lr}
     record = {**base.get("record", {}), "every": every, "evaluate_every": every}
-    own = {"steps": steps, "seed": seed, "optimizer": optimizer, "record": record}
-    return load({"name": "plan", **base, **own, **candidate.config})
+    overrides = {"steps": steps, "seed": seed, "optimizer": optimizer, "record": record}
+    return load({"name": "plan", **base, **overrides, **candidate.config})

@@ -1,4 +1,4 @@
-"""What `decentral plan --hosts` prints: a table, where its numbers come from, and how to start."""
+"""The output of `decentral plan --hosts`: tables, notes on their sources, and example code."""
 
 from collections.abc import Iterator
 
@@ -10,7 +10,7 @@ from decentral.tools.plan.language_models import HostEstimate, sent_as
 from decentral.tools.plan.options import HostOptions
 from decentral.tools.plan.planning import HostPlan
 from decentral.tools.plan.quality import DELAY_COSTS, evidence_in_words
-from decentral.tools.plan.show_plan import CODEC_IS_FREE, empty_table, one_machine_first, wrapped
+from decentral.tools.plan.show_plan import CODEC_IS_FREE, empty_table, one_machine_notice, wrapped
 from decentral.tools.plan.worth import Range, kept, steps_over_one_machine
 from decentral.tools.units import written
 
@@ -27,31 +27,32 @@ COLUMNS = (
 
 
 def tables(plan: HostPlan, top: int) -> list[RenderableType]:
-    """The `top` best candidates, and the best one of each other method."""
+    """Render a host plan with the `top` best candidates, including the best of each method."""
     rows = _rows(plan.estimates, top)
     text = "\n".join(["", *_notes(plan, rows), "", *_how_to_start(plan)])
-    shown: list[RenderableType] = [*one_machine_first(_time_over_one(plan))]
-    shown += [_table(plan, rows), Text(text)]
+    output: list[RenderableType] = [*one_machine_notice(_time_over_one(plan))]
+    output += [_table(plan, rows), Text(text)]
     if plan.buckets:
-        shown += [Text(""), _buckets(plan), Text("\n".join(_about_buckets(plan)))]
-    return shown
+        output += [Text(""), _bucket_table(plan), Text("\n".join(_bucket_notes(plan)))]
+    return output
 
 
 def _time_over_one(plan: HostPlan) -> Range:
-    """Return the best choice's time to a loss, divided by that of one host with its batch."""
+    """Return the best candidate's time to reach a loss, relative to a single host."""
     best = plan.estimates[0]
     return steps_over_one_machine(best.candidate, plan.cluster.workers).times(1 / best.computing)
 
 
 def _rows(estimates: list[HostEstimate], top: int) -> list[HostEstimate]:
+    """Select the best estimate of each method, and fill up to `top` rows, keeping the order."""
     best_of_each: dict[str, HostEstimate] = {}
     for estimate in estimates:
         best_of_each.setdefault(
             "DDP" if estimate.candidate.is_ddp else estimate.candidate.method, estimate
         )
     others = [e for e in estimates if e not in best_of_each.values()]
-    kept = [*best_of_each.values(), *others[: max(0, top - len(best_of_each))]]
-    return [e for e in estimates if e in kept]
+    selected = [*best_of_each.values(), *others[: max(0, top - len(best_of_each))]]
+    return [e for e in estimates if e in selected]
 
 
 def _table(plan: HostPlan, rows: list[HostEstimate]) -> Table:
@@ -79,8 +80,8 @@ def _table(plan: HostPlan, rows: list[HostEstimate]) -> Table:
     return table
 
 
-def _buckets(plan: HostPlan) -> Table:
-    """What the same training costs through a bucket."""
+def _bucket_table(plan: HostPlan) -> Table:
+    """Build the table of costs for the same training through a bucket."""
     columns = (
         "method",
         "average\nevery",
@@ -105,7 +106,8 @@ def _buckets(plan: HostPlan) -> Table:
     return table
 
 
-def _about_buckets(plan: HostPlan) -> Iterator[str]:
+def _bucket_notes(plan: HostPlan) -> Iterator[str]:
+    """Yield the lines that explain the bucket table."""
     yield from _wrapped(
         "Hosts do not wait for each other there, so they compute all the time. If exchanges take"
         " longer than the period, there are fewer of them."
@@ -117,6 +119,7 @@ def _about_buckets(plan: HostPlan) -> Iterator[str]:
 
 
 def _loss(estimate: HostEstimate) -> str:
+    """Return the text of an estimate's cell in the loss column."""
     if estimate.candidate.method == "parallel_sgd":
         return "baseline" if estimate.candidate.is_ddp else "see below"
     if estimate.reported is None:
@@ -125,7 +128,7 @@ def _loss(estimate: HostEstimate) -> str:
 
 
 def _notes(plan: HostPlan, rows: list[HostEstimate]) -> Iterator[str]:
-    """Where the numbers come from."""
+    """Yield the lines that explain the sources of the table's numbers."""
     options = plan.options
     low, high = (written(each, "seconds", 2) for each in plan.estimates[0].seconds_to_loss)
     yield from _wrapped(
@@ -162,11 +165,11 @@ def _notes(plan: HostPlan, rows: list[HostEstimate]) -> Iterator[str]:
         yield "loss: reported increase over data parallel training (parallel_sgd), for"
     for method in dict.fromkeys(e.candidate.method for e in known):
         reports = [e.reported for e in known if e.candidate.method == method and e.reported]
-        one = reports[0]
+        first = reports[0]
         periods = " or ".join(str(period) for period in sorted({r.period for r in reports}))
         yield from _wrapped(
-            f"{method}: {_short(one.parameters)} parameters, {one.workers} workers, an average"
-            f" every {periods} steps{one.details} ({one.source})",
+            f"{method}: {_short(first.parameters)} parameters, {first.workers} workers, an average"
+            f" every {periods} steps{first.details} ({first.source})",
             indent="  ",
         )
     if any(e.candidate.delay for e in known):
@@ -183,7 +186,7 @@ def _notes(plan: HostPlan, rows: list[HostEstimate]) -> Iterator[str]:
 
 
 def _how_to_start(plan: HostPlan) -> Iterator[str]:
-    """The lines of a training script for the best candidate, and the command that starts it."""
+    """Yield example code for the best candidate, and the command that starts it."""
     options, candidate = plan.options, plan.estimates[0].candidate
     yield f"To train with {candidate.method}, shard the model over the GPUs of each host,"
     yield "which together are one worker:"
@@ -223,6 +226,7 @@ def _how_to_start(plan: HostPlan) -> Iterator[str]:
 
 
 def _code(value: object) -> str:
+    """Format `value` as Python source with double quotes."""
     return repr(value).replace("'", '"')
 
 
@@ -231,7 +235,7 @@ def _wrapped(text: str, indent: str = "") -> list[str]:
 
 
 def _short(count: float) -> str:
-    """1.3B for 1.3e9."""
+    """Abbreviate a count, such as `1.3B` for 1.3e9."""
     for size, unit in ((1e12, "T"), (1e9, "B"), (1e6, "M")):
         if count >= size:
             return f"{count / size:.3g}{unit}"

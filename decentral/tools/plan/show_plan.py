@@ -23,33 +23,33 @@ SPENT_ON = {
     "all_reduce": "averaging",
     "latency": "latency",
 }
-NAMES = ("method", "topology,\nor bits", "average\nevery")
-TEXTS = (*NAMES[:2], "mostly\nspent on", "sent as")  # columns that are not numbers
+CANDIDATE_COLUMNS = ("method", "topology,\nor bits", "average\nevery")
+TEXT_COLUMNS = (*CANDIDATE_COLUMNS[:2], "mostly\nspent on", "sent as")  # aligned left
 
 
 def tables(plan: Plan, top: int) -> list[RenderableType]:
-    """The `top` best candidates by their estimates, and by the search if there was one."""
-    shown: list[RenderableType] = [_estimates_table(plan, top)]
+    """Render a plan: the `top` best estimates, and the results of the search if there was one."""
+    output: list[RenderableType] = [_estimates_table(plan, top)]
     if plan.found is not None:  # the search has measured what the paragraphs would estimate
-        return [*shown, _found_table(plan, top)]
+        return [*output, _search_table(plan, top)]
     if not plan.cluster.compute_s:
-        return shown
-    return [*one_machine_first(_best_over_one(plan)), *shown, *_parallel_sgd(plan)]
+        return output
+    return [*one_machine_notice(_best_over_one(plan)), *output, *_parallel_sgd(plan)]
 
 
 def prefers_one_machine(plan: Plan) -> bool:
-    """Return whether a plan advises to train on one machine."""
+    """Return whether a plan recommends training on a single machine."""
     return one_machine_is_as_good(_best_over_one(plan))
 
 
 def _best_over_one(plan: Plan) -> Range:
-    """Return the time that the best candidate needs for a loss, divided by that of one machine."""
+    """Return the best candidate's time to reach a loss, relative to a single machine."""
     best_s = plan.estimates[0].progress_s
     return _time_over_one(plan, Candidate("parallel_sgd"), best_s)
 
 
-def one_machine_first(time_over_one: Range) -> Iterator[Text]:
-    """Yield the first paragraph, if the best choice is unlikely to beat one machine."""
+def one_machine_notice(time_over_one: Range) -> Iterator[Text]:
+    """Yield a paragraph that recommends a single machine if `time_over_one` shows little gain."""
     if one_machine_is_as_good(time_over_one):
         text = (
             "One machine alone is likely to be as good or better, if the training fits on it. The"
@@ -72,12 +72,13 @@ def _parallel_sgd(plan: Plan) -> Iterator[Text]:
 
 
 def _time_over_one(plan: Plan, candidate: Candidate, step_s: float) -> Range:
+    """Return a candidate's time to reach a loss with steps of `step_s`, relative to one machine."""
     steps = steps_over_one_machine(candidate, plan.cluster.workers)
     return steps.times(step_s / plan.cluster.compute_s)
 
 
 def wrapped(text: str, indent: str = "", hanging: str = "") -> list[str]:
-    """Break a paragraph into lines. All but the first are indented by `hanging` more."""
+    """Wrap a paragraph into lines with `indent`, adding `hanging` to all lines but the first."""
     text = text.replace("arXiv ", "arXiv\xa0")  # keep the number on the same line
     lines = textwrap.wrap(
         text,
@@ -90,8 +91,9 @@ def wrapped(text: str, indent: str = "", hanging: str = "") -> list[str]:
 
 
 def _estimates_table(plan: Plan, top: int) -> Table:
-    """The best candidates: the time of a step, and what the theory says."""
-    work, rows, n = plan.work, plan.estimates, plan.cluster.workers
+    """Build the table of the `top` best estimates, with step times and transient stages."""
+    work, rows = plan.work, plan.estimates
+    n = plan.cluster.workers
     data = {"iid": "similar", "non_iid": "different"}[work.data]
     caption = (
         f"steps to speed-up: roughly, until {n} workers learn {n} times as fast as one,\n"
@@ -102,7 +104,11 @@ def _estimates_table(plan: Plan, top: int) -> Table:
     if len(rows) > top:
         caption += f"\n{len(rows) - top} more candidates: --top {len(rows)}"
     timed = any(e.seconds is not None for e in rows)
-    columns = [*NAMES, "time of\na step", "time to\nthe loss" if timed else "sent in\na step"]
+    columns = [
+        *CANDIDATE_COLUMNS,
+        "time of\na step",
+        "time to\nthe loss" if timed else "sent in\na step",
+    ]
     columns += ["mostly\nspent on", "steps to\nspeed-up"]
     table = empty_table(f"{n} workers, a model of {plan.size / 1e6:.3g} MB", caption, columns)
     for e in rows[:top]:
@@ -117,8 +123,8 @@ def _estimates_table(plan: Plan, top: int) -> Table:
     return table
 
 
-def _found_table(plan: Plan, top: int) -> Table:
-    """The best candidates of a search: simulated time to the target."""
+def _search_table(plan: Plan, top: int) -> Table:
+    """Build the table of the `top` best search results, with simulated times to the target."""
     assert plan.found is not None
     assert plan.target is not None
     metric, value = plan.target
@@ -126,7 +132,7 @@ def _found_table(plan: Plan, top: int) -> Table:
         "time: mean over seeds, ± standard deviation; seeds: how many reached the target\n"
         f"all runs together simulated {plan.worker_steps:,} steps of a worker"
     )
-    columns = [*NAMES, "best\nlr", "time to\ntarget", "±", "seeds"]
+    columns = [*CANDIDATE_COLUMNS, "best\nlr", "time to\ntarget", "±", "seeds"]
     table = empty_table(f"simulated time to {metric} {value:g}", caption, columns)
     for row in plan.found[:top]:
         time = _time(row.time_s)
@@ -139,15 +145,17 @@ def _found_table(plan: Plan, top: int) -> Table:
 
 
 def empty_table(title: str, caption: str | None, columns: Sequence[str]) -> Table:
-    """A table with these columns, and no rows yet."""
+    """Create a table with `columns` and no rows, in the style of the plan's output."""
     table = Table(title=title, caption=caption, box=box.SIMPLE_HEAD, pad_edge=False, padding=0)
     for column in columns:
-        table.add_column(column, justify="left" if column in TEXTS else "right", no_wrap=True)
+        table.add_column(
+            column, justify="left" if column in TEXT_COLUMNS else "right", no_wrap=True
+        )
     return table
 
 
 def _names(candidate: Candidate) -> tuple[str, str, str]:
-    """Method, topology, and how often all workers average."""
+    """Return a candidate's cells for the columns method, topology or bits, and period."""
     every = {"gossip_aga": "varies", "parallel_sgd": "step"}.get(candidate.method)
     if every is None:
         every = "never" if candidate.period is None else f"{candidate.period} steps"
@@ -159,7 +167,7 @@ def _names(candidate: Candidate) -> tuple[str, str, str]:
 
 
 def _order(value: float) -> str:
-    """One digit: 70,000, and 4e9 above a hundred million."""
+    """Format `value` with one significant digit: `70,000`, or `4e9` from a hundred million on."""
     if math.isinf(value):
         return "never"
     rounded = float(f"{value:.0e}")

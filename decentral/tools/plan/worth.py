@@ -1,12 +1,13 @@
-"""Converts the time of a step into the time to the same loss.
+"""Converts the time of a step into the time to reach the same loss.
 
-The *worth* of a training on several machines is how many times as many steps one machine needs for
-the same held-out loss. DDP on n machines is worth less than n, because a larger batch gains less
-than more steps do. A remedy for a slow network keeps a share of DDP's gain:
+The *worth* of training on several machines is the number of steps that one machine needs to reach
+the same held-out loss, divided by their number of steps. DDP on n machines is worth less than n,
+because a larger batch gains less than more steps do. A method that communicates less keeps a
+fraction of DDP's gain:
 
     worth = 1 + kept * (worth of DDP - 1)
 
-The ranges here are those of benchmarks/results/equal_steps.json, whose models are small.
+The ranges here are from benchmarks/results/equal_steps.json, whose models are small.
 """
 
 import math
@@ -17,10 +18,10 @@ from decentral.tools.plan.candidates import Candidate
 
 T = TypeVar("T")
 
-NEARLY = 0.1  # a time that is longer by this share counts as equal
-# How much slower than the fastest a milder remedy may be. 10% could be half of what a second
-# machine gains.
-MILDER = 0.05
+TIME_TOLERANCE = 0.1  # times that differ by at most this fraction count as equal
+# A method that is closer to DDP is preferred if it is slower by at most this fraction. 10% could
+# be half of what a second machine gains.
+MAX_SLOWDOWN = 0.05
 
 
 class Range(NamedTuple):
@@ -31,9 +32,11 @@ class Range(NamedTuple):
 
     @property
     def typical(self) -> float:
+        """The geometric mean of the two ends."""
         return math.sqrt(self.low * self.high)
 
     def times(self, factor: float) -> "Range":
+        """Multiply both ends by `factor`."""
         return Range(self.low * factor, self.high * factor)
 
     def __str__(self) -> str:
@@ -43,7 +46,7 @@ class Range(NamedTuple):
 
 
 WORTH_OF_TWO = Range(1.4, 1.9)  # of DDP on two machines
-# The share of DDP's gain that each number of bits and DiLoCo have kept, with up to 2 or 8 workers.
+# The fraction of DDP's gain that quantization (by bits) and DiLoCo kept, with up to 2 or 8 workers.
 KEPT: dict[int, dict[int | str, Range]] = {
     2: {
         8: Range(1.0, 1.0),
@@ -62,14 +65,14 @@ KEPT: dict[int, dict[int | str, Range]] = {
 }
 
 
-# The extra steps that each further worker causes by drifting apart, fitted to the runs of
+# The extra steps per additional worker that model drift causes, fitted to the runs of
 # configs/compare/map.yaml. They grow with Local SGD's period, and with the square root of DiLoCo's.
 LOCAL_DRIFT, DILOCO_DRIFT = 0.0065, 0.028
 NON_IID_FACTOR = {"periodic": 3.0, "gossip": 6.0}
 
 
 def drift_steps(candidate: Candidate, workers: int, data: str, memory: float = 1.0) -> float:
-    """Return how many times as many steps as DDP a candidate needs because its models differ.
+    """Return the factor by which drift between models increases a candidate's steps over DDP's.
 
         1 + (workers - 1) * drift
 
@@ -91,9 +94,9 @@ def drift_steps(candidate: Candidate, workers: int, data: str, memory: float = 1
 
 
 def ddp_worth(workers: int) -> Range:
-    """Return the worth of DDP if sending took no time.
+    """Return DDP's speed-up in steps over one machine, for the same loss.
 
-    It follows from the worth of two machines, if the steps to a loss are proportional to
+    It is extrapolated from two machines, assuming that the steps to a loss are proportional to
     1 + critical batch size / batch size (McCandlish et al. 2018, arXiv 1812.06162).
     """
     ratios = ((2 - worth) / (2 * worth - 2) for worth in WORTH_OF_TWO)  # batch / critical batch
@@ -101,12 +104,15 @@ def ddp_worth(workers: int) -> Range:
 
 
 def nearest_measured(workers: int) -> int:
-    """Return the number of workers in the measurements that is most like `workers`."""
+    """Return the benchmarked number of workers that is nearest to `workers`, on a log scale."""
     return min(KEPT, key=lambda measured: abs(math.log2(measured) - math.log2(workers)))
 
 
 def kept(candidate: Candidate, workers: int) -> Range:
-    """Return the share of DDP's gain that a candidate keeps. All local steps count as DiLoCo."""
+    """Return the fraction of DDP's gain over one machine that a candidate keeps.
+
+    Every method other than parallel_sgd gets the value measured for DiLoCo.
+    """
     shares = KEPT[nearest_measured(workers)]
     if candidate.method != "parallel_sgd":
         return shares["diloco"]
@@ -114,27 +120,27 @@ def kept(candidate: Candidate, workers: int) -> Range:
 
 
 def extra_steps(candidate: Candidate, workers: int) -> Range:
-    """Return how many times as many steps as DDP a candidate needs for the same loss."""
+    """Return the steps that a candidate needs to reach a loss, relative to DDP."""
     ddp, share = ddp_worth(workers), kept(candidate, workers)
     return Range(ddp.low / _worth(ddp.low, share.high), ddp.high / _worth(ddp.high, share.low))
 
 
 def steps_over_one_machine(candidate: Candidate, workers: int) -> Range:
-    """Return the steps that a candidate needs for a loss, divided by those of one machine."""
+    """Return the steps that a candidate needs to reach a loss, relative to one machine."""
     ddp, share = ddp_worth(workers), kept(candidate, workers)
     return Range(1 / _worth(ddp.high, share.high), 1 / _worth(ddp.low, share.low))
 
 
 def mildest(seconds: Mapping[T, float]) -> T:
     """Return the first key whose time is at most 5% longer than the shortest."""
-    limit = (1 + MILDER) * min(seconds.values())
+    limit = (1 + MAX_SLOWDOWN) * min(seconds.values())
     return next(key for key, value in seconds.items() if value <= limit)
 
 
 def one_machine_is_as_good(time_over_one_machine: Range) -> bool:
     """Return whether several machines are likely to save less than 10% of one machine's time."""
-    return time_over_one_machine.typical * (1 + NEARLY) > 1
+    return time_over_one_machine.typical * (1 + TIME_TOLERANCE) > 1
 
 
-def _worth(of_ddp: float, share: float) -> float:
-    return 1 + share * (of_ddp - 1)
+def _worth(full_worth: float, share: float) -> float:
+    return 1 + share * (full_worth - 1)

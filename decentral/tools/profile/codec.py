@@ -14,14 +14,14 @@ from decentral.network.comm import Pending
 from decentral.tools.plan.advice import Codec
 from decentral.tools.profile.link import now
 
-MAX_SAMPLE_SIZE = 2**23  # numbers to time; the script may leave little memory free
+MAX_SAMPLE_SIZE = 2**23  # gradient elements to time; the script may leave little memory free
 TRIES = 5
 
 Shape = tuple[int, ...]
 
 
 class _Echo:
-    """Stands in for the other machines: each of them sends what this machine has sent."""
+    """A mock communicator in which every other machine sends back this machine's message."""
 
     failure: PeerError | None = None
 
@@ -36,8 +36,10 @@ class _Echo:
 
 
 def measure_codecs(shapes: Sequence[Shape], machines: int, device: torch.device) -> list[Codec]:
-    """Measure the mean of gradients of these shapes with each number of bits, the most first."""
-    sample, is_cpu, codecs = tuple(_sample(shapes)), device.type == "cpu", []
+    """Time the quantized average of gradients with `shapes`, for each bit width, finest first."""
+    sample = tuple(_sample(shapes))
+    is_cpu = device.type == "cpu"
+    codecs = []
     gradient = torch.empty(sum(map(math.prod, sample)), device=device)
     scale = sum(map(math.prod, shapes)) / len(gradient)
     for bits in sorted(BITS, reverse=True):
@@ -55,7 +57,7 @@ def measure_codecs(shapes: Sequence[Shape], machines: int, device: torch.device)
 
 
 def _sample(shapes: Sequence[Shape]) -> Iterator[Shape]:
-    """Yield the first shapes up to MAX_SAMPLE_SIZE numbers. The last may have fewer rows."""
+    """Yield the first shapes, up to MAX_SAMPLE_SIZE elements. The last shape may lose rows."""
     remaining = MAX_SAMPLE_SIZE
     for shape in shapes:
         if math.prod(shape) >= remaining > 0 and shape:

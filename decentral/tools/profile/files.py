@@ -1,7 +1,7 @@
-"""Notices the files that a script writes or removes, so that nobody takes them for a training's.
+"""Tracks the files that a profiled script writes or removes, in order to warn the user about them.
 
-Python tells an audit hook what it opens. torch.save and safetensors open files without Python, so
-they are watched too. Other compiled code and other processes are not seen.
+An audit hook sees the files that Python opens. torch.save and safetensors open files in compiled
+code, so they are patched too. Other compiled code and other processes are not seen.
 """
 
 import os
@@ -17,14 +17,14 @@ from unittest.mock import patch
 import safetensors.torch
 import torch
 
-NO_OUTPUT = {"__pycache__", ".cache", ".triton"}  # names of folders
+CACHE_FOLDERS = {"__pycache__", ".cache", ".triton"}
 
 
 class Files:
-    """What the script has done to files so far, by their absolute paths."""
+    """The absolute paths of the files that the script has created, changed or removed so far."""
 
     def __init__(self) -> None:
-        self._written: dict[Path, bool] = {}  # whether each was there before
+        self._written: dict[Path, bool] = {}  # path -> whether it existed before
         self._removed: set[Path] = set()
         self._new_folders: set[Path] = set()
         self._is_watching = False
@@ -32,11 +32,11 @@ class Files:
 
     @property
     def created(self) -> list[Path]:
-        return self._outputs([path for path, was in self._written.items() if not was])
+        return self._outputs([path for path, existed in self._written.items() if not existed])
 
     @property
     def changed(self) -> list[Path]:
-        return self._outputs([path for path, was in self._written.items() if was])
+        return self._outputs([path for path, existed in self._written.items() if existed])
 
     @property
     def removed(self) -> list[Path]:
@@ -44,6 +44,7 @@ class Files:
 
     @contextmanager
     def watching(self) -> Iterator[None]:
+        """Track file operations inside the `with` block."""
         sys.addaudithook(self._audit)  # which cannot be removed
         save_file = self._watched(safetensors.torch.save_file, "filename")
         with (
@@ -57,11 +58,11 @@ class Files:
                 self._is_watching = False
 
     def _watched(self, save: Callable[..., Any], name: str) -> Callable[..., Any]:
-        """`save`, whose second argument has this name and is a file."""
+        """Wrap `save` to record the file in its second argument, whose keyword is `name`."""
 
         @wraps(save)
         def watched(*args: Any, **kwargs: Any) -> Any:
-            self._write(args[1] if args[1:] else kwargs.get(name))
+            self._record_write(args[1] if args[1:] else kwargs.get(name))
             return save(*args, **kwargs)
 
         return watched
@@ -70,40 +71,45 @@ class Files:
         if not self._is_watching:
             return
         if event == "open" and arguments[2] & (os.O_WRONLY | os.O_RDWR):
-            self._write(arguments[0])
+            self._record_write(arguments[0])
         elif event == "os.mkdir":
             path = _absolute(arguments[0])
             if path is not None and not path.exists():
                 self._new_folders.add(path)
         elif event == "os.rename":
-            self._write(arguments[1])
+            self._record_write(arguments[1])
         elif event == "shutil.rmtree" or (event == "os.remove" and arguments[1] == -1):
             path = _absolute(arguments[0])
             if path is not None and path.exists() and not self._is_new(path):
                 self._removed.add(path)
 
-    def _write(self, file: Any) -> None:
+    def _record_write(self, file: Any) -> None:
+        """Record that `file` is about to be written."""
         path = _absolute(file)
         if path is not None and path not in self._written:
             self._written[path] = path.exists() or path in self._removed
 
     def _is_new(self, path: Path) -> bool:
-        """Whether the script itself has made it, or a folder that it is in."""
+        """Return whether the script has created `path` or one of its parent folders."""
         in_new_folder = not self._new_folders.isdisjoint([path, *path.parents])
         return in_new_folder or self._written.get(path) is False
 
     def _outputs(self, paths: list[Path]) -> list[Path]:
+        """Return the sorted `paths` that still exist and are neither caches nor system files."""
         return sorted(p for p in paths if self._is_output(p) and (p.is_file() or p.is_dir()))
 
     def _is_output(self, path: Path) -> bool:
+        """Return whether `path` is neither in a cache nor a system file."""
         if path.is_relative_to(self._folder):
-            return NO_OUTPUT.isdisjoint(path.relative_to(self._folder).parts)
-        of_compiler = str(path).startswith(os.path.join(tempfile.gettempdir(), "torchinductor"))
-        of_system = path.parts[1] in ("dev", "proc", "sys")
-        return NO_OUTPUT.isdisjoint(path.parts) and not of_compiler and not of_system
+            return CACHE_FOLDERS.isdisjoint(path.relative_to(self._folder).parts)
+        is_compiler_cache = str(path).startswith(
+            os.path.join(tempfile.gettempdir(), "torchinductor")
+        )
+        is_system_file = path.parts[1] in ("dev", "proc", "sys")
+        return CACHE_FOLDERS.isdisjoint(path.parts) and not is_compiler_cache and not is_system_file
 
 
 def _absolute(file: Any) -> Path | None:
-    """None for what is open already."""
+    """Return the absolute path of `file`, or None for a file object or descriptor."""
     is_path = isinstance(file, str | bytes | os.PathLike)
     return Path(os.path.abspath(os.fsdecode(file))) if is_path else None

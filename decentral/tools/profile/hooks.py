@@ -1,8 +1,8 @@
-"""Notices the steps of a training loop that knows nothing of it, from DDP and the optimizers.
+"""Detects the steps of an unmodified training loop, with hooks on DDP and the optimizers.
 
-A step begins with the first forward pass after an optimizer's step. So it has all the batches whose
-gradients are accumulated, and the steps of all optimizers. That holds too where the forward pass
-is inside of the optimizer's step, as in Lightning.
+A step begins with the first forward pass after an optimizer step. So it includes all batches whose
+gradients are accumulated, and the steps of all optimizers. This also holds if the forward pass runs
+inside the optimizer's step, as in Lightning.
 """
 
 from collections.abc import Callable, Iterator
@@ -24,20 +24,27 @@ from decentral.errors import UserError
 from decentral.wrapper.optimizer import AveragingOptimizer
 
 MAX_STEPS_WITHOUT_DDP = 5
-MAX_PASSES = 4096  # in one step
+MAX_PASSES = 4096  # forward passes in one step
 
 
 class Ended(BaseException):
-    """Ends the script from inside its loop. Like SystemExit, it passes `except Exception`."""
+    """Stops the script from inside its loop. Like SystemExit, `except Exception` misses it."""
 
 
 class Hooks:
-    """Calls `begin_step` before each step but the first, and ends the script once that says so.
+    """Calls `begin_step` before each step except the first, and stops the script on request.
 
-    begin_step: returns whether the script goes on. A UserError of it ends the script too.
+    Args:
+        begin_step: Returns whether the script should continue. If it raises UserError, the script
+            is stopped too.
 
-    ddp, optimizers, has_scaler: what the loop has used so far.
-    refusal: why the script was ended before it was measured.
+    Attributes:
+        ddp: The script's DDP module; None before its first forward pass.
+        optimizers: The optimizers that have updated the module's parameters.
+        has_scaler: Whether the loop uses an enabled GradScaler.
+        refusal: The error that stopped the script before it was measured, or None.
+        steps: The number of completed steps.
+        averages: The number of DDP's gradient averages, including those of the current step.
     """
 
     def __init__(self, begin_step: Callable[["Hooks"], bool]):
@@ -45,16 +52,16 @@ class Hooks:
         self.optimizers: list[Optimizer] = []
         self.has_scaler = False
         self.refusal: UserError | None = None
-        self.steps = 0  # that are over
-        self.averages = 0  # of gradients, by DDP in these steps and the present one
+        self.steps = 0
+        self.averages = 0
         self._begin_step = begin_step
-        self._stepping: list[Optimizer] = []  # one may call the step of another, as ZeRO does
+        self._stepping: list[Optimizer] = []  # a stack: one optimizer may call another, as in ZeRO
         self._has_stepped = self._has_ended = False
         self._passes = self._steps_without_ddp = 0
 
     @contextmanager
     def installed(self) -> Iterator[None]:
-        """Inside, every DDP and every optimizer of this process is watched."""
+        """Observe every DDP module and optimizer of this process inside the `with` block."""
         forward, scaled_step = DistributedDataParallel.forward, torch.amp.GradScaler.step
         uncompiled: Any = torch.compiler.disable  # the script may compile DDP or the optimizer
         before_forward = uncompiled(self._before_forward)
@@ -67,7 +74,7 @@ class Hooks:
 
         @wraps(scaled_step)
         def watched_step(scaler: torch.amp.GradScaler, *args: Any, **kwargs: Any) -> Any:
-            # A step that the scaler skips counts, for without DDP it may be skipped on one worker.
+            # Count skipped steps too: without DDP, the scaler may skip a step on only one worker.
             result = scaled_step(scaler, *args, **kwargs)
             self.has_scaler |= scaler.is_enabled()
             self._has_stepped |= bool(self.optimizers)
@@ -82,7 +89,7 @@ class Hooks:
             yield
 
     def _before_forward(self, ddp: DistributedDataParallel) -> None:
-        if self._has_ended:  # the script has caught that
+        if self._has_ended:  # the script has caught `Ended`
             raise Ended
         if self.ddp is not None and ddp is not self.ddp:
             self._refuse(
@@ -90,7 +97,8 @@ class Hooks:
                 " with a DistributedDataParallel of its own. Put them into one module with one DDP,"
                 " or time a step on one machine and give that to `decentral plan`"
             )
-        self.ddp, self._passes = ddp, self._passes + 1
+        self.ddp = ddp
+        self._passes += 1
         if self._passes > MAX_PASSES:
             self._refuse(
                 "profile counts the steps of a torch.optim.Optimizer, but the script has taken none"
@@ -101,15 +109,17 @@ class Hooks:
         self.averages += ddp.require_backward_grad_sync
 
     def _next_step(self) -> None:
-        self._passes, self.steps = 0, self.steps + 1
+        self._passes = 0
+        self.steps += 1
         try:
-            goes_on = self._begin_step(self)
+            should_continue = self._begin_step(self)
         except UserError as error:
-            self.refusal, goes_on = error, False
-        if not goes_on:
+            self.refusal = error
+            should_continue = False
+        if not should_continue:
             self._has_ended = True
             raise Ended
-        self._has_stepped = False  # `begin_step` may have tried optimizers of its own
+        self._has_stepped = False  # reset last: `begin_step` may step temporary optimizers
 
     def _before_step(self, optimizer: Optimizer, *_: Any) -> None:
         if isinstance(optimizer, AveragingOptimizer):
@@ -144,7 +154,9 @@ class Hooks:
             )
 
     def _refuse(self, reason: str) -> None:
-        self.refusal, self._has_ended = self.refusal or UserError(reason), True
+        """Stop the script, and keep the first `reason` as the error to report."""
+        self.refusal = self.refusal or UserError(reason)
+        self._has_ended = True
         raise Ended
 
 
@@ -153,10 +165,11 @@ def _parameters(optimizer: Optimizer) -> list[torch.Tensor]:
 
 
 def _trains(optimizer: Optimizer, model: torch.nn.Module) -> bool:
+    """Return whether `optimizer` updates any parameter of `model`."""
     return not {*model.parameters()}.isdisjoint(_parameters(optimizer))
 
 
 def _is_sharded(optimizer: Optimizer) -> bool:
-    """Whether it has parameters of `fully_shard`, tensor parallelism or the older FSDP."""
+    """Return whether `optimizer` has parameters of `fully_shard`, tensor parallelism or FSDP1."""
     parameters = _parameters(optimizer)
     return any(isinstance(p, DTensor) or hasattr(p, "_fsdp_flattened") for p in parameters)

@@ -1,4 +1,4 @@
-"""The kinds of training loops: how to recognise one, and the lines that add a method to it."""
+"""Detects the kind of a training loop, and generates the code that adds a method to it."""
 
 import inspect
 import math
@@ -12,7 +12,7 @@ from decentral.tools.profile.measurements import Kind, Loop, Measurements
 from decentral.wrapper.replaced import Replaced
 from decentral.wrapper.trainers.trl_metrics import LocalMetrics
 
-# The package and the name of a class, one of whose methods is running during a forward pass.
+# (package, class) -> kind of loop, for classes that are on the call stack during a forward pass.
 CALLERS: dict[tuple[str, str], Kind] = {
     ("transformers", "Trainer"): "transformers",
     ("lightning", "Trainer"): "lightning",
@@ -31,10 +31,10 @@ HOOK_PLACES: dict[Kind, tuple[str, str]] = {
 
 
 class Trainer(NamedTuple):
-    """What runs the loop. `itself`: the object, if it is not the script's own code."""
+    """The framework that runs the loop. `instance` is its object, if one is on the call stack."""
 
     kind: Kind
-    itself: Any = None
+    instance: Any = None
 
 
 class Change(NamedTuple):
@@ -45,7 +45,7 @@ class Change(NamedTuple):
 
 
 def find_trainer() -> Trainer:
-    """What has called the forward pass that is running. This imports none of the packages."""
+    """Identify the framework that called the current forward pass, without importing any."""
     frame = inspect.currentframe()
     while frame is not None:
         caller, frame = frame.f_locals.get("self"), frame.f_back
@@ -57,12 +57,12 @@ def find_trainer() -> Trainer:
 
 
 def loop_of(trainer: Trainer, steps: int | None, optimizers: int, has_scaler: bool) -> Loop:
-    """The loop, with the length that its trainer knows, unless the user has given `steps`."""
+    """Describe the training loop. Its length is `steps` if given, and else the trainer's plan."""
     planned = 0
     if trainer.kind == "transformers":
-        planned = trainer.itself.state.max_steps
+        planned = trainer.instance.state.max_steps
     elif trainer.kind == "lightning":
-        planned = trainer.itself.estimated_stepping_batches
+        planned = trainer.instance.estimated_stepping_batches
     known = int(planned) if 0 < planned < math.inf else None
     return Loop(trainer.kind, steps or known, optimizers, has_scaler)
 
@@ -72,35 +72,40 @@ def check_trainer(trainer: Trainer, worker_ranks: Sequence[int]) -> None:
     if trainer.kind == "lightning":
         from decentral.lightning import checks  # which imports Lightning
 
-        checks.check_trainer(trainer.itself, is_site=False)
-        checks.check_optimizers(trainer.itself, trainer.itself.lightning_module)
-        checks.check_batch_norms(trainer.itself.lightning_module, worker_ranks)
+        checks.check_trainer(trainer.instance, is_site=False)
+        checks.check_optimizers(trainer.instance, trainer.instance.lightning_module)
+        checks.check_batch_norms(trainer.instance.lightning_module, worker_ranks)
 
 
 def stop_messages(trainer: Trainer) -> None:
-    """Stop those messages in every step of a trainer that decentral's callback stops too."""
+    """Disable a trainer's per-step collectives, as decentral's callback would."""
     if trainer.kind == "transformers":
-        set_existing(trainer.itself.args, average_tokens_across_devices=False)
-        LocalMetrics.of(trainer.itself, Replaced())
+        set_existing(trainer.instance.args, average_tokens_across_devices=False)
+        LocalMetrics.of(trainer.instance, Replaced())
     elif trainer.kind == "lightning":
         from decentral.lightning.sigterm import stop_broadcasts  # which imports Lightning
 
-        stop_broadcasts(trainer.itself, Replaced())
+        stop_broadcasts(trainer.instance, Replaced())
 
 
 def name_of_wrapped(loop: Loop) -> str:
-    """The variable for what `wrap` returns. With a GradScaler, the optimizers of Accelerate and
-    Fabric must be around it."""
+    """Return the variable name for the result of `wrap` in the suggested code.
+
+    With a GradScaler, Accelerate and Fabric must wrap that result in turn, so it needs its own
+    name.
+    """
     return "averaging" if loop.has_scaler and loop.kind != "plain" else "optimizer"
 
 
 def changes(measured: Measurements, candidate: Candidate) -> list[Change]:
-    """What to add to the script, so that it trains with the candidate."""
+    """Return the code to add to the script so that it trains with `candidate`."""
     if candidate.bits is not None:
         target, where = HOOK_PLACES[measured.loop.kind]
         call = f"decentral.compress_gradients({target}, bits={candidate.bits})"
         return [Change(where, ["import decentral", call])]
-    loop, options, before = measured.loop, candidate.options, []
+    loop = measured.loop
+    options = candidate.options
+    before = []
     arguments = ", ".join([f'"{candidate.method}"', *(f"{k}={v!r}" for k, v in options.items())])
     if measured.processes > 1:  # DDP stays inside each machine
         shape = measured.machines, measured.processes
@@ -118,10 +123,12 @@ def changes(measured: Measurements, candidate: Candidate) -> list[Change]:
         # Not at the end: the callbacks that save checkpoints must stay the last.
         add = f"trainer.callbacks.insert(0, decentral.lightning.Average({arguments}))"
         return [Change("before trainer.fit()", ["import decentral.lightning", *before, add])]
-    own = "optimizer"
+    user_optimizers = "optimizer"
     if loop.optimizers > 1:
-        own = f"[{', '.join(f'optimizer{n + 1}' for n in range(loop.optimizers))}]"
-    where, name, after = "after DDP and the optimizer are made", name_of_wrapped(loop), []
+        user_optimizers = f"[{', '.join(f'optimizer{n + 1}' for n in range(loop.optimizers))}]"
+    where = "after DDP and the optimizer are made"
+    name = name_of_wrapped(loop)
+    after = []
     if loop.kind != "plain":
         prepare = "accelerator.prepare" if loop.kind == "accelerate" else "fabric.setup_optimizers"
         where = "after " + ("accelerator.prepare" if loop.kind == "accelerate" else "fabric.setup")
@@ -130,7 +137,7 @@ def changes(measured: Measurements, candidate: Candidate) -> list[Change]:
             after = [f"optimizer = {prepare}({name})"]
     if loop.optimizers > 1:
         where += ", and then call only optimizer.step()"
-    wrap = f"{name} = decentral.wrap(model, {own}, {arguments})"
+    wrap = f"{name} = decentral.wrap(model, {user_optimizers}, {arguments})"
     return [
         Change(where, ["import decentral", *before, wrap, *after]),
         Change("after the loop, on every process, before you save", [f"{name}.average()"]),

@@ -1,4 +1,4 @@
-"""What `decentral profile` has measured. All that it prints follows from these numbers."""
+"""The measurements of `decentral profile`, from which its whole output is derived."""
 
 from dataclasses import dataclass
 from typing import Literal
@@ -12,9 +12,11 @@ Kind = Literal["plain", "transformers", "accelerate", "lightning", "fabric"]
 class Loop:
     """The script's training loop.
 
-    steps       of the optimizer in the whole training; None if they are not known
-    optimizers  how many share the model's parameters
-    has_scaler  whether a GradScaler takes the steps
+    Attributes:
+        kind: The framework that runs the loop.
+        steps: The number of optimizer steps in the whole training; None if unknown.
+        optimizers: The number of optimizers that update the model's parameters.
+        has_scaler: Whether a GradScaler steps the optimizers.
     """
 
     kind: Kind
@@ -25,9 +27,9 @@ class Loop:
 
 @dataclass(frozen=True)
 class Link:
-    """The network between the workers, as a global average finds it.
+    """The network between the workers, as measured with a global average.
 
-    bandwidth_gbps: of one process, while all processes of its machine send.
+    `bandwidth_gbps` is the bandwidth of one process while all processes of its machine send.
     """
 
     latency_ms: float
@@ -36,17 +38,25 @@ class Link:
 
 @dataclass(frozen=True)
 class Measurements:
-    """A script on its machines. Each is a worker; on a single machine, each process is one.
+    """The measurements of a script.
 
-    processes    of each machine
-    device       the type of the device that has the model
-    size         bytes that a global average adds up
-    ddp_s        seconds of a step of the unchanged script
-    averages     of gradients, that DDP takes in such a step
-    local_s      for each worker, seconds of a step without DDP between the workers
-    collectives  that the script itself runs between the workers in such a step
-    codecs       the cost of quantizing its gradients; empty if `compress_gradients` would refuse
-    diloco_refusal  why `wrap` or a trainer's callback would refuse the script; None if they do not
+    Each machine is a worker. On a single machine, each process is a worker.
+
+    Attributes:
+        loop: The training loop.
+        machines: The number of machines.
+        processes: The number of processes per machine.
+        device: The type of the model's device.
+        size: The size of a global average, in bytes.
+        ddp_s: The duration of a step of the unchanged script.
+        averages: The number of DDP's gradient averages per step.
+        local_s: For each worker, the duration of a step without DDP between the workers.
+        collectives: The number of the script's own collectives between workers per step.
+        link: The network between the workers.
+        codecs: The costs of quantizing the gradients; empty if `compress_gradients` does not
+            support the script.
+        diloco_refusal: The reason why `wrap` or a trainer's callback would reject the script, or
+            None.
     """
 
     loop: Loop
@@ -68,5 +78,5 @@ class Measurements:
 
     @property
     def waiting_s(self) -> float:
-        """Of a step with DDP: the seconds in which not even the slowest worker computes."""
+        """The time by which a step with DDP exceeds the slowest worker's computation."""
         return max(0.0, self.ddp_s - max(self.local_s))

@@ -1,4 +1,4 @@
-"""Runs a script in this process, as Python would, until it has been measured."""
+"""Runs the user's script in this process, as `python` would, until it has been measured."""
 
 import importlib.util
 import logging
@@ -17,16 +17,16 @@ from decentral.tools.profile.files import Files
 from decentral.tools.profile.hooks import Ended, Hooks
 from decentral.tools.profile.measurements import Measurements
 from decentral.tools.profile.show import left_behind
-from decentral.tools.profile.timing import LONGEST, Timing
+from decentral.tools.profile.timing import MAX_SCRIPT_STEPS, Timing
 
-# How launchers tell the number of processes: torchrun, SLURM, Open MPI, MPICH.
+# The environment variables of torchrun, SLURM, Open MPI and MPICH.
 WORLD_SIZES = ("WORLD_SIZE", "SLURM_NTASKS", "OMPI_COMM_WORLD_SIZE", "PMI_SIZE")
 LOCAL_RANKS = ("LOCAL_RANK", "SLURM_LOCALID", "OMPI_COMM_WORLD_LOCAL_RANK", "MPI_LOCALRANKID")
 
 
 def is_first_of_machine() -> bool:
-    """Whether this process is the one that prints on its machine."""
-    return _of_launcher(LOCAL_RANKS, 0) == 0
+    """Return whether this process has local rank 0, and so prints for its machine."""
+    return _int_from_env(LOCAL_RANKS, 0) == 0
 
 
 def profile(
@@ -36,19 +36,26 @@ def profile(
     steps: int | None,
     notify: Callable[[str], None],
 ) -> Measurements:
-    """Run the script with its arguments, measure it, and end it. All processes must call this.
+    """Run a script, measure it, and stop it. All processes must call this function.
 
-    steps: of the whole training, if the user knows them.
+    Args:
+        script: The path of the script, or the name of a module.
+        arguments: The script's command-line arguments.
+        is_module: Whether `script` is a module, as with `python -m`.
+        steps: The number of steps of the whole training, if known.
+        notify: Receives progress messages, and a list of the files that the script has touched,
+            even if the measurement fails.
 
-    Raises UserError if the script cannot be measured, and RunError if it fails. In any case,
-    `notify`
-    first gets the files that the script has left behind.
+    Raises:
+        UserError: If the script cannot be measured.
+        RunError: If the script fails.
     """
     _check(script, is_module)
     timing = Timing(
         steps, lambda line: notify(f"profile: {line}") if is_first_of_machine() else None
     )
-    hooks, files = Hooks(timing.begin_step), Files()
+    hooks = Hooks(timing.begin_step)
+    files = Files()
     failure = None
     try:
         with hooks.installed(), files.watching(), suppress(Ended):
@@ -59,7 +66,7 @@ def profile(
         _print_traceback(error)
         failure = f"the {type(error).__name__} above"
     finally:
-        if note := left_behind(files.created, files.changed, files.removed, timing.apart_from):
+        if note := left_behind(files.created, files.changed, files.removed, timing.unsynced_from):
             notify(note)
     if timing.measured is not None:
         return timing.measured
@@ -77,24 +84,25 @@ def profile(
             f" {script} has ended without a step of it"
         )
     raise UserError(
-        f"profile needs {LONGEST} steps, or as many as its own --steps, but {script} has ended"
-        f" after {hooks.steps + 1}; let it train longer. profile ends it in time"
+        f"profile needs {MAX_SCRIPT_STEPS} steps, or as many as its own --steps, but {script} has"
+        f" ended after {hooks.steps + 1}; let it train longer. profile stops it once it is measured"
     )
 
 
 def close_group() -> None:
-    """Do what a script has not come to, because it was ended."""
+    """Destroy the process group, which the script could not do because it was stopped."""
     if dist.is_initialized():
         dist.destroy_process_group()
 
 
 def _check(script: str, is_module: bool) -> None:
+    """Raise UserError if the script does not exist, or if there is only one process."""
     if is_module:
         if importlib.util.find_spec(script.partition(".")[0]) is None:
             raise UserError(f"there is no module {script}; start in the folder that has it")
     elif not Path(script).is_file():
         raise UserError(f"there is no file {script}; give the script's path, or -m for a module")
-    if _of_launcher(WORLD_SIZES, 1) < 2:
+    if _int_from_env(WORLD_SIZES, 1) < 2:
         raise UserError(
             "profile measures how processes wait for each other, but this one is alone. Start it"
             " on each machine as you start the training, with `-m decentral profile` before the"
@@ -103,7 +111,8 @@ def _check(script: str, is_module: bool) -> None:
 
 
 def _run(script: str, arguments: Sequence[str], is_module: bool) -> None:
-    logging.root.handlers.clear()  # of the command line: the script's basicConfig would do nothing
+    """Execute the script as `__main__`."""
+    logging.root.handlers.clear()  # our handlers would make the script's basicConfig a no-op
     sys.argv = [script, *arguments]
     if is_module:
         runpy.run_module(script, run_name="__main__", alter_sys=True)
@@ -113,12 +122,13 @@ def _run(script: str, arguments: Sequence[str], is_module: bool) -> None:
 
 
 def _print_traceback(error: Exception) -> None:
-    """Print it from the script's first frame on."""
+    """Print the traceback of `error`, starting at the script's first frame."""
     trace = error.__traceback__
     while trace is not None and trace.tb_frame.f_globals.get("__name__") in (__name__, "runpy"):
         trace = trace.tb_next
     traceback.print_exception(type(error), error, trace)
 
 
-def _of_launcher(names: Sequence[str], default: int) -> int:
+def _int_from_env(names: Sequence[str], default: int) -> int:
+    """Return the integer in the first of the environment variables `names` that is set."""
     return next((int(os.environ[name]) for name in names if name in os.environ), default)

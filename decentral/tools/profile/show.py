@@ -1,4 +1,4 @@
-"""What `decentral profile` prints: the measurements, the verdict, and the lines to add."""
+"""The output of `decentral profile`: the measurements, the verdict, and the code to add."""
 
 import os
 import textwrap
@@ -19,13 +19,15 @@ from decentral.tools.units import written
 WIDTH = 80
 MAX_PATHS = 6  # in one list
 DDP_COPIES = 4  # of the model: parameters, gradients and AdamW's two moments
-NOTICEABLE = 0.05  # of a step
-UNEQUAL = 1.2  # a worker whose step takes so many times as long as another's is worth a note
+MAX_COLLECTIVES_SHARE = (
+    0.05  # the script's own collectives get a note above this fraction of a step
+)
+MAX_SPEED_RATIO = 1.2  # a ratio of slowest to fastest worker above this gets a note
 
 
 def report(measured: Measurements, verdict: Verdict) -> str:
-    """The whole text."""
-    parts = [*map(_wrapped, _one_alone(measured, verdict)), _table(measured)]
+    """Format the measurements and the verdict as the text that the command prints."""
+    parts = [*map(_wrapped, _one_machine_notice(measured, verdict)), _table(measured)]
     if verdict.network_is_slow:
         parts += [_options(verdict), _wrapped(evidence_in_words(measured.workers))]
     if verdict.advice is None:
@@ -37,7 +39,7 @@ def report(measured: Measurements, verdict: Verdict) -> str:
 
 
 def as_json(measured: Measurements, verdict: Verdict) -> dict[str, Any]:
-    """The same in plain types. `advice` is None if DDP should stay."""
+    """Return the measurements and the verdict in JSON types. `advice` is None to keep DDP."""
 
     def described(option: Option) -> dict[str, Any]:
         return {
@@ -64,20 +66,24 @@ def left_behind(
     created: Sequence[Path],
     changed: Sequence[Path],
     removed: Sequence[Path],
-    apart_from: int | None,
+    unsynced_from: int | None,
 ) -> str:
-    """A warning about the files that the script has touched; empty if there are none."""
+    """Return a warning about the files that the script has touched; empty if there are none.
+
+    `unsynced_from` is the step after which the workers stopped averaging, or None.
+    """
     kinds = {"created": created, "changed": changed, "removed": removed}
     lists = [f"  {kind}: {_listed(paths)}" for kind, paths in kinds.items() if paths]
     if not lists:
         return ""
     text = "The script has touched the files below. Do not use a checkpoint or a result in them"
-    if apart_from is not None:
-        text += f": after step {apart_from}, the workers did not average"
+    if unsynced_from is not None:
+        text += f": after step {unsynced_from}, the workers did not average"
     return "\n".join(["", _wrapped(f"{text}."), *lists])
 
 
 def _table(measured: Measurements) -> str:
+    """Format the measured step times and bandwidth as a table."""
     link, size = measured.link, written(measured.size, "bytes", 3)
     if measured.machines == 1:
         title, senders = f"One machine with {measured.processes} processes", 1
@@ -95,8 +101,8 @@ def _table(measured: Measurements) -> str:
     return "\n".join([f"{title}, {size} to average", "", *lines])
 
 
-def _one_alone(measured: Measurements, verdict: Verdict) -> Iterator[str]:
-    """Yield the first paragraph, if one machine is likely to be as good as the advice."""
+def _one_machine_notice(measured: Measurements, verdict: Verdict) -> Iterator[str]:
+    """Yield a paragraph that recommends one machine, if it is likely to match the best option."""
     best = verdict.advice or verdict.ddp
     if one_machine_is_as_good(best.time_over_one):
         one, many = ("machine", "machines") if measured.machines > 1 else ("process", "processes")
@@ -108,6 +114,7 @@ def _one_alone(measured: Measurements, verdict: Verdict) -> Iterator[str]:
 
 
 def _options(verdict: Verdict) -> str:
+    """Format a table that compares DDP with each alternative."""
     rows = [
         ("", "", "time to the same loss, as a share of", ""),
         ("", "a step", "DDP's", "one machine's"),
@@ -123,6 +130,7 @@ def _name(candidate: Candidate) -> str:
 
 
 def _why_ddp_stays(measured: Measurements, verdict: Verdict) -> str:
+    """Explain why the script should keep DDP."""
     if measured.machines == 1:
         return (
             "Keep DDP: there is no network between these processes. To measure one, start profile"
@@ -144,6 +152,7 @@ def _why_ddp_stays(measured: Measurements, verdict: Verdict) -> str:
 
 
 def _advice(measured: Measurements, advice: Option) -> Iterator[str]:
+    """Yield the paragraphs that recommend `advice`, with the code to add."""
     candidate, steps = advice.candidate, measured.loop.steps
     if candidate.bits is not None:
         text = (
@@ -202,9 +211,15 @@ def _what_diloco_needs(loop: Loop) -> Iterator[str]:
 
 
 def _notes(measured: Measurements, verdict: Verdict) -> Iterator[str]:
-    # Their sizes are not known. So if DDP is not what waits, they may be, whatever the latency.
-    own_s = measured.collectives * 2 * (measured.workers - 1) * measured.link.latency_ms * 1e-3
-    may_matter = verdict.advice is None or own_s > NOTICEABLE * max(measured.local_s)
+    """Yield caveats about the measurement, such as extra collectives or unequal workers."""
+    # The sizes of the script's collectives are unknown. So if DDP is not the bottleneck, they
+    # may be, whatever the latency.
+    collectives_s = (
+        measured.collectives * 2 * (measured.workers - 1) * measured.link.latency_ms * 1e-3
+    )
+    may_matter = verdict.advice is None or collectives_s > MAX_COLLECTIVES_SHARE * max(
+        measured.local_s
+    )
     if measured.collectives >= 1 and may_matter:
         times = "once" if measured.collectives < 1.5 else f"{measured.collectives:.0f} times"
         yield (
@@ -219,7 +234,7 @@ def _notes(measured: Measurements, verdict: Verdict) -> Iterator[str]:
             " measure again."
         )
     slowest, fastest = max(measured.local_s), min(measured.local_s)
-    if slowest > UNEQUAL * fastest:
+    if slowest > MAX_SPEED_RATIO * fastest:
         yield (
             f"worker {measured.local_s.index(slowest)} computes a step in {_time(slowest)}, and the"
             f" fastest in {_time(fastest)}. The times above are those of the slowest, and one"
@@ -235,7 +250,7 @@ def _notes(measured: Measurements, verdict: Verdict) -> Iterator[str]:
 
 
 def _listed(paths: Sequence[Path]) -> str:
-    """The paths, or their folders if they are many."""
+    """Join the paths into a short list, naming only their folders if there are many."""
     names = [_short(path) for path in paths]
     if len(names) > MAX_PATHS:
         names = [*dict.fromkeys(f"files in {_short(path.parent)}" for path in paths)]
@@ -244,6 +259,7 @@ def _listed(paths: Sequence[Path]) -> str:
 
 
 def _short(path: Path) -> str:
+    """Return `path` relative to the working directory if it is inside, and else unchanged."""
     return os.path.relpath(path) if path.is_relative_to(Path.cwd()) else str(path)
 
 

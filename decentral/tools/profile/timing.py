@@ -1,4 +1,4 @@
-"""Times a script's steps: first as they are, then with DDP kept inside each machine."""
+"""Times a script's steps: first unchanged, then with DDP restricted to each machine."""
 
 import statistics
 from collections.abc import Callable, Generator, Sequence
@@ -34,42 +34,54 @@ from decentral.wrapper.core.ddp import DataParallel
 from decentral.wrapper.core.model import averaged_buffers
 from decentral.wrapper.core.replica_groups import ReplicaGroups, find_replica_groups
 
-WARM_UP = 4  # steps; DDP sorts its buckets in the second
-FEWEST, MOST = 3, 30  # steps that are timed, with DDP and without
-MAX_LOCAL = 150  # without DDP, if the training is known to have them: a few seconds are noisy
-PHASE_S = 15.0  # how long they should take
-UNTIMED = WARM_UP + 3  # other steps: DDP sorts again inside a machine, and the last only begins
-LONGEST = 2 * MOST + UNTIMED
-PAUSE = 3.0  # a step that takes so many times the median has an evaluation or a checkpoint
+WARM_UP = 4  # steps; DDP rebuilds its buckets in the second step
+MIN_TIMED_STEPS, MAX_TIMED_STEPS = 3, 30  # in each phase, with and without DDP
+MAX_LOCAL_STEPS = 150  # without DDP, if the training is long enough: a few seconds are noisy
+PHASE_S = 15.0  # target duration of each phase
+UNTIMED = WARM_UP + 3  # DDP rebuilds again within a machine, and the last step only begins
+MAX_SCRIPT_STEPS = 2 * MAX_TIMED_STEPS + UNTIMED  # needed if the training's length is unknown
+OUTLIER_RATIO = (
+    3.0  # a step that exceeds this multiple of the median has an evaluation or a checkpoint
+)
 TIMEOUT_S = 600.0
 
-Steps = Generator[None, None, Any]  # goes on when the script begins its next step
+Steps = Generator[None, None, Any]  # resumes when the script begins its next step
 
 
 class Timing:
     """The measurement on one process. All processes of the script's group must take part.
 
-    steps: of the whole training, if the user has given them.
+    Args:
+        steps: The number of steps of the whole training, if the user has given it.
+        notify: Receives progress messages.
 
-    measured: the result, the same on all processes; None until the end.
-    apart_from: the number of steps after which the workers' models differ; None until then.
+    Attributes:
+        measured: The result, which is the same on all processes; None until it is complete.
+        unsynced_from: The step after which the workers stop averaging; None until then.
     """
 
     def __init__(self, steps: int | None, notify: Callable[[str], None]):
         self.measured: Measurements | None = None
-        self.apart_from: int | None = None
-        self._steps, self._notify = steps, notify
+        self.unsynced_from: int | None = None
+        self._steps = steps
+        self._notify = notify
         self._phases: Steps | None = None
 
     def begin_step(self, hooks: Hooks) -> bool:
-        """Whether the script goes on. Raises UserError if it cannot be measured."""
+        """Advance the measurement by one step, and return whether the script should continue.
+
+        Raises:
+            UserError: If the script cannot be measured.
+        """
         self._phases = self._phases or self._measure(hooks)
         next(self._phases, None)
         return self.measured is None
 
     def _measure(self, hooks: Hooks) -> Steps:
+        """Run the phases of the measurement, yielding whenever the script must take a step."""
         assert hooks.ddp is not None, "a step begins with its forward pass"
-        model, trainer = hooks.ddp.module, find_trainer()
+        model = hooks.ddp.module
+        trainer = find_trainer()
         device = next(p for p in model.parameters() if p.requires_grad).device
         machines, processes = machines_of(gather([machine_name()], TIMEOUT_S))
         _check_group(hooks.ddp.process_group)
@@ -81,22 +93,22 @@ class Timing:
         refusal = _diloco_refusal(model, hooks, trainer, mesh, replica_groups)
         loop = loop_of(trainer, self._steps, len(hooks.optimizers), hooks.has_scaler)
 
-        count = min(_of_all(steps_to_time(min(warm_up), loop.steps)))
+        count = min(_all_gather(steps_to_time(min(warm_up), loop.steps)))
         self._notify(f"timing {count} steps with DDP")
         before = hooks.averages
-        ddp_s = max(_of_all(typical((yield from _time(count, device)))))
+        ddp_s = max(_all_gather(typical((yield from _time(count, device)))))
         averages = (hooks.averages - before) / count
 
-        self.apart_from = hooks.steps
+        self.unsynced_from = hooks.steps
         ddp.confine()
         stop_messages(trainer)
         first = yield from _time(2, device)
-        count = min(_of_all(local_steps_to_time(min(first), loop.steps, count)))
+        count = min(_all_gather(local_steps_to_time(min(first), loop.steps, count)))
         self._notify(f"timing {count} steps without averages")
         before = watcher.between_workers()
-        own_s = typical((yield from _time(count, device)))
+        local_s = typical((yield from _time(count, device)))
         collectives = (watcher.between_workers() - before) / count
-        of_ranks = _of_all((replica_groups.number, own_s, collectives))
+        per_rank = _all_gather((replica_groups.number, local_s, collectives))
         workers = range(len(replica_groups.workers))
 
         self._notify("measuring the codec and the network")
@@ -110,8 +122,8 @@ class Timing:
             size,
             ddp_s,
             averages,
-            tuple(max(s for number, s, _ in of_ranks if number == worker) for worker in workers),
-            max(own for *_, own in of_ranks),
+            tuple(max(s for number, s, _ in per_rank if number == worker) for worker in workers),
+            max(per_step for *_, per_step in per_rank),
             measure_link(replica_groups, device, size, TIMEOUT_S),
             codecs,
             refusal,
@@ -119,25 +131,31 @@ class Timing:
 
 
 def steps_to_time(step_s: float, steps: int | None) -> int:
-    """How many steps of about `step_s` to time with DDP, in a training of `steps`."""
-    room = MOST if steps is None else (steps - UNTIMED) // 2
-    return max(FEWEST, min(MOST, room, round(PHASE_S / step_s)))
+    """Return the number of steps to time with DDP.
+
+    `step_s` is the approximate step time, and `steps` the length of the training, if known.
+    """
+    available = MAX_TIMED_STEPS if steps is None else (steps - UNTIMED) // 2
+    return max(MIN_TIMED_STEPS, min(MAX_TIMED_STEPS, available, round(PHASE_S / step_s)))
 
 
 def local_steps_to_time(step_s: float, steps: int | None, with_ddp: int) -> int:
-    """How many steps without DDP to time, after `with_ddp` steps with it."""
-    room = 0 if steps is None else steps - UNTIMED - with_ddp
-    return max(with_ddp, min(MAX_LOCAL, room // 2, round(PHASE_S / step_s)))
+    """Return the number of steps to time without DDP, after `with_ddp` steps were timed with it."""
+    available = 0 if steps is None else steps - UNTIMED - with_ddp
+    return max(with_ddp, min(MAX_LOCAL_STEPS, available // 2, round(PHASE_S / step_s)))
 
 
 def typical(seconds: Sequence[float]) -> float:
-    """The mean of the steps that had no pause. Batches may differ in length, so not the median."""
-    limit = PAUSE * statistics.median(seconds)
+    """Return the mean step time, excluding outliers such as steps with a checkpoint.
+
+    The median would be misleading, because batches may differ in length.
+    """
+    limit = OUTLIER_RATIO * statistics.median(seconds)
     return statistics.fmean(each for each in seconds if each <= limit)
 
 
 def machines_of(names: Sequence[Any]) -> tuple[int, int]:
-    """The number of machines, and of the processes of each. `names`: of each rank's machine."""
+    """Return the numbers of machines and of processes per machine, from each rank's host name."""
     runs = [(name, len([*ranks])) for name, ranks in groupby(map(str, names))]
     sizes = [size for _, size in runs]
     if len(dict(runs)) < len(runs) or len({*sizes}) > 1:
@@ -150,6 +168,7 @@ def machines_of(names: Sequence[Any]) -> tuple[int, int]:
 
 
 def _check_group(group: Any) -> None:
+    """Raise UserError unless DDP's process `group` contains all processes, and at least two."""
     if dist.get_world_size() == 1:
         raise UserError(
             "profile measures how processes wait for each other, but the script's process group has"
@@ -215,12 +234,12 @@ def _codecs(ddp: DistributedDataParallel, machines: int, device: torch.device) -
     except UserError:
         return ()
     shapes = [tuple(p.shape) for p in ddp.parameters() if p.requires_grad]
-    of_ranks = _of_all(measure_codecs(shapes, machines, device) if machines > 1 else [])
-    return tuple(max(same_bits) for same_bits in zip(*of_ranks, strict=True))
+    per_rank = _all_gather(measure_codecs(shapes, machines, device) if machines > 1 else [])
+    return tuple(max(same_bits) for same_bits in zip(*per_rank, strict=True))
 
 
 def _time(count: int, device: torch.device) -> Generator[None, None, list[float]]:
-    """The seconds of each of the next steps."""
+    """Yield for the next `count` steps of the script, and return their durations in seconds."""
     times = [now(device)]
     for _ in range(count):
         yield
@@ -228,15 +247,15 @@ def _time(count: int, device: torch.device) -> Generator[None, None, list[float]
     return [end - start for start, end in pairwise(times)]
 
 
-def _of_all(own: Any) -> list[Any]:
-    """The value of each rank. Unlike `gather`, it fails at once if the script has failed on one."""
+def _all_gather(value: Any) -> list[Any]:
+    """Gather a value from every rank. Unlike `gather`, this fails at once if a rank has died."""
     values = [None] * dist.get_world_size()
-    dist.all_gather_object(values, own)
+    dist.all_gather_object(values, value)
     return values
 
 
 def _size(model: nn.Module) -> int:
-    """Bytes that a global average adds up."""
+    """Return the size of a global average of `model`, in bytes."""
     buffers = [getattr(module, name) for module, name in averaged_buffers(model)]
     tensors = [*(p for p in model.parameters() if p.requires_grad), *buffers]
     return sum(t.numel() * accumulation_dtype(t.dtype).itemsize for t in tensors)

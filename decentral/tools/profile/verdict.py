@@ -1,4 +1,4 @@
-"""Whether DDP should stay, or which remedy to use: a pure function of the measurements."""
+"""Chooses between DDP and its alternatives, as a pure function of the measurements."""
 
 from collections.abc import Iterator
 from typing import NamedTuple
@@ -11,18 +11,20 @@ from decentral.tools.plan.language_models import BACKWARD, clock_of_hosts
 from decentral.tools.plan.worth import Range, extra_steps, mildest, steps_over_one_machine
 from decentral.tools.profile.measurements import Measurements
 
-# The network matters if a step waits for it for this share of its computing time.
+# The network matters if a step waits for at least this fraction of its computation time.
 MIN_WAITING_SHARE = 0.2
-# DDP's own work and the system's scheduler take about so long, also if the network takes no time.
+# DDP's overhead and the system's scheduler take about this long, even with an instant network.
 MIN_WAITING_S = 0.005
 
 
 class Option(NamedTuple):
-    """A way to train, and its time to the same loss.
+    """A way to train, and its time to reach the same loss.
 
     Attributes:
-        time_over_ddp: That time, divided by the time of the unchanged script.
-        time_over_one: That time, divided by the time of the fastest machine alone.
+        candidate: The method and its options.
+        step_s: The duration of a step.
+        time_over_ddp: The time to the loss, relative to the unchanged script.
+        time_over_one: The time to the loss, relative to the fastest machine alone.
     """
 
     candidate: Candidate
@@ -32,12 +34,12 @@ class Option(NamedTuple):
 
 
 class Verdict(NamedTuple):
-    """What to do.
+    """The recommendation for a script.
 
     Attributes:
         ddp: The unchanged script.
-        remedies: The alternatives, the mildest first.
-        advice: The remedy to use, or None if DDP should stay.
+        remedies: The alternatives, ordered from the most to the least similar to DDP.
+        advice: The recommended alternative, or None to keep DDP.
         network_is_slow: Whether a step waits for the network long enough to matter.
     """
 
@@ -48,12 +50,12 @@ class Verdict(NamedTuple):
 
 
 def decide(measured: Measurements) -> Verdict:
-    """Choose the mildest way to train that is within 5% of the shortest time to the same loss."""
+    """Recommend the option most similar to DDP that is within 5% of the shortest time to a loss."""
     local_s = max(measured.local_s)
     # Workers also wait for each other on a fast link, because their steps vary.
     sending_s = measured.averages * clock_of_hosts(_cluster(measured)).all_reduce_s(measured.size)
-    matters_s = max(MIN_WAITING_S, MIN_WAITING_SHARE * local_s)
-    is_slow = measured.machines > 1 and min(measured.waiting_s, sending_s) >= matters_s
+    threshold_s = max(MIN_WAITING_S, MIN_WAITING_SHARE * local_s)
+    is_slow = measured.machines > 1 and min(measured.waiting_s, sending_s) >= threshold_s
     unchanged = Advice(Candidate("parallel_sgd"), measured.ddp_s)
     ddp, *remedies = (_option(measured, each) for each in (unchanged, *_remedies(measured)))
     best = mildest({option: option.time_over_ddp.typical for option in (ddp, *remedies)})
@@ -61,8 +63,10 @@ def decide(measured: Measurements) -> Verdict:
 
 
 def _remedies(measured: Measurements) -> Iterator[Advice]:
+    """Yield the alternatives that the script supports: quantized gradients, then DiLoCo."""
     # Only one process of a machine sends quantized gradients, and it has the whole link.
-    latency_ms, gbps = measured.link.latency_ms, measured.link.bandwidth_gbps * measured.processes
+    latency_ms = measured.link.latency_ms
+    gbps = measured.link.bandwidth_gbps * measured.processes
     exact_s = clock_of_hosts(_cluster(measured, latency_ms, gbps)).all_reduce_s(measured.size)
     hidden_by_ddp_s = max(0.0, measured.averages * exact_s - measured.waiting_s)
     hidden_s = min(hidden_by_ddp_s, BACKWARD * max(measured.local_s))
@@ -80,7 +84,7 @@ def _remedies(measured: Measurements) -> Iterator[Advice]:
 def _cluster(
     measured: Measurements, latency_ms: float | None = None, gbps: float | None = None
 ) -> Cluster:
-    """Describe the workers, by default with the measured link."""
+    """Build the cluster of the measured workers, by default with the measured link."""
     link = measured.link
     network = {
         "latency_ms": link.latency_ms if latency_ms is None else latency_ms,
@@ -90,6 +94,7 @@ def _cluster(
 
 
 def _option(measured: Measurements, advice: Advice) -> Option:
+    """Convert the step time of `advice` into times to reach the same loss."""
     candidate, step_s = advice
     over_ddp = extra_steps(candidate, measured.workers).times(step_s / measured.ddp_s)
     steps = steps_over_one_machine(candidate, measured.workers)
