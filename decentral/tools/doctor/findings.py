@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from ipaddress import ip_address
 
-from decentral.network.tcp.distance import DATA, LINK_RATE
+from decentral.network.tcp.distance import LINK_RATE, PAYLOAD_SHARE
 from decentral.network.tcp.sockets import GIVE_ADDRESS, is_loopback, unreachable
 from decentral.tools.doctor.probes import PACKAGES, Seen, ip_of
 
@@ -158,7 +158,7 @@ def _check_distant_links(observed: Seen) -> Iterator[Finding]:
     if not observed.far:
         return
     round_trip_s = max(observed.distances[pair] for pair in observed.far)
-    buffer = LINK_RATE * round_trip_s / DATA
+    buffer = LINK_RATE * round_trip_s / PAYLOAD_SHARE
     larger = math.ceil(BUFFER_MARGIN * buffer / 2**20) * 2**20
     nodes = {address: observed.nodes[address] for pair in observed.far for address in pair}
     where = [a for a, node in nodes.items() if node.buffer < buffer or node.slows_when_idle]
