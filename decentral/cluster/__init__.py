@@ -1,1 +1,1 @@
-"""Workers on a Ray cluster: the engine of `decentral run`, and the worker group of `launch` too."""
+"""Workers on a Ray cluster: the Ray engine of `decentral run`, and the processes of `launch`."""

@@ -19,13 +19,14 @@ from decentral.errors import NodeError, StepError
 from decentral.network.tcp.keepalive import be_watched
 from decentral.network.tcp.sockets import use_interface_of
 
-START_S = 300.0  # for the other processes of a worker to start
+START_S = 300.0  # timeout for the other processes of a worker to start
+# Fragments of the messages of errors that a lost connection causes.
 NETWORK = ("gloo/", "NCCL", "Connection reset", "Connection closed", "Broken pipe", "TCPStore")
 
 
 @dataclass(frozen=True)
 class DriverPaths:
-    """The driver's folder and import paths: a worker finds a user's modules and files there too."""
+    """The driver's working directory and import paths, so that workers find the user's files."""
 
     folder: str
     import_paths: list[str]
@@ -35,27 +36,33 @@ class DriverPaths:
         return cls(os.getcwd(), [os.path.abspath(path) for path in sys.path])
 
     def use(self) -> None:
-        """Use them in this process, as far as its node has them."""
+        """Adopt the import paths in this process, and the working directory if this node has it."""
         if os.path.isdir(self.folder):
             os.chdir(self.folder)
         sys.path += [path for path in self.import_paths if path not in sys.path]
 
 
 class Failure(NamedTuple):
-    """An error in a process, and whether it may be because another process has died.
+    """An error in a worker process.
 
-    is_of_node: whether the machine lacks something, so that another one may do.
-    missing: the module that could not be imported, if that is the cause.
+    Attributes:
+        description: The error, worded to follow the worker's name.
+        may_be_connection_loss: Whether the death of another process may have caused the error.
+        is_node_specific: Whether the machine lacks something, so that another machine may work.
+        missing: The module that could not be imported, if that is the cause.
     """
 
-    what: str
-    may_be_lost: bool
-    is_of_node: bool = False
+    description: str
+    may_be_connection_loss: bool
+    is_node_specific: bool = False
     missing: str | None = None
 
 
 class Shipped:
-    """A value for workers. They unpickle it inside a call, which can then tell what is missing."""
+    """A pickled value for workers.
+
+    Workers unpickle it inside a call, so that a missing module is reported as that call's failure.
+    """
 
     def __init__(self, value: object):
         self._pickled = cloudpickle.dumps(value)
@@ -65,10 +72,13 @@ class Shipped:
 
 
 class Place(NamedTuple):
-    """Where a process belongs. `incarnation` differs between workers that had the same number.
+    """The position of a process within its worker.
 
-    process: its number among the `processes` of the worker.
-    threads: for the work of this process.
+    Attributes:
+        incarnation: Distinguishes successive workers that have the same number.
+        process: The index of this process within the worker.
+        processes: The number of processes of the worker.
+        threads: The number of torch threads of this process.
     """
 
     incarnation: str
@@ -82,18 +92,26 @@ class Place(NamedTuple):
 
 
 class Process:
-    """The process at `place`. The driver's store is at `store`, an address and a port, and its
-    `Watcher` at the port `watcher` of the same address.
+    """One process of a worker.
 
-    number: of the worker. It may change before the worker begins.
-    state: what the functions that the driver calls here keep until the next call.
+    Args:
+        number: The worker's number. It may change before the worker begins to train.
+        place: The position of this process within the worker.
+        store: The address and port of the driver's store.
+        watcher: The port of the driver's `Watcher`, at the same address.
+        paths: The driver's working directory and import paths.
+
+    Attributes:
+        state: Any value that the functions called by the driver keep between calls.
     """
 
     def __init__(
         self, number: int, place: Place, store: tuple[str, int], watcher: int, paths: DriverPaths
     ) -> None:
         paths.use()
-        self.number, self.place, self._store = number, place, store
+        self.number = number
+        self.place = place
+        self._store = store
         self._watched = be_watched((store[0], watcher), place.incarnation)
         self.device = "cuda" if ray.get_gpu_ids() else "cpu"
         self.state: Any = None
@@ -104,23 +122,26 @@ class Process:
         return f"worker {self.number}{several}"
 
     def call(self, function: Callable[..., Any], *arguments: Any) -> Any:
-        """What `function(self, *arguments)` returns, or a Failure."""
+        """Return `function(self, *arguments)`, or a `Failure` if it raises."""
         try:
             return function(self, *arguments)
         except StepError as error:
-            return Failure(f"failed at step {error.step}: {error.reason}", may_be_lost=False)
+            return Failure(
+                f"failed at step {error.step}: {error.reason}", may_be_connection_loss=False
+            )
         except NodeError as error:
-            return Failure(str(error), may_be_lost=False, is_of_node=True)
+            return Failure(str(error), may_be_connection_loss=False, is_node_specific=True)
         except Exception as error:
-            calls = user_traceback(error)
+            traceback = user_traceback(error)
             lost = self.place.processes > 1 and any(word in str(error) for word in NETWORK)
-            return Failure(f"failed: {calls}", lost, missing=_missing_module(error))
+            return Failure(f"failed: {traceback}", lost, missing=_missing_module(error))
 
     def connect(self) -> tuple[ControlChannel, RendezvousClient]:
-        """Connect to the driver, and to the other processes of the worker, once."""
+        """Connect to the driver and to the worker's other processes, unless already connected."""
         if self._channel is not None:
             return self._channel, self._rendezvous
-        place, address = self.place, ray.util.get_node_ip_address()
+        place = self.place
+        address = ray.util.get_node_ip_address()
         torch.set_num_threads(place.threads)
         os.environ |= {
             "RANK": str(place.process),
@@ -150,7 +171,7 @@ class Process:
 
 
 def _missing_module(error: BaseException | None) -> str | None:
-    """The module that could not be imported, if that has led to the error."""
+    """Return the name of the module whose failed import led to `error`, or None."""
     while error is not None and not isinstance(error, ModuleNotFoundError):
         error = error.__context__
     return None if error is None else error.name

@@ -1,4 +1,4 @@
-"""One worker of a cluster in an asynchronous method: one thread computes, another one exchanges."""
+"""A cluster worker for asynchronous methods: one thread computes while another exchanges."""
 
 import sys
 import threading
@@ -14,40 +14,46 @@ from decentral.network.peer import PeerComm
 from decentral.training.asynchronous import AsynchronousReplica
 from decentral.training.segment import Report, Segment
 
-POLL_S = 0.002  # seconds after which a waiting thread checks again
+POLL_S = 0.002  # polling interval of a waiting thread
 SWITCH_S = 1e-4  # with Python's default, 5 ms, exchanges would fall behind short steps
 
 
 class PeerReplica(AsynchronousReplica):
-    """One worker. All workers count the gradients that they start in a common `store`.
+    """The replica of one asynchronous worker. A shared `store` counts the gradients of all workers.
 
-    The main thread computes gradients on a copy of the model. The other thread exchanges, round by
-    round, with the partners that `matchings` draws. Both hold a lock while they change the model,
-    which takes no longer than an addition. On a GPU each thread has a stream of its own, or
-    exchanges would wait until a gradient is computed. Computing waits only for exchanges that take
-    longer than gradients: a worker starts no gradient while it is more than one round behind, as in
-    the event queue of the simulator. At the end of a segment all workers wait for each other.
+    The main thread computes gradients on a copy of the model. The exchange thread communicates,
+    round
+    by round, with the partners that `matchings` draws. Both hold a lock while they update the
+    model,
+    which takes no longer than an addition. On a GPU each thread has its own stream, because
+    exchanges
+    would otherwise wait for the gradient. Computation waits only if exchanges are slower than
+    gradients: a worker starts no gradient while it is more than one round behind, as in the
+    simulator's
+    event queue. At the end of a segment all workers wait for each other.
     """
 
     comm: PeerComm
 
     def __init__(self, *args: Any, matchings: Matchings, store: dist.Store, **options: Any):
         super().__init__(*args, **options)
-        self._matchings, self._store = matchings, store
+        self._matchings = matchings
+        self._store = store
         self._lock = threading.Lock()
         on_gpu = self.x.is_cuda
-        self._stream = torch.cuda.Stream(self.x.device) if on_gpu else None  # of the other thread
-        self._changed = torch.cuda.Event() if on_gpu else None  # the last change, in its stream
-        self._news = threading.Event()  # set when a gradient starts, or when there are no more
-        self._through = 0  # rounds of exchanges that this worker has finished
-        self._next = threading.Event()  # set when it has finished one more
-        self._over = False  # whether the main thread has finished or failed
+        self._stream = torch.cuda.Stream(self.x.device) if on_gpu else None  # for the exchanges
+        self._changed = torch.cuda.Event() if on_gpu else None  # marks the last model update
+        self._gradient_started = threading.Event()  # also set when there are no more gradients
+        self._rounds_done = 0  # rounds of exchanges that this worker has finished
+        self._round_finished = threading.Event()
+        self._is_stopped = False  # whether the main thread has finished or failed
         self._failure: Exception | None = None
 
     def run(self, segment: Segment) -> Report:
-        self._failure, self._over = None, False
+        self._failure = None
+        self._is_stopped = False
         exchanging = threading.Thread(target=self._exchange, args=(segment,), daemon=True)
-        with self._changing():  # the other stream waits for what this one has done so far
+        with self._model_lock():  # makes the exchange stream wait for this stream's earlier work
             pass
         switch_s = sys.getswitchinterval()
         sys.setswitchinterval(SWITCH_S)
@@ -57,18 +63,18 @@ class PeerReplica(AsynchronousReplica):
                 self._compute(segment)
             exchanging.join()
         finally:
-            self._over = True
-            self._news.set()
+            self._is_stopped = True
+            self._gradient_started.set()
             sys.setswitchinterval(switch_s)
         if self._failure is not None:
             raise self._failure
         self.step = segment.stop - 1  # as on all other workers
-        with self._changing():
+        with self._model_lock():
             return self.report(segment)
 
     @contextmanager
-    def _changing(self) -> Iterator[None]:
-        """Inside, this thread may read and change the model, and the other one does neither."""
+    def _model_lock(self) -> Iterator[None]:
+        """Give this thread exclusive access to the model, and order its GPU work accordingly."""
         with self._lock:
             if self._changed is not None:
                 torch.cuda.current_stream(self.x.device).wait_event(self._changed)
@@ -77,66 +83,69 @@ class PeerReplica(AsynchronousReplica):
                 self._changed.record(torch.cuda.current_stream(self.x.device))
 
     def _compute(self, segment: Segment) -> None:
-        """Compute gradients until all workers together have started those of the segment."""
-        n, gradient = self.comm.n, self._gradient
-        key = _counter(segment)
+        """Compute gradients until the workers together have started all gradients of `segment`."""
+        n = self.comm.n
+        gradient = self._gradient
+        key = _counter_key(segment)
         while self._failure is None:
             number = n * segment.start + self._store.add(key, 1) - 1
             if number >= n * segment.stop:
                 return
             self.step = number // n
-            self._news.set()
-            with self._changing():
+            self._gradient_started.set()
+            with self._model_lock():
                 gradient.parameters.copy_(self.x)
                 gradient.buffers.copy_(self.buffers)
             before = gradient.buffers.clone()
             loss = gradient(int(self._finished))
-            begun = self._begun(segment)
-            with self._changing():
+            begun = self._gradients_started(segment)
+            with self._model_lock():
                 buffers = before, gradient.buffers
                 self.finish(0, loss, gradient.value, buffers, number, begun / n)
             opened = rounds(begun, n, self._rule.exchanges)
-            while self._through < opened - 1 and self._failure is None:
-                self._next.wait(POLL_S)
-                self._next.clear()
+            while self._rounds_done < opened - 1 and self._failure is None:
+                self._round_finished.wait(POLL_S)
+                self._round_finished.clear()
 
     def _exchange(self, segment: Segment) -> None:
-        """Exchange in all rounds that start in the segment."""
-        n, exchanges, (own,) = self.comm.n, self._rule.exchanges, self._own
+        """Exchange with a partner in each round that starts during `segment`."""
+        n = self.comm.n
+        exchanges = self._rule.exchanges
+        (own,) = self._own
         first, last = (rounds(n * step, n, exchanges) for step in (segment.start, segment.stop))
         try:
             stream = nullcontext() if self._stream is None else torch.cuda.stream(self._stream)
             with torch.no_grad(), stream:
                 for turn in range(first, last):
-                    self._through = turn
-                    self._next.set()
-                    while rounds(self._begun(segment), n, exchanges) <= turn:
-                        self._news.wait(POLL_S)
-                        self._news.clear()
-                        if self._over:
+                    self._rounds_done = turn
+                    self._round_finished.set()
+                    while rounds(self._gradients_started(segment), n, exchanges) <= turn:
+                        self._gradient_started.wait(POLL_S)
+                        self._gradient_started.clear()
+                        if self._is_stopped:
                             return
                     partner = int(self._matchings.partners(turn)[self.comm.rank])
                     if partner == self.comm.rank:
                         continue
-                    with self._changing():
+                    with self._model_lock():
                         message = self.message(own)
                     difference = self.comm.difference(message, partner, self.step)
-                    with self._changing():
-                        self.meet(own, difference, self._begun(segment) / n)
-            self._through = last
+                    with self._model_lock():
+                        self.meet(own, difference, self._gradients_started(segment) / n)
+            self._rounds_done = last
         except Exception as error:  # raised again by the main thread
             self._failure = error
 
-    def _begun(self, segment: Segment) -> int:
-        """How many gradients all workers have started since the start of the run."""
+    def _gradients_started(self, segment: Segment) -> int:
+        """Return the number of gradients that all workers have started since the run began."""
         n = self.comm.n
-        counted = self._store.add(_counter(segment), 0)
+        counted = self._store.add(_counter_key(segment), 0)
         return min(n * segment.start + counted, n * segment.stop)
 
 
-def _counter(segment: Segment) -> str:
-    """The key in the store that counts gradients of a segment.
+def _counter_key(segment: Segment) -> str:
+    """Return the store key that counts the gradients of `segment`.
 
-    The count can exceed the segment: a worker notices its end by counting one gradient too many.
+    The count can exceed the segment's total: a worker detects the end by counting one more.
     """
     return f"begun/{segment.start}"

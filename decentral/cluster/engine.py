@@ -1,13 +1,13 @@
-"""The engine whose workers are processes on a Ray cluster.
+"""The engine that runs workers as processes on a Ray cluster.
 
-The driver asks all workers for the same segments of the run. They finish them together even if some
-of them fail meanwhile.
+The driver requests the same segments of the run from all workers. If some workers fail meanwhile,
+the remaining workers finish the segments together.
 
     ray_cluster.py     starts a cluster or joins one
-    worker_group.py    watches the workers, and replaces those that fail
-    ray_processes.py   starts and ends their processes
-    actor.py           is such a process
-    worker.py          is the worker in it: it trains, and goes to a rendezvous after a failure
+    worker_group.py    monitors the workers and replaces failed workers
+    ray_processes.py   starts and stops their processes
+    actor.py           one process, as a Ray actor
+    worker.py          the worker in that process: trains, and joins a rendezvous after a failure
     poison_samples.py  finds samples that kill every process that reads them
 """
 
@@ -43,15 +43,19 @@ from decentral.training.segment import Batches, Report, Segment, joined, of_work
 
 log = logging.getLogger(__name__)
 
-OVERDUE_S = 30.0  # that a worker has at least to answer after another one has
-LONGEST = 12  # times ray.timeout_s, an hour by default: for an evaluation, or to load a checkpoint
-Parts = tuple[Config, Topology | None]  # what a worker is built from
+OVERDUE_S = 30.0  # minimum time that a worker gets to answer after the first worker has answered
+# Evaluating or loading a checkpoint may take this multiple of ray.timeout_s: an hour by default.
+LONG_CALL_FACTOR = 12
+Parts = tuple[Config, Topology | None]  # the inputs from which a worker is built
 
 
 class RayEngine(Engine):
-    """`notify` is told what is being started, and what happens to workers.
+    """Runs an experiment with one or more Ray actors per worker.
 
-    clock: by which the driver decides that a worker is overdue.
+    Args:
+        experiment: The experiment to run.
+        notify: Receives status messages about the start and about worker failures.
+        clock: Measures the timeouts after which a worker is overdue.
     """
 
     def __init__(
@@ -62,25 +66,34 @@ class RayEngine(Engine):
     ):
         config = experiment.config
         self.ahead_s = config.ray.ahead_s
-        self._experiment, self._clock, self._notify = experiment, clock, notify
-        self._reports: deque[Report] = deque()  # that `run` has yet to return
-        self._error: WorkerError | None = None  # that comes after these reports
-        self._sent: dict[int, int] = {}  # bytes, by each worker
-        self._sent_before = 0  # by those that others have replaced
-        self._step = self._reported = 0  # finished steps, and those that `run` has returned
+        self._experiment = experiment
+        self._clock = clock
+        self._notify = notify
+        self._reports: deque[Report] = deque()  # received, but not yet returned by `run`
+        self._error: WorkerError | None = None  # raised after those reports have been returned
+        self._sent: dict[int, int] = {}  # bytes, by worker
+        self._sent_before = 0  # bytes sent by workers that have since been replaced
+        self._step = 0  # steps that the workers have finished
+        self._reported = 0  # steps whose reports `run` has returned
         self._missed_at: list[int] = []  # the steps at which workers failed in the last plan
-        self._step_s = experiment.batch_s * config.gradient.accumulate  # seconds
-        self._longest_s = 0.0  # that a call of `run` took
-        self._evaluation_s = LONGEST * config.ray.timeout_s  # that the first worker may take
-        self._saving: tuple[int, ...] = ()  # the workers of the last checkpoint
-        self._poison_samples = PoisonSamples(experiment, self._repeat)
+        self._step_s = experiment.batch_s * config.gradient.accumulate
+        self._max_plan_s = 0.0  # the longest duration of a plan so far
+        self._evaluation_s = LONG_CALL_FACTOR * config.ray.timeout_s  # timeout of the first worker
+        self._saving: tuple[int, ...] = ()  # the workers that write the last checkpoint
+        self._poison_samples = PoisonSamples(experiment, self._replay_steps)
         stays = ray.is_initialized()
         self._cluster = connect(config.ray, config.workers, notify=notify)
         try:
             workers = workers_to_start(config)
             self._parts = ray.put(Shipped(_parts_of(experiment)))
             self._worker_group = WorkerGroup(
-                _needs_of(experiment), workers, self._begin, notify, self._stopped, stays, clock
+                _needs_of(experiment),
+                workers,
+                self._begin,
+                notify,
+                self._stop_message,
+                stays,
+                clock,
             )
             self._cluster.callback(self._worker_group.close)
             self._start(workers, notify)
@@ -99,7 +112,10 @@ class RayEngine(Engine):
 
     @property
     def absent(self) -> dict[str, int]:
-        """As it was at the end of the last segment: workers may be ahead of their reports."""
+        """The counts of lost and waiting workers at the end of the last reported segment.
+
+        The workers may have run further; failures after that segment are not counted yet.
+        """
         absent = self._worker_group.absent
         if later := sum(step >= self._reported for step in self._missed_at):
             lost = absent["workers_lost"] - later
@@ -112,58 +128,67 @@ class RayEngine(Engine):
         return absent
 
     def bytes_sent(self) -> int:
-        self._sent |= {worker: sum(of) for worker, of in self._on_all("bytes_sent").items()}
+        by_worker = self._call_members("bytes_sent")
+        self._sent |= {worker: sum(sent) for worker, sent in by_worker.items()}
         return self._sent_before + sum(self._sent.values())
 
     def step_seconds(self) -> np.ndarray:
-        seconds = {worker: max(of) for worker, of in self._on_all("step_seconds").items()}
-        mean = float(np.mean([*seconds.values()]))  # for workers that are yet to come
+        by_worker = self._call_members("step_seconds")
+        seconds = {worker: max(times) for worker, times in by_worker.items()}
+        mean = float(np.mean([*seconds.values()]))  # stands in for workers that have not joined
         return np.array([seconds.get(i, mean) for i in range(self._experiment.config.workers)])
 
     def run(self, segment: Segment, ahead: Sequence[Segment] = ()) -> Report:
         if not self._reports and self._error is None:
             self._run_plan([segment, *ahead])
         if not self._reports:
-            assert self._error is not None, "else there is a report"
+            assert self._error is not None, "a plan yields a report or an error"
             raise self._error
         self._reported = self._reports[0].stop
         return self._reports.popleft()
 
     def _run_plan(self, plan: Sequence[Segment]) -> None:
-        """Let the workers run segments, and keep the reports of those that all have finished."""
+        """Run the segments of `plan`, and queue the reports of those that all workers finished."""
         began = time.perf_counter()
         steps = sum((segment.stop - segment.start) * segment.load for segment in plan)
         members = self.members
-        answers = self._on_all("run", plan, limit_s=self._limit_s(steps))
-        stop, missed = plan[-1].stop, self._worker_group.missed
-        self._missed_at = [step for _, step, _ in missed if step is not None and step < stop]
-        while missed:
-            worker, step, has_died = missed.pop(0)
-            if has_died:  # else Ray might start the check on a machine that has vanished
+        answers = self._call_members("run", plan, limit_s=self._limit_s(steps))
+        stop = plan[-1].stop
+        lost = self._worker_group.missed
+        self._missed_at = [step for _, step, _ in lost if step is not None and step < stop]
+        while lost:
+            worker, step, has_died = lost.pop(0)
+            if has_died:  # otherwise Ray might start the check on a machine that has vanished
                 self._poison_samples.check(worker, step, plan, members)
         self._step = plan[-1].stop
         if steps:
             seconds = time.perf_counter() - began
-            self._step_s, self._longest_s = seconds / steps, max(seconds, self._longest_s)
-        errors = [error for of in answers.values() for _, error in of if error is not None]
+            self._step_s = seconds / steps
+            self._max_plan_s = max(seconds, self._max_plan_s)
+        errors = [
+            error for results in answers.values() for _, error in results if error is not None
+        ]
         for error in errors[:1]:
-            what = f"worker {error.rank} failed at step {error.step}: {error.reason}"
-            self._error = WorkerError(what)
-        whole = min(len(reports) for of in answers.values() for reports, _ in of)
-        for number in range(whole):
-            reports = {w: of_worker([r[number] for r, _ in of]) for w, of in answers.items()}
-            self._reports.append(self._joined(reports, began))
+            message = f"worker {error.rank} failed at step {error.step}: {error.reason}"
+            self._error = WorkerError(message)
+        finished = min(len(reports) for results in answers.values() for reports, _ in results)
+        for number in range(finished):
+            reports = {
+                w: of_worker([r[number] for r, _ in results]) for w, results in answers.items()
+            }
+            self._reports.append(self._merge_reports(reports, began))
 
-    def _repeat(
+    def _replay_steps(
         self, worker: int, steps: Sequence[int], members: Sequence[int], batches: Batches
     ) -> int | None:
-        """The first of these steps of a worker that kills another process that repeats them."""
+        """Replay `steps` of `worker` in a spare process; return the step that kills it, or None."""
         self._notify(f"repeating the last steps of worker {worker}, to look for a poison sample")
-        timeout_s, actor = self._experiment.config.ray.timeout_s, self._worker_group.spare(worker)
+        timeout_s = self._experiment.config.ray.timeout_s
+        actor = self._worker_group.start_spare(worker)
         try:
             ray.get(actor.call.remote(join, self._parts, worker, False), timeout=timeout_s)
             for step in steps:
-                repeated = actor.call.remote(call_worker, "rehearse", step, members, batches)
+                repeated = actor.call.remote(call_worker, "dry_run", step, members, batches)
                 try:
                     ray.get(repeated, timeout=timeout_s)
                 except RayActorError:
@@ -204,26 +229,31 @@ class RayEngine(Engine):
     def evaluate(self) -> tuple[dict[str, float], dict[str, list[float]]]:
         while True:
             began = self._clock.now()
-            told = self._on_all("evaluate", overdue_s=self._evaluation_s)
-            answers = [of[0] for of in told.values()]
-            known = [answer for answer in answers if answer is not None]
-            averaged = next((of_all for of_all, _ in known if of_all is not None), None)
-            if averaged is not None and len(known) == len(answers):
+            by_worker = self._call_members("evaluate", overdue_s=self._evaluation_s)
+            answers = [results[0] for results in by_worker.values()]
+            valid = [answer for answer in answers if answer is not None]
+            averaged = next((metrics for metrics, _ in valid if metrics is not None), None)
+            if averaged is not None and len(valid) == len(answers):
                 seconds = self._clock.now() - began
                 self._evaluation_s = max(OVERDUE_S, self._experiment.config.ray.patience * seconds)
-                own = [metrics for _, metrics in answers]
-                return averaged, {name: [f[name][0] for f in own] for name in own[0]}
+                local = [metrics for _, metrics in answers]
+                return averaged, {name: [each[name][0] for each in local] for name in local[0]}
 
     def diagnose(self, step: int) -> dict[str, float]:
-        return self._from_first("diagnose", step)
+        return self._first_result("diagnose", step)
 
     def average_model(self) -> dict[str, Tensor]:
-        return self._from_first("average_model")
+        return self._first_result("average_model")
 
-    def _from_first(self, method: str, *arguments: Any) -> Any:
-        """What a method gives on the first worker. If that fails meanwhile, on the next one."""
+    def _first_result(self, method: str, *arguments: Any) -> Any:
+        """Call `method` on all members and return the first result that is not None.
+
+        Only the first member returns a value. If that member fails, the call is repeated.
+        """
         while True:
-            for answer in self._on_all(method, *arguments, overdue_s=self._evaluation_s).values():
+            for answer in self._call_members(
+                method, *arguments, overdue_s=self._evaluation_s
+            ).values():
                 if answer[0] is not None:
                     return answer[0]
 
@@ -240,7 +270,7 @@ class RayEngine(Engine):
                 )
 
     def save(self, storage: Storage, folder: str) -> None:
-        self._on_all("save", storage, folder)
+        self._call_members("save", storage, folder)
         self._saving = self.members
 
     def saved(self, wait: bool) -> list[Written] | None:
@@ -248,36 +278,41 @@ class RayEngine(Engine):
         if gone:
             raise StorageError(f"worker {gone[0]} failed before it had written its file")
         answers = self._ask(self._saving, call_worker, "saved", wait)
-        return all_written([file for of in answers.values() for file in of])
+        return all_written([file for results in answers.values() for file in results])
 
     def load(self, storage: Storage, folder: str, files: Mapping[str, Written]) -> None:
-        for of in self._on_all("load", storage, folder, files).values():
-            for error in of:
+        for results in self._call_members("load", storage, folder, files).values():
+            for error in results:
                 if error is not None:
                     raise error
 
     def ask(self, function: Callable[..., Any], *arguments: Any) -> list[Any]:
-        """`function(worker, *arguments)` on each `ClusterWorker`, in order, all at once."""
+        """Run `function(worker, *arguments)` on every `ClusterWorker` concurrently.
+
+        Returns:
+            The result of the first process of each member, in the order of the members.
+        """
         answers = self._ask(self.members, on_worker, function, *arguments)
-        return [of[0] for of in answers.values()]
+        return [results[0] for results in answers.values()]
 
     @property
     def addresses(self) -> list[str]:
-        """The node of each member."""
+        """The node address of each member."""
         return [self._worker_group.workers[worker].node for worker in self.members]
 
     def close(self) -> None:
         self._cluster.close()
 
-    # The workers.
+    # Managing the workers.
 
     def _start(self, count: int, notify: Callable[[str], None]) -> None:
-        """Start the first workers. Neighbours share a node if possible."""
-        worker_group, experiment = self._worker_group, self._experiment
+        """Start the first `count` workers, placing neighbours on the same node if possible."""
+        worker_group = self._worker_group
+        experiment = self._experiment
         algorithm, config = experiment.algorithm, experiment.config.ray
         topology = experiment.topology_of(range(count))
-        several = sum(node["Alive"] for node in ray.nodes()) > 1
-        self._is_placed = config.placement == "rank" or not several
+        is_multi_node = sum(node["Alive"] for node in ray.nodes()) > 1
+        self._is_placed = config.placement == "rank" or not is_multi_node
         worker_group.reserve()
         for worker in range(count):
             worker_group.start(worker)
@@ -297,23 +332,23 @@ class RayEngine(Engine):
             line += f"; {placement.crossing(topology, addresses)}"
         notify(line)
         if config.gpus_per_worker and config.backend == "gloo":
-            why = "some workers share a GPU"
+            reason = "some workers share a GPU"
             if config.cpu_workers:
-                why = "some workers have no GPU"
+                reason = "some workers have no GPU"
             elif config.processes_per_worker > 1:
-                why = "workers have several processes"
-            notify(f"{why}, so all exchange through gloo and host memory, not NCCL")
+                reason = "workers have several processes"
+            notify(f"{reason}, so all exchange through gloo and host memory, not NCCL")
         self._rendezvous(range(count))
 
     def _begin(self, handle: WorkerHandle) -> None:
-        """What a new worker does first."""
+        """Issue a new worker's first call: build the worker, or before placement only connect."""
         if self._is_placed:
             handle.call(join, self._parts, handle.worker, bool(self.members))
         else:
-            handle.call(arrive)
+            handle.call(report_node)
 
     def _rendezvous(self, members: Iterable[int]) -> None:
-        """Connect these workers, as far as they are still there."""
+        """Hold rendezvous until all `members` that have not failed are connected."""
         workers, server = self._worker_group.workers, self._worker_group.server
         handles = [workers[worker] for worker in members]
         while True:
@@ -323,8 +358,8 @@ class RayEngine(Engine):
             if not server.has_ended and all(handle.has_state for handle in handles):
                 return
 
-    def _on_all(self, method: str, *arguments: Any, **limits: float) -> dict[int, list[Any]]:
-        """What a method returns on each process of each member that is left at its end."""
+    def _call_members(self, method: str, *arguments: Any, **limits: float) -> dict[int, list[Any]]:
+        """Call a `ClusterWorker` method on all members; return each survivor's results."""
         if self._worker_group.server.has_ended:
             self._rendezvous(self.members)
         return self._ask(self.members, call_worker, method, *arguments, **limits)
@@ -337,84 +372,97 @@ class RayEngine(Engine):
         limit_s: float | None = None,
         overdue_s: float = OVERDUE_S,
     ) -> dict[int, list[Any]]:
-        """What a function returns on the processes of these workers: see `WorkerGroup.ask`."""
+        """Call `WorkerGroup.ask` with the configured timeouts as defaults."""
         config = self._experiment.config.ray
         return self._worker_group.ask(
             workers,
             function,
             *arguments,
-            limit_s=limit_s or LONGEST * config.timeout_s,
+            limit_s=limit_s or LONG_CALL_FACTOR * config.timeout_s,
             overdue_s=overdue_s,
             patience=config.patience,
         )
 
     def _limit_s(self, steps: float) -> float:
-        """How long the first answer may take if workers run so many steps, and may wait for each
-        other `patience` times as long."""
-        work_s = max(self._longest_s, steps * self._step_s * self._experiment.faults.slowest)
+        """Return the timeout for the first answer to a plan of `steps` steps.
+
+        The timeout allows workers to wait for each other `patience` times as long as they compute.
+        """
+        work_s = max(self._max_plan_s, steps * self._step_s * self._experiment.faults.slowest)
         config = self._experiment.config.ray
-        floor_s = OVERDUE_S if self._longest_s else 2 * config.timeout_s  # some may still load
+        # During the first plan, workers may still be loading code and data.
+        floor_s = OVERDUE_S if self._max_plan_s else 2 * config.timeout_s
         return floor_s + (1 + config.patience) * work_s
 
     def _wait_for(self, workers: Iterable[int]) -> None:
-        """Wait until these workers have answered, or others in their place."""
-        here = self._worker_group.workers
-        while any(worker in here and not here[worker].has_answered for worker in workers):
+        """Wait until `workers`, or their replacements, have answered their current call."""
+        handles = self._worker_group.workers
+        while any(worker in handles and not handles[worker].has_answered for worker in workers):
             list(self._worker_group.turn())
 
-    def _stopped(self) -> str:
+    def _stop_message(self) -> str:
         return f"stopped after {self._step} steps"
 
-    def _joined(self, of: Mapping[int, Report], began: float) -> Report:
-        """One report over all workers that have one, in their order."""
-        self._sent |= {worker: report.bytes_sent for worker, report in of.items()}
-        report = joined([of[worker] for worker in sorted(of)])
+    def _merge_reports(self, by_worker: Mapping[int, Report], began: float) -> Report:
+        """Merge the workers' reports of one segment into one report, ordered by worker."""
+        self._sent |= {worker: report.bytes_sent for worker, report in by_worker.items()}
+        report = joined([by_worker[worker] for worker in sorted(by_worker)])
         ended = began + (report.ended or 0.0)
         sent = self._sent_before + sum(self._sent.values())
         return replace(report, bytes_sent=sent, ended=ended)
 
 
 def _needs_of(experiment: Experiment) -> Needs:
+    """Return the workers' requirements; a failure always stops an asynchronous method."""
     needs = needs_of(experiment.config)
-    cannot_go_on = experiment.algorithm.rule.asynchronous
-    return replace(needs, on_failure="stop") if cannot_go_on else needs
+    must_stop = experiment.algorithm.rule.asynchronous
+    return replace(needs, on_failure="stop") if must_stop else needs
 
 
 def _parts_of(experiment: Experiment) -> Parts:
+    """Return the config and the topology to send to the workers."""
     config = experiment.config
-    # Workers need no clock, and may not see the file of the cluster.
+    # Workers simulate no clock, and their nodes may not have the file that describes the cluster.
     network = config.network.model_copy(update={"file": None})
     return config.model_copy(update={"network": network}), experiment.topology
 
 
-# What runs in a worker's process.
+# Functions that run in a worker's process.
 
 
-def arrive(process: Process) -> None:
-    """Tell the driver where the process is."""
+def report_node(process: Process) -> None:
+    """Connect to the driver, which reports the address of this process's node."""
     process.connect()
 
 
 def join(process: Process, parts: Shipped, number: int, is_late: bool) -> None:
-    """Build a worker from its `Parts`. If it `is_late`, it does now what would hold others up."""
+    """Build worker `number` in this process from the pickled `Parts`.
+
+    A worker that joins a run in progress (`is_late`) also warms up, so that its peers need not
+    wait.
+    """
     _, rendezvous = process.connect()
-    process.number, place = number, process.place
-    experiment, local_rank = build(*parts.opened(), check=False), (place.process, place.processes)
+    process.number = number
+    place = process.place
+    experiment = build(*parts.opened(), check=False)
+    local_rank = (place.process, place.processes)
     process.state = ClusterWorker(experiment, number, rendezvous, process.device, local_rank)
     if is_late:
         process.state.prepare()
 
 
 def call_worker(process: Process, method: str, *arguments: Any) -> Any:
+    """Call the named method of this process's `ClusterWorker`."""
     return getattr(process.state, method)(*arguments)
 
 
 def on_worker(process: Process, function: Callable[..., Any], *arguments: Any) -> Any:
+    """Call `function` with this process's `ClusterWorker` as the first argument."""
     return function(process.state, *arguments)
 
 
 def why_unreadable(worker: ClusterWorker, address: str, name: str) -> str | None:
-    """Why a worker cannot read a file that the driver has written, or None if it can."""
+    """Return why the worker cannot read the driver's probe file `name`, or None if it can."""
     try:
         if Storage(address).read(name) == name.encode():
             return None

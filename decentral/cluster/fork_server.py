@@ -1,11 +1,11 @@
-"""A process that has imported torch, and forks the workers of a local cluster.
+"""A process that imports torch once and forks the workers of a local cluster.
 
-Importing torch takes seconds in each worker. The fork server does it once, while Ray starts. For
-each worker Ray runs launcher.py, which asks the fork server for a process. The fork server must
-have one thread, because a fork copies only one. It does not import Ray itself, which reads the
-environment when it is imported.
+Importing torch takes seconds in each worker. The fork server imports it while Ray starts. For each
+worker Ray runs worker_script.py (the *launcher*), which requests a process from the fork server.
+The fork server must have a single thread, because a fork copies only one. It does not import Ray,
+which reads the environment on import.
 
-Python's own fork server serves only the process that started it, and here the launchers ask.
+Python's own fork server does not fit: it serves only the process that started it.
 """
 
 import atexit
@@ -27,21 +27,21 @@ from typing import Any
 
 from decentral.imports import without_garbage_collection
 
-REQUEST_S = 10.0  # for a launcher to send its request
-REMOVAL_S = 60.0  # for Ray's processes to end, and to stop writing to the folder
+REQUEST_S = 10.0  # timeout for a launcher to send its request
+REMOVAL_S = 60.0  # timeout for Ray's processes to exit and stop writing to the folder
 # What to import for the workers of `decentral run`, and for those of `decentral launch`.
 WORKER, LAUNCHED = "decentral.cluster.worker", "decentral.wrapper"
-RAY_IMPORTS = "google.protobuf.json_format", "jsonschema", "requests"  # Ray needs them in each
-THREADS = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS")  # OpenBLAS starts some when it is imported
+RAY_IMPORTS = "google.protobuf.json_format", "jsonschema", "requests"  # each Ray worker needs them
+THREADS = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS")  # OpenBLAS starts threads on import
 
 # Started by `start_early` and not yet in use, by module.
 _early: dict[str, tuple[subprocess.Popen[bytes], socket.socket]] = {}
 
 
 def start_early(module: str = WORKER) -> None:
-    """Start the process of the next `fork_server(..., module)` now.
+    """Start the process for the next `fork_server(..., module)` ahead of time.
 
-    It imports torch while this process does.
+    The fork server then imports torch in parallel with this process.
     """
     if sys.platform == "linux" and module not in _early:
         _early[module] = _start(module)
@@ -49,7 +49,7 @@ def start_early(module: str = WORKER) -> None:
 
 
 def _end_early(module: str) -> None:
-    """End a fork server that nobody took, because the run was refused."""
+    """Kill a fork server from `start_early` that was never used, as when a config is rejected."""
     if module in _early:
         process, listener = _early.pop(module)
         with listener, process:
@@ -58,12 +58,15 @@ def _end_early(module: str) -> None:
 
 @contextmanager
 def fork_server(folder: str, module: str = WORKER) -> Iterator[str | None]:
-    """A fork server for the cluster that is started inside. It has imported `module`.
+    """Run a fork server for the cluster that is started in this context.
 
-    Its socket is in `folder`, the cluster's private folder. If this process is killed, the fork
-    server removes the folder.
+    Args:
+        folder: The cluster's private folder, which holds the socket. If this process is killed, the
+            fork server removes the folder.
+        module: The module that the fork server imports before it forks.
 
-    Yields the address of its socket for launcher.py, or None on systems other than Linux.
+    Yields:
+        The address of the socket for worker_script.py, or None on systems other than Linux.
     """
     if sys.platform != "linux":
         yield None
@@ -85,9 +88,11 @@ def fork_server(folder: str, module: str = WORKER) -> Iterator[str | None]:
 
 
 def _start(module: str) -> tuple[subprocess.Popen[bytes], socket.socket]:
-    """Start a fork server. It ends when this process does, which closes its standard input.
+    """Start a fork server, and return its process and its still unbound socket.
 
-    It waits for a byte there, and then for launchers at the socket.
+    The server waits for one byte on its standard input before it accepts launchers. It exits when
+    its
+    standard input closes, that is, when this process exits.
     """
     listener = socket.socket(socket.AF_UNIX)
     number = listener.fileno()
@@ -105,10 +110,11 @@ def _start(module: str) -> tuple[subprocess.Popen[bytes], socket.socket]:
 
 @contextmanager
 def signals_blocked(*signals: signal.Signals) -> Iterator[None]:
-    """Processes started inside never get these signals; this process gets them at the end.
+    """Block `signals` in this context. Processes started meanwhile keep them blocked.
 
-    A terminal sends Ctrl-C, and SIGHUP when it is closed, to all its processes. The driver handles
-    them, and needs the other processes for its last checkpoint.
+    This process receives pending signals when the context ends. A terminal sends Ctrl-C, and SIGHUP
+    when it closes, to all its processes. The driver handles these signals, and needs the other
+    processes for its last checkpoint.
     """
     before = signal.pthread_sigmask(signal.SIG_BLOCK, signals)
     try:
@@ -118,15 +124,16 @@ def signals_blocked(*signals: signal.Signals) -> Iterator[None]:
 
 
 def main() -> None:
+    """Import the requested module, serve launchers, and run a Ray worker in each forked process."""
     with socket.socket(fileno=int(sys.argv[1])) as listener:
         with without_garbage_collection():
             importlib.import_module(sys.argv[2])
-            with suppress(ImportError):  # another Ray may do without them
+            with suppress(ImportError):  # other versions of Ray may not install them
                 for module in RAY_IMPORTS:
                     importlib.import_module(module)
         gc.collect()
-        gc.freeze()  # else a collection in a worker writes to all shared memory, and so copies it
-        signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # nobody waits for them: no zombies
+        gc.freeze()  # otherwise a collection in a worker writes to, and so copies, all shared pages
+        signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # reaps children automatically
         if not os.read(sys.stdin.fileno(), 1):  # the driver has ended before it needed workers
             return
         request, files = _serve(listener)
@@ -134,7 +141,7 @@ def main() -> None:
 
 
 def _serve(listener: socket.socket) -> tuple[dict[str, Any], list[int]]:
-    """Fork a process for each launcher that asks. Returns only in the new processes."""
+    """Fork a process for each launcher's request. Return only in the forked processes."""
     while True:
         ready, _, _ = select.select([listener, sys.stdin], [], [])
         if sys.stdin in ready:  # the driver has died
@@ -145,7 +152,7 @@ def _serve(listener: socket.socket) -> tuple[dict[str, Any], list[int]]:
             files: list[int] = []
             try:
                 request = _receive(connection, files)
-                # The new process would not have the other threads, but the locks that they hold.
+                # A fork would inherit the locks of other threads, but not the threads.
                 if len(os.listdir("/proc/self/task")) == 1 and os.fork() == 0:
                     _confirm(connection, request["group"])
                     return request, files
@@ -158,9 +165,9 @@ def _serve(listener: socket.socket) -> tuple[dict[str, Any], list[int]]:
 def _remove_for_good(folder: str) -> None:
     """Remove the folder of a cluster whose driver has died.
 
-    Processes that end late may create it again: the workers, and Ray's own.
+    Removal is repeated, because workers and Ray processes that exit late may recreate the folder.
     """
-    with suppress(ChildProcessError):  # which says that the last worker has ended
+    with suppress(ChildProcessError):  # raised when the last worker has exited
         os.wait()
     for _ in range(6):
         remove_folder(folder)
@@ -168,7 +175,7 @@ def _remove_for_good(folder: str) -> None:
 
 
 def remove_folder(folder: str) -> None:
-    """Remove a folder to which processes that are about to end may still write."""
+    """Remove `folder`, retrying while exiting processes still write to it."""
     end = time.monotonic() + REMOVAL_S
     while os.path.exists(folder) and time.monotonic() < end:
         shutil.rmtree(folder, ignore_errors=True)
@@ -176,7 +183,7 @@ def remove_folder(folder: str) -> None:
 
 
 def _receive(connection: socket.socket, files: list[int]) -> dict[str, Any]:
-    """A launcher's request. Its standard input, output and error are added to `files`."""
+    """Read a launcher's request, and append its stdin, stdout and stderr descriptors to `files`."""
     connection.settimeout(REQUEST_S)
     message, received, _, _ = socket.recv_fds(connection, 2**16, 3)
     files += received
@@ -189,9 +196,9 @@ def _receive(connection: socket.socket, files: list[int]) -> dict[str, Any]:
 
 
 def _confirm(connection: socket.socket, group: int) -> None:
-    """Tell the launcher that this new process has started, and wait for its answer.
+    """Notify the launcher that this forked process has started, and wait for its acknowledgement.
 
-    Without an answer, end: the launcher has given up waiting, and becomes the worker itself.
+    Exit if none arrives: the launcher has then timed out and becomes the worker itself.
     """
     with suppress(OSError):
         os.setpgid(0, group)  # Ray kills the whole group when a worker ends

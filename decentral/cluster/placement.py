@@ -1,7 +1,7 @@
-"""Which worker runs on which node: neighbours share one if possible.
+"""Assigns workers to nodes so that neighbours share a node where possible.
 
-Messages inside a node are fast and do not use its network card. Ray starts the actors on any node.
-Then `choose_actors` says which actor becomes which worker.
+Messages within a node are fast and bypass its network card. Ray starts the actors on arbitrary
+nodes; `choose_actors` then decides which actor becomes which worker.
 """
 
 from collections import Counter
@@ -19,14 +19,14 @@ from decentral.network.comm import consecutive_groups
 from decentral.topology import Topology
 
 Node = TypeVar("Node", bound=Hashable)
-SHUFFLED = 1000  # limits the random starts: their number times the number of workers
-ROUND_OFF = 1e-9  # between sums of traffic that are equal
+SHUFFLE_BUDGET = 1000  # maximum of (number of random starts) x (number of workers)
+ROUND_OFF = 1e-9  # tolerance when comparing sums of traffic
 
 
 def choose_actors(
     algorithm: Algorithm, topology: Topology | None, nodes: Sequence[str]
 ) -> list[int]:
-    """The actor for each worker, [n], if actor i is on `nodes[i]`."""
+    """Return the actor index for each worker, [n], given that actor i runs on `nodes[i]`."""
     placed = nodes_in_file(topology, nodes)
     if placed is not None:
         return ranks(placed, nodes)
@@ -34,19 +34,20 @@ def choose_actors(
 
 
 def traffic(n: int, algorithm: Algorithm, topology: Topology | None) -> csr_array:
-    """Models that each pair of workers exchanges in a step, [n, n] and symmetric.
+    """Return the models per step that each pair of workers exchanges, [n, n] and symmetric.
 
     T = (1/G) mean_k (A(k) + A(k)') / 2 + sum over rings of m workers of (m-1)/m / H on each hop
 
-    A(k)_ij = 1 if worker i receives from j, W(k)_ij > 0, and G is the gossip period. Averages over
-    a group or over everyone, every H steps, go around a ring in the order of ranks, as in gloo.
+    A(k)_ij = 1 if worker i receives from j, W(k)_ij > 0, and G is the gossip period. Group averages
+    and
+    global averages, every H steps, travel around a ring in the order of ranks, as in gloo.
     """
     total = csr_array((n, n))
     if algorithm.needs_topology and topology is not None:
         for matrix in topology.matrices:
             W = matrix.tocoo()
-            heard = csr_array(((W.row != W.col).astype(float), (W.row, W.col)), shape=(n, n))
-            total += (heard + heard.T) * (0.5 / topology.period / algorithm.gossip_period)
+            receives = csr_array(((W.row != W.col).astype(float), (W.row, W.col)), shape=(n, n))
+            total += (receives + receives.T) * (0.5 / topology.period / algorithm.gossip_period)
     schedule = algorithm.schedule
     if schedule.group_period is not None:
         for members in consecutive_groups(n, schedule.groups):
@@ -58,7 +59,7 @@ def traffic(n: int, algorithm: Algorithm, topology: Topology | None) -> csr_arra
 
 
 def _ring(n: int, members: np.ndarray) -> csr_array:
-    """A ring all-reduce: each hop carries 2 (m-1)/m models in one direction."""
+    """Return the traffic of a ring all-reduce of m `members`: 2 (m-1)/m models per hop, one way."""
     m = len(members)
     share = np.full(m, (m - 1) / m)
     hops = coo_array((share, (members, np.roll(members, -1))), shape=(n, n))
@@ -66,14 +67,20 @@ def _ring(n: int, members: np.ndarray) -> csr_array:
 
 
 def place(traffic: csr_array, slots: Mapping[Node, int]) -> list[Node]:
-    """Choose a node for each worker, [n], with little traffic [n, n] between nodes.
+    """Choose a node for each worker so that little traffic crosses between nodes.
 
-    slots: how many workers fit on each node.
+    Bisects nodes and workers recursively, and improves each split by the exchanges of Kernighan and
+    Lin
+    (Bell Systems Technical Journal 49, 1970). The search starts from several orders of the workers
+    and
+    returns the best result, which is never worse than filling the nodes in worker order.
 
-    Splits the nodes in two halves, and the workers with them, and so on. The exchanges of Kernighan
-    and Lin (Bell Systems Technical Journal 49, 1970) improve each split. This is done from several
-    orders of the workers, and the best result is returned. It is never worse than the workers in
-    their order.
+    Args:
+        traffic: The traffic between each pair of workers, [n, n].
+        slots: The number of workers that fit on each node.
+
+    Returns:
+        The node of each worker, [n].
     """
     nodes = list(slots)
     in_order = [node for node in nodes for _ in range(slots[node])]
@@ -86,16 +93,17 @@ def place(traffic: csr_array, slots: Mapping[Node, int]) -> list[Node]:
     links = traffic.tocoo()
     ends = zip(links.row.tolist(), links.col.tolist(), links.data.tolist(), strict=True)
     graph.add_weighted_edges_from((u, v, weight) for u, v, weight in ends if u < v)
-    found = [in_order[:n]]
+    candidates = [in_order[:n]]
     nearby = reverse_cuthill_mckee(traffic, symmetric_mode=True).tolist()
-    shuffles, count = np.random.default_rng(0), min(4, SHUFFLED // n)
+    shuffles = np.random.default_rng(0)
+    count = min(4, SHUFFLE_BUDGET // n)
     starts = [list(range(n)), nearby, *(shuffles.permutation(n).tolist() for _ in range(count))]
     for start in starts:
-        of: dict[int, Node] = {}
-        _bisect(graph, [*start, *range(n, len(in_order))], nodes, slots, of)
-        found.append([of[worker] for worker in range(n)])
-    cuts = [between(traffic, chosen) for chosen in found]
-    return next(f for f, cut in zip(found, cuts, strict=True) if cut <= min(cuts) + ROUND_OFF)
+        node_of: dict[int, Node] = {}
+        _bisect(graph, [*start, *range(n, len(in_order))], nodes, slots, node_of)
+        candidates.append([node_of[worker] for worker in range(n)])
+    cuts = [between(traffic, chosen) for chosen in candidates]
+    return next(f for f, cut in zip(candidates, cuts, strict=True) if cut <= min(cuts) + ROUND_OFF)
 
 
 def _bisect(
@@ -103,11 +111,11 @@ def _bisect(
     workers: list[int],
     nodes: Sequence[Node],
     slots: Mapping[Node, int],
-    of: dict[int, Node],
+    node_of: dict[int, Node],
 ) -> None:
-    """Distribute `workers` over `nodes`, and write the node of each into `of`."""
+    """Distribute `workers` over `nodes`, and write each worker's node into `node_of`."""
     if len(nodes) == 1:
-        of.update(dict.fromkeys(workers, nodes[0]))
+        node_of.update(dict.fromkeys(workers, nodes[0]))
         return
     middle = len(nodes) // 2
     size = sum(slots[node] for node in nodes[:middle])
@@ -116,17 +124,21 @@ def _bisect(
     left = next(part for part in parts if len(part) == size)
     halves = [w for w in workers if w in left], [w for w in workers if w not in left]
     for half, part in zip(halves, (nodes[:middle], nodes[middle:]), strict=True):
-        _bisect(graph, half, part, slots, of)
+        _bisect(graph, half, part, slots, node_of)
 
 
 def between(traffic: csr_array, nodes: Sequence[Hashable]) -> float:
-    """The part of the traffic [n, n] between different nodes. `nodes`: of each worker, [n]."""
-    links, of = traffic.tocoo(), np.array(nodes)
-    return float(links.data[of[links.row] != of[links.col]].sum() / 2)
+    """Return the total `traffic` [n, n] that crosses nodes if worker i runs on `nodes[i]`."""
+    links = traffic.tocoo()
+    node_of = np.array(nodes)
+    return float(links.data[node_of[links.row] != node_of[links.col]].sum() / 2)
 
 
 def order(traffic: csr_array, nodes: Sequence[Hashable]) -> list[int]:
-    """As `choose_actors`, for little traffic between the nodes."""
+    """Return the actor index for each worker, [n], chosen to reduce the traffic between nodes.
+
+    Actor i runs on `nodes[i]`. The actors keep their order unless another order is better.
+    """
     placed = place(traffic, Counter(nodes))
     if between(traffic, placed) >= between(traffic, nodes) - ROUND_OFF:
         return list(range(len(nodes)))
@@ -134,18 +146,21 @@ def order(traffic: csr_array, nodes: Sequence[Hashable]) -> list[int]:
 
 
 def nodes_in_file(topology: Topology | None, nodes: Sequence[str]) -> list[str] | None:
-    """The node of each worker, [n], from the attribute `node` in a graph file, or None if these are
-    not the given `nodes`. Measured links are right only if each worker is on the same node again.
+    """Return each worker's node, [n], from the `node` attributes in the topology's graph file.
+
+    Returns None unless those nodes are a permutation of `nodes`. Measured links are valid only if
+    each
+    worker runs on the node where it was measured.
     """
     if topology is None:
         return None
-    said = topology.graphs[0].nodes(data="node")
-    placed = [str(said[worker]) for worker in range(topology.n)]
+    recorded = topology.graphs[0].nodes(data="node")
+    placed = [str(recorded[worker]) for worker in range(topology.n)]
     return placed if Counter(placed) == Counter(nodes) else None
 
 
 def ranks(placed: Sequence[Hashable], nodes: Sequence[Hashable]) -> list[int]:
-    """The actor for each rank, [n]: rank r goes to `placed[r]`, and actor i is on `nodes[i]`."""
+    """Return the actor for each rank, [n]: rank r goes to `placed[r]`; actor i is on `nodes[i]`."""
     free: dict[Hashable, list[int]] = {}
     for actor in reversed(range(len(nodes))):
         free.setdefault(nodes[actor], []).append(actor)
@@ -153,7 +168,7 @@ def ranks(placed: Sequence[Hashable], nodes: Sequence[Hashable]) -> list[int]:
 
 
 def crossing(topology: Topology, nodes: Sequence[Hashable]) -> str:
-    """Says how many links cross between nodes. `nodes`: of each worker, [n]."""
+    """Describe how many links of `topology` cross nodes if worker i runs on `nodes[i]`."""
     links = sum(graph.number_of_edges() for graph in topology.graphs)
     cross = sum(nodes[u] != nodes[v] for graph in topology.graphs for u, v in graph.edges())
     count, each = cross / topology.period, links / topology.period

@@ -1,6 +1,6 @@
-"""Finds training samples that kill every process that reads them, as a broken image file may.
+"""Finds training samples that kill every process that reads them, such as a corrupt image file.
 
-Without this, each worker that takes over the data of a failed one would die too.
+Without this check, each worker that takes over the data of a failed worker would die too.
 """
 
 from collections.abc import Callable, Sequence
@@ -10,39 +10,49 @@ from decentral.experiment import Experiment
 from decentral.tasks import Stream
 from decentral.training.segment import Batches, Segment
 
-LISTED = 20  # samples in a message
-EARLIER = 20  # steps among which a harmless one is looked for
+MAX_LISTED = 20  # samples that the error message names
+LOOKBACK_STEPS = 20  # earlier steps that are searched for a harmless step
 
 Repeat = Callable[[int, Sequence[int], Sequence[int], Batches], int | None]
 
 
 class PoisonSamples:
-    """Remembers which samples the failed workers read last.
+    """Tracks the samples that failed workers read last, to detect samples that cause the failures.
 
-    repeat: lets another process repeat steps of a worker, while these members train on these
-        batches. Returns the step that kills it, or None.
+    Args:
+        experiment: The running experiment.
+        repeat: `repeat(worker, steps, members, batches)` replays a worker's steps in another
+            process,
+            and returns the step that kills the process, or None.
     """
 
     def __init__(self, experiment: Experiment, repeat: Repeat):
-        self._experiment, self._repeat = experiment, repeat
+        self._experiment = experiment
+        self._repeat = repeat
         self._read: set[int] = set()
 
     def check(
         self, worker: int, missed: int | None, plan: Sequence[Segment], members: Sequence[int]
     ) -> None:
-        """Raise WorkerError if the worker, which failed in `plan`, died of a sample.
+        """Raise WorkerError if a training sample killed `worker`.
 
-        If a worker that failed before read the same samples in its last steps, another process
-        reads them too. If it lives, the samples are harmless.
+        If a worker that failed earlier read the same samples in its last steps, another process
+        replays
+        those steps. If that process survives, the samples are harmless.
 
-        missed: the step at which the others have missed the worker, if they have.
+        Args:
+            worker: The worker that died.
+            missed: The step at which its peers noticed the failure, or None if they did not.
+            plan: The segments during which the worker died.
+            members: The workers that were training.
         """
         algorithm = self._experiment.algorithm
         last = plan[-1].stop - 1 if missed is None else missed
         segment = next((part for part in plan if last < part.stop), plan[-1])
         batches = segment.batches or Batches(self._experiment.config.gradient.accumulate)
-        # Neighbours may have the message of the step in which the worker died, and then miss the
-        # next one. Without neighbours its absence is noticed at an average, where segments end.
+        # Neighbours may have received the message of the step in which the worker died, and miss
+        # only the next one. Without neighbours, the failure shows at the average that ends a
+        # segment.
         first = last - algorithm.gossip_period if algorithm.needs_topology else segment.start
         members = sorted({*members, worker})
         sampler = self._experiment.sampler([worker], members)
@@ -52,16 +62,17 @@ class PoisonSamples:
 
         first = max(0, min(first, last))
         read = {step: samples_of(step) for step in range(first, last + 1)}
-        again = {step: sorted(samples & self._read) for step, samples in read.items()}
-        if suspects := [step for step, samples in again.items() if samples]:
-            # A process that dies in a harmless step too has a bad machine, not a bad sample.
-            earlier = range(max(0, first - EARLIER), first)
+        overlap = {step: sorted(samples & self._read) for step, samples in read.items()}
+        if suspects := [step for step, samples in overlap.items() if samples]:
+            # If the process also dies in a harmless step, the machine is at fault, not a sample.
+            earlier = range(max(0, first - LOOKBACK_STEPS), first)
             harmless = [step for step in earlier if not samples_of(step) & self._read][-1:]
             step = self._repeat(worker, [*harmless, *suspects], members, batches)
             if step is not None and step in suspects:
-                samples, train = again[step], self._experiment.task.train
-                names = map(train.name if isinstance(train, Stream) else str, samples[:LISTED])
-                more = f" and {len(samples) - LISTED} more" if len(samples) > LISTED else ""
+                samples = overlap[step]
+                train = self._experiment.task.train
+                names = map(train.name if isinstance(train, Stream) else str, samples[:MAX_LISTED])
+                more = f" and {len(samples) - MAX_LISTED} more" if len(samples) > MAX_LISTED else ""
                 raise WorkerError(
                     f"worker {worker} died at step {step}, and another process that repeated"
                     " this step died too. A worker that failed before read the same training"

@@ -1,4 +1,4 @@
-"""The Ray cluster that workers run on: starts one on this machine, or joins one.
+"""Starts a Ray cluster on this machine, or joins an existing cluster.
 
 A local cluster is protected from other users of the machine: see docs/security.md.
 """
@@ -26,7 +26,7 @@ from ray.exceptions import RayError
 
 from decentral.cluster import worker_script
 from decentral.cluster.fork_server import WORKER, fork_server, remove_folder, signals_blocked
-from decentral.cluster.room import as_equal
+from decentral.cluster.room import unit_workers
 from decentral.config.schema import RayConfig
 from decentral.errors import RunError, UserError, WorkerError, require_attribute, set_existing
 from decentral.network.tcp.sockets import GIVE_ADDRESS, unreachable
@@ -35,14 +35,14 @@ from decentral.records.progress import delayed_signals
 
 log = logging.getLogger(__name__)
 
-LONGEST = 107 if sys.platform == "linux" else 103  # bytes of a Unix socket's address
-# What Ray adds to the folder's path, with the longest process id.
+LONGEST = 107 if sys.platform == "linux" else 103  # limit of Unix sockets
+# The suffix that Ray appends to the folder's path, with the longest possible process id.
 SOCKET = "/ray/session_2026-01-01_00-00-00_000000_4194304/sockets/plasma_store"
-METRICS = "RAY_AUTH_SKIP_METRICS"  # whether they need no token, as before Ray 2.61
-STARTS = 3  # attempts to start Ray
-CHECK_S = 2.0  # seconds between checks of the head
-GONE_S = 30.0  # for so long the head of a joined cluster may not answer: it may be restarting
-MISSES = 3  # and so many checks in a row must have failed
+METRICS = "RAY_AUTH_SKIP_METRICS"  # exempts metrics from the token, as before Ray 2.61
+MAX_STARTS = 3  # attempts to start Ray
+CHECK_S = 2.0  # interval between health checks of the head
+HEAD_TIMEOUT_S = 30.0  # how long the head of a joined cluster may be silent: it may be restarting
+MIN_FAILED_CHECKS = 3  # consecutive failed checks before the head counts as gone
 REMEDY = "start the cluster again, and continue from the last checkpoint with --resume"
 
 
@@ -54,15 +54,23 @@ def connect(
     module: str = WORKER,
     check: bool = True,
 ) -> ExitStack:
-    """Join the cluster of the config, or start a local one for so many workers.
+    """Join the configured Ray cluster, or start a local cluster.
 
-    logs    whether Ray prints the output of its processes
-    notify     is called with a line that names the cluster, if one is joined
-    module  what the workers of a local cluster have imported when they start
-    check   whether to refuse a cluster whose nodes cannot reach each other's addresses
+    Does nothing if this process is already connected to a cluster.
 
-    Close the result to leave the cluster, or to shut down the local one. Does nothing if this
-    process is in a cluster already.
+    Args:
+        config: The Ray settings. Without an address, a local cluster is started.
+        workers: The number of workers that a local cluster must hold.
+        logs: Whether Ray prints the output of its processes.
+        notify: Receives a message that names the cluster being joined.
+        module: The module that the processes of a local cluster import in advance.
+        check: Whether to reject a cluster whose nodes cannot reach each other's addresses.
+
+    Returns:
+        An `ExitStack`. Close it to leave the cluster, or to shut down the local cluster.
+
+    Raises:
+        UserError: If the cluster cannot be joined.
     """
     with ExitStack() as cluster, _keeping_signal_handlers():
         if ray.is_initialized():
@@ -87,7 +95,7 @@ def connect(
         else:
             cluster.enter_context(own_token())
             # Ray counts CPUs, and a laptop may run more workers than it has cores.
-            needed = as_equal(config, workers) * config.cpus_per_worker
+            needed = unit_workers(config, workers) * config.cpus_per_worker
             cpus = max(os.cpu_count() or 1, math.ceil(needed))
             folder = cluster.enter_context(private_folder())
             start_cluster(cpus, folder, cluster.enter_context(fork_server(folder, module)), logs)
@@ -97,22 +105,24 @@ def connect(
 
 @contextmanager
 def private_folder() -> Iterator[str]:
-    """A folder for the files and sockets of a local cluster.
+    """Create a temporary folder for the files and sockets of a local cluster, and yield its path.
 
-    Other users of the machine cannot enter it. In the folder that Ray makes by default they could
-    put files, and so run commands as this user.
+    Other users of the machine cannot access the folder. They could write to Ray's default folder,
+    and
+    thereby run commands as this user.
 
-    Raises UserError if there is no place for it where paths are short enough for sockets.
+    Raises:
+        UserError: If no writable location has a path that is short enough for sockets.
     """
     name = "decentral-"
-    room = LONGEST - len(f"/{name}12345678{SOCKET}")
-    chosen = tempfile.gettempdir()
-    place = chosen if len(os.fsencode(chosen)) <= room else "/tmp"
+    max_bytes = LONGEST - len(f"/{name}12345678{SOCKET}")
+    default = tempfile.gettempdir()
+    parent = default if len(os.fsencode(default)) <= max_bytes else "/tmp"
     try:
-        folder = tempfile.mkdtemp(prefix=name, dir=place)
+        folder = tempfile.mkdtemp(prefix=name, dir=parent)
     except OSError as error:
         raise UserError(
-            f"Ray needs a folder whose path has at most {room} bytes, and {place} cannot be"
+            f"Ray needs a folder whose path has at most {max_bytes} bytes, and {parent} cannot be"
             f" written ({error.strerror}); set TMPDIR to another folder",
             "TMPDIR",
         ) from None
@@ -125,22 +135,28 @@ def private_folder() -> Iterator[str]:
 def start_cluster(cpus: int, folder: str, address: str | None, logs: bool = True) -> None:
     """Start a cluster that only this machine can reach, and join it.
 
-    folder   for Ray's files and sockets (`private_folder`)
-    address  of a `fork_server` for the workers
+    Ray waits 30 s for its processes. That may be too short on a busy machine, so the start is
+    retried.
 
-    Ray waits 30 s for its processes. On a busy machine that may be too short, so this tries again.
-    Raises WorkerError after STARTS attempts.
+    Args:
+        cpus: The number of CPUs that the cluster offers.
+        folder: The folder for Ray's files and sockets, from `private_folder`.
+        address: The address of a `fork_server` for the workers, or None.
+        logs: Whether Ray prints the output of its processes.
+
+    Raises:
+        WorkerError: If Ray has not started after `MAX_STARTS` attempts.
     """
-    for attempt in range(1, STARTS + 1):
+    for attempt in range(1, MAX_STARTS + 1):
         before = set(psutil.Process().children())
         try:
             with (
                 # Ray's processes listen only on 127.0.0.1, as by default on macOS and Windows.
                 # `_node_ip_address="127.0.0.1"` would be replaced by the host's own address.
-                _changed(ray_constants, ENABLE_RAY_CLUSTER=False),
+                _patched(ray_constants, ENABLE_RAY_CLUSTER=False),
                 # On a single machine the dashboard and the autoscaler have no use, and take
                 # seconds. `include_dashboard=False` leaves out only a part of the dashboard.
-                _changed(Node, start_api_server=_start_nothing, start_monitor=_start_nothing),
+                _patched(Node, start_api_server=_start_nothing, start_monitor=_start_nothing),
                 workers_from(address),
                 signals_blocked(signal.SIGHUP),
             ):
@@ -157,20 +173,20 @@ def start_cluster(cpus: int, folder: str, address: str | None, logs: bool = True
             return
         except BaseException as error:
             ray.shutdown()
-            _end_ray(set(psutil.Process().children()) - before)
-            # Ray raises Exception itself, no subclass.
+            _kill_ray_processes(set(psutil.Process().children()) - before)
+            # A failed start raises a plain Exception, so it cannot be caught by a subclass.
             if isinstance(error, RunError) or not isinstance(error, Exception):
                 raise
-            if attempt == STARTS:
+            if attempt == MAX_STARTS:
                 raise WorkerError(
-                    f"Ray has not started in {STARTS} attempts: {error} If the machine is busy, try"
-                    " again later"
+                    f"Ray has not started in {MAX_STARTS} attempts: {error} If the machine is busy,"
+                    " try again later"
                 ) from None
             log.warning("Ray has not started; trying again: %s", error)
 
 
 def _check_loopback() -> None:
-    """Raise RunError if the cluster that was just started has an address beyond loopback."""
+    """Raise RunError if the cluster that was just started listens on a non-loopback address."""
     host = ray.get_runtime_context().gcs_address.rpartition(":")[0].strip("[]")
     if host not in ("127.0.0.1", "::1", "localhost"):
         raise RunError(
@@ -180,7 +196,8 @@ def _check_loopback() -> None:
         )
 
 
-def _end_ray(processes: Collection[psutil.Process]) -> None:
+def _kill_ray_processes(processes: Collection[psutil.Process]) -> None:
+    """Kill those of `processes` whose command line refers to Ray's package."""
     package = os.path.dirname(ray.__file__)
     for process in processes:
         with suppress(psutil.Error):
@@ -190,10 +207,12 @@ def _end_ray(processes: Collection[psutil.Process]) -> None:
 
 @contextmanager
 def own_token() -> Iterator[None]:
-    """Protect the cluster that is started inside with a token.
+    """Protect a cluster that is started in this context with an authentication token.
 
-    It is a new one, unless the user has set one in the environment. It is only in the environment
-    of this process and Ray's. Ray itself would write one to the home directory.
+    A new token is generated unless the user has set one in the environment. The token exists only
+    in
+    the environment of this process and Ray's processes; Ray itself would write it to the home
+    directory.
     """
     if os.environ.get("RAY_AUTH_MODE", "token").lower() not in ("token", ""):
         yield
@@ -201,7 +220,7 @@ def own_token() -> Iterator[None]:
     values = {"RAY_AUTH_MODE": "token"}
     if not (os.environ.get("RAY_AUTH_TOKEN") or os.environ.get("RAY_AUTH_TOKEN_PATH")):
         values["RAY_AUTH_TOKEN"] = secrets.token_hex(32)
-        # The user does not know this token, and wants to read the metrics.
+        # The user does not know this token, but must be able to read the metrics.
         values[METRICS] = os.environ.get(METRICS, "1")
     try:
         with _environment(values):
@@ -212,7 +231,7 @@ def own_token() -> Iterator[None]:
 
 
 def reread_token() -> None:
-    """Let Ray read mode and token again. Otherwise it does so only once."""
+    """Make Ray reload the authentication mode and token, which it otherwise reads only once."""
     try:
         from ray._raylet import AuthenticationTokenLoader  # pyright: ignore
         from ray._raylet import Config as RaySettings  # pyright: ignore
@@ -224,34 +243,35 @@ def reread_token() -> None:
 
 @contextmanager
 def _keeping_signal_handlers() -> Iterator[None]:
-    """Keep this process's signal handlers while it joins a cluster, and afterwards.
+    """Preserve this process's signal handlers while it joins a cluster, and afterwards.
 
-    Ray would replace a handler of SIGTERM by one that exits with code 15, and by one that aborts.
+    Ray would replace the SIGTERM handler with one that exits with code 15, and with one that
+    aborts.
     Signals are delayed while Ray connects, because Ray crashes if it is interrupted then.
     """
     connect = ray_worker.connect
 
-    def connect_first(*arguments: Any, **options: Any) -> None:
+    def connect_uninterrupted(*arguments: Any, **options: Any) -> None:
         with delayed_signals():
             connect(*arguments, **options)
 
     with ExitStack() as changes:
-        changes.enter_context(_changed(ray_worker, connect=connect_first))
+        changes.enter_context(_patched(ray_worker, connect=connect_uninterrupted))
         if callable(signal.getsignal(signal.SIGTERM)):
-            changes.enter_context(_changed(ray_utils, set_sigterm_handler=lambda _: None))
+            changes.enter_context(_patched(ray_utils, set_sigterm_handler=lambda _: None))
             name = "RAY_DISABLE_FAILURE_SIGNAL_HANDLER"
             if hasattr(ray_constants, name):  # Ray 2.40 has no such setting
-                changes.enter_context(_changed(ray_constants, **{name: True}))
+                changes.enter_context(_patched(ray_constants, **{name: True}))
         yield
 
 
 def _start_nothing(self: Node, **options: Any) -> None:
-    pass
+    """Do nothing; replaces the methods of `Node` that start unneeded services."""
 
 
 @contextmanager
-def _changed(part: ModuleType | type, **values: Any) -> Iterator[None]:
-    """Inside, a module or class of Ray has these values, which Ray's API does not let us set."""
+def _patched(part: ModuleType | type, **values: Any) -> Iterator[None]:
+    """Temporarily set attributes of a Ray module or class that Ray's API does not expose."""
     before = {name: require_attribute(part, name) for name in values}
     set_existing(part, **values)
     try:
@@ -262,14 +282,14 @@ def _changed(part: ModuleType | type, **values: Any) -> Iterator[None]:
 
 @contextmanager
 def workers_from(address: str | None) -> Iterator[None]:
-    """Nodes that start inside take their workers from the fork server at this address."""
+    """Make nodes started in this context fork their workers from the fork server at `address`."""
     if address is None:
         yield
         return
     name = "RAY_prestart_worker_first_driver"  # whether Ray starts workers before it needs them
     with (
         _environment({name: os.environ.get(name, "0"), worker_script.ADDRESS: address}),
-        _changed(ray_constants, SETUP_WORKER_FILENAME=worker_script.__file__),
+        _patched(ray_constants, SETUP_WORKER_FILENAME=worker_script.__file__),
     ):
         yield
 
@@ -290,14 +310,17 @@ def _environment(values: Mapping[str, str]) -> Iterator[None]:
 
 
 def _check_address(address: str) -> None:
-    """Raise OSError or ValueError if nobody listens there. ray.init would try for minutes."""
+    """Raise OSError or ValueError if no server listens at `address`.
+
+    `ray.init` would keep retrying for minutes.
+    """
     if address != "auto" and "://" not in address:
         host, _, port = address.rpartition(":")
         socket.create_connection((host.strip("[]"), int(port)), timeout=10).close()  # [::1]:6379
 
 
 def check_addresses() -> None:
-    """Raise UserError if others cannot reach the address of a node: Ray would wait for ever."""
+    """Raise UserError if a node's address is unreachable from other nodes, where Ray would hang."""
     wrong = unreachable([node["NodeManagerAddress"] for node in ray.nodes() if node["Alive"]])
     if wrong:
         raise UserError(
@@ -308,27 +331,27 @@ def check_addresses() -> None:
 
 
 class ClusterHead:
-    """The head of the Ray cluster that this process is in: it notices when the head is gone.
+    """Monitors the head of the Ray cluster that this process is connected to.
 
-    Ray ends a process that has lost the head for 60 s, which can then neither write its records
-    nor say why.
+    Ray kills a process that has lost the head for 60 s. Detecting the loss earlier lets the process
+    write its records and report the cause.
     """
 
     def __init__(self, clock: WallClock = REAL_TIME) -> None:
         self._clock = clock
         self._address = ray.get_runtime_context().gcs_address
-        # If this process has started the cluster, the head is one of its children. If Ray did not
-        # start at the first attempt, the dead head of that attempt is another.
+        # If this process started the cluster, the head is a child process. Dead heads of failed
+        # attempts to start Ray are children too, and must be skipped.
         children = filter(_is_alive, psutil.Process().children())
         self._process = next((child for child in children if "gcs_server" in child.name()), None)
-        self._looked = self._clock.now()
-        self._misses: list[float] = []  # when it did not answer, since it last did
+        self._checked_at = self._clock.now()
+        self._failed_checks: list[float] = []  # their times, since the last successful check
 
     def wait(self, calls: list[Any], timeout_s: float) -> tuple[list[Any], list[Any]]:
-        """`ray.wait` for one of the calls. Raises WorkerError if the head is gone."""
+        """Wait for one of `calls`, like `ray.wait`. Raise WorkerError if the head is gone."""
         end = self._clock.now() + timeout_s
         while True:
-            if self._clock.now() - self._looked >= CHECK_S:
+            if self._clock.now() - self._checked_at >= CHECK_S:
                 self.check()
             left_s = max(0.0, end - self._clock.now())
             done, waiting = ray.wait(calls, timeout=min(left_s, CHECK_S))
@@ -336,21 +359,25 @@ class ClusterHead:
                 return done, waiting
 
     def check(self) -> None:
-        """Raise WorkerError if the head is gone: its process has ended, or, on a cluster that was
-        joined, it has not answered for GONE_S. On a busy machine it may answer late."""
-        self._looked = self._clock.now()
+        """Raise WorkerError if the head is gone.
+
+        The head of a local cluster is gone when its process has exited. The head of a joined
+        cluster is
+        gone when it has not answered for `HEAD_TIMEOUT_S`, because a busy head may answer late.
+        """
+        self._checked_at = self._clock.now()
         if self._process is not None:
             if not _is_alive(self._process):
-                raise WorkerError(f"{self._name} has died{_how_it_ended(self._process)}; {REMEDY}")
+                raise WorkerError(f"{self._name} has died{_exit_status(self._process)}; {REMEDY}")
             return
         try:
             _check_address(self._address)
-            self._misses.clear()
+            self._failed_checks.clear()
         except OSError as error:
-            self._misses.append(self._looked)
-            gone_s = self._clock.now() - self._misses[0]
-            # This process may have been busy too, and have checked only now and then.
-            if gone_s > GONE_S and len(self._misses) >= MISSES:
+            self._failed_checks.append(self._checked_at)
+            gone_s = self._clock.now() - self._failed_checks[0]
+            # This process may have been busy too, and may have checked only rarely.
+            if gone_s > HEAD_TIMEOUT_S and len(self._failed_checks) >= MIN_FAILED_CHECKS:
                 raise WorkerError(
                     f"{self._name} has not answered for {gone_s:.0f} s ({error}); {REMEDY}"
                 ) from None
@@ -360,8 +387,8 @@ class ClusterHead:
         return f"the head of the Ray cluster, at {self._address},"
 
 
-def _how_it_ended(process: psutil.Process) -> str:
-    """The exit code of a process that this one has started, or the signal that killed it."""
+def _exit_status(process: psutil.Process) -> str:
+    """Return a child process's exit code or fatal signal in parentheses, or "" if unknown."""
     with suppress(psutil.Error):
         code = process.wait(timeout=1)
         if code is not None:

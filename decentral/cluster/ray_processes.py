@@ -1,6 +1,6 @@
-"""Places, starts, watches and ends the processes of workers, as Ray actors.
+"""Places, starts, monitors and stops the processes of workers, as Ray actors.
 
-`WorkerGroup` decides when. It reaches Ray only through this class, so tests can give it threads.
+`WorkerGroup` decides when. It uses Ray only through `RayProcesses`, so tests can use threads.
 """
 
 import math
@@ -27,18 +27,24 @@ from decentral.cluster.ray_cluster import CHECK_S, ClusterHead
 from decentral.network.tcp.keepalive import Watcher
 from decentral.network.tcp.sockets import open_store
 
-ROOM_S = 5.0  # in which Ray finds room for a worker, if there is some
-MOVE_S, MAX_TRIED = 1.0, 4  # for a place on another node, and on how many nodes it is looked for
+ROOM_S = 5.0  # time in which Ray places a worker if resources are free
+MOVE_S = 1.0  # timeout for placing a worker on one specific other node
+MAX_NODES_TRIED = 4  # when a worker is moved
 
 
 @dataclass(frozen=True)
 class Needs:
-    """How many workers there are, and what each of them needs of the cluster.
+    """The number of workers, their resource requirements, and the failure policy.
 
-    processes: of each worker. `cpus`, `gpus`, and custom `resources`: of each process.
-    cpu_workers: so many, the last ones, have no GPU.
-    on_failure: what to do without a failed worker: "replace", "shrink" or "stop".
-    least: the run stops when fewer workers are left.
+    Attributes:
+        workers: The number of workers.
+        processes: The number of processes of each worker.
+        cpus: CPUs per process.
+        gpus: GPUs per process.
+        cpu_workers: The number of workers without a GPU; they have the highest numbers.
+        on_failure: The response to a worker failure: "replace", "shrink" or "stop".
+        min_workers: The run stops when fewer workers are left.
+        resources: Custom Ray resources per process.
     """
 
     workers: int
@@ -47,38 +53,46 @@ class Needs:
     gpus: float
     cpu_workers: int = 0
     on_failure: str = "replace"
-    least: int = 1
+    min_workers: int = 1
     resources: Mapping[str, float] = field(default_factory=dict)
 
 
 class ProcessDied(Exception):
-    """A process has died before it answered a call."""
+    """Raised when a process died before it answered a call."""
 
 
 class RayProcesses:
-    """The processes of one run. Call `open_store` first.
+    """The Ray actors of one run. Call `open_store` first.
 
-    stays: whether this process stays in the cluster after the run.
+    Args:
+        needs: The workers' resource requirements.
+        stays: Whether this process stays connected to the cluster after the run.
     """
 
     def __init__(self, needs: Needs, stays: bool):
-        self._needs, self._stays = needs, stays
+        self._needs = needs
+        self._stays = stays
         self._head = ClusterHead()
         self._paths = DriverPaths.of_this_process()
-        # Where Ray places each worker, and later the one that takes its place.
+        # The placement group of each worker. A replacement reuses it.
         self._places: dict[int, PlacementGroup] = {}
 
     def open_store(self) -> dist.Store:
-        """The store to which the processes connect. It closes once nobody refers to it."""
+        """Open the store that the processes connect to. It closes when it is garbage-collected."""
         address = ray.util.get_node_ip_address()
         store, port = open_store(address, timedelta(seconds=300))
-        self._store_at, self._watcher = (address, port), Watcher(address)
+        self._store_at = (address, port)
+        self._watcher = Watcher(address)
         return store
 
-    def reserve(self, workers: Sequence[int], waits: Callable[[], None]) -> None:
-        """Take room for all these workers, or for none: two runs must not each keep a part.
+    def reserve(self, workers: Sequence[int], on_wait: Callable[[], None]) -> None:
+        """Reserve resources for all `workers` at once, waiting until they are free.
 
-        waits: is called if the cluster is busy. Then this returns once it has room.
+        Partial reservations are released, because two runs that each held a part would deadlock.
+
+        Args:
+            workers: The numbers of the workers.
+            on_wait: Called before waiting if the cluster is busy.
         """
         while True:
             places = [placement_group(self._bundles(w), strategy="PACK") for w in workers]
@@ -87,18 +101,18 @@ class RayProcesses:
                 return
             for place in places:
                 remove_placement_group(place)
-            # Ray gives one group all its room at once, and keeps none for it until then.
+            # Ray grants a single placement group atomically, and holds nothing for it until then.
             whole = placement_group([each for w in workers for each in self._bundles(w)])
             try:
-                waits()
+                on_wait()
                 self._are_placed([whole], math.inf)
             finally:
                 remove_placement_group(whole)
 
     def move(self, worker: int, avoided: Collection[str]) -> bool:
-        """Let a worker's next start be on a node with another address, if one has room."""
+        """Move the reservation of `worker` to a node outside `avoided`. Return True on success."""
         nodes = {node["NodeManagerAddress"] for node in ray.nodes() if node["Alive"]} - {*avoided}
-        for node in random.Random().sample(sorted(nodes), min(len(nodes), MAX_TRIED)):
+        for node in random.Random().sample(sorted(nodes), min(len(nodes), MAX_NODES_TRIED)):
             bundles = [each | {f"node:{node}": 0.001} for each in self._bundles(worker)]
             place = placement_group(bundles, strategy="PACK")
             if self._are_placed([place], MOVE_S):
@@ -109,7 +123,7 @@ class RayProcesses:
         return False
 
     def _are_placed(self, places: Sequence[PlacementGroup], patience_s: float) -> bool:
-        """Wait until Ray has found room for all. Each one that it finds renews the patience."""
+        """Return whether Ray schedules all placement groups, waiting `patience_s` for each."""
         for place in places:
             end = time.monotonic() + patience_s
             while not place.wait(min(CHECK_S, patience_s)):
@@ -119,81 +133,98 @@ class RayProcesses:
         return True
 
     def _bundles(self, worker: int) -> list[dict[str, float]]:
-        return [self._each(worker) or {"CPU": 0.001}] * self._needs.processes[worker]
+        """Return the bundles of the placement group of `worker`, one per process."""
+        return [self._resources(worker) or {"CPU": 0.001}] * self._needs.processes[worker]
 
     def vanished(self) -> list[str]:
-        """The incarnations of workers whose machines have fallen silent since the last call."""
+        """Return the incarnations of workers whose machines fell silent since the last call."""
         return self._watcher.vanished()
 
     def start(self, worker: int, incarnation: str) -> list[Any]:
         """Start the processes of a worker, and return their actors."""
-        processes, each = self._needs.processes[worker], self._each(worker)
+        processes = self._needs.processes[worker]
+        resources = self._resources(worker)
         if worker not in self._places:
             self._places[worker] = placement_group(self._bundles(worker), strategy="PACK")
         place = self._places[worker]
         return [
             self._actor(
-                worker, incarnation, process, each, PlacementGroupSchedulingStrategy(place, process)
+                worker,
+                incarnation,
+                process,
+                resources,
+                PlacementGroupSchedulingStrategy(place, process),
             )
             for process in range(processes)
         ]
 
     def start_spare(self, worker: int, incarnation: str) -> Any:
-        """Start a process that needs no room, and return its actor."""
+        """Start a process that reserves no resources, and return its actor."""
         return self._actor(worker, incarnation, 0, {}, "DEFAULT")
 
-    def _each(self, worker: int) -> dict[str, float]:
-        """What each process of a worker needs."""
+    def _resources(self, worker: int) -> dict[str, float]:
+        """Return the resources that each process of `worker` requires."""
         needs = self._needs
         gpus = 0 if worker >= needs.workers - needs.cpu_workers else needs.gpus
         each = {"CPU": needs.cpus, "GPU": gpus, **needs.resources}
         return {name: need for name, need in each.items() if need}
 
     def _actor(
-        self, worker: int, incarnation: str, process: int, each: dict[str, float], strategy: Any
+        self,
+        worker: int,
+        incarnation: str,
+        process: int,
+        resources: dict[str, float],
+        strategy: Any,
     ) -> Any:
-        needs, make = self._needs, ray.remote(Process)
+        """Create the Ray actor for one process of `worker`."""
+        needs = self._needs
         place = Place(incarnation, process, needs.processes[worker], max(1, int(needs.cpus)))
-        return make.options(  # pyright: ignore
-            num_cpus=each.get("CPU", 0),
-            num_gpus=each.get("GPU", 0),
-            resources={name: each[name] for name in needs.resources if name in each},
-            max_restarts=0,
-            scheduling_strategy=strategy,
-        ).remote(worker, place, self._store_at, self._watcher.port, self._paths)
+        return (
+            ray.remote(Process)
+            .options(  # pyright: ignore
+                num_cpus=resources.get("CPU", 0),
+                num_gpus=resources.get("GPU", 0),
+                resources={name: resources[name] for name in needs.resources if name in resources},
+                max_restarts=0,
+                scheduling_strategy=strategy,
+            )
+            .remote(worker, place, self._store_at, self._watcher.port, self._paths)
+        )
 
     def rename(self, names: Mapping[int, int]) -> None:
-        """Give the places of workers other numbers."""
+        """Reassign the placement groups; `names` maps old worker numbers to new numbers."""
         self._places |= {new: self._places.pop(old) for old, new in names.items()}
 
     def wait(self, calls: list[Any], timeout_s: float) -> list[Any]:
-        """Wait for one of the calls, and return all that have ended by then."""
+        """Wait up to `timeout_s` for one of `calls`, and return all calls that have finished."""
         done, waiting = self._head.wait(calls, timeout_s)
         if done and waiting:
             done += ray.wait(waiting, num_returns=len(waiting), timeout=0)[0]
         return done
 
     def answer(self, call: Any) -> Any:
-        """What a call that has ended returned. Raises ProcessDied if it returned nothing."""
+        """Return the result of a finished call. Raise ProcessDied if its process died."""
         try:
             return ray.get(call)
         except RayActorError as error:
             raise ProcessDied from error
 
     def has_room(self, worker: int) -> bool:
-        """Whether Ray has found a place for the worker."""
+        """Return whether Ray has reserved the resources of `worker`."""
         return placement_group_table(self._places[worker])["state"] == "CREATED"
 
     def free_resources(self) -> Mapping[str, float]:
         return ray.available_resources()
 
     def end(self, actors: Iterable[Any]) -> None:
+        """Kill `actors`."""
         for actor in actors:
             ray.kill(actor)
 
     def close(self) -> None:
-        """Give the places back."""
+        """Stop monitoring the machines, and release the placement groups."""
         self._watcher.close()
-        if self._stays:  # else Ray does it, once this process has left
+        if self._stays:  # otherwise Ray releases them when this process disconnects
             for place in self._places.values():
                 remove_placement_group(place)

@@ -1,4 +1,4 @@
-"""A model that the processes of one worker share by FSDP."""
+"""A model that is sharded with FSDP over the processes of one worker."""
 
 from collections.abc import Callable
 from typing import Any, TypeVar
@@ -18,21 +18,21 @@ T = TypeVar("T")
 
 
 class ShardedModel(FlatModel):
-    """A FlatModel of which `x` is the shard of this process. The default process group shares it.
+    """A `FlatModel` sharded over the default process group; `x` holds this process's shard.
 
-    All its processes must call the methods, in the same order.
+    All processes must call the methods in the same order.
     """
 
     def __init__(self, module: nn.Module, dtype: torch.dtype, device: str = "cpu"):
         cast_module(module, dtype).to(device)
         mesh = init_device_mesh(device, (dist.get_world_size(),))
-        # The blocks of a deep model one by one, so that only one of them is complete at a time.
+        # Shard the blocks of a deep model separately, so that only one is gathered at a time.
         for part in reversed([*module.modules()]):
             if isinstance(part, nn.ModuleList):
                 for block in part:
-                    if _is_closed(block, module):
+                    if _can_shard_separately(block, module):
                         fully_shard(block, mesh=mesh)
-        self._whole = fully_shard(module, mesh=mesh)
+        self._root = fully_shard(module, mesh=mesh)
         super().__init__(module, dtype, device)
         self.takes_vmap = False
 
@@ -46,10 +46,10 @@ class ShardedModel(FlatModel):
         try:
             return function(self.module)
         finally:
-            self._whole.reshard()  # or the next forward pass would use these parameters
+            self._root.reshard()  # otherwise the next forward pass would reuse these parameters
 
     def state_dict(self, x: Tensor, buffers: Tensor, counters: dict[str, Tensor]) -> dict[str, Any]:
-        """The whole module's state_dict on the first process; nothing on the others."""
+        """Gather the full state_dict on the first process; return an empty dict on the others."""
         self._fill(self.parameters.views(x), self.buffers.views(buffers))
         state = {}
         for name, value in self.module.state_dict().items():
@@ -63,28 +63,29 @@ class ShardedModel(FlatModel):
         return values
 
     def _fill(self, parameters: dict[str, Tensor], buffers: dict[str, Tensor]) -> None:
+        """Copy `parameters` and `buffers` into the module."""
         module = self.module
-        own = [module.get_parameter(name) for name in parameters]
+        targets = [module.get_parameter(name) for name in parameters]
         copy_tensors(
             [*parameters.values(), *buffers.values()],
-            [*own, *(module.get_buffer(name) for name in buffers)],
+            [*targets, *(module.get_buffer(name) for name in buffers)],
         )
 
 
-def _is_closed(block: nn.Module, whole: nn.Module) -> bool:
-    """Whether FSDP can complete a block by itself, and has not been told so yet.
+def _can_shard_separately(block: nn.Module, root: nn.Module) -> bool:
+    """Return whether `block` can be its own FSDP unit and is not one yet.
 
-    The block needs a forward pass, and parameters that nothing outside of it uses.
+    The block must define a forward pass, and share no parameter with the rest of `root`.
     """
     if isinstance(block, FSDPModule) or type(block).forward is nn.Module.forward:
         return False
-    return _used_beside(block, whole).isdisjoint(block.parameters())
+    return _parameters_outside(block, root).isdisjoint(block.parameters())
 
 
-def _used_beside(block: nn.Module, whole: nn.Module) -> set[nn.Parameter]:
-    """The parameters that `whole` has outside of `block`."""
-    if whole is block:
+def _parameters_outside(block: nn.Module, root: nn.Module) -> set[nn.Parameter]:
+    """Return the parameters that `root` uses outside of `block`."""
+    if root is block:
         return set()
-    return {*whole.parameters(recurse=False)}.union(
-        *(_used_beside(block, part) for part in whole.children())
+    return {*root.parameters(recurse=False)}.union(
+        *(_parameters_outside(block, part) for part in root.children())
     )

@@ -1,7 +1,7 @@
-"""One worker of a run on a cluster: what its process does when the driver asks.
+"""One worker of a run on a cluster, with the methods that the driver calls in its process.
 
-The driver calls a method of all members at the same time. If workers fail meanwhile, the others
-hold a rendezvous (elastic/group.py), and finish the call together.
+The driver calls a method on all members at the same time. If workers fail meanwhile, the remaining
+workers hold a rendezvous (elastic/group.py) and finish the call together.
 """
 
 import time
@@ -39,20 +39,27 @@ from decentral.training.replica import Replica
 from decentral.training.segment import Batches, Report, Segment, combine_reports
 from decentral.training.snapshot import Snapshot
 
-AT_THE_END = ("global_average", "record", "watch", "measure", "drift")  # of a segment
-CUT_SHORT = ("moved", "gradient_square", "variance")  # of a report: what nobody can repeat
+# Flags of a `Segment` that request work at its end.
+END_FLAGS = ("global_average", "record", "watch", "measure", "drift")
+# Fields of a `Report` that cannot be measured again after a failed exchange.
+UNREPEATABLE_FIELDS = ("moved", "gradient_square", "variance")
 
 T = TypeVar("T")
 
 
 class ClusterWorker:
-    """Worker `number`, or one of its processes. Call `rendezvous` first.
+    """A worker, or one process of a worker. Call `rendezvous` first.
 
-    Methods in which workers exchange something return None if the connections fail when others have
-    finished the call already. Then call `rendezvous` again.
+    Collective methods return None if the connections fail after other workers have already finished
+    the call. Call `rendezvous` again in that case.
 
-    local_rank: the number of this process among those of the worker, and how many these are. They
-        share the model, and are torch's default process group.
+    Args:
+        experiment: The experiment to run.
+        number: The worker's number.
+        rendezvous: The client through which the worker finds its peers.
+        device: The device of the model.
+        local_rank: The index of this process within the worker, and the number of processes. These
+            processes shard the model and form torch's default process group.
     """
 
     def __init__(
@@ -64,18 +71,22 @@ class ClusterWorker:
         local_rank: tuple[int, int] = (0, 1),
     ):
         config = experiment.config.ray
-        self._experiment, self._number, self._rendezvous = experiment, number, rendezvous
+        self._experiment = experiment
+        self._number = number
+        self._rendezvous = rendezvous
         self._local_rank, self._processes = local_rank
-        kind = FlatModel
+        model_class = FlatModel
         if self._processes > 1:
-            from decentral.cluster.sharded_model import ShardedModel  # takes seconds
+            from decentral.cluster.sharded_model import ShardedModel  # slow to import
 
-            kind = ShardedModel
-        self._model = kind(experiment.task.model, experiment.dtype, device)
+            model_class = ShardedModel
+        self._model = model_class(experiment.task.model, experiment.dtype, device)
         self._parts = WorkerParts(experiment, number, self._model, local_rank)
-        # A worker that a script lets join again has its old process, and must not remember that.
+        # A worker that rejoins by a scripted event reuses its process, but must start afresh.
         averaged = ModulePass(self._model, experiment.task).tensors
-        self._as_new = Snapshot(averaged, model=self._model.module, loss=experiment.task.loss)
+        self._initial_state = Snapshot(
+            averaged, model=self._model.module, loss=experiment.task.loss
+        )
         self._diagnostics = diagnostics_of(experiment, device)
         idles = experiment.config.participation < 1
         self._timeout = AdaptiveTimeout(config.patience, config.timeout_s, idles=idles)
@@ -83,19 +94,20 @@ class ClusterWorker:
         self._elastic = ElasticGroup(rendezvous, self)
         self.steps = 0  # finished steps
         self._has_begun = False
-        self._plan: Sequence[Segment] = ()  # that the driver has asked for last
-        self._reports: list[Report] = []  # of its segments, as far as they are finished
+        self._plan: Sequence[Segment] = ()  # the segments that the driver requested last
+        self._reports: list[Report] = []  # of the finished segments of that plan
         self._writing: Writing | None = None
-        own = f"-{self._local_rank}" if self._local_rank else ""
-        self._file = f"worker-{number}{own}.pt"  # of a checkpoint
+        suffix = f"-{self._local_rank}" if self._local_rank else ""
+        self._file = f"worker-{number}{suffix}.pt"  # this process's file in a checkpoint
         self._gauges = None
         if any(logger.name == "ray" for logger in experiment.config.loggers):
-            from decentral.cluster.worker_gauges import WorkerGauges  # the fork server has no Ray
+            # Imported here because the fork server, which imports this module, must not import Ray.
+            from decentral.cluster.worker_gauges import WorkerGauges
 
             self._gauges = WorkerGauges(experiment.config.name, number)
 
     def close(self) -> None:
-        """Leave the run."""
+        """Leave the run and close all connections."""
         if (comm := self._elastic.comm) is not None:
             comm.leave(self.steps)
             comm.close()
@@ -103,37 +115,39 @@ class ClusterWorker:
         if self._gauges is not None:
             self._gauges.close()
 
-    # What needs no other worker.
+    # Methods that need no other worker.
 
     def step_seconds(self) -> float:
+        """Measure the median duration of a local step, in seconds."""
         return self._parts.step_seconds()
 
-    def rehearse(
+    def dry_run(
         self, step: int = 0, members: Sequence[int] | None = None, batches: Batches | None = None
     ) -> None:
-        """See `WorkerParts`. Needs no `rendezvous`."""
-        self._parts.rehearse(step, members, batches)
+        """Compute and discard the gradient of `step`; see `WorkerParts`. Needs no rendezvous."""
+        self._parts.dry_run(step, members, batches)
 
     def prepare(self) -> None:
-        """Build the replica, and load the code of a step, before others wait for this worker."""
-        self.rehearse()
+        """Build the replica and run a warm-up step, before peers have to wait for this worker."""
+        self.dry_run()
         comm = PeerComm(None, Transport(group_of_one(), self._model.device, backend="gloo"))
         if not self._experiment.algorithm.rule.asynchronous:
             self._build(self._parts.sampler(), comm, None)
 
     def _build(self, sampler: Sampler, comm: PeerComm, store: dist.Store | None) -> None:
+        """Create the gradient function and the replica."""
         self._gradient = self._parts.gradient(sampler)
         self._gradient.slowdown = self._experiment.faults.slowdown_of(self._number)
         self._replica = self._parts.replica(self._gradient, comm, store)
 
     def save(self, storage: Storage, folder: str) -> None:
-        """Copy this worker's state, and begin to write it to a file of its own in `folder`."""
+        """Copy this process's state, and write it to a file in `folder` in the background."""
         if self._writing is not None:
             self._writing.result(wait=True)
         self._writing = Writing(storage, f"{folder}/{self._file}", self._trained.state_dict())
 
     def saved(self, wait: bool) -> Written | StorageError | None:
-        """The file of the last `save`, or why there is none; None while it is being written."""
+        """Return the file that the last `save` wrote, its error, or None while it is writing."""
         if self._writing is None:
             return StorageError(f"{self._file} was not begun by this process")
         return self._writing.result(wait)
@@ -141,7 +155,7 @@ class ClusterWorker:
     def load(
         self, storage: Storage, folder: str, files: Mapping[str, Written]
     ) -> StorageError | None:
-        """Continue from a file that `save` wrote. Returns the error if it cannot be read."""
+        """Load the state that `save` wrote to `folder`. Return the error if reading fails."""
         try:
             storage.load(folder, self._file, files, self._trained.load_state_dict)
             self._has_begun = True
@@ -152,64 +166,70 @@ class ClusterWorker:
     def bytes_sent(self) -> int:
         return self._trained.comm.bytes_sent
 
-    # What all workers do together.
+    # Collective methods, which all workers call together.
 
     def run(self, plan: Sequence[Segment]) -> tuple[list[Report], StepError | None]:
-        """Run segments one after the other. Between them, workers do not wait for each other.
+        """Run the segments of `plan` in order, without a barrier between them.
 
-        Returns the reports of those that are finished, and the error that has ended the run.
+        Returns:
+            The reports of the finished segments, and the error that ended the run or None.
         """
-        self._plan, self.steps, error = plan, plan[0].start, None
-        self._began, self._has_begun = time.perf_counter(), True
+        self._plan = plan
+        self.steps = plan[0].start
+        self._began = time.perf_counter()
+        self._has_begun = True
+        error = None
         try:
             if all(map(self._run_segment, plan)):
                 # If connections fail now, the driver has the reports of all workers, or of none.
-                self._together("step", self._wait_for_all)
+                self._collective("step", self._barrier)
         except StepError as raised:
-            self.close()  # the others notice it at once
+            self.close()  # so that the peers notice immediately
             error = raised
         reports, self._reports = self._reports, []
         return reports, error
 
     def evaluate(self) -> tuple[dict[str, float] | None, dict[str, list[float]]] | None:
-        """The metrics of the averaged model, on the first worker, and those of this model."""
-        averaged = self._together("evaluation", self._mean)
+        """Return the metrics of the averaged model (first worker only) and of the local model."""
+        averaged = self._collective("evaluation", self._mean)
         if averaged is None:
             return None
-        replica, values = self._trained, None
+        replica = self._trained
+        values = None
         if self._is_first:
             values = averaged_metrics(self._model, self._experiment, *averaged)
-        own = replica.x.unsqueeze(0), replica.buffers.unsqueeze(0)
-        return values, own_metrics(self._model, self._experiment, *own, [self._number])
+        local = replica.x.unsqueeze(0), replica.buffers.unsqueeze(0)
+        return values, own_metrics(self._model, self._experiment, *local, [self._number])
 
     def diagnose(self, step: int) -> dict[str, float] | None:
-        """The diagnostics of the averaged model, on the first worker."""
-        averaged = self._together("evaluation", self._mean)
+        """Return the diagnostics of the averaged model on the first worker, and None elsewhere."""
+        averaged = self._collective("evaluation", self._mean)
         if averaged is None or not self._is_first:
             return None
-        assert self._diagnostics is not None, "asked for"
+        assert self._diagnostics is not None, "called only if diagnostics are configured"
         return self._diagnostics.measure(step, *averaged)
 
     def average_model(self) -> dict[str, Tensor] | None:
-        """The averaged model's state_dict, on the first worker."""
-        averaged = self._together("evaluation", self._mean)
+        """Return the averaged model's state_dict on the first worker, and None elsewhere."""
+        averaged = self._collective("evaluation", self._mean)
         if averaged is None or not self._is_first:
             return None
         return self._model.state_dict(*averaged, self._trained.counters)
 
-    def _together(self, purpose: str, exchange: Callable[[], T]) -> T | None:
-        """What an exchange of all workers gives; None if the others have finished it already."""
-        result, is_of_all = self._elastic.together(purpose, exchange)
-        return result if is_of_all else None
+    def _collective(self, purpose: str, exchange: Callable[[], T]) -> T | None:
+        """Run `exchange` with all workers. Return None if the peers have already moved past it."""
+        result, is_complete = self._elastic.together(purpose, exchange)
+        return result if is_complete else None
 
-    def _wait_for_all(self) -> None:
-        nothing = torch.zeros(1, device=self._model.device)
-        self._joined.start_mean(nothing, self.steps, counted=False)()
+    def _barrier(self) -> None:
+        zero = torch.zeros(1, device=self._model.device)
+        self._joined.start_mean(zero, self.steps, counted=False)()
 
     def _run_segment(self, segment: Segment) -> bool:
-        """Take the steps of a segment. If an exchange fails, a rendezvous follows that step.
+        """Run the steps of `segment`, with a rendezvous after any step whose exchange fails.
 
-        Returns whether it is finished. It is not if another worker has ended the run by an error.
+        Returns:
+            True if the segment finished, False if an error on another worker ended the run.
         """
         done: Report | None = None
         elastic = self._elastic
@@ -222,20 +242,23 @@ class ClusterWorker:
             stop = segment.stop if until is None else min(until, segment.stop)
             piece = replace(segment, start=self.steps, stop=stop)
             if stop < segment.stop:
-                piece = replace(piece, **dict.fromkeys(AT_THE_END, False))
+                piece = replace(piece, **dict.fromkeys(END_FLAGS, False))
             report = self._take_steps(piece)
             done = report if done is None else combine_reports(done, report)
             self.steps = report.stop
             if self._joined.failure is not None:
                 if self.steps == segment.stop:
                     elastic.owes_average |= segment.global_average
-                    done = replace(done, **dict.fromkeys(CUT_SHORT))
+                    done = replace(done, **dict.fromkeys(UNREPEATABLE_FIELDS))
                 elastic.alone_until = elastic.alone_until or self.steps
         self._reports.append(done)
         return True
 
     def _take_steps(self, segment: Segment) -> Report:
-        comm, gradient, began = self._joined, self._gradient, time.perf_counter()
+        """Run `segment` on the replica, and add the measured times to its report."""
+        comm = self._joined
+        gradient = self._gradient
+        began = time.perf_counter()
         comm.transport.timeout.start_segment()
         for stopwatch in (gradient.stopwatch, comm.transport.stopwatch):
             stopwatch.take()  # discard the time of an evaluation
@@ -256,25 +279,26 @@ class ClusterWorker:
         return report
 
     def new_comm(self) -> PeerComm:
-        """Another PeerComm over the same connections, with buffers of its own."""
+        """Return a new `PeerComm` that shares this worker's connections but not its buffers."""
         group = self._joined.transport.group
         backend = self._experiment.config.ray.backend
         return PeerComm(None, Transport(group, self._model.device, backend=backend))
 
     def round_trips(self) -> dict[str, float]:
-        """Seconds to the address of each other node and back."""
+        """Return the round-trip time in seconds to each other node, by address."""
         return self._rendezvous.round_trips()
 
     def _mean(self) -> tuple[Tensor, Tensor]:
+        """Average the parameters and the buffers over all workers."""
         x, buffers = mean_of_workers(self._trained, self.steps)
-        if self._is_first:  # the others need no averaged model
+        if self._is_first:  # only the first worker uses the averaged model
             buffers = averaged_buffers(self._model, self._experiment, x, buffers)
         return x, buffers
 
     # Fault tolerance: see elastic/group.py.
 
     def rendezvous(self) -> None:
-        """Wait for the others between two calls. New workers may join, with the others' mean."""
+        """Join a rendezvous between two calls. New workers may join and start from the mean."""
         self._elastic.rendezvous(may_join=True)
 
     def has_failed(self) -> bool:
@@ -298,7 +322,8 @@ class ClusterWorker:
         self._change_workers(assignment)
 
     def connect(self, assignment: Assignment) -> PeerComm | None:
-        members, experiment = assignment.members, self._experiment
+        members = assignment.members
+        experiment = self._experiment
         try:
             topology = experiment.topology_of(members)
         except UserError as error:
@@ -306,41 +331,48 @@ class ClusterWorker:
                 f"there is no topology for the {len(members)} workers that are left: {error}"
             ) from None
         groups = consecutive_groups(len(members), experiment.algorithm.schedule.groups)
-        backend, device = experiment.config.ray.backend, self._model.device
+        backend = experiment.config.ray.backend
+        device = self._model.device
         connected = self._rendezvous.connect(assignment, self._number, groups, backend)
         if connected is None:
             return None
-        group, own = connected
+        group, subgroup = connected
         self._timeout = self._timeout.for_new_group()
         transport = Transport(group, device, self._timeout, backend, owns_group=True)
         mixing = experiment.mixing(topology, members)
-        return PeerComm(mixing, transport, own, self.on_any_process, carries_on=True)
+        return PeerComm(mixing, transport, subgroup, self.on_any_process, carries_on=True)
 
     def _change_workers(self, assignment: Assignment) -> None:
-        """Give new workers the mean of the others. Repeat what has failed at the end of a segment:
-        a global average, and the distances for the record."""
-        comm, replica, members = self._joined, self._trained, assignment.members
+        """Adapt the replica to the new members, and initialize new workers with the mean state.
+
+        Also repeat the global average and the consensus distance if they failed at the end of a
+        segment.
+        """
+        comm = self._joined
+        replica = self._trained
+        members = assignment.members
         root = next(row for row, worker in enumerate(members) if worker not in assignment.new)
-        begins = not self._has_begun
+        is_start = not self._has_begun
         if assignment.new:
-            begins = comm.share(begins, root, self.steps)
-        if begins:
+            is_start = comm.share(is_start, root, self.steps)
+        if is_start:
             if replica.comm is not comm:  # it was built for other workers
                 store = self._rendezvous.store_of(assignment)
                 self._replica = self._parts.replica(self._gradient, comm, store)
-            self._weigh(members)
+            self._set_weights(members)
             return
-        assert isinstance(replica, Replica), "asynchronous workers stay"
-        self._weigh(members)
+        assert isinstance(replica, Replica), "the members of an asynchronous run never change"
+        self._set_weights(members)
         new = None
         if assignment.new:
             is_new = self._number in assignment.new
             blank = blank_state(replica) if comm.rank == root else None
             blank = comm.share(blank, root, self.steps)
             if is_new and blank is not None:
-                self._as_new.restore()
+                self._initial_state.restore()
                 replica.load_state_dict(with_zeros(blank))
-                self.steps, self._has_begun = assignment.step, True
+                self.steps = assignment.step
+                self._has_begun = True
             new = torch.tensor(is_new, device=self._model.device)
         change_workers(replica, comm, new)
         ended = next(
@@ -352,10 +384,11 @@ class ClusterWorker:
             rest = Segment(self.steps, self.steps, between, assignment.averages, records)
             report = replica.run(rest)
             if ended is not None and records:
-                changed = dict.fromkeys(CUT_SHORT) | {"deviation": report.deviation}
+                changed = dict.fromkeys(UNREPEATABLE_FIELDS) | {"deviation": report.deviation}
                 self._reports[ended] = replace(self._reports[ended], **changed)
 
-    def _weigh(self, members: Sequence[int]) -> None:
+    def _set_weights(self, members: Sequence[int]) -> None:
+        """Set this worker's averaging weight and loss scale for the given `members`."""
         if isinstance(self._replica, Replica):
             number = torch.tensor(self._number, device=self._model.device)
             self._replica.weighting = self._experiment.weighting(number, members)

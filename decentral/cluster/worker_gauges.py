@@ -1,4 +1,4 @@
-"""Each worker's metrics in Ray's dashboard. records/loggers/ray.py has those of the run."""
+"""Per-worker metrics for Ray's dashboard. The run's metrics are in records/loggers/ray.py."""
 
 import math
 
@@ -18,16 +18,16 @@ WORKER_GAUGES = {
 
 
 class WorkerGauges:
-    """The gauges of one worker. They change at each record."""
+    """The dashboard gauges of one worker, updated whenever the run records metrics."""
 
     def __init__(self, run: str, worker: int):
         self._gauges = Gauges({"run": run, "worker": str(worker)})
         self._sums, self._steps = np.zeros(4), 0
 
     def show(self, segment: Segment, report: Report, seconds: float) -> None:
-        """Add a segment that took `seconds`, and set the gauges if it ends with a record."""
-        assert report.compute_s is not None, "a worker measures it"
-        assert report.wait_s is not None, "and that"
+        """Accumulate a segment that took `seconds`; update the gauges if it ends with a record."""
+        assert report.compute_s is not None, "cluster workers measure their compute time"
+        assert report.wait_s is not None, "cluster workers measure their waiting time"
         measured = (report.loss[0], seconds, report.compute_s[0], report.wait_s[0])
         self._sums += measured
         self._steps += report.stop - segment.start

@@ -1,14 +1,15 @@
-"""The workers of a run on a Ray cluster.
+"""Supervises the workers of a run on a Ray cluster.
 
-A `WorkerGroup` starts their processes, notices who has failed, replaces them, and runs the
-rendezvous server (elastic/). `decentral.launch` asks each process to run one function of the user;
-`decentral run` asks for one segment of the run after the other.
+A `WorkerGroup` starts the worker processes, detects failures, replaces failed workers, and runs the
+rendezvous server (elastic/). `decentral.launch` calls one user function on each process;
+`decentral run` requests the segments of the run one after another.
 """
 
 import importlib.util
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from itertools import count
 from typing import Any, NamedTuple
 
@@ -20,14 +21,14 @@ from decentral.elastic.rendezvous_server import Participant, RendezvousResult, R
 from decentral.errors import StepError, WorkerError
 from decentral.network.wall_clock import REAL_TIME, WallClock
 
-POLL_S = 0.02  # between looks at messages
-GRACE_S = 3.0  # an error may be the first sign that another process of the worker has died
-CALLED_S = 10.0  # that a worker whose answer is overdue has to come to a rendezvous instead
-RETRIES = 10  # worker failures in a row without a step
-NOBODY = "nobody is left"
-SETTLED_S = 60.0  # after which a worker that has joined no longer counts as a failed replacement
-MAX_PAUSE_S = 300.0  # before another replacement starts; it doubles with each that fails
-STALL_S = 3600.0  # that all workers may stand still together
+POLL_S = 0.02  # polling interval for answers and messages
+GRACE_S = 3.0  # delay before an error is handled: another process of the worker may have died
+CALLED_S = 10.0  # grace period in which an overdue worker may still join a rendezvous
+RETRIES = 10  # consecutive worker failures that are tolerated without a finished step
+NO_WORKERS_LEFT = "nobody is left"
+SETTLED_S = 60.0  # a replacement that fails this soon after it joined counts as a failed attempt
+MAX_PAUSE_S = 300.0  # before the next replacement starts; the pause doubles with each failure
+STALL_S = 3600.0  # timeout when all workers stall at once
 ON_ALL_NODES = (
     "install it on all machines, start from a folder that they share, or let Ray send this folder:"
     " ray job submit --working-dir . -- decentral ..."
@@ -35,54 +36,65 @@ ON_ALL_NODES = (
 
 
 def needs_of(config: Config) -> Needs:
-    """What the workers of a run need."""
-    each, policy = config.ray, config.on_worker_failure
+    """Return the resource requirements and the failure policy of the workers of `config`."""
+    ray = config.ray
+    policy = config.on_worker_failure
     if config.min_workers is not None and policy == "shrink" and config.engine == "ray":
-        policy = "replace"  # others join when there is room
+        policy = "replace"  # further workers join when resources become free
     return Needs(
         config.workers,
-        each.processes(config.workers),
-        each.cpus_per_worker / each.processes_per_worker,
-        each.gpus_per_worker / each.processes_per_worker,
-        each.cpu_workers,
+        ray.processes(config.workers),
+        ray.cpus_per_worker / ray.processes_per_worker,
+        ray.gpus_per_worker / ray.processes_per_worker,
+        ray.cpu_workers,
         policy,
         config.min_workers or 1,
-        {name: need / each.processes_per_worker for name, need in (each.resources or {}).items()},
+        {name: need / ray.processes_per_worker for name, need in (ray.resources or {}).items()},
     )
 
 
 @dataclass
 class WorkerHandle(Participant):
-    """A worker and its processes.
+    """The driver's handle to a worker and its processes.
 
-    calls: Ray's references to what they were asked, with the number of the process.
-    answers: what they have returned, by process. `is_last`: whether nothing comes after that.
-    since: when it was started. `replaces`: whether it takes the place of one that has failed.
-    joined: when it began to train with the others.
+    Attributes:
+        actors: The Ray actor of each process.
+        calls: Maps Ray's reference to each pending call to the index of its process.
+        answers: The results of the current call, by process.
+        is_last: Whether the current call is the worker's last.
+        failure: The time and the description of the first error in one of the processes.
+        started_at: The time at which the worker was started.
+        is_replacement: Whether the worker replaces a failed worker.
+        joined_at: The time at which the worker began to train with its peers.
     """
 
     actors: list[Any] = field(default_factory=list)
     calls: dict[Any, int] = field(default_factory=dict)
     answers: dict[int, Any] = field(default_factory=dict)
     is_last: bool = False
-    failure: tuple[float, Failure] | None = None  # and when it came
-    since: float = 0.0
-    replaces: bool = False
-    joined: float | None = None
+    failure: tuple[float, Failure] | None = None
+    started_at: float = 0.0
+    is_replacement: bool = False
+    joined_at: float | None = None
 
     def call(self, function: Callable[..., Any], *arguments: Any) -> None:
-        """Ask each process for `function(process, *arguments)`."""
-        self.answers, self.is_idle = {}, False
+        """Start `function(process, *arguments)` on each process, without waiting for it."""
+        self.answers = {}
+        self.is_idle = False
         calls = (actor.call.remote(function, *arguments) for actor in self.actors)
         self.calls = {call: process for process, call in enumerate(calls)}
 
     @property
     def has_answered(self) -> bool:
+        """Whether all processes have returned from the current call."""
         return len(self.answers) == len(self.actors)
 
     @property
     def is_over(self) -> bool:
-        """Whether its call is over. If one of its processes has failed, the others wait for it."""
+        """Whether all processes have returned from the call, or one has returned a `StepError`.
+
+        After such an error the other processes block on the failed process and never return.
+        """
         answers = self.answers.values()
         failed = any(isinstance(a, tuple) and isinstance(a[-1], StepError) for a in answers)
         return self.has_answered or failed
@@ -90,18 +102,28 @@ class WorkerHandle(Participant):
 
 @dataclass
 class FailedWorkers:
-    """Workers that have failed, and when that was noticed. `what` says it for each."""
+    """The workers that have failed since the last rendezvous.
+
+    Attributes:
+        since: The time at which the first failure was detected.
+        workers: The numbers of the failed workers.
+        descriptions: The message for each failure.
+        dead: The workers of which a process has exited.
+    """
 
     since: float
     workers: list[int] = field(default_factory=list)
-    what: list[str] = field(default_factory=list)
+    descriptions: list[str] = field(default_factory=list)
     dead: set[int] = field(default_factory=set)
 
 
-class Missed(NamedTuple):
-    """A worker that has failed, and the step at which the others have missed it, if they have.
+class LostWorker(NamedTuple):
+    """A failed worker.
 
-    has_died: whether a process of it has ended. Else it hangs, or it is cut off.
+    Attributes:
+        worker: The worker's number.
+        step: The step at which its peers noticed the failure, or None if they did not.
+        has_died: Whether one of its processes exited. Otherwise it hangs or is unreachable.
     """
 
     worker: int
@@ -109,17 +131,38 @@ class Missed(NamedTuple):
     has_died: bool
 
 
+class _WaitState(Enum):
+    """The states of `WorkerGroup.ask`, which decide what happens when its deadline expires.
+
+    - WAITING, the initial state: close the workers' connections, because overdue workers may only
+      be blocked on a peer that hangs. Those then join a rendezvous. Go to DISCONNECTED.
+    - DISCONNECTED: drop the workers that have neither answered nor joined the rendezvous. If no
+      worker has done either, no single worker is at fault; go to STALLED instead.
+    - STALLED: the deadline is `STALL_S` after the call; drop the overdue workers. As soon as a
+      worker joins a rendezvous, go back to DISCONNECTED with a new deadline.
+    """
+
+    WAITING = auto()
+    DISCONNECTED = auto()
+    STALLED = auto()
+
+
 class WorkerGroup:
-    """`workers` has those that are there, by number.
+    """Starts, monitors and replaces the workers of a run.
 
-    failures: what has happened to workers, and how long it took until the others went on.
-    missed: the workers that have failed.
+    Args:
+        needs: The workers' resource requirements and failure policy.
+        expected: The number of workers at the start.
+        begin: Issues the first call to a newly started worker.
+        notify: Receives status messages for the user.
+        ending: Returns advice that is appended to the error if a worker failure ends the run.
+        stays: Whether this process stays connected to the cluster after the run.
+        clock: Measures the timeouts.
+        processes: Starts and stops the processes; by default as Ray actors.
 
-    begin: asks a new worker for its first call.
-    expected: how many there are at the start.
-    ending: returns advice for the end of the error, if a worker failure ends the run.
-    stays: whether this process stays in the cluster after the run.
-    processes: starts and ends the processes; by default on Ray.
+    Attributes:
+        failures: One record per recovery, with its cause and duration.
+        missed: The workers that have failed.
     """
 
     def __init__(
@@ -133,63 +176,76 @@ class WorkerGroup:
         clock: WallClock = REAL_TIME,
         processes: RayProcesses | None = None,
     ):
-        self._needs, self._begin, self._notify, self._ending = needs, begin, notify, ending
-        self._clock, self._processes = clock, processes or RayProcesses(needs, stays)
+        self._needs = needs
+        self._begin = begin
+        self._notify = notify
+        self._ending = ending
+        self._clock = clock
+        self._processes = processes or RayProcesses(needs, stays)
         store = self._processes.open_store()
-        self.server = RendezvousServer[WorkerHandle](store, expected, self._tell, clock)
+        self.server = RendezvousServer[WorkerHandle](store, expected, self._on_connected, clock)
         self.failures: list[dict[str, Any]] = []
-        self.missed: list[Missed] = []
-        self._failed: FailedWorkers | None = None  # after which there was no rendezvous yet
-        self._incarnations, self._expected = count(), expected
+        self.missed: list[LostWorker] = []
+        self._failed: FailedWorkers | None = None  # since the last rendezvous
+        self._incarnations = count()
+        self._expected = expected
         self._has_begun = False  # whether the first workers have connected
-        self._setbacks = Counter[int]()  # replacements that have failed in a row, by worker
-        self._due: dict[int, float] = {}  # when a worker that has failed is started again
-        self._bad_nodes = Counter[str]()  # on which replacements have failed
-        # Since the last rendezvous at another step, and that step.
-        self._failures_in_a_row, self._lost_at = 0, 0
-        self._reasons: deque[str] = deque(maxlen=3)  # why workers failed
-        self._without_room: set[str] = set()  # the incarnations of workers that Ray cannot place
-        self._looked = self._clock.now()  # when it last looked for them
+        self._failed_replacements = Counter[int]()  # consecutive ones, by worker
+        self._restart_at: dict[int, float] = {}  # when each failed worker is started again
+        self._bad_nodes = Counter[str]()  # the number of failed replacements on each node
+        self._failures_in_a_row = 0  # while the step of the rendezvous stayed at `_lost_at`
+        self._lost_at = 0
+        self._reasons: deque[str] = deque(maxlen=3)  # messages of the latest failures
+        self._unplaced: set[str] = set()  # the incarnations of workers that Ray cannot place
+        self._placement_checked_at = self._clock.now()
 
     @property
     def workers(self) -> dict[int, WorkerHandle]:
+        """The handles of the started workers that have not failed, by worker number."""
         return self.server.participants
 
     @property
     def absent(self) -> dict[str, int]:
-        """For the records: how many workers failed so far, and how many will yet join."""
+        """The metrics `workers_lost` (failed so far) and `workers_waiting` (yet to join)."""
         lost = sum(len(failure["lost"]) for failure in self.failures)
-        waiting = len(self._due) + sum(not handle.has_state for handle in self.workers.values())
+        waiting = len(self._restart_at) + sum(
+            not handle.has_state for handle in self.workers.values()
+        )
         return {"workers_lost": lost, "workers_waiting": waiting}
 
     def reserve(self) -> None:
-        """Wait until the cluster has room for the first workers, all at once."""
+        """Reserve resources for all initial workers at once, waiting until they are free."""
         workers = range(self._expected)
-        self._processes.reserve(workers, lambda: self._say_what_lacks(workers))
+        self._processes.reserve(workers, lambda: self._report_missing_resources(workers))
 
     def start(self, worker: int) -> None:
-        """Start the processes of a worker, unless it is too soon after its last failure."""
-        if self._clock.now() < self._due.get(worker, 0.0):
+        """Start the processes of `worker`, unless the pause after its last failure still lasts."""
+        if self._clock.now() < self._restart_at.get(worker, 0.0):
             return
         incarnation = f"worker-{worker}-{next(self._incarnations)}"
         actors = self._processes.start(worker, incarnation)
         handle = WorkerHandle(
-            worker, incarnation, len(actors), actors=actors, since=self._clock.now()
+            worker, incarnation, len(actors), actors=actors, started_at=self._clock.now()
         )
-        handle.replaces = self._due.pop(worker, None) is not None
+        handle.is_replacement = self._restart_at.pop(worker, None) is not None
         self.workers[worker] = handle
         self._begin(handle)
 
-    def spare(self, worker: int) -> Any:
-        """Another process for a worker, without a GPU. It needs no room. The caller ends it."""
+    def start_spare(self, worker: int) -> Any:
+        """Start an extra process for `worker` that reserves no resources and has no GPU.
+
+        Returns:
+            The Ray actor, which the caller must kill.
+        """
         return self._processes.start_spare(worker, f"spare-{next(self._incarnations)}")
 
     def rename(self, names: Mapping[int, int]) -> None:
-        """Give workers other numbers, before their rendezvous."""
+        """Renumber workers before their rendezvous; `names` maps old numbers to new numbers."""
         self._processes.rename(names)
         renamed = {new: self.workers.pop(old) for old, new in names.items()}
         for new, handle in renamed.items():
-            self.workers[new], handle.worker = handle, new
+            self.workers[new] = handle
+            handle.worker = new
 
     def ask(
         self,
@@ -200,45 +256,72 @@ class WorkerGroup:
         overdue_s: float,
         patience: float,
     ) -> dict[int, list[Any]]:
-        """What a function returns on the processes of these workers, unless they fail or hang.
+        """Call `function(process, *arguments)` on all processes of `workers`, and wait for them.
 
-        limit_s: how long the first answer may take. `overdue_s`: how long the others may take after
-            it, at least; `patience` times as long as the first, if that is more.
+        Workers that fail or hang are dropped. `_WaitState` describes how a hang is detected.
+
+        Args:
+            workers: The numbers of the workers to call.
+            function: The function to run on each process.
+            *arguments: Further arguments of `function`.
+            limit_s: The timeout for the first worker to answer or fail.
+            overdue_s: The minimum time that the remaining workers get after that.
+            patience: The remaining workers get this multiple of the first worker's time, if that
+                exceeds `overdue_s`.
+
+        Returns:
+            The results of each worker that finished the call, in the order of its processes.
         """
         asked = [self.workers[worker] for worker in workers]
         for handle in asked:
             handle.call(function, *arguments)
-        began, answered, were_called, stalls = self._clock.now(), False, False, False
-        end = began + limit_s
-        while late := [i for i in asked if self.workers.get(i.worker) is i and not i.is_over]:
+        began = self._clock.now()
+        state, deadline = _WaitState.WAITING, began + limit_s
+        first_has_ended = False  # whether any worker has answered or failed
+        while pending := [h for h in asked if self._is_present(h) and not h.is_over]:
             list(self.turn())
             now = self._clock.now()
-            if not answered and len(late) < len(asked):
-                end, answered = now + max(overdue_s, patience * (now - began)), True
-            if stalls and any(handle.asks for handle in asked):  # the server watches the others
-                end, stalls = now + max(overdue_s, patience * (now - began)), False
-            late = [i for i in late if self.workers.get(i.worker) is i]
-            if any(i.is_idle for i in asked) and all(
-                i.is_waiting and not i.has_state for i in late
-            ):
-                # The others have gone on without them, and come to no further rendezvous.
-                for handle in late if self._has_begun else ():
-                    self.lose(handle, "was too slow to take over the state of the others")
-            if now > end and not were_called:
-                self.server.disconnect()  # some may only wait for one that hangs
-                end, were_called = now + CALLED_S, True
-            if now > end and not answered and not any(handle.asks for handle in asked):
-                # Nobody waits for anybody, so nobody has failed.
-                if not stalls:
+            elapsed_s = now - began
+            extended = now + max(overdue_s, patience * elapsed_s)
+            any_at_rendezvous = any(handle.requests for handle in asked)
+            if not first_has_ended and len(pending) < len(asked):
+                first_has_ended, deadline = True, extended
+            if state is _WaitState.STALLED and any_at_rendezvous:
+                state, deadline = _WaitState.DISCONNECTED, extended
+            pending = [handle for handle in pending if self._is_present(handle)]
+            self._drop_late_joiners(asked, pending)
+            if now <= deadline:
+                continue
+            if state is _WaitState.WAITING:
+                self.server.disconnect()
+                state, deadline = _WaitState.DISCONNECTED, now + CALLED_S
+            elif not (first_has_ended or any_at_rendezvous):
+                if state is _WaitState.DISCONNECTED:
                     self._notify(
-                        f"no worker has answered for {now - began:.0f} s, perhaps because"
+                        f"no worker has answered for {elapsed_s:.0f} s, perhaps because"
                         f" their storage stalls; waiting up to {STALL_S / 60:.0f} minutes"
                     )
-                end, stalls = began + STALL_S, True
-            for handle in late if now > end else ():
-                if not (handle.has_answered or handle.is_waiting):
-                    self.lose(handle, f"has not answered for {now - began:.0f} s")
-        return {i.worker: [i.answers[n] for n in sorted(i.answers)] for i in asked if i.is_over}
+                state, deadline = _WaitState.STALLED, began + STALL_S
+            if now > deadline:
+                self._drop_unresponsive(pending, elapsed_s)
+        return {h.worker: [h.answers[n] for n in sorted(h.answers)] for h in asked if h.is_over}
+
+    def _is_present(self, handle: WorkerHandle) -> bool:
+        """Return whether the worker of `handle` has been neither dropped nor replaced."""
+        return self.workers.get(handle.worker) is handle
+
+    def _drop_late_joiners(self, asked: list[WorkerHandle], pending: list[WorkerHandle]) -> None:
+        """Drop new workers that wait for a rendezvous after their peers have finished the call."""
+        only_joiners = all(handle.is_waiting and not handle.has_state for handle in pending)
+        if self._has_begun and only_joiners and any(handle.is_idle for handle in asked):
+            for handle in pending:
+                self.drop(handle, "was too slow to take over the state of the others")
+
+    def _drop_unresponsive(self, pending: list[WorkerHandle], elapsed_s: float) -> None:
+        """Drop the `pending` workers that have neither answered nor joined a rendezvous."""
+        for handle in pending:
+            if not (handle.has_answered or handle.is_waiting):
+                self.drop(handle, f"has not answered for {elapsed_s:.0f} s")
 
     def turn(self) -> Iterator[tuple[WorkerHandle, dict[str, Any]]]:
         """Poll the workers once: handle failures, advance the rendezvous, and yield messages."""
@@ -246,22 +329,22 @@ class WorkerGroup:
         for incarnation in self._processes.vanished():
             for handle in [*self.workers.values()]:
                 if handle.incarnation == incarnation:
-                    self.lose(handle, "has vanished: its machine does not answer")
+                    self.drop(handle, "has vanished: its machine does not answer")
         for handle, message in self.server.read():
             if message["kind"] != "here":
                 yield handle, message
             elif not handle.node:
                 handle.node, handle.pid = message["node"], message["pid"]
-        for worker, what in self.server.complete_rendezvous().items():
-            self.lose(self.workers[worker], what)
+        for worker, description in self.server.complete_rendezvous().items():
+            self.drop(self.workers[worker], description)
         for handle, waited_s in self.server.overdue():
-            self.lose(handle, f"has not answered for {waited_s:.0f} s")
-        for worker in [] if self.server.stops else [*self._due]:
+            self.drop(handle, f"has not answered for {waited_s:.0f} s")
+        for worker in [] if self.server.stops else [*self._restart_at]:
             self.start(worker)
-        self._tell_who_has_no_room()
+        self._report_unplaced_workers()
 
     def _watch_processes(self) -> None:
-        """Notice processes that have answered or ended, and wait a moment for that."""
+        """Wait up to `POLL_S` for calls to finish, and handle their results and failures."""
         calls = {call: handle for handle in self.workers.values() for call in handle.calls}
         if calls:
             done = self._processes.wait(list(calls), POLL_S)
@@ -274,8 +357,8 @@ class WorkerGroup:
             try:
                 answer = self._processes.answer(call)
             except ProcessDied:
-                what = f"process {process} died" if len(handle.actors) > 1 else "died"
-                self.lose(handle, what, has_died=True)
+                description = f"process {process} died" if len(handle.actors) > 1 else "died"
+                self.drop(handle, description, has_died=True)
                 return
             if not isinstance(answer, Failure):
                 handle.answers[process] = answer
@@ -290,91 +373,126 @@ class WorkerGroup:
             if len(handle.actors) > 1 and self._clock.now() - since < GRACE_S:
                 continue
             if (module := failure.missing) is not None and _has_module(module):
-                told = (
+                message = (
                     f"cannot import {module}, which only the driver's machine has; {ON_ALL_NODES}"
                 )
-                failure = Failure(told, may_be_lost=False, is_of_node=True)
-            if failure.is_of_node and self._has_begun and not handle.has_state:
-                self.lose(handle, failure.what)
-            elif failure.may_be_lost:
-                self.lose(handle, f"lost a connection: {failure.what.splitlines()[0]}")
+                failure = Failure(message, may_be_connection_loss=False, is_node_specific=True)
+            if failure.is_node_specific and self._has_begun and not handle.has_state:
+                self.drop(handle, failure.description)
+            elif failure.may_be_connection_loss:
+                self.drop(handle, f"lost a connection: {failure.description.splitlines()[0]}")
             else:
-                who = handle if failure.is_of_node else f"worker {handle.worker}"
-                raise WorkerError(f"{who} {failure.what}")
+                subject = handle if failure.is_node_specific else f"worker {handle.worker}"
+                raise WorkerError(f"{subject} {failure.description}")
 
-    def lose(self, handle: WorkerHandle, what: str, has_died: bool = False) -> None:
-        """Replace a worker that has failed, or go on without it."""
-        needs, worker = self._needs, handle.worker
-        self.server.lose(handle)
+    def drop(self, handle: WorkerHandle, description: str, has_died: bool = False) -> None:
+        """Stop a failed worker, then replace it or continue without it, as the policy says.
+
+        Args:
+            handle: The failed worker.
+            description: The failure, worded to follow the worker's name, such as "died".
+            has_died: Whether one of the worker's processes exited.
+
+        Raises:
+            WorkerError: If the run cannot continue.
+            KeyboardInterrupt: If the user is stopping the run and no worker is left.
+        """
+        needs = self._needs
+        worker = handle.worker
+        self.server.remove(handle)
         self._processes.end(handle.actors)
         if handle.has_finished:
             return
-        what = f"{handle} {what}"
+        description = f"{handle} {description}"
         if handle.has_state:
             self._failed = self._failed or FailedWorkers(self._clock.now())
             self._failed.workers.append(worker)
-            self._failed.what.append(what)
+            self._failed.descriptions.append(description)
             if has_died:
                 self._failed.dead.add(worker)
         if self.server.step != self._lost_at:
             self._failures_in_a_row, self._lost_at = 0, self.server.step
-        self._failures_in_a_row += not (self._has_begun and handle.replaces)
-        self._reasons.append(what)
+        self._failures_in_a_row += not (self._has_begun and handle.is_replacement)
+        self._reasons.append(description)
         left = sum(other.has_state for other in self.workers.values())
         if self.server.stops and not left:
             raise KeyboardInterrupt("stopped without a checkpoint")
         reasons = []
-        if handle.has_state and left < needs.least:
-            reasons = [f"{left} workers are left, and it needs {needs.least}" if left else NOBODY]
+        if handle.has_state and left < needs.min_workers:
+            reasons = [
+                f"{left} workers are left, and it needs {needs.min_workers}"
+                if left
+                else NO_WORKERS_LEFT
+            ]
         elif self._failures_in_a_row > RETRIES:
             reasons = [f"{RETRIES} workers failed without a step: {'; '.join(self._reasons)}"]
         if reasons or needs.on_failure == "stop":
-            raise WorkerError("; ".join(filter(None, [what, *reasons, self._ending()])))
+            raise WorkerError("; ".join(filter(None, [description, *reasons, self._ending()])))
         if not self.server.stops and (needs.on_failure == "replace" or not handle.has_state):
-            self._replace(handle, what)
+            self._replace(handle, description)
 
-    def _replace(self, handle: WorkerHandle, what: str) -> None:
-        """Start another worker. If replacements fail, do so later and later, and elsewhere."""
-        worker, now, where = handle.worker, self._clock.now(), ""
-        has_settled = handle.joined is not None and now - handle.joined > SETTLED_S
-        is_setback = not handle.has_state or (handle.replaces and not has_settled)
-        self._setbacks[worker] = setbacks = self._setbacks[worker] + 1 if is_setback else 0
-        if is_setback and handle.node:
+    def _replace(self, handle: WorkerHandle, description: str) -> None:
+        """Start a replacement for a failed worker.
+
+        If replacements fail repeatedly, back off exponentially and try another node.
+        """
+        worker = handle.worker
+        now = self._clock.now()
+        where = ""
+        has_settled = handle.joined_at is not None and now - handle.joined_at > SETTLED_S
+        is_failed_attempt = not handle.has_state or (handle.is_replacement and not has_settled)
+        self._failed_replacements[worker] = attempts = (
+            self._failed_replacements[worker] + 1 if is_failed_attempt else 0
+        )
+        if is_failed_attempt and handle.node:
             self._bad_nodes[handle.node] += 1
             avoided = [node for node, count in self._bad_nodes.items() if count > 1]
             if handle.node in avoided and self._processes.move(worker, avoided):
-                where, setbacks = " on another machine", 0
-        pause_s = min(2.0 ** min(setbacks - 1, 20), MAX_PAUSE_S)
-        pause_s = pause_s if self._has_begun and setbacks > 1 else 0.0
-        self._due[worker] = now + pause_s
+                where, attempts = " on another machine", 0
+        pause_s = min(2.0 ** min(attempts - 1, 20), MAX_PAUSE_S)
+        pause_s = pause_s if self._has_begun and attempts > 1 else 0.0
+        self._restart_at[worker] = now + pause_s
         self.start(worker)
         if not handle.has_state:
             when = f" in {pause_s:.0f} s" if pause_s else ""
-            self._notify(f"{what}; another will be tried{where}{when}")
+            self._notify(f"{description}; another will be tried{where}{when}")
 
-    def _tell(self, result: RendezvousResult) -> None:
-        """Say who trains together now, and why they needed a rendezvous."""
-        step, left, failed = result.step, len(result.members), self._failed
+    def _on_connected(self, result: RendezvousResult) -> None:
+        """Record a completed rendezvous, and report the failures and joins that led to it."""
+        step, left = result.step, len(result.members)
+        failed = self._failed
         self._has_begun = True
         for handle in (self.workers[worker] for worker in result.new if worker in self.workers):
-            handle.joined = self._clock.now()
+            handle.joined_at = self._clock.now()
         if failed is not None or result.failures:
-            failed, self._failed = failed or FailedWorkers(since=result.since), None
-            missed = [Missed(i, _missed_at(i, result), i in failed.dead) for i in failed.workers]
+            failed = failed or FailedWorkers(since=result.since)
+            self._failed = None
+            missed = [
+                LostWorker(i, _missed_at(i, result), i in failed.dead) for i in failed.workers
+            ]
             self.missed += missed
             steps = ["" if step is None else f" at step {step}" for _, step, _ in missed]
-            lost = [what + step for what, step in zip(failed.what, steps, strict=True)]
-            what = "; ".join(lost) or self._what_failed(result)
+            lost = [
+                description + step
+                for description, step in zip(failed.descriptions, steps, strict=True)
+            ]
+            description = "; ".join(lost) or self._describe_connection_failure(result)
             seconds = self._clock.now() - failed.since
-            failure = {"step": step, "lost": sorted(failed.workers), "what": what, "left": left}
+            failure = {
+                "step": step,
+                "lost": sorted(failed.workers),
+                "what": description,
+                "left": left,
+            }
             self.failures.append(failure | {"recovery_s": seconds})
             outcome = f"{left} workers continue" if failed.workers else "reconnected"
-            self._notify(f"{what}; {outcome} from step {step} after {seconds:.1f} s")
+            self._notify(f"{description}; {outcome} from step {step} after {seconds:.1f} s")
         if result.new and step:
             self._notify(f"worker {_names(result.new)} joined at step {step} with the others' mean")
 
-    def _what_failed(self, result: RendezvousResult) -> str:
-        worker, failure = min(result.failures, key=lambda of: of[1]["step"])
+    def _describe_connection_failure(self, result: RendezvousResult) -> str:
+        """Return a message about the earliest connection failure that a worker reported."""
+        worker, failure = min(result.failures, key=lambda entry: entry[1]["step"])
         peer = failure["peer"]
         whom = "the others" if peer is None else str(self.workers.get(peer, f"worker {peer}"))
         return (
@@ -382,26 +500,29 @@ class WorkerGroup:
             f" {failure['reason']}"
         )
 
-    def _tell_who_has_no_room(self) -> None:
-        """Say what the cluster lacks, if workers wait for room."""
+    def _report_unplaced_workers(self) -> None:
+        """Notify the user, once per worker, when Ray finds no resources for a started worker."""
         now = self._clock.now()
-        if now - self._looked < CHECK_S:
+        if now - self._placement_checked_at < CHECK_S:
             return
-        self._looked = now
+        self._placement_checked_at = now
         waiting = [
             handle
             for handle in self.workers.values()
-            if not (handle.has_state or handle.asks)
-            and now - handle.since > ROOM_S
+            if not (handle.has_state or handle.requests)
+            and now - handle.started_at > ROOM_S
             and not self._processes.has_room(handle.worker)
         ]
-        if any(handle.incarnation not in self._without_room for handle in waiting):
-            self._say_what_lacks([handle.worker for handle in waiting])
-        self._without_room = {handle.incarnation for handle in waiting}
+        if any(handle.incarnation not in self._unplaced for handle in waiting):
+            self._report_missing_resources([handle.worker for handle in waiting])
+        self._unplaced = {handle.incarnation for handle in waiting}
 
-    def _say_what_lacks(self, workers: Sequence[int]) -> None:
-        each = {"CPU": self._needs.cpus, "GPU": self._needs.gpus, **self._needs.resources}
-        needs = {name: need * self._needs.processes[workers[0]] for name, need in each.items()}
+    def _report_missing_resources(self, workers: Sequence[int]) -> None:
+        """Report the resources that `workers` require and the resources that are free."""
+        per_process = {"CPU": self._needs.cpus, "GPU": self._needs.gpus, **self._needs.resources}
+        needs = {
+            name: need * self._needs.processes[workers[0]] for name, need in per_process.items()
+        }
         free = self._processes.free_resources()
         needed = " and ".join(f"{need:g} {name}" for name, need in needs.items() if need)
         left = " and ".join(f"{free.get(name, 0):g}" for name, need in needs.items() if need)
@@ -411,6 +532,7 @@ class WorkerGroup:
         )
 
     def close(self) -> None:
+        """Stop all workers and release their resources."""
         self.server.disconnect()
         for handle in self.workers.values():
             self._processes.end(handle.actors)
@@ -419,7 +541,7 @@ class WorkerGroup:
 
 
 def _has_module(name: str) -> bool:
-    """Whether this process could import a module."""
+    """Return whether this process can import the module `name`."""
     try:
         return importlib.util.find_spec(name) is not None
     except (ImportError, ValueError):
@@ -427,7 +549,10 @@ def _has_module(name: str) -> bool:
 
 
 def _missed_at(worker: int, result: RendezvousResult) -> int | None:
-    """The step at which the others have missed a worker: its neighbours, if some of them did."""
+    """Return the first step at which an exchange with `worker` failed.
+
+    If no peer names `worker`, return the first step at which any exchange failed, or None.
+    """
     failures = [failure for _, failure in result.failures]
     steps = [failure["step"] for failure in failures if failure["peer"] == worker]
     return min(steps or [failure["step"] for failure in failures], default=None)

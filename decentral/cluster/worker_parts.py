@@ -1,4 +1,4 @@
-"""Makes the parts of one worker of a cluster: its sampler, gradient and replica."""
+"""Builds the sampler, gradient function and replica of one worker on a cluster."""
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -22,9 +22,13 @@ from decentral.training.snapshot import restoring
 
 @dataclass(frozen=True)
 class WorkerParts:
-    """What the parts of worker `number` are made from.
+    """A factory for the components of one worker.
 
-    local_rank: the number of this process among those of the worker, and how many these are.
+    Attributes:
+        experiment: The experiment to run.
+        number: The worker's number.
+        model: The worker's model.
+        local_rank: The index of this process within the worker, and the number of processes.
     """
 
     experiment: Experiment
@@ -33,10 +37,11 @@ class WorkerParts:
     local_rank: tuple[int, int] = (0, 1)
 
     def sampler(self, members: Sequence[int] | None = None) -> Sampler:
+        """Build this process's sampler for a run with `members` (default: the initial workers)."""
         return self.experiment.sampler([self.number], members, self.local_rank)
 
     def gradient(self, sampler: Sampler, readers: int | None = None) -> ModuleGradient:
-        """readers: processes that read batches in advance; by default as the config says."""
+        """Build the gradient function; `readers` overrides the number of prefetch processes."""
         config = self.experiment.config
         return ModuleGradient(
             self.model,
@@ -50,7 +55,7 @@ class WorkerParts:
     def replica(
         self, gradient: ModuleGradient, comm: PeerComm, store: dist.Store | None
     ) -> Replica | PeerReplica:
-        """The replica, as it is at the start of the run."""
+        """Build the replica in its initial state. Only asynchronous methods require `store`."""
         experiment, rule = self.experiment, self.experiment.algorithm.rule
         number = torch.tensor(self.number, device=self.model.device)
         if not isinstance(rule, AsynchronousRule):
@@ -71,26 +76,27 @@ class WorkerParts:
         )
 
     def step_seconds(self) -> float:
-        """Median seconds of a local step. Changes nothing."""
-        with self._as_a_trial():
+        """Measure the median duration of a local step in seconds, without changing any state."""
+        with self._restoring_state():
             return step_seconds(self.experiment, self.gradient(self.sampler(), readers=0))
 
-    def rehearse(self, step: int, members: Sequence[int] | None, batches: Batches | None) -> None:
-        """Compute the gradient of a step and discard it.
+    def dry_run(self, step: int, members: Sequence[int] | None, batches: Batches | None) -> None:
+        """Compute the gradient of `step` and discard it.
 
-        The first gradient loads and compiles code, and other workers need not wait for that.
-        `members` and `batches` are those of the step; by default, those of the start of the run.
+        The first gradient loads and compiles code; a dry run spares other workers that wait.
+        `members`
+        and `batches` are those in effect at `step`, by default those at the start of the run.
         """
         gradient = self.gradient(self.sampler(members))
         gradient.batches = batches or gradient.batches
-        with self._as_a_trial():
+        with self._restoring_state():
             gradient(step)
 
     @contextmanager
-    def _as_a_trial(self) -> Iterator[None]:
-        """Undo what passes change in the module and the loss."""
+    def _restoring_state(self) -> Iterator[None]:
+        """On exit, undo the changes that forward and backward passes made to module and loss."""
         counters = [*self.model.counters().values()]
-        before = [counter.clone() for counter in counters]  # a snapshot copies nothing of a GPU
+        before = [counter.clone() for counter in counters]  # `restoring` skips GPU tensors
         with restoring(model=self.model.module, loss=self.experiment.task.loss):
             yield
         copy_tensors(before, counters)

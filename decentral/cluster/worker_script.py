@@ -1,10 +1,10 @@
 """Ray runs this script for each worker of a local cluster, instead of its own setup_worker.py.
 
-    python launcher.py default_worker.py OPTION... --serialized-runtime-env-context={...}
+    python worker_script.py default_worker.py OPTION... --serialized-runtime-env-context={...}
 
-It asks the fork server for a process that runs default_worker.py with these options, and with this
-process's environment, folder, open files and process group. If the fork server does not answer,
-setup_worker.py starts the worker, which takes seconds longer.
+The script asks the fork server for a process that runs default_worker.py with these options, and
+with this process's environment, working directory, open files and process group. If the fork server
+does not answer, setup_worker.py starts the worker, which takes seconds longer.
 """
 
 import json
@@ -13,11 +13,12 @@ import signal
 import socket
 import sys
 
-ADDRESS = "DECENTRAL_FORK_SERVER"  # in the environment that Ray gives a worker
+ADDRESS = "DECENTRAL_FORK_SERVER"  # environment variable with the fork server's address
 TIMEOUT_S = 45.0  # Ray gives a worker 60 s to start
 
 
 def main() -> None:
+    """Start the worker through the fork server, or fall back to Ray's setup_worker.py."""
     given = sys.argv[1:]
     context = {}
     arguments = []  # of the worker
@@ -29,7 +30,7 @@ def main() -> None:
             arguments.append(argument)
     environment = os.environ | context.get("env_vars", {})
     address = environment.pop(ADDRESS, None)
-    # Ray alone can start a worker behind a prefix, which may be a container.
+    # Only Ray can start a worker with a command prefix, which may launch a container.
     if context.get("command_prefix"):
         address = None
     if address is None or not fork(address, arguments, environment):
@@ -38,7 +39,7 @@ def main() -> None:
 
 
 def fork(address: str, arguments: list[str], environment: dict[str, str]) -> bool:
-    """Whether the fork server at `address` has started a process with these arguments."""
+    """Ask the fork server at `address` to start a worker. Return whether it did."""
     with open("/proc/self/oom_score_adj") as file:
         oom_score = file.read()
     request = {
@@ -59,7 +60,7 @@ def fork(address: str, arguments: list[str], environment: dict[str, str]) -> boo
             server.sendall(message[sent:])
             if not server.recv(1):
                 return False
-            server.sendall(b"1")  # the new process ends without this answer
+            server.sendall(b"1")  # the new process exits without this acknowledgement
             return True
     except OSError:
         return False

@@ -1,1 +1,1 @@
-"""Fault tolerance: workers hold a rendezvous after a failure, and go on with those left."""
+"""Fault tolerance: after a failure, the remaining workers hold a rendezvous and continue."""

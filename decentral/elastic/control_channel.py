@@ -1,6 +1,6 @@
-"""Messages between a driver and the processes that it has started, through a torch store.
+"""Messages between a driver and its worker processes, sent through a torch store.
 
-They are JSON, so reading one cannot run code.
+Messages are JSON, so reading a message cannot run code.
 """
 
 import json
@@ -16,18 +16,18 @@ PATIENCE = timedelta(days=30)
 
 
 class Inbox:
-    """The driver's end."""
+    """The driver's end of the control channels of all processes."""
 
     def __init__(self, store: dist.Store):
         self._store = store
-        self._rung = 0  # how many messages there were when it last looked
-        self._read: dict[str, int] = {}  # by sender
-        self._answered: dict[str, int] = {}
+        self._seen = 0  # the total number of messages at the last poll
+        self._read: dict[str, int] = {}  # the number of messages read, by sender
+        self._answered: dict[str, int] = {}  # the index of the last answer, by sender
 
     def take(self, senders: Collection[str]) -> list[tuple[str, dict[str, Any]]]:
-        """The new messages of these senders, with the sender of each."""
-        rung = self._store.add("bell", 0)
-        if rung == self._rung:
+        """Remove the new messages of `senders` from the store; return (sender, message) pairs."""
+        total = self._store.add("bell", 0)
+        if total == self._seen:
             return []
         messages = []
         for sender in senders:
@@ -35,22 +35,25 @@ class Inbox:
                 messages.append((sender, json.loads(self._store.get(key))))
                 self._store.delete_key(key)
                 self._read[sender] = self._read.get(sender, 0) + 1
-        self._rung = rung
+        self._seen = total
         return messages
 
     def answer(self, sender: str, answer: Any) -> None:
+        """Send `answer` to the process `sender`, which waits in `ControlChannel.ask`."""
         number = self._answered[sender] = self._answered.get(sender, -1) + 1
         self._store.set(f"{sender}/answer/{number}", json.dumps(answer))
 
 
 class ControlChannel:
-    """The end of the process `name`."""
+    """The worker process's end of its channel to the driver. `name` identifies the process."""
 
     def __init__(self, store: dist.Store, name: str):
-        self._store, self._name = store, name
+        self._store = store
+        self._name = name
         self._sent = self._answers = 0
 
     def send(self, **message: Any) -> None:
+        """Send a message to the driver without waiting for an answer."""
         self._store.set(f"{self._name}/sent/{self._sent}", json.dumps(message))
         self._sent += 1
         self._store.add("bell", 1)

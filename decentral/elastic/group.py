@@ -1,8 +1,8 @@
-"""Brings a worker back together with the others after a failure, for `run` and for `launch`.
+"""Reconnects a worker with its peers after a failure, for both `run` and `launch`.
 
-A worker whose exchange has failed finishes its step alone, and goes to a rendezvous. If others are
-ahead, it first trains alone up to their step. Then all connect again, new workers get their state,
-and a global average that was missed is made up for.
+A worker whose exchange has failed finishes its step alone and joins a rendezvous. If its peers are
+ahead, it first trains alone up to their step. Then all workers reconnect, new workers receive their
+state, and a missed global average is repeated.
 """
 
 import weakref
@@ -16,51 +16,63 @@ T = TypeVar("T")
 
 
 class Trainee(Protocol):
-    """What an elastic group needs of the worker that it keeps connected."""
+    """The interface that an `ElasticGroup` requires of its worker."""
 
     @property
     def steps(self) -> int:
-        """The steps that the worker has finished."""
+        """The number of steps that the worker has finished."""
         ...
 
     def connect(self, assignment: Assignment) -> PeerComm | None:
-        """Connect to the assigned workers. Returns None if that fails."""
+        """Connect to the workers in `assignment`. Return None if that fails."""
         ...
 
     def transfer_state(self, assignment: Assignment, comm: PeerComm) -> None:
-        """Go on over `comm`: give new workers their state, and take an average that is due."""
+        """Switch to `comm`, send new workers their state, and take a pending global average."""
         ...
 
     def has_failed(self) -> bool:
-        """Whether an exchange has failed. All processes of the worker get the same answer."""
+        """Return whether an exchange has failed on any process of the worker."""
         ...
 
     def on_any_process(self, value: bool) -> bool:
-        """Whether the value is true on any process of the worker."""
+        """Return whether `value` is true on any process of the worker."""
         ...
 
 
 class ElasticGroup:
     """One process's view of a set of workers that may change.
 
-    same: what must be equal on all workers. The first rendezvous compares it.
-    comm: connects the present workers; None before the first rendezvous.
-    alone_until: the step at which a worker without the others goes to the next rendezvous.
-    owes_average: whether a global average has failed since the last rendezvous.
+    Args:
+        client: The process's connection to the rendezvous server.
+        trainee: The worker to keep connected.
+        same: Settings that must be equal on all workers. The first rendezvous verifies them.
+
+    Attributes:
+        comm: The connection to the current members; None before the first rendezvous.
+        alone_until: The step up to which a disconnected worker trains before the next rendezvous.
+        owes_average: Whether a global average has failed since the last rendezvous.
     """
 
     def __init__(
         self, client: RendezvousClient, trainee: Trainee, same: Mapping[str, Any] | None = None
     ):
-        self.client, self._same = client, same
-        self._trainee: Trainee = weakref.proxy(trainee)  # or a cycle would keep its model in memory
+        self.client = client
+        self._same = same
+        self._trainee: Trainee = weakref.proxy(trainee)  # a cycle would keep its model in memory
         self.comm: PeerComm | None = None
         self.alone_until: int | None = None
         self.owes_average = False
 
     def rendezvous(self, may_join: bool) -> bool:
-        """Wait for the others, and go on with those that are left, and with new ones if they
-        `may_join`. Returns False if this worker must go on alone, up to `alone_until`."""
+        """Wait for the remaining workers and reconnect with them.
+
+        Args:
+            may_join: Whether new workers may join at this rendezvous.
+
+        Returns:
+            True if connected; False if this worker must first train alone up to `alone_until`.
+        """
         while True:
             assignment = self.client.wait_for_others(
                 self.comm,
@@ -77,10 +89,16 @@ class ElasticGroup:
                 return True
 
     def together(self, purpose: str, exchange: Callable[[], T]) -> tuple[T, bool]:
-        """What an exchange of all workers returns. If it fails, those that are left repeat it.
+        """Run the collective `exchange`, and repeat it with the remaining workers if it fails.
 
-        The second result is False if the others are at another point of the run. The first is then
-        what the exchange gives for this worker alone.
+        Args:
+            purpose: The label of the exchange, for `PeerComm.doing`.
+            exchange: The function that communicates with all workers.
+
+        Returns:
+            The result of `exchange`, and whether it covers all workers. The flag is False if the
+            peers
+            are at a different point of the run; the result then covers only this worker.
         """
         while True:
             assert self.comm is not None, "a rendezvous comes first"
@@ -94,7 +112,7 @@ class ElasticGroup:
                 return result, False
 
     def _join(self, assignment: Assignment) -> bool:
-        """Connect to the others, and transfer the state. Returns whether that has worked."""
+        """Connect to the assigned workers and transfer the state. Return True on success."""
         comm = self._trainee.connect(assignment)
         if self._trainee.on_any_process(comm is None) or comm is None:
             return False

@@ -1,7 +1,8 @@
-"""A worker's side of the rendezvous, at which workers find each other after a failure or a join.
+"""The worker's side of the rendezvous, where workers find each other after a failure or a join.
 
-Each worker tells the driver how many steps it has finished, and waits for an `Assignment`, which
-says who trains together from now on. Then they connect anew. rendezvous_server.py answers.
+Each worker reports its number of finished steps to the driver and waits for an `Assignment`, which
+lists the workers that train together from then on. Those workers then reconnect.
+rendezvous_server.py is the driver's side.
 """
 
 import logging
@@ -25,20 +26,23 @@ from decentral.network.wall_clock import REAL_TIME, WallClock
 
 log = logging.getLogger(__name__)
 
-CONNECT_S = 2.0  # for all workers to connect, and a tenth of a second more for each of them
-GLOO_FACTOR = 5  # gloo waits so many times as long for a connection
+CONNECT_S = 2.0  # timeout for all workers to connect; 0.1 s per worker is added
+GLOO_FACTOR = 5  # gloo waits this multiple of the timeout for a connection
 
 
 class Assignment(NamedTuple):
-    """The driver's answer to a worker that waits for the others.
+    """The driver's answer to a worker that waits at a rendezvous.
 
-    step: of the rendezvous. A worker that is not there yet trains alone up to it, and asks again.
-    number: of the rendezvous.
-    members: the workers that train together from now on, sorted.
-    new: those among them that have no state yet.
-    averages: whether a global average is due.
-    attempt: counts how often in a row not all could connect.
-    stops: whether the user stops the run here.
+    Attributes:
+        step: The step of the rendezvous. A worker that is behind trains alone up to this step, and
+            asks again.
+        number: The sequence number of the rendezvous.
+        members: The workers that train together from now on, sorted. Empty for a worker that is
+            behind.
+        new: The members that have no state yet.
+        averages: Whether a global average is due.
+        attempt: The number of consecutive earlier attempts in which not all members could connect.
+        stops: Whether the user stops the run at this rendezvous.
     """
 
     step: int
@@ -51,14 +55,20 @@ class Assignment(NamedTuple):
 
 
 class RendezvousClient:
-    """Takes one process of a worker to each rendezvous, and connects it to the others.
+    """Takes one process of a worker through each rendezvous and connects it to its peers.
 
-    local_rank: the number of the process in its worker. It connects to the same local rank of other
-        workers.
-    store: in which processes find each other. `alerts` is a connection of its own to the same
-        store, on which a thread waits.
-    number: of the last rendezvous whose workers have connected; 0 before the first.
-    address: of this node.
+    Args:
+        local_rank: The index of the process within its worker. The process connects to the
+            processes
+            with the same index in other workers.
+        channel: The control channel to the driver.
+        store: The store in which processes find each other.
+        alerts: A second connection to the same store, on which a background thread blocks.
+        address: The address of this node.
+        clock: Measures the timeouts.
+
+    Attributes:
+        number: The number of the last rendezvous whose workers connected; 0 before the first.
     """
 
     def __init__(
@@ -72,39 +82,42 @@ class RendezvousClient:
     ):
         self.number = 0
         self._local_rank = local_rank
-        self._channel, self._store, self._alerts = channel, store, alerts
-        self._address, self._clock = address, clock
-        self._port: socket.socket | None = None  # at which others test whether they reach this node
-        self._unreachable: dict[int, str] = {}  # the workers to which this one cannot connect
-        self._tries_until = 0.0  # when others give up, if not all can connect
+        self._channel = channel
+        self._store = store
+        self._alerts = alerts
+        self._address = address
+        self._clock = clock
+        self._port: socket.socket | None = None  # peers probe it to test whether they reach us
+        self._unreachable: dict[int, str] = {}  # the reason, for each peer that cannot be reached
+        self._connect_deadline = 0.0  # when the peers give up if not all can connect
         self._connections = OwnSockets()
-        self._on_gpus: list[dist.ProcessGroup] = []
-        self._members: Sequence[int] = ()  # of that rendezvous
-        self._ended = 0  # the last one whose workers are asked to another
-        self._failed = 0  # the last one of which a worker has failed
+        self._nccl_groups: list[dist.ProcessGroup] = []
+        self._members: Sequence[int] = ()  # of rendezvous `number`
+        self._ended = 0  # the last rendezvous after which the driver requested another
+        self._failed = 0  # the last rendezvous of which a member has failed
 
     @property
     def has_ended(self) -> bool:
-        """Whether the driver asks for another rendezvous."""
+        """Whether the driver has requested another rendezvous."""
         return self._ended >= self.number
 
     @property
     def has_failure(self) -> bool:
-        """Whether one of the workers has failed."""
+        """Whether a member of the current rendezvous has failed."""
         return self._failed >= self.number
 
     def round_trips(self) -> dict[str, float]:
-        """Seconds to the address of each other node and back."""
+        """Return the round-trip time in seconds to each other node, by address."""
         return self._connections.round_trips()
 
     def close(self) -> None:
-        """Close the connections of the last rendezvous. The others notice it at once."""
+        """Close the connections of the last rendezvous. The peers notice immediately."""
         self._connections.close()
-        while self._on_gpus:
-            self._on_gpus.pop().abort()
+        while self._nccl_groups:
+            self._nccl_groups.pop().abort()
 
     def end(self) -> None:
-        """Take part in no further rendezvous."""
+        """Close all connections and the probe port; no further rendezvous is possible."""
         self.close()
         if self._port is not None:
             self._port.close()
@@ -118,22 +131,25 @@ class RendezvousClient:
         may_join: bool,
         same: Mapping[str, Any] | None = None,
     ) -> Assignment:
-        """Leave the others of the last rendezvous, and wait for the next one.
+        """Disconnect from the current peers, and wait for the driver's next assignment.
 
-        comm: has connected this worker with them.
-        step: finished steps. `averages`: whether a global average has failed since the last
-            rendezvous. `may_join`: whether new workers may come now.
-        same: what must be the same on all workers.
+        Args:
+            comm: The connection to the current peers, or None before the first rendezvous.
+            step: The number of finished steps.
+            averages: Whether a global average has failed since the last rendezvous.
+            may_join: Whether new workers may join now.
+            same: Settings that must be equal on all workers.
         """
-        failed, usual_s = None, 0.0
-        patience_s = max(0.0, self._tries_until - self._clock.now())
+        failed = None
+        usual_s = 0.0
+        patience_s = max(0.0, self._connect_deadline - self._clock.now())
         if comm is not None:
             failure = comm.failure
             if failure is not None and not isinstance(failure, Left):
                 peer = None if failure.peer is None else self._members[failure.peer]
                 failed = {"step": failure.step, "peer": peer, "reason": failure.reason}
             comm.leave(step)
-            assert comm.failure is not None, "it has left"
+            assert comm.failure is not None, "`leave` sets it"
             patience_s = max(patience_s, comm.failure.remaining_s)
             usual_s = comm.transport.timeout.next().total_seconds()
             comm.close()
@@ -158,66 +174,80 @@ class RendezvousClient:
         groups: Sequence[np.ndarray],
         backend: str = "gloo",
     ) -> tuple[dist.ProcessGroup, dist.ProcessGroup | None] | None:
-        """A process group of all members, and one of the `worker`'s own of the `groups`.
+        """Open the process groups of the members of `assignment`.
 
-        None if the workers cannot connect.
+        Args:
+            assignment: The driver's answer.
+            worker: The number of this process's worker.
+            groups: The ranks in each subgroup.
+            backend: "gloo" or "nccl".
+
+        Returns:
+            The group of all members and the subgroup of `worker` (None without subgroups), or None
+            if the
+            members cannot connect.
         """
-        rank, n, self._unreachable = assignment.members.index(worker), len(assignment.members), {}
+        rank, n = assignment.members.index(worker), len(assignment.members)
+        self._unreachable = {}
         patience = timedelta(seconds=(CONNECT_S + n / 10) * 2**assignment.attempt)
         limit = GLOO_FACTOR * patience
-        self._tries_until = self._clock.now() + limit.total_seconds()
-        place, self._on_gpus = self.store_of(assignment), []
+        self._connect_deadline = self._clock.now() + limit.total_seconds()
+        store = self.store_of(assignment)
+        self._nccl_groups = []
         self._connections = OwnSockets()
         if self._port is None:
             self._port = listen(self._address)
-        place.set(f"port/{rank}", f"{self._port.getsockname()[1]} {self._address}")
+        store.set(f"port/{rank}", f"{self._port.getsockname()[1]} {self._address}")
         try:
             with self._connections:
-                everyone, own = open_groups(
-                    place, rank, n, groups, patience, backend, self._address
+                everyone, subgroup = open_groups(
+                    store, rank, n, groups, patience, backend, self._address
                 )
-            self._connections.keep_shared(dist.PrefixStore("ends", place), rank, n, limit)
+            self._connections.keep_shared(dist.PrefixStore("ends", store), rank, n, limit)
             if backend == "gloo":
-                distance = self._connections.round_trips_s(), place, patience
+                distance = self._connections.round_trips_s(), store, patience
                 with self._connections:
                     everyone = for_distance(everyone, *distance, self._address)
-                self._connections.keep_shared(dist.PrefixStore("far ends", place), rank, n, limit)
+                self._connections.keep_shared(dist.PrefixStore("far ends", store), rank, n, limit)
             else:
-                self._on_gpus = [group for group in (everyone, own) if group is not None]
-            return everyone, own
+                self._nccl_groups = [group for group in (everyone, subgroup) if group is not None]
+            return everyone, subgroup
         except (RuntimeError, TimeoutError) as error:
             log.info("Could not connect to the other workers: %s", error)
-            self._connections.forget()  # gloo closes its own, as nobody refers to the groups
-            self._find_unreachable(assignment, place)
+            self._connections.forget()  # gloo closes its sockets when the groups are collected
+            self._find_unreachable(assignment, store)
             return None
 
-    def _find_unreachable(self, assignment: Assignment, place: dist.Store) -> None:
-        """Test the way to each other worker that has tried to connect."""
+    def _find_unreachable(self, assignment: Assignment, store: dist.Store) -> None:
+        """Probe the port of each member that tried to connect, and record the unreachable ones."""
         ports = {}
         for rank, worker in enumerate(assignment.members):
-            if place.check([key := f"port/{rank}"]):
-                port, _, address = place.get(key).decode().partition(" ")
+            if store.check([key := f"port/{rank}"]):
+                port, _, address = store.get(key).decode().partition(" ")
                 ports[worker] = address, int(port)
         with ThreadPoolExecutor(max_workers=64) as pool:
             reasons = zip(ports, pool.map(why_unreachable, ports.values()), strict=True)
             self._unreachable = {worker: why for worker, why in reasons if why is not None}
 
     def store_of(self, assignment: Assignment) -> dist.Store:
-        """Where this process finds the same local rank of the other workers."""
+        """Return the store shared by the members' processes with this local rank."""
         return dist.PrefixStore(f"rendezvous/{assignment.number}/{self._local_rank}", self._store)
 
     def report_joined(self) -> None:
-        """Tell the driver that this worker has the state of the others. One process does so."""
+        """Notify the driver that this worker has received its state. Only local rank 0 sends."""
         if self._local_rank == 0:
             self._channel.send(kind="joined")
 
     def begin(self, assignment: Assignment) -> None:
-        """Go on with the workers of this rendezvous, and notice if the driver ends it.
+        """Adopt `assignment`, and start a thread that watches for the driver's alerts.
 
-        If one of them fails, close the connections, because others may be waiting for it.
+        If a member fails, the thread closes the connections, because peers may be blocked on that
+        member.
         """
-        number, connections, on_gpus = assignment.number, self._connections, self._on_gpus
-        self.number, self._members, self._tries_until = number, assignment.members, 0.0
+        number = self.number = assignment.number
+        connections, nccl_groups = self._connections, self._nccl_groups
+        self._members = assignment.members
+        self._connect_deadline = 0.0
         connections.close_when_cut()
 
         def wait() -> None:
@@ -230,17 +260,17 @@ class RendezvousClient:
                         break
                     self._clock.sleep(0.2)
                 connections.close()
-                while on_gpus:
-                    on_gpus.pop().abort()
+                while nccl_groups:
+                    nccl_groups.pop().abort()
 
         threading.Thread(target=wait, name="decentral-alerts", daemon=True).start()
 
 
 def ending_key(number: int) -> str:
-    """The key that the driver sets if the workers of a rendezvous are to hold another one."""
+    """Return the store key that asks the members of rendezvous `number` to hold another."""
     return f"rendezvous/{number}/ends"
 
 
 def failure_key(number: int) -> str:
-    """The key that the driver sets, after `ending_key`, if one of these workers has failed."""
+    """Return the store key that the driver sets, after `ending_key`, if a member has failed."""
     return f"rendezvous/{number}/failed"

@@ -1,4 +1,4 @@
-"""The driver's side of the rendezvous (rendezvous.py): who is here, and who trains together."""
+"""The driver's side of the rendezvous (rendezvous.py): decides which workers train together."""
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -12,29 +12,34 @@ from decentral.errors import WorkerError
 from decentral.network.agreement import differing
 from decentral.network.wall_clock import REAL_TIME, WallClock
 
-OVERDUE_S = 10.0  # that a worker has at least to come to a rendezvous
+OVERDUE_S = 10.0  # minimum time that a worker gets to join a rendezvous
 
 
 @dataclass
 class Participant:
-    """A worker, as the driver sees it.
+    """The driver's record of a worker.
 
-    incarnation: differs between workers that had the same number.
-    asks: what its processes say that wait for a rendezvous.
-    has_state: whether it has joined the others.
-    node, pid: where its first process runs.
-    until: when it must have caught up with the others, if it was told to do so.
-    is_idle: whether it has finished what the driver has asked for, and waits for the next call.
+    Attributes:
+        worker: The worker's number.
+        incarnation: Distinguishes successive workers that have the same number.
+        processes: The number of processes of the worker.
+        requests: The pending rendezvous request of each waiting process.
+        has_state: Whether the worker has joined its peers and holds the training state.
+        has_finished: Whether the worker has returned from its last call.
+        is_idle: Whether the worker has finished the driver's call and waits for the next call.
+        catch_up_deadline: The time by which the worker must reach its peers' step, if it is behind.
+        node: The address of the node of the worker's first process.
+        pid: The id of that process.
     """
 
     worker: int
     incarnation: str
     processes: int = 1
-    asks: dict[int, dict[str, Any]] = field(default_factory=dict)
+    requests: dict[int, dict[str, Any]] = field(default_factory=dict)
     has_state: bool = False
     has_finished: bool = False
     is_idle: bool = False
-    until: float | None = None
+    catch_up_deadline: float | None = None
     node: str = ""
     pid: int = 0
 
@@ -44,12 +49,13 @@ class Participant:
 
     @property
     def is_waiting(self) -> bool:
-        return len(self.asks) == self.processes
+        """Whether all processes of the worker wait at a rendezvous."""
+        return len(self.requests) == self.processes
 
     @property
     def step(self) -> int:
-        """How many steps a worker has finished that waits."""
-        return self.asks[0]["step"]
+        """The number of steps that a waiting worker has finished."""
+        return self.requests[0]["step"]
 
 
 G = TypeVar("G", bound=Participant)
@@ -58,9 +64,12 @@ G = TypeVar("G", bound=Participant)
 class RendezvousResult(NamedTuple):
     """A rendezvous whose workers have all connected.
 
-    new: those who have joined.
-    failures: the exchanges that had failed before, with the worker that reports each.
-    since: when the first worker began to wait, by the server's clock.
+    Attributes:
+        step: The step from which the members continue.
+        since: The time, on the server's clock, at which the first worker began to wait.
+        members: The workers that train together.
+        new: The members that have newly joined.
+        failures: The failed exchanges that led to the rendezvous, as (reporting worker, failure).
     """
 
     step: int
@@ -71,38 +80,51 @@ class RendezvousResult(NamedTuple):
 
 
 class RendezvousServer(Generic[G]):
-    """Holds the rendezvous of the `participants`, by the number of the worker, through `store`.
+    """Coordinates the rendezvous of the workers of a run.
 
-    expected: how many workers the first rendezvous has. `awaited`: those that the next one must
-        have.
-    tell: is called when all have connected.
-    step: of the last rendezvous. `stops`: whether the workers stop at the next one.
-    has_ended: whether another rendezvous is asked for.
+    Args:
+        store: The store through which the workers send their requests.
+        expected: The number of workers of the first rendezvous.
+        on_connected: Called when all members of a rendezvous have connected.
+        clock: Measures the timeouts.
+
+    Attributes:
+        participants: The workers, by number.
+        awaited: The workers that the next rendezvous must include.
+        step: The step of the last rendezvous.
+        stops: Whether the workers stop at the next rendezvous.
+        has_stopped: Whether the last rendezvous instructed the workers to stop.
+        has_ended: Whether another rendezvous has been requested.
     """
 
     def __init__(
         self,
         store: dist.Store,
         expected: int,
-        tell: Callable[[RendezvousResult], None],
+        on_connected: Callable[[RendezvousResult], None],
         clock: WallClock = REAL_TIME,
     ):
         self.participants: dict[int, G] = {}
-        self.step, self.stops, self.has_stopped = 0, False, False
-        self._store, self._inbox = store, Inbox(store)
-        self._expected, self._tell, self._clock = expected, tell, clock
+        self.step = 0
+        self.stops = self.has_stopped = False
+        self._store = store
+        self._inbox = Inbox(store)
+        self._expected = expected
+        self._on_connected = on_connected
+        self._clock = clock
         self._result = RendezvousResult(0, 0.0, (), (), [])
-        self._connecting: set[int] = set()  # its members that have not connected yet
-        self._failures: list[tuple[int, dict[str, Any]]] = []  # since the last one
-        self._arrived: set[int] = set()  # since the last one
-        self._generation = 0  # the number of the last one
+        self._connecting: set[int] = set()  # the members of `_result` that have not connected yet
+        self._failures: list[tuple[int, dict[str, Any]]] = []  # since the last completed rendezvous
+        self._arrived: set[int] = set()  # new workers since the last completed rendezvous
+        self._generation = 0  # the number of the last rendezvous
         self.has_ended = True
         self.awaited: set[int] = set()
         self._attempt = 0
-        self._same: tuple[int, dict[str, Any]] | None = None  # arguments of `wrap`, and of whom
+        # The first worker that reported its arguments of `wrap`, and those arguments.
+        self._same: tuple[int, dict[str, Any]] | None = None
 
     def read(self) -> Iterator[tuple[G, dict[str, Any]]]:
-        """The new messages that are not about a rendezvous, with who has sent each."""
+        """Handle new rendezvous messages, and yield all other messages as (sender, message)."""
         senders = {
             f"{participant.incarnation}/{process}": (participant, process)
             for participant in self.participants.values()
@@ -111,8 +133,8 @@ class RendezvousServer(Generic[G]):
         for sender, message in self._inbox.take(senders):
             participant, process = senders[sender]
             if message["kind"] == "rendezvous":
-                participant.asks[process] = message | {"since": self._clock.now()}
-                participant.until = None
+                participant.requests[process] = message | {"since": self._clock.now()}
+                participant.catch_up_deadline = None
                 if message["failure"] is not None:
                     self._failures.append((participant.worker, message["failure"]))
                     self.disconnect()
@@ -125,76 +147,78 @@ class RendezvousServer(Generic[G]):
                     self._connecting.remove(participant.worker)
                     if not self._connecting:
                         self._failures, self._arrived = [], set()
-                        self._tell(self._result)
+                        self._on_connected(self._result)
             else:
                 yield participant, message
 
     def complete_rendezvous(self) -> dict[int, str]:
-        """If all workers wait, tell them who trains together from now on.
+        """Send the workers their assignment if all of them are waiting.
 
-        Returns the workers that cannot take part, because their node and another one cannot reach
-        each other, and why. Then there is no rendezvous yet.
+        Returns:
+            The reason for each worker that must be dropped because its node and another node cannot
+            reach
+            each other. If there is such a worker, no assignment is sent yet.
         """
         if any(not self.participants[worker].is_waiting for worker in self.awaited):
             return {}
         participants = [self.participants[worker] for worker in sorted(self.participants)]
-        here = [
+        active = [
             participant
             for participant in participants
             if participant.has_state and not participant.has_finished
         ]
-        coming = [
+        joining = [
             participant
             for participant in participants
             if not participant.has_state and participant.is_waiting
         ]
         if not any(participant.has_state for participant in participants):
-            if len(coming) < self._expected:
+            if len(joining) < self._expected:
                 return {}
-            here, coming = coming[:1], coming[1:]  # all begin with the state of the first
-        elif not here:
+            active, joining = joining[:1], joining[1:]  # all start from the first worker's state
+        elif not active:
             return {}
-        if coming:
+        if joining:
             self.request_rendezvous()
-        if not all(participant.is_waiting or participant.is_idle for participant in here):
+        if not all(participant.is_waiting or participant.is_idle for participant in active):
             return {}
-        if apart := self._apart(
-            [participant for participant in (*here, *coming) if participant.is_waiting]
-        ):
-            return apart
-        is_idle = any(
-            participant.is_idle for participant in here
-        )  # then the others have nothing left to do
-        here = [participant for participant in here if participant.is_waiting]
-        step = max((participant.step for participant in here), default=0)
-        behind = [participant for participant in here if participant.step < step or is_idle]
-        usual_s = max((participant.asks[0]["usual_s"] for participant in here), default=0.0)
+        waiting = [participant for participant in (*active, *joining) if participant.is_waiting]
+        if partitioned := self._partitioned_workers(waiting):
+            return partitioned
+        # If one worker has finished the driver's call, its peers have no exchange left in it.
+        is_idle = any(participant.is_idle for participant in active)
+        active = [participant for participant in active if participant.is_waiting]
+        step = max((participant.step for participant in active), default=0)
+        behind = [participant for participant in active if participant.step < step or is_idle]
+        usual_s = max((participant.requests[0]["usual_s"] for participant in active), default=0.0)
         if is_idle and behind:
-            self.request_rendezvous()  # so that they are not missed in what comes next
+            self.request_rendezvous()  # so that all workers reconnect before the next call
         for participant in behind:
             self._answer(participant, Assignment(step))
-            participant.until = self._clock.now() + OVERDUE_S + usual_s
-        if behind or not here:
+            participant.catch_up_deadline = self._clock.now() + OVERDUE_S + usual_s
+        if behind or not active:
             return {}
-        asks = [ask for participant in here for ask in participant.asks.values()]
-        new = coming if all(ask["may_join"] for ask in asks) else []
+        requests = [request for participant in active for request in participant.requests.values()]
+        new = joining if all(request["may_join"] for request in requests) else []
         self.request_rendezvous()
         self._attempt = self._attempt + 1 if step == self.step and self._generation else 0
-        self._generation, self.has_ended, self.step = self._generation + 1, False, step
+        self._generation += 1
+        self.has_ended = False
+        self.step = step
         self.awaited = set()
-        together = sorted([*here, *new], key=lambda participant: participant.worker)
+        together = sorted([*active, *new], key=lambda participant: participant.worker)
         members = tuple(participant.worker for participant in together)
         assignment = Assignment(
             step,
             self._generation,
             members,
             tuple(participant.worker for participant in new),
-            any(ask["averages"] for ask in asks),
+            any(request["averages"] for request in requests),
             min(self._attempt, 5),
             self.stops,
         )
         self.has_stopped = self.stops
-        since = min(ask["since"] for ask in asks)
+        since = min(request["since"] for request in requests)
         self._arrived = (self._arrived | {*assignment.new}) & {*members}
         new = tuple(sorted(self._arrived))
         self._result = RendezvousResult(step, since, members, new, self._failures)
@@ -203,17 +227,19 @@ class RendezvousServer(Generic[G]):
             self._answer(participant, assignment)
         return {}
 
-    def _apart(self, participants: Sequence[G]) -> dict[int, str]:
-        """If two nodes cannot reach each other, the workers of one of them, and why.
+    def _partitioned_workers(self, participants: Sequence[G]) -> dict[int, str]:
+        """If two nodes cannot reach each other, return the workers to drop, each with the reason.
 
-        It is the node that more workers cannot reach, or that has new workers only.
+        The workers of one node are dropped: the node with more failed connections or, on a tie, the
+        node
+        that has only new workers.
         """
         known = {participant.worker: participant for participant in participants}
         cut = {
             (participant.worker, other): reason
             for participant in participants
-            for ask in participant.asks.values()
-            for other, reason in ask["unreachable"]
+            for request in participant.requests.values()
+            for other, reason in request["unreachable"]
             if other in known and known[other].node != participant.node
         }
         if not cut:
@@ -227,29 +253,30 @@ class RendezvousServer(Generic[G]):
             is_new = not any(participant.has_state for participant in on_node(known[worker].node))
             return ends.count(worker), is_new, worker
 
-        one = max(ends, key=blame)
-        pair, reason = next((pair, reason) for pair, reason in cut.items() if one in pair)
-        other = known[pair[0] if pair[1] == one else pair[1]].node
-        what = f"and node {other} cannot connect to each other: {reason}"
-        return {participant.worker: what for participant in on_node(known[one].node)}
+        culprit = max(ends, key=blame)
+        pair, reason = next((pair, reason) for pair, reason in cut.items() if culprit in pair)
+        other = known[pair[0] if pair[1] == culprit else pair[1]].node
+        description = f"and node {other} cannot connect to each other: {reason}"
+        return {participant.worker: description for participant in on_node(known[culprit].node)}
 
     def close(self) -> None:
-        """Close the store, after `disconnect`. Workers that wait there would print an error."""
+        """Close the store. Call `disconnect` first, or workers that wait on it print an error."""
         del self._store, self._inbox
 
     def _answer(self, participant: G, assignment: Assignment) -> None:
-        participant.asks.clear()
+        """Send `assignment` to all processes of `participant`."""
+        participant.requests.clear()
         for process in range(participant.processes):
             self._inbox.answer(f"{participant.incarnation}/{process}", assignment)
 
     def request_rendezvous(self) -> None:
-        """Let the workers come to a rendezvous after their next exchange."""
+        """Ask the workers to join a rendezvous after their next exchange."""
         if not self.has_ended:
             self.has_ended = True
             self._store.set(ending_key(self._generation), "")
 
-    def lose(self, participant: G) -> None:
-        """Forget a worker. The others hold a rendezvous at once, if it was one of them."""
+    def remove(self, participant: G) -> None:
+        """Remove a worker. If it was a member, its peers hold a rendezvous immediately."""
         self.participants.pop(participant.worker, None)
         self.awaited.discard(participant.worker)
         is_connecting = participant.worker in self._connecting
@@ -257,22 +284,25 @@ class RendezvousServer(Generic[G]):
             self.disconnect()
 
     def disconnect(self) -> None:
-        """Close the connections of all workers, for some may be waiting for one that is gone."""
+        """Close the connections of all workers, because some may be blocked on a failed peer."""
         self.request_rendezvous()
         self._store.set(failure_key(self._generation), "")
 
     def overdue(self) -> list[tuple[G, float]]:
-        """The workers that do not come, though others wait longer than they may, and for how many
-        seconds others have waited."""
-        here = [participant for participant in self.participants.values() if participant.has_state]
-        asks = [ask for participant in here for ask in participant.asks.values()]
-        if not asks:
+        """Return each worker that is overdue at the rendezvous, with its peers' waiting time."""
+        active = [
+            participant for participant in self.participants.values() if participant.has_state
+        ]
+        requests = [request for participant in active for request in participant.requests.values()]
+        if not requests:
             return []
-        now, since = self._clock.now(), min(ask["since"] for ask in asks)
-        end = min(ask["since"] + OVERDUE_S + ask["patience_s"] for ask in asks)
-        late = [g for g in here if not (g.is_waiting or g.has_finished or g.is_idle)]
+        now, since = self._clock.now(), min(request["since"] for request in requests)
+        end = min(request["since"] + OVERDUE_S + request["patience_s"] for request in requests)
+        late = [g for g in active if not (g.is_waiting or g.has_finished or g.is_idle)]
         return [
-            (participant, now - since) for participant in late if now > (participant.until or end)
+            (participant, now - since)
+            for participant in late
+            if now > (participant.catch_up_deadline or end)
         ]
 
 
