@@ -418,11 +418,9 @@ class WorkerGroup:
         if self.server.stops and not left:
             raise KeyboardInterrupt("stopped without a checkpoint")
         reasons = []
-        if handle.has_state and left < needs.min_workers:
+        if handle.has_state and left < needs.least:
             reasons = [
-                f"{left} workers are left, and it needs {needs.min_workers}"
-                if left
-                else NO_WORKERS_LEFT
+                f"{left} workers are left, and it needs {needs.least}" if left else NO_WORKERS_LEFT
             ]
         elif self._failures_in_a_row > RETRIES:
             reasons = [f"{RETRIES} workers failed without a step: {'; '.join(self._reasons)}"]
