@@ -1,4 +1,4 @@
-"""The arguments of `decentral.wrap` that a config has too. They are checked in the same way."""
+"""Validates the arguments that `decentral.wrap` shares with a config, by the same rules."""
 
 from pathlib import Path
 from typing import Annotated, Any, Literal
@@ -13,7 +13,7 @@ from decentral.config.types import Keys
 
 
 class Choices(Keys):
-    """How the workers of a user's loop exchange. The keys mean what they do in a `Config`."""
+    """The settings of `decentral.wrap` that have the same meaning as the keys of a `Config`."""
 
     workers: Annotated[int, Field(gt=0)]
     seed: Seed = 0
@@ -24,7 +24,11 @@ class Choices(Keys):
 
 
 def choices_of(**arguments: Any) -> Choices:
-    """Raises UserError, which names each wrong argument, its value, and what is allowed."""
+    """Validate the arguments of `decentral.wrap`, and return them as `Choices`.
+
+    Raises:
+        UserError: naming each invalid argument, its value, and what is allowed.
+    """
     raw = override(arguments, {})
     find_files(raw, Path())
     keys = written_out(raw, Choices)

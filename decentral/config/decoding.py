@@ -1,10 +1,10 @@
-"""Reads text and numbers as people save them: on Windows, by a spreadsheet, in UTF-16."""
+"""Decodes text and numbers as editors and spreadsheets save them, including UTF-16 on Windows."""
 
 import codecs
 import re
 from collections.abc import Iterable
 
-ENCODINGS = {  # by byte-order mark; that of UTF-16 also begins one of UTF-32
+ENCODINGS = {  # by byte-order mark; UTF-32 comes first, because a UTF-16 mark is a prefix of it
     codecs.BOM_UTF8: "utf-8-sig",
     codecs.BOM_UTF32_LE: "utf-32",
     codecs.BOM_UTF32_BE: "utf-32",
@@ -16,12 +16,12 @@ MAY_BE_THOUSANDS = re.compile(r"[+-]?[1-9]\d{0,2},\d{3}")
 
 
 def encoding_of(start: bytes) -> str:
-    """What the first four bytes of a file say. Without a byte-order mark it is UTF-8."""
+    """Return the encoding that the byte-order mark in `start` indicates, by default UTF-8."""
     return next((ENCODINGS[mark] for mark in ENCODINGS if start.startswith(mark)), "utf-8")
 
 
 def check_commas(fields: Iterable[str]) -> None:
-    """Raise ValueError if a comma may be between thousands, and not a decimal one."""
+    """Raise ValueError if a comma in the numeric `fields` could be a thousands separator."""
     numbers = [field for field in fields if NUMBER.fullmatch(field)]
     commas = [number for number in numbers if "," in number]
     points = any("." in number for number in numbers)
@@ -33,9 +33,11 @@ def check_commas(fields: Iterable[str]) -> None:
 
 
 def decode(content: bytes) -> str:
-    """The text in a file, without byte-order mark, and with "\\n" at the end of each line.
+    """Decode a file's bytes, dropping the byte-order mark and normalising line endings.
 
-    Raises ValueError, with the line, if it has another encoding than `encoding_of` says.
+    Raises:
+        ValueError: if the content is invalid in the encoding that `encoding_of` detects, or
+            contains null characters.
     """
     encoding = encoding_of(content)
     try:

@@ -1,4 +1,4 @@
-"""The faults that a run can simulate: the keys of each kind (docs/faults.md)."""
+"""The config keys of each kind of fault that a run can simulate (docs/faults.md)."""
 
 from typing import Annotated, Any, Literal
 
@@ -8,7 +8,7 @@ from decentral.config.types import Count, Keys, PositiveInt, Probability
 
 
 class KillFault(Keys):
-    """A worker dies; `on_worker_failure` decides what follows."""
+    """A worker dies, and `on_worker_failure` determines what happens next."""
 
     kind: Literal["kill"]
     worker: Count
@@ -18,13 +18,13 @@ class KillFault(Keys):
 
 
 class JoinFault(Keys):
-    """A worker that is away comes back."""
+    """An absent worker rejoins the run."""
 
     kind: Literal["join"]
     worker: Count
-    """The worker that comes."""
+    """The worker that rejoins."""
     step: Count
-    """The step before which it comes."""
+    """The step before which it rejoins."""
 
 
 class _Window(Keys):
@@ -33,10 +33,10 @@ class _Window(Keys):
     start: Count = 0
     """The first step with the fault."""
     stop: PositiveInt | None = None
-    """The first step without it again; by default it lasts to the end of the run."""
+    """The first step after the fault; by default the fault lasts to the end of the run."""
 
     @model_validator(mode="after")
-    def _some_step(self) -> "_Window":
+    def _check_not_empty(self) -> "_Window":
         if self.stop is not None and self.stop <= self.start:
             raise ValueError(
                 f"steps are start .. stop-1, so stop must be above start; stop is {self.stop} and"
@@ -45,7 +45,7 @@ class _Window(Keys):
         return self
 
     def covers(self, step: int) -> bool:
-        """Whether `step` is one of them."""
+        """Return whether the fault is active at `step`."""
         return self.start <= step and (self.stop is None or step < self.stop)
 
 
@@ -64,7 +64,7 @@ class SlowFault(_Window):
     worker: Count
     """The slow worker."""
     factor: Annotated[float, Field(ge=1, allow_inf_nan=False)]
-    """How many times as long its steps take."""
+    """The duration of its steps, as a multiple of a normal step."""
 
 
 class LoseFault(_Window):
@@ -72,9 +72,10 @@ class LoseFault(_Window):
 
     kind: Literal["lose"]
     probability: Probability
-    """How likely it is that a message is lost."""
+    """The probability that a message is lost."""
     of: Literal["exchanges", "messages"] = "exchanges"
-    """Lose both messages of two neighbours together, or each message by itself."""
+    """`exchanges` loses both messages between two neighbours together; `messages` loses each
+    independently."""
 
 
 class DelayFault(_Window):
@@ -82,13 +83,13 @@ class DelayFault(_Window):
 
     kind: Literal["delay"]
     probability: Probability
-    """How likely a delay is."""
+    """The probability that a message is delayed."""
     steps: PositiveInt
-    """How many steps late the message arrives."""
+    """The delay, in steps."""
 
 
 _RETURN: dict[str, Any] = {  # `return` cannot be the name of an attribute in a class body
-    "return": (Probability, Field(description="How likely an absent worker returns at a step."))
+    "return": (Probability, Field(description="The probability per step that a worker returns."))
 }
 
 
@@ -97,7 +98,7 @@ class ChurnFault(create_model("_Churn", __base__=_Window, **_RETURN)):
 
     kind: Literal["churn"]
     leave: Probability
-    """How likely a worker leaves at a step."""
+    """The probability per step that a worker leaves."""
 
     @property
     def return_(self) -> float:

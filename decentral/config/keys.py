@@ -1,4 +1,4 @@
-"""The keys of a config before its schema checks the values: abbreviations and unknown keys."""
+"""Expands abbreviations and rejects unknown keys, before the schema validates a config's values."""
 
 import difflib
 from collections.abc import Mapping
@@ -11,8 +11,11 @@ from decentral.errors import UserError
 
 
 def written_out(keys: Mapping[str, Any], schema: type[BaseModel]) -> dict[str, Any]:
-    """The keys without nulls and abbreviations: `topology: ring` is short for `topology: {name:
-    ring}`, and `workers: {min: 4, max: 16}` for `workers` and `min_workers`."""
+    """Return `keys` with null values removed and abbreviations expanded.
+
+    `topology: ring` is short for `topology: {name: ring}`, and `workers: {min: 4, max: 16}` is
+    short for `workers: 16` with `min_workers: 4`.
+    """
     keys = {key: _without_nulls(value) for key, value in keys.items() if value is not None}
     for key, value in keys.items():
         field = schema.model_fields.get(key)
@@ -23,9 +26,10 @@ def written_out(keys: Mapping[str, Any], schema: type[BaseModel]) -> dict[str, A
     workers = keys.get("workers")
     if isinstance(workers, dict):
         if set(workers) != {"min", "max"}:
-            found = ", ".join(workers)
-            told = f"must be a number, or {{min: 4, max: 16}}; got the keys {found}"
-            raise UserError(told, "workers")
+            raise UserError(
+                f"must be a number, or {{min: 4, max: 16}}; got the keys {', '.join(workers)}",
+                "workers",
+            )
         keys["workers"], keys["min_workers"] = workers["max"], workers["min"]
     return keys
 
@@ -37,8 +41,10 @@ def _without_nulls(value: Any) -> Any:
 
 
 def check_keys(raw: Mapping[str, Any], schema: type[BaseModel], path: str = "") -> None:
-    """Raise UserError for an unknown key, and suggest the nearest known one. pydantic finds unknown
-    keys too, but does not say which keys are allowed."""
+    """Raise UserError for an unknown key, and suggest the closest known key.
+
+    pydantic detects unknown keys too, but does not list the allowed ones.
+    """
     fields = schema.model_fields
     for key, value in raw.items():
         if key in fields:
@@ -52,9 +58,9 @@ def check_keys(raw: Mapping[str, Any], schema: type[BaseModel], path: str = "") 
 
 
 def section_of(annotation: Any) -> type[BaseModel] | None:
-    """The schema of a key that holds a section, which may be optional."""
+    """Return the pydantic model in a key's annotation, or None if the key is not a section."""
     for kind in (annotation, *get_args(annotation)):
-        # Python 3.10 takes list[int] for a class.
+        # Python 3.10 treats list[int] as a class.
         if get_origin(kind) is None and isinstance(kind, type) and issubclass(kind, BaseModel):
             return kind
     return None

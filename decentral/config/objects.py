@@ -1,8 +1,8 @@
-"""Functions and other objects in the place of a name in a config.
+"""Lets a config hold functions and other Python objects in place of names.
 
-From Python, `task` may be the function that YAML names `module:function`, or an object that needs
-no function, such as a graph. What can be imported is kept by its name. Anything else is kept
-itself: it reaches the workers, but a file can only hold its name.
+From Python, `task` may be the function that YAML names as `module:function`, and a topology may be
+an object such as a graph. An importable object is stored by its name. Any other object is attached
+to its name: it reaches the workers, but a config file can store only the name.
 """
 
 import hashlib
@@ -26,20 +26,20 @@ _DATA = (
 
 
 class ObjectName(str):
-    """The name of `object`, which cannot be imported."""
+    """The name of an object that cannot be imported. The attribute `object` holds the object."""
 
     object: Any
 
 
 def is_object(value: Any) -> bool:
-    """Whether a value is something that YAML cannot hold, or a list of such things."""
+    """Return whether `value` is an object that YAML cannot represent, or a list of such objects."""
     if isinstance(value, list | tuple):
         return len(value) > 0 and all(map(is_object, value))
     return not isinstance(value, _DATA)
 
 
 def validate_name(value: Any, validate: ValidatorFunctionWrapHandler) -> str:
-    """A validator of pydantic for a name, or an object in its place."""
+    """Validate a name for pydantic, and convert an object given in its place with `name_of`."""
     if isinstance(value, ObjectName):
         return value
     if is_object(value):
@@ -51,7 +51,7 @@ def validate_name(value: Any, validate: ValidatorFunctionWrapHandler) -> str:
 
 
 def name_of(value: Any) -> str:
-    """`module:function` if that can be imported, otherwise an ObjectName."""
+    """Return `module:function` if `value` can be imported by that name, otherwise an ObjectName."""
     attribute = getattr(value, "__qualname__", None)  # functions and classes have one
     module = (attribute and value.__module__) or "__main__"
     path = f"{STORED_MODULES.get(module, module)}:{attribute or _description(value)}"
@@ -64,7 +64,10 @@ def name_of(value: Any) -> str:
 
 
 def _description(value: Any, levels: int = 2) -> str:
-    """The class of an object, and its settings, so that reports tell different objects apart."""
+    """Describe an object by its class and attributes, so that reports can tell objects apart.
+
+    `levels` limits the recursion into attributes.
+    """
     import networkx as nx  # slow to import, and only needed here
 
     graphs = [*value] if isinstance(value, list | tuple) else [value]
@@ -103,5 +106,5 @@ def _description(value: Any, levels: int = 2) -> str:
 
 
 def _ndim(value: Any) -> int:
-    """0 for a tensor or an array with one number, which has no length."""
+    """Return `value.ndim`, or 1 if it has none. A 0-dimensional array does not support `len`."""
     return getattr(value, "ndim", 1)

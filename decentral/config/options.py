@@ -1,7 +1,7 @@
-"""Checks the options of a task, a topology, an optimizer and so on.
+"""Validates the options of tasks, topologies, optimizers and other components.
 
-A config names functions and classes, and options are their parameters. So the signature is the
-schema.
+A config names a function or class, and its options are the parameters of that callable, so the
+signature is the schema.
 """
 
 import difflib
@@ -19,7 +19,7 @@ T = TypeVar("T")
 
 
 class UnknownOption(UserError):
-    """The function `name` has no parameter `option`, but those in `known`."""
+    """The error for an `option` that is not among the `known` parameters of function `name`."""
 
     def __init__(self, name: str, option: str, known: Collection[str], key: str):
         self.name, self.option, self.known = name, option, known
@@ -38,14 +38,24 @@ def bind(
     name: str | None = None,
     beside: Collection[str] = (),
 ) -> dict[str, Any]:
-    """Check `options` against the signature of `function`, and return them, converted.
+    """Validate `options` against the signature of `function`.
 
-    given: parameters that are no options, because the caller sets them.
-    key: the config key of the options, for messages, like `name`, the function's name in a config,
-        and `beside`, other keys that are allowed at the same place.
+    A parameter without an annotation has the type of its default.
 
-    A parameter without annotation has the type of its default. Raises UserError, which names the
-    wrong key, its value and what is allowed.
+    Args:
+        function: the function or class that takes the options.
+        options: the values from the config.
+        key: the config key of the section with the options, for error messages.
+        given: parameters that the caller supplies, and that are therefore not options.
+        name: the function's name in a config, for error messages; by default its `__name__`.
+        beside: other keys that the same section allows, for error messages.
+
+    Returns:
+        The options, converted to the parameters' types.
+
+    Raises:
+        UserError: if an option is unknown, missing or invalid. The message names the key, its value
+            and what is allowed.
     """
     name = name or function.__name__
     parameters = _options(function, given)
@@ -73,34 +83,46 @@ def call(
     beside: Collection[str] = (),
     **given: Any,
 ) -> T:
-    """Call the function `name` of a table of `kind`s, with `options` and the arguments `given`.
-    Raises UserError for an unknown name or wrong options; `key` and `beside` as for `bind`."""
+    """Look up a function by name, validate its options, and call it.
+
+    Args:
+        table: the available functions, by name.
+        name: the function to call.
+        options: its options from the config.
+        key: the config key of the section with the options, for error messages.
+        kind: what error messages call the entries of `table`, such as "model".
+        beside: other keys that the same section allows, for error messages.
+        **given: further arguments, which the config cannot set.
+
+    Raises:
+        UserError: if the name is unknown or the options are invalid.
+    """
     function = choose(table, name, f"{key}.{'kind' if 'kind' in beside else 'name'}", kind)
     return function(**given, **bind(function, options, key, given, name, beside))
 
 
 def call_chosen(table: Mapping[str, Callable[..., T]], chosen: Any, key: str, kind: str) -> T:
-    """Call the function that a config chooses with {name: ..., options}."""
+    """Call the function in `table` that the section `chosen`, {name: ..., options}, selects."""
     name, options = split_name(chosen, key, next(iter(table)))
     return call(table, name, options, key, kind)
 
 
 def split_name(chosen: Any, key: str, example: str) -> tuple[str, dict[str, Any]]:
-    """The name and the other options of a choice. Raises UserError if it has no name."""
+    """Split a section {name: ..., options} into name and options. Raise UserError if unnamed."""
     if not isinstance(chosen, Mapping) or not isinstance(chosen.get("name"), str):
         raise UserError(f"needs a name, such as {{name: {example}}}", key)
     return chosen["name"], {option: value for option, value in chosen.items() if option != "name"}
 
 
 def choose(table: Mapping[str, T], name: str, key: str, kind: str) -> T:
-    """The entry `name` of a table. Raises UserError, with all names, if there is none."""
+    """Return `table[name]`, or raise a UserError for the config `key` that lists the names."""
     if name not in table:
         raise UserError(f"there is no {kind} {name!r}; {allowed(name, table)}", key)
     return table[name]
 
 
 def validation_error(error: ValidationError, prefix: str = "") -> UserError:
-    """A pydantic error as one UserError, with a line for each wrong key."""
+    """Convert a pydantic error to a UserError with one line for each invalid key."""
     faults: dict[str, None] = {}
     path = rule = ""
     for fault in error.errors():
@@ -122,22 +144,25 @@ def validation_error(error: ValidationError, prefix: str = "") -> UserError:
 
 
 def keep_results(function: Callable[P, T]) -> Callable[P, T]:
-    """Call `function` once for equal arguments. Those without a hash are not compared."""
-    kept = lru_cache(1000)(function)
+    """Cache the results of `function`, like `lru_cache`, but allow unhashable arguments.
+
+    Calls with unhashable positional arguments bypass the cache.
+    """
+    cached = lru_cache(1000)(function)
 
     def call(*args: P.args, **kwargs: P.kwargs) -> T:
         try:
             hash(args)
         except TypeError:
             return function(*args, **kwargs)
-        return kept(*args, **kwargs)
+        return cached(*args, **kwargs)
 
     return call
 
 
 @keep_results
 def _schema(types: tuple[tuple[str, Any], ...]) -> type[BaseModel]:
-    """A model with required fields of these types."""
+    """Create a strict pydantic model with a required field for each (name, type) pair."""
     return create_model(
         "Options",
         __config__=ConfigDict(strict=True, arbitrary_types_allowed=True, protected_namespaces=()),
@@ -146,9 +171,9 @@ def _schema(types: tuple[tuple[str, Any], ...]) -> type[BaseModel]:
 
 
 def _options(function: Callable[..., Any], given: Collection[str]) -> dict[str, tuple[Any, Any]]:
-    """Name -> (type, default or ...) of every parameter that a user may set."""
+    """Map each parameter that a user may set to (type, default), with ... if it is required."""
     annotated = function.func if isinstance(function, partial) else function
-    # torch's annotations allow tensors, and some are missing. Its defaults are clearer.
+    # torch's annotations allow tensors, and some are missing, so use the types of its defaults.
     trusted = not (annotated.__module__ or "").startswith("torch.")
     annotated = annotated.__init__ if isinstance(annotated, type) else annotated
     hints = get_type_hints(annotated, include_extras=True) if trusted else {}
@@ -165,13 +190,14 @@ def _options(function: Callable[..., Any], given: Collection[str]) -> dict[str, 
 
 
 def _type_of(default: object) -> Any:
+    """Infer the type of an unannotated parameter from its default."""
     if isinstance(default, bool):
         return bool
     return float if isinstance(default, int | float) else Any
 
 
 def allowed(word: str, words: Collection[str]) -> str:
-    """The end of an error about an unknown `word`: the nearest of `words`, and all of them."""
+    """Return a hint for an unknown `word`: the closest match in `words`, and the full list."""
     close = difflib.get_close_matches(word, words, n=1)
     hint = f"did you mean {close[0]!r}? " if close else ""
     return f"{hint}allowed: {', '.join(words) or 'none'}"

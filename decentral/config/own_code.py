@@ -1,10 +1,11 @@
-"""The user's own code that a run uses, so that a changed method is noticed.
+"""Collects the user's source code that a run depends on, to detect when it has changed.
 
-A config names own code as `module:function`. The files are that module and what it imports from the
-same folder. A run directory keeps a copy of them. `changed` compares only what a function uses,
-without comments and layout, so another method in the same file may change.
+A config names user code as `module:function`. Its files are that module and whatever it imports
+from the same folder, and a run directory keeps a copy of them. `changed` compares only the
+statements that a function uses, ignoring comments and layout, so unrelated functions in the same
+file may change.
 
-The module of a script is `__main__`. So is that of a notebook, whose definitions stand for a file.
+A script is the module `__main__`. So is a notebook, whose definitions are treated as one file.
 """
 
 import ast
@@ -26,30 +27,35 @@ MAIN = "__main__"
 DOCUMENTED = (ast.Module, ast.ClassDef, ast.FunctionDef, ast.AsyncFunctionDef)
 INSTALLED = ("site-packages", "dist-packages", Path(os.__file__).parent.name)
 
-# The text of a file by its module, with the import that ran it. A later change of the file does not
-# reach this process until it imports the module again.
+# For each module: the spec of its import, and its source at that time. Later edits of the file do
+# not affect this process until it imports the module again.
 _imported: dict[str, tuple[Any, str]] = {}
 
 
 def functions(config: Config) -> list[str]:
-    """The `module:function` in a config. For an object it is the class."""
-    found, waiting = [], [config.model_dump()]
-    while waiting:
-        value: Any = waiting.pop()
+    """Return every `module:function` that a config names. An object is listed by its class."""
+    found = []
+    pending = [config.model_dump()]
+    while pending:
+        value: Any = pending.pop()
         if isinstance(value, str):
             value = INNER.sub(r"\1", OBJECT.sub(rf"{MAIN}:\1", value))
             if FUNCTION.fullmatch(value):
                 found.append(value)
         elif isinstance(value, Mapping | list):
-            waiting += value.values() if isinstance(value, Mapping) else value
+            pending += value.values() if isinstance(value, Mapping) else value
     return sorted(set(found))
 
 
 def read(functions: Sequence[str], *, as_imported: bool = False) -> dict[str, str]:
-    """The files of these functions: text by path, relative to the folder that Python imports from.
+    """Read the source files that the user's functions depend on.
 
-    as_imported: the text that this process runs, not that of a file which has changed since.
-    A function whose module does not exist has no files.
+    Args:
+        functions: names of the form `module:function`. Modules that do not exist are skipped.
+        as_imported: return the source that this process runs, even if a file has changed since.
+
+    Returns:
+        The source of each file, by its path relative to the folder that Python imports it from.
     """
     texts: dict[str, str] = {}
     for function in functions:
@@ -57,11 +63,11 @@ def read(functions: Sequence[str], *, as_imported: bool = False) -> dict[str, st
         folder = _folder(first)
         if folder is None:
             continue
-        waiting = [first]
-        while waiting:
-            module = waiting.pop()
+        pending = [first]
+        while pending:
+            module = pending.pop()
             path = _path(folder, module)
-            if path is None or path in texts or not _is_own(module, first, folder):
+            if path is None or path in texts or not _is_user_module(module, first, folder):
                 continue
             try:
                 text = (
@@ -70,73 +76,76 @@ def read(functions: Sequence[str], *, as_imported: bool = False) -> dict[str, st
             except (OSError, ValueError):
                 continue
             texts[path] = _text_of_import(module, text) if as_imported else text
-            waiting.append(module.rpartition(".")[0])
+            pending.append(module.rpartition(".")[0])
             try:
                 tree = ast.parse(texts[path])
             except (SyntaxError, ValueError):
                 continue
             for node in ast.walk(tree):
-                waiting += [name for name, _ in _imports(node, path)]
+                pending += [name for name, _ in _imports(node, path)]
     return texts
 
 
 def changed(
     functions: Sequence[str], before: Mapping[str, str], now: Mapping[str, str]
 ) -> list[str]:
-    """The functions that use different code in two sets of files, which `read` gave."""
+    """Return the functions whose code differs between `before` and `now`, two results of `read`."""
     if before == now:
         return []
     return [each for each in functions if used([each], before) != used([each], now)]
 
 
 def used(functions: Sequence[str], texts: Mapping[str, str]) -> list[tuple[str, str]]:
-    """The statements that the functions depend on, each with its file, in a fixed order.
+    """Return the statements that the functions depend on, as sorted (module, AST dump) pairs.
 
-    These are the definitions of the functions, and of all names in them, also in other files. Other
-    statements of these files count too. If a file is not Python, this is all text.
+    These are the definitions of the functions and, transitively and across files, of all names in
+    them. Statements with side effects in those files are included too. If any file in `texts` is
+    not valid Python, the result is (path, source) of every file.
     """
     try:
         files = {_module(path): (path, _statements(text)) for path, text in texts.items()}
     except (SyntaxError, ValueError, RecursionError, MemoryError):
         return sorted(texts.items())
-    found: set[tuple[str, str]] = set()
+    dependencies: set[tuple[str, str]] = set()
     seen: set[tuple[str, str]] = set()
-    waiting = [(module, name) for module, _, name in (each.partition(":") for each in functions)]
-    while waiting:
-        module, name = waiting.pop()
+    pending = [(module, name) for module, _, name in (each.partition(":") for each in functions)]
+    while pending:
+        module, name = pending.pop()
         if (module, name) in seen or module not in files:
             continue
         seen.add((module, name))
-        waiting += [(module, ""), (module.rpartition(".")[0], "")]
+        pending += [(module, ""), (module.rpartition(".")[0], "")]
         path, statements = files[module]
         for statement in statements.get(name, ()):
-            found.add((module, ast.dump(statement)))
+            dependencies.add((module, ast.dump(statement)))
             for node in ast.walk(statement):
-                waiting += _imports(node, path)
+                pending += _imports(node, path)
                 if isinstance(node, ast.Name):
-                    waiting.append((module, node.id))
+                    pending.append((module, node.id))
                 elif isinstance(node, ast.Constant) and str(node.value).isidentifier():
-                    waiting.append((module, str(node.value)))  # perhaps a type, or for getattr
-    return sorted(found)
+                    pending.append((module, str(node.value)))  # perhaps a type, or for getattr
+    return sorted(dependencies)
 
 
 def _statements(text: str) -> dict[str, list[ast.stmt]]:
-    """The statements of a file by the names that they define, without docstrings. "": those that
-    define nothing, but do something; "*": all."""
+    """Group a file's top-level statements, without docstrings, by the names that they define.
+
+    The key "" lists statements that only have side effects, and the key "*" lists all statements.
+    """
     tree = ast.parse(text)
     for node in ast.walk(tree):
         if isinstance(node, DOCUMENTED) and ast.get_docstring(node, clean=False) is not None:
             node.body = node.body[1:] or [ast.Pass()]
-    found: dict[str, list[ast.stmt]] = {}
+    by_name: dict[str, list[ast.stmt]] = {}
     for statement in tree.body:
         names = _defined(statement)
         for name in [*names, "*"] if names else []:
-            found.setdefault(name, []).append(statement)
-    return found
+            by_name.setdefault(name, []).append(statement)
+    return by_name
 
 
 def _defined(statement: ast.stmt) -> list[str]:
-    """The names that a statement defines, or "" if it does something else."""
+    """Return the names that a statement defines, with "" for any other effect."""
     if isinstance(statement, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
         return [statement.name]
     if isinstance(statement, ast.Import | ast.ImportFrom):
@@ -151,7 +160,7 @@ def _defined(statement: ast.stmt) -> list[str]:
 
 
 def _imports(node: ast.AST, path: str) -> Iterator[tuple[str, str]]:
-    """The (module, name) that an import statement in the file `path` uses."""
+    """Yield the (module, name) pairs that `node` imports, if it is an import in the file `path`."""
     if isinstance(node, ast.Import):
         yield from ((alias.name, "*") for alias in node.names)
     elif isinstance(node, ast.ImportFrom):
@@ -163,16 +172,17 @@ def _imports(node: ast.AST, path: str) -> Iterator[tuple[str, str]]:
 
 
 def _module(path: str) -> str:
+    """Convert a relative file path to a module name."""
     return path.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
 
 
 def _main_text(functions: Sequence[str]) -> str:
-    """The text of the script that runs, or what these functions use of a notebook's definitions."""
+    """Return the running script's source, or the notebook definitions that `functions` use."""
     main = sys.modules[MAIN]
     if not hasattr(main, "In"):
         return Path(str(main.__file__)).read_text("utf-8")
     definitions: dict[str, tuple[ast.stmt, str]] = {}
-    for cell in main.In:  # those that have run, in their order
+    for cell in main.In:  # the executed cells, in order of execution
         try:
             statements = ast.parse(cell).body
         except SyntaxError:
@@ -182,20 +192,20 @@ def _main_text(functions: Sequence[str]) -> str:
             first = min(node.lineno for node in [statement, *decorators])
             lines = cell.splitlines()[first - 1 : statement.end_lineno]
             definitions |= dict.fromkeys(_defined(statement), (statement, "\n".join(lines)))
-    waiting = [name for module, _, name in (each.partition(":") for each in functions)]
+    pending = [name for module, _, name in (each.partition(":") for each in functions)]
     used = set()
-    while waiting:
-        name = waiting.pop()
+    while pending:
+        name = pending.pop()
         if name in definitions and name not in used:
             used.add(name)
             nodes = ast.walk(definitions[name][0])
-            waiting += [node.id for node in nodes if isinstance(node, ast.Name)]
+            pending += [node.id for node in nodes if isinstance(node, ast.Name)]
     texts = [text for name, (_, text) in definitions.items() if name in used]
     return "\n\n".join(dict.fromkeys(texts)) + "\n"
 
 
 def _folder(module: str) -> Path | None:
-    """The folder from which Python imports a module."""
+    """Return the folder from which Python imports `module`, or None if there is none."""
     if module == MAIN:
         file = getattr(sys.modules[MAIN], "__file__", None)
         if file is None:
@@ -213,7 +223,7 @@ def _folder(module: str) -> Path | None:
 
 
 def _path(folder: Path, module: str) -> str | None:
-    """The file of a module, relative to the folder."""
+    """Return the file of `module` relative to `folder`, or None if it is not there."""
     if module == MAIN:
         return f"{MAIN}.py"
     place = module.replace(".", "/")
@@ -221,8 +231,8 @@ def _path(folder: Path, module: str) -> str | None:
     return next((path for path in paths if (folder / path).is_file()), None)
 
 
-def _is_own(module: str, first: str, folder: Path) -> bool:
-    """Whether a module belongs to the code of the module `first`, which is in `folder`."""
+def _is_user_module(module: str, first: str, folder: Path) -> bool:
+    """Return whether `module` is part of the same user code as the module `first` in `folder`."""
     package = module.partition(".")[0]
     if package == "decentral":
         return False
@@ -230,8 +240,11 @@ def _is_own(module: str, first: str, folder: Path) -> bool:
 
 
 def _text_of_import(module: str, text: str) -> str:
-    """The text of a module when this process first asked for it after the module's import. That of
-    a notebook is always what has run."""
+    """Return the source of `module` that was first seen after its most recent import.
+
+    `text` is the current source. It is returned unchanged for a notebook, whose source is always
+    the code that has run.
+    """
     if module == MAIN and hasattr(sys.modules[MAIN], "In"):
         return text
     current = getattr(sys.modules.get(module), "__spec__", None)

@@ -1,6 +1,6 @@
-"""Reads, changes, checks and writes configs. Start at `load`.
+"""Reads, overrides, validates and writes configs. Start at `load`.
 
-The options of a task, a topology or a method are checked later, when experiment.py builds them.
+The options of a task, a topology or a method are validated later, when experiment.py builds them.
 """
 
 import os
@@ -20,13 +20,13 @@ from decentral.config.schema import Config
 from decentral.config.shipped import shipped_config, shipped_graph
 from decentral.errors import UserError
 
-# With YAML's aliases, a few lines can stand for millions of values.
+# These limits are needed because YAML aliases let a few lines expand to millions of values.
 MAX_BYTES = 2**18
 MAX_VALUES = 100_000
-MAX_CHARACTERS = 4096  # of a text: the longest path on Linux
+MAX_CHARACTERS = 4096  # per string; the maximum length of a path on Linux
 MAX_LEVELS = 32
 
-IPV6 = re.compile(r"\[[0-9a-fA-F:.]+\]:\d+")  # with a port: for YAML it would be a broken list
+IPV6 = re.compile(r"\[[0-9a-fA-F:.]+\]:\d+")  # [address]:port, which is a malformed list in YAML
 
 # Text that is copied from a page has non-breaking spaces. They count as spaces where YAML needs or
 # allows one, but not inside names and quotes.
@@ -41,16 +41,23 @@ Source: TypeAlias = str | Path | Mapping[str, Any] | Config
 
 
 def load(source: Source, overrides: Mapping[str, Any] | None = None) -> Config:
-    """Take a config from a YAML file, a mapping or a Config, apply the overrides, and check it.
+    """Load a config, apply overrides, and validate it.
 
-    source: a file or a mapping; or the name of a config that comes with decentral.
-    overrides: dotted keys and their values, such as {"task.batch_size": 8}. None removes a key, so
-    that its default holds.
+    Paths are made absolute, because a run may be resumed from another directory. `scale_lr` is
+    applied and removed, so the result has the optimizer options that the run uses.
 
-    Paths become absolute, because a run may be resumed from another directory. `scale_lr` is
-    applied and removed, so the optimizer's options are those that the run uses.
+    Args:
+        source: the path of a YAML file, the name of a config that ships with decentral, a mapping,
+            or a Config.
+        overrides: dotted keys and their values, such as {"task.batch_size": 8}. The value None
+            removes a key, so that its default applies.
 
-    Raises UserError, which names each wrong key, its value, and what is allowed.
+    Returns:
+        The validated config.
+
+    Raises:
+        UserError: if the config is unreadable or invalid. The message names each invalid key, its
+            value, and what is allowed.
     """
     raw, folder = open_config(source)
     raw = override(raw, overrides or {})
@@ -63,7 +70,7 @@ def load(source: Source, overrides: Mapping[str, Any] | None = None) -> Config:
 
 
 def dump(config: Config) -> str:
-    """The config as YAML, with all defaults. `load` reads it back to an equal config."""
+    """Serialize the config as YAML, including defaults. `load` reads it back to an equal config."""
     return to_yaml(config.known())
 
 
@@ -71,7 +78,7 @@ def dump(config: Config) -> str:
 
 
 def parse_overrides(words: list[str]) -> dict[str, Any]:
-    """`["a.b=1", "c=null"]` to `{"a.b": 1, "c": None}`."""
+    """Parse command-line overrides: `["a.b=1", "c=null"]` becomes `{"a.b": 1, "c": None}`."""
     overrides = {}
     for word in words:
         key, equals, value = word.partition("=")
@@ -85,8 +92,11 @@ def parse_overrides(words: list[str]) -> dict[str, Any]:
 
 
 def override(raw: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:
-    """A copy of `raw` with the dotted keys set. Missing sections are made. Raises UserError if a
-    key leads through a value that is not a section."""
+    """Return a copy of `raw` with the dotted keys in `overrides` set, creating missing sections.
+
+    Raises:
+        UserError: if the path of a key passes through a value that is not a section.
+    """
     _check_size(raw)
     changed = _copy(raw)
     for key, value in overrides.items():
@@ -97,7 +107,7 @@ def override(raw: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, 
             if section.get(parent) is None:
                 section[parent] = {}
             elif isinstance(section[parent], str) or is_object(section[parent]):
-                # A name, or an object in its place, which gets options here.
+                # Expand a bare name or object to a section, so that it can take options.
                 section[parent] = {"name": section[parent]}
             section = section[parent]
             if not isinstance(section, dict):
@@ -108,6 +118,7 @@ def override(raw: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, 
 
 
 def _copy(value: Any) -> Any:
+    """Copy nested mappings and lists, converting pydantic models and NumPy scalars to builtins."""
     if isinstance(value, BaseModel):  # a section, or a whole config
         return {key: _copy(item) for key, item in value if key in value.model_fields_set}
     if isinstance(value, Mapping):
@@ -121,8 +132,10 @@ def _copy(value: Any) -> Any:
 
 
 def find_files(raw: dict[str, Any], folder: Path) -> None:
-    """Make the paths of graph files and of a built-in task's data absolute. A relative path is
-    looked up in the working directory first, then in `folder`."""
+    """Make the paths of graph files and of a built-in task's data in `raw` absolute, in place.
+
+    A relative path is looked up in the working directory first, then in `folder`.
+    """
     task, network = raw.get("task"), raw.get("network")
     data = task.get("data") if isinstance(task, dict) else None
     for section, key in (
@@ -132,7 +145,7 @@ def find_files(raw: dict[str, Any], folder: Path) -> None:
         (task, "test_file"),
         (data, "path"),  # or a name on Hugging Face
     ):
-        if not isinstance(section, dict) or _is_own(section.get("name")):
+        if not isinstance(section, dict) or _is_user_defined(section.get("name")):
             continue
         name = section.get(key)
         if isinstance(name, str):
@@ -143,8 +156,8 @@ def find_files(raw: dict[str, Any], folder: Path) -> None:
                 section[key] = str((folder / name if beside else Path(name)).absolute())
 
 
-def _is_own(name: Any) -> bool:
-    """Whether this names, or is, a function or an object of the user."""
+def _is_user_defined(name: Any) -> bool:
+    """Return whether `name` is a user's object, or names a user's `module:function`."""
     return is_object(name) or ":" in str(name)
 
 
@@ -157,10 +170,14 @@ def _make_checkpoint_path_absolute(raw: dict[str, Any]) -> None:
 
 
 def check_cluster(stored: str | None, overrides: Mapping[str, Any]) -> None:
-    """Raise UserError if a stored config joins a Ray cluster that the user has not named.
+    """Raise UserError if a stored config would join a Ray cluster that the user has not named.
 
-    stored: the `ray.address` of the stored config. A Ray cluster can run code in every process that
-    joins it, so a run directory from a stranger must not choose it.
+    A Ray cluster can run code in every process that joins it, so an untrusted run directory must
+    not be able to choose the cluster.
+
+    Args:
+        stored: the `ray.address` of the stored config.
+        overrides: the user's overrides. These or RAY_ADDRESS must name the same address.
     """
     section = overrides.get("ray")
     named = [overrides.get("ray.address"), section.get("address") if section else None]
@@ -179,7 +196,7 @@ def check_cluster(stored: str | None, overrides: Mapping[str, Any]) -> None:
 
 
 def open_config(source: Source) -> tuple[dict[str, Any], Path]:
-    """What `load` and `read_sweep` take, as a mapping, and the folder that its paths start from."""
+    """Return a config source as an unvalidated mapping, and the base folder of its paths."""
     if isinstance(source, Config | Mapping):
         return _copy(source), Path()
     if not isinstance(source, str | Path):
@@ -194,7 +211,7 @@ def open_config(source: Source) -> tuple[dict[str, Any], Path]:
 
 
 def read(path: Path) -> dict[str, Any]:
-    """The mapping in a YAML file, not yet checked against a schema. Raises UserError."""
+    """Read a YAML file as an unvalidated mapping. Raise UserError if that is not possible."""
     try:
         with open(path, "rb") as file:
             content = file.read(MAX_BYTES + 1)
@@ -218,8 +235,7 @@ def to_yaml(raw: Mapping[str, Any]) -> str:
 
 
 class _Loader(yaml.SafeLoader):
-    """safe_load that also reads 1e-3 as a number, as YAML 1.2 does, and refuses a key that is set
-    twice."""
+    """A SafeLoader that reads 1e-3 as a number, as YAML 1.2 does, and rejects duplicate keys."""
 
     def compose_mapping_node(self, anchor: Any) -> yaml.MappingNode:
         node = super().compose_mapping_node(anchor)
@@ -233,15 +249,14 @@ class _Loader(yaml.SafeLoader):
         return node
 
     def flatten_mapping(self, node: yaml.MappingNode) -> None:
-        """Limit what merge keys (<<) can add."""
+        """Expand merge keys (<<), and reject mappings that grow beyond 1000 keys."""
         super().flatten_mapping(node)
         if len(node.value) > 1000:
             raise yaml.YAMLError("a mapping of more than 1000 keys")
 
 
 class _Dumper(yaml.SafeDumper):
-    """safe_dump that quotes a text which _Loader would read as a number, and writes the names of
-    functions."""
+    """A SafeDumper that quotes strings such as "1e-3", and writes objects by their name."""
 
 
 _Dumper.add_multi_representer(
@@ -257,23 +272,23 @@ for _kind in (_Loader, _Dumper):
 
 
 def _parse(text: str) -> Any:
-    """The value of a YAML text: plain data only, never Python objects. Raises ValueError."""
+    """Parse YAML into plain data, never Python objects. Raise ValueError if it is invalid."""
     if not text.isascii():
-        text = SPACES.sub(lambda found: found["quoted"] or re.sub(r"\s", " ", found[0]), text)
+        text = SPACES.sub(lambda match: match["quoted"] or re.sub(r"\s", " ", match[0]), text)
     try:
         return yaml.load(text, Loader=_Loader)
     except RecursionError:
         raise ValueError("it is nested too deeply") from None
-    except Exception as error:  # the parser raises many kinds, for example at the date 2026-99-99
+    except Exception as error:  # the parser raises many types, for example for the date 2026-99-99
         raise ValueError(str(error) or type(error).__name__) from None
 
 
 def _check_size(value: Any, key: str | None = None) -> None:
-    """Raise UserError for too many or too deeply nested values, and for too large ones."""
-    waiting: list[tuple[Any, str | None, int]] = [(value, key, (key or "").count("."))]
+    """Raise UserError if `value` has too many, too deeply nested or too large entries."""
+    pending: list[tuple[Any, str | None, int]] = [(value, key, (key or "").count("."))]
     seen = 0
-    while waiting:
-        item, path, depth = waiting.pop()
+    while pending:
+        item, path, depth = pending.pop()
         seen += 1
         if seen > MAX_VALUES or depth > MAX_LEVELS:
             raise UserError(
@@ -290,13 +305,14 @@ def _check_size(value: Any, key: str | None = None) -> None:
                 path,
             )
         if isinstance(item, Mapping):
-            waiting += [(name, path, depth) for name in item]
+            pending += [(name, path, depth) for name in item]
             children = item.items()
         else:
             children = enumerate(item) if isinstance(item, list | tuple) else ()
         prefix = "" if path is None else f"{path}."
-        waiting += [(child, f"{prefix}{name}", depth + 1) for name, child in children]
+        pending += [(child, f"{prefix}{name}", depth + 1) for name, child in children]
 
 
 def _is_text(text: str) -> bool:
+    """Return whether a string is free of null characters and surrogates."""
     return "\0" not in text and not any("\ud800" <= character <= "\udfff" for character in text)

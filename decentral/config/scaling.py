@@ -1,4 +1,4 @@
-"""`scale_lr` of a config: adapt the learning rate to the size of the batch."""
+"""Implements the config key `scale_lr`, which adapts the learning rate to the batch size."""
 
 import math
 from typing import Annotated
@@ -23,7 +23,7 @@ class _Scalable(BaseModel):
 
 
 def scale_learning_rate(config: Config) -> Config:
-    """Apply `scale_lr`, and remove it from the config.
+    """Return the config with `scale_lr` applied to the optimizer's options, and then removed.
 
     With kappa = samples in a step of all workers / reference_batch:
 
@@ -33,12 +33,17 @@ def scale_learning_rate(config: Config) -> Config:
                   eps <- eps / sqrt(kappa)
 
     sqrt is from Malladi et al., On the SDEs and Scaling Rules for Adaptive Gradient Algorithms,
-    NeurIPS 2022, arXiv 2205.10287. Their rule also scales 1 - beta1. Here beta1 stays, because 0.9
-    would become 0 at kappa = 10. For other optimizers, sqrt changes only the learning rate.
+    NeurIPS 2022, arXiv 2205.10287. Their rule also scales 1 - beta1. Here beta1 is unchanged,
+    because 0.9 would become 0 at kappa = 10. For other optimizers, sqrt changes only the learning
+    rate.
 
-    Raises UserError if something else sets the learning rate, or if kappa (1 - beta2) >= 1.
+    Raises:
+        UserError: if the config has two optimizers, full batches, or a schedule that sets the
+            learning rate itself, or if kappa (1 - beta2) >= 1.
     """
-    scale, schedule, name = config.scale_lr, config.lr_schedule, config.optimizer.name
+    scale = config.scale_lr
+    schedule = config.lr_schedule
+    name = config.optimizer.name
     assert scale is not None
     if name is None:
         raise UserError(

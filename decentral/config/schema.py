@@ -1,7 +1,7 @@
-"""The keys of a config: types, limits and defaults.
+"""The keys of a config, with their types, limits and defaults.
 
-The text under a key is its description in the documentation (docs/config.md). The options of a
-task, a topology or a method are not here: they are parameters of its function (options.py).
+The docstring under a key is its description in the manual (docs/config.md). The options of a task,
+a topology or a method are not listed here: they are the parameters of its function (options.py).
 """
 
 import re
@@ -44,16 +44,16 @@ if TYPE_CHECKING:
     from decentral.training.rule import Rule
 
 MAX_WORKERS = 100_000
-MAX_BATCHES = 1_000_000  # a step
-MAX_READERS = 256  # of a worker
+MAX_BATCHES = 1_000_000  # per step
+MAX_READERS = 256  # per worker
 Seed = Annotated[int, Field(ge=0, lt=2**63)]
 
 
 class OptimizerConfig(Choice):
-    """What turns gradients into steps. Give a `name`, or `matrices` and `others`."""
+    """The local optimizer. Set either `name`, or both `matrices` and `others`."""
 
     name: str | None = None
-    """One optimizer for all parameters; its arguments, such as `lr`, stand beside the name."""
+    """One optimizer for all parameters. Its arguments, such as `lr`, go in the same section."""
     matrices: Component | None = None
     """The optimizer of the matrices in hidden layers, such as `{name: muon, lr: 0.02}`."""
     others: Component | None = None
@@ -73,7 +73,7 @@ class OptimizerConfig(Choice):
 
     @property
     def each(self) -> dict[str, Component]:
-        """The optimizers, one or two, by their key in the config."""
+        """The one or two configured optimizers, by their config key."""
         if self.matrices is None or self.others is None:
             assert self.name is not None, "checked above"
             return {"optimizer": Component(name=self.name, **self.options)}
@@ -89,10 +89,10 @@ class Partition(Choice):
 
 
 class MethodConfig(Component):
-    """How workers exchange what they learn."""
+    """The method by which workers communicate and average."""
 
     name: Name
-    """A built-in method, or your own as `module:function`; its options stand beside the name."""
+    """A built-in method, or your own as `module:function`. Its options go in the same section."""
 
 
 class TaskConfig(Component):
@@ -105,10 +105,10 @@ class TaskConfig(Component):
     partition: Partition | None = None
     """How the training samples are split over the workers; by default evenly and at random."""
     sampling: Literal["shuffle", "replacement", "full"] = "shuffle"
-    """`shuffle` goes through all samples before any repeats; `replacement` draws each at random;
-    `full` takes all samples of a worker in every step, which gives exact gradients."""
+    """`shuffle` visits all samples before repeating any; `replacement` draws each independently;
+    `full` uses all samples of a worker in every step, which gives exact gradients."""
     validation: Annotated[float, Field(gt=0, lt=1)] | None = None
-    """The fraction of the training samples that is held out, for choosing among runs."""
+    """The fraction of the training samples to hold out as a validation set."""
 
     @model_serializer(mode="wrap")
     def _omit_unused_batch_size(self, serialize: SerializerFunctionWrapHandler) -> dict[str, Any]:
@@ -123,8 +123,8 @@ class TopologyConfig(Choice):
     """Which workers are neighbours. Give a `name` or a `file`."""
 
     name: Name | None = None
-    """A built-in topology, or your own function as `module:function`; its options stand beside the
-    name."""
+    """A built-in topology, or your own function as `module:function`. Its options go in the same
+    section."""
     file: str | None = None
     """A graph file, whose nodes are the workers."""
     weights: str | None = None
@@ -132,14 +132,14 @@ class TopologyConfig(Choice):
 
 
 class NormTestConfig(Keys):
-    """Let batches grow during the run, when the gradient is mostly noise."""
+    """Increase the batch size during the run when the gradient is mostly noise."""
 
     tolerance: Positive
-    """The most noise that a gradient may have, as a multiple of its norm."""
+    """The maximum noise of a gradient, as a multiple of its norm."""
     every: PositiveInt = 10
     """Steps between tests."""
     max_accumulate: Annotated[int, Field(gt=0, le=MAX_BATCHES)]
-    """The most batches that a step may take."""
+    """The maximum number of batches per step."""
 
 
 class GradientConfig(Keys):
@@ -148,7 +148,7 @@ class GradientConfig(Keys):
     clip_norm: Positive | None = None
     """A gradient with a larger norm is scaled down to this norm."""
     accumulate: Annotated[int, Field(gt=0, le=MAX_BATCHES)] = 1
-    """Batches that are averaged into the gradient of one step."""
+    """The number of batches that are averaged into the gradient of one step."""
     autocast: Literal["bfloat16"] | None = None
     """The precision of matrix products in the forward and backward pass."""
 
@@ -159,7 +159,7 @@ class ScaleConfig(Keys):
     rule: Literal["linear", "sqrt"]
     """`linear` suits SGD; `sqrt` suits Adam and RMSprop, and scales their other options too."""
     reference_batch: PositiveInt
-    """Samples in one step of all workers for which the optimizer's options were tuned."""
+    """The global batch size (samples per step of all workers) that the optimizer was tuned for."""
 
 
 class Jitter(Choice):
@@ -173,33 +173,33 @@ class StragglersConfig(Keys):
     """Some steps take much longer than others."""
 
     probability: Probability
-    """How likely it is that a worker's step is slow."""
+    """The probability that a worker's step is slow."""
     slowdown: Annotated[float, Field(ge=1, allow_inf_nan=False)]
-    """How many times as long a slow step takes."""
+    """The duration of a slow step, as a multiple of a normal step."""
 
 
 class NodesConfig(Keys):
     """Workers that share a machine, and the links inside it."""
 
     workers_per_node: PositiveInt | None = None
-    """Workers on each machine; by default the graph file says it, in the attribute `node`."""
+    """Workers per machine; by default taken from the attribute `node` in the graph file."""
     latency_ms: NonNegative = 0.01
     """Latency between two workers on one machine."""
     bandwidth_gbps: Positive
-    """Bandwidth between two workers on one machine, each way."""
+    """Bandwidth between two workers on one machine, in each direction."""
 
 
 class NetworkConfig(Keys):
     """The network that the simulated clock assumes; see docs/simulator.md."""
 
     file: str | None = None
-    """A graph file of the cluster: its nodes are the workers, its edges the cables."""
+    """A graph file of the cluster, whose nodes are the workers and whose edges are the cables."""
     latency_ms: NonNegative = 0.1
     """Latency of a link, one way."""
     bandwidth_gbps: Positive = 10.0
-    """Bandwidth of a link, each way."""
+    """Bandwidth of a link, in each direction."""
     overhead: NonNegative = 0.0
-    """Bytes that the protocol adds to each byte of a message; 0.068 for TCP over Ethernet."""
+    """Protocol overhead in bytes per byte of payload; 0.068 for TCP over Ethernet."""
     compute_ms: NonNegative | None = None
     """The time of a local step; by default it is measured when the run starts."""
     jitter: Jitter | None = None
@@ -207,9 +207,9 @@ class NetworkConfig(Keys):
     stragglers: StragglersConfig | None = None
     """Makes a few steps much slower than the others."""
     overlap: bool | None = None
-    """Whether workers exchange while they compute; by default, if the method allows it."""
+    """Whether communication overlaps computation; by default it does if the method allows it."""
     all_reduce: Literal["ring", "tree", "hierarchical"] = "ring"
-    """How workers compute a global average."""
+    """The all-reduce algorithm that computes a global average."""
     all_reduce_gbps: Positive | None = None
     """The bandwidth that an all-reduce reaches; by default `bandwidth_gbps`."""
     nodes: NodesConfig | None = None
@@ -220,17 +220,19 @@ class OverConfig(Keys):
     """The rounds of workers that exchange through a bucket; see docs/sites.md."""
 
     quorum: PositiveInt = 1
-    """A round can close when so many workers have contributed."""
+    """The minimum number of workers that must contribute before a round can close."""
     grace_s: NonNegative | None = None
-    """How long a round then waits for the others; by default as long as their transfers need."""
+    """How long a round waits for the remaining workers once it has its quorum; by default as long
+    as their transfers take."""
     patience_s: NonNegative = 600.0
     """How long a round waits for a worker that has begun to send."""
     delay: Annotated[int, Field(ge=0)] | None = None
-    """For how many steps a worker may train on until the round is closed; by default no limit."""
+    """The maximum number of steps that a worker trains while it waits for a round to close; by
+    default unlimited."""
     outlier_factor: Annotated[float, Field(ge=1)] = 10.0
-    """A pseudo-gradient is left out if its norm is so many times that of recent rounds."""
+    """A pseudo-gradient is excluded if its norm exceeds that of recent rounds by this factor."""
     format: Literal[1, 2] = 2
-    """The rules of the rounds; 1 stands in a resumed run that release 0.2 has begun."""
+    """The version of the round protocol; 1 appears in resumed runs that release 0.2 started."""
 
 
 class RecordConfig(Keys):
@@ -241,34 +243,35 @@ class RecordConfig(Keys):
     evaluate_every: PositiveInt | None = None
     """Steps between evaluations; by default only the last step is evaluated."""
     worker_test_samples: PositiveInt | None = None
-    """Test samples for the model of each worker; by default 10,000 / `workers`, but at least 100.
-    If the test set is larger, workers get different ones."""
+    """The number of test samples on which each worker's local model is evaluated; by default
+    10,000 / `workers`, but at least 100. If the test set is larger, workers get different
+    samples."""
     train_samples: PositiveInt | None = None
-    """Training samples on which the averaged model is evaluated; by default as many as the test set
-    has, but at least 2,000. It takes all of them if the task knows its optimum."""
+    """The number of training samples on which the averaged model is evaluated; by default the size
+    of the test set, but at least 2,000. All samples are used if the task knows its optimum."""
     timeline: PositiveInt | None = None
-    """The number of first steps for which `timeline.json` shows who waits for whom."""
+    """The number of initial steps for which `timeline.json` shows which worker waits for which."""
 
 
 class GradientNormsConfig(Keys):
     """Measure the gradient and its noise."""
 
     batches: Annotated[int, Field(ge=2, le=MAX_BATCHES)] = 16
-    """Independent gradients that the estimate takes."""
+    """The number of independent gradients used for the estimate."""
 
 
 class SharpnessConfig(Keys):
     """Compute the largest eigenvalue of the loss's Hessian."""
 
     tolerance: Annotated[float, Field(gt=0, lt=1)] = 1e-3
-    """The relative error that is allowed."""
+    """The maximum relative error of the eigenvalue."""
 
 
 class TraceConfig(Keys):
     """Estimate the trace of the loss's Hessian."""
 
     vectors: Annotated[int, Field(ge=2, le=MAX_BATCHES)] = 16
-    """Random vectors that the estimate takes."""
+    """The number of random vectors used for the estimate."""
 
 
 class DiagnosticsConfig(Keys):
@@ -277,7 +280,7 @@ class DiagnosticsConfig(Keys):
     every: PositiveInt
     """Steps between measurements."""
     samples_per_worker: PositiveInt = 512
-    """The most samples of each worker that sharpness and trace are computed on."""
+    """The maximum number of samples per worker on which sharpness and trace are computed."""
     gradient_norms: GradientNormsConfig | None = None
     """Measures the gradient of the averaged model, and its noise."""
     sharpness: SharpnessConfig | None = None
@@ -302,9 +305,9 @@ class CheckpointConfig(Keys):
     """When and where the run saves checkpoints; see docs/run_directory.md."""
 
     every: PositiveInt | None = None
-    """Steps between checkpoints; by default there is one only when you stop the run."""
+    """Steps between checkpoints; by default a checkpoint is saved only when you stop the run."""
     keep: PositiveInt = 2
-    """How many of the newest checkpoints stay."""
+    """The number of most recent checkpoints to keep."""
     path: Annotated[str, Field(min_length=1)] | None = None
     """A folder or a URL such as `s3://bucket/run`; by default inside the run directory."""
 
@@ -313,11 +316,11 @@ class SimConfig(Keys):
     """Options of the simulator."""
 
     device: Literal["cpu", "cuda"] = "cpu"
-    """Where the simulator computes."""
+    """The device on which the simulator computes."""
     cuda_graph: bool = True
-    """Whether to record a GPU's work once and replay it; see docs/simulator.md."""
+    """Whether to capture the GPU's work as a CUDA graph and replay it; see docs/simulator.md."""
     threads: PositiveInt | None = None
-    """Threads that compute; by default as many as the work is worth."""
+    """The number of compute threads; by default chosen from the size of the workload."""
 
 
 class RayConfig(Keys):
@@ -328,88 +331,96 @@ class RayConfig(Keys):
     cpus_per_worker: NonNegative = 1.0
     """CPU cores that Ray reserves for each worker."""
     gpus_per_worker: NonNegative = 0.0
-    """GPUs of each worker; with 0.25, four workers share one."""
+    """GPUs per worker; with 0.25, four workers share one GPU."""
     resources: dict[str, Positive] | None = None
-    """Ray's custom resources that each worker needs, such as `{a100: 1}`: they choose machines."""
+    """Custom Ray resources that each worker requires, such as `{a100: 1}`, to select machines."""
     processes_per_worker: PositiveInt = 1
-    """Processes that share each worker's model by FSDP. On GPUs, each has one of its own."""
+    """The number of processes that shard each worker's model with FSDP. On GPUs, each process has
+    its own GPU."""
     sizes: list[PositiveInt] | None = None
-    """How many times the above each worker of `decentral launch` has, if they are unequal."""
+    """For unequal workers in `decentral launch`: each worker's size, as a multiple of the resources
+    and processes above."""
     cpu_workers: Count = 0
-    """How many workers have no GPU, while the others have `gpus_per_worker`."""
+    """The number of workers without a GPU. The other workers have `gpus_per_worker`."""
     compile: bool = False
     """Whether `torch.compile` compiles the model."""
     readers: Annotated[int, Field(ge=0, le=MAX_READERS)] = 0
-    """Processes of each worker that load its batches ahead of time."""
+    """The number of processes per worker that prefetch its batches."""
     placement: Literal["neighbours", "rank"] = "neighbours"
     """`neighbours` puts neighbours on one machine where it can; `rank` keeps Ray's order."""
     timeout_s: Positive = 300.0
-    """How long a worker waits for others before the first exchange; with `participation`, the
-    least that it waits later."""
+    """How long a worker waits for its peers before the first exchange. With `participation`, it is
+    also the minimum timeout of later exchanges."""
     patience: Annotated[float, Field(ge=1, allow_inf_nan=False)] = 10.0
-    """How long a worker waits for others later, as a multiple of its own working time."""
+    """The timeout of later exchanges, as a multiple of the worker's own working time."""
     ahead_s: NonNegative = 3.0
-    """Seconds between workers' reports, when no decision depends on them."""
+    """Seconds between workers' reports to the driver, when no decision depends on the reports."""
 
     @property
     def backend(self) -> Literal["nccl", "gloo"]:
-        """What connects the workers. NCCL needs workers of one process, each with its own GPU."""
-        own = self.gpus_per_worker >= 1 and not self.cpu_workers and self.processes_per_worker == 1
-        return "nccl" if own else "gloo"
+        """The communication backend: NCCL if each worker is one process with its own GPU."""
+        has_own_gpu = (
+            self.gpus_per_worker >= 1 and not self.cpu_workers and self.processes_per_worker == 1
+        )
+        return "nccl" if has_own_gpu else "gloo"
 
     def processes(self, workers: int) -> list[int]:
-        """The number of processes of each worker."""
+        """Return the number of processes of each worker."""
         return [size * self.processes_per_worker for size in self.sizes or [1] * workers]
 
 
 def as_name(text: str) -> str:
-    """A text as the `name` of a run, which begins that of its directory."""
+    """Convert `text` to a valid run `name` by replacing disallowed characters with underscores."""
     return re.sub(r"[^A-Za-z0-9._-]+", "_", text).strip("_") or "run"
 
 
 class Config(Keys):
-    """The config of a run: the same keys as in YAML, checked when it is made.
+    """The config of a run. It takes the same keys as the YAML file, and validates them.
 
-    A section is a mapping, such as `record={"every": 20}`. The task, the method and the topology
-    may be objects: a function, a Task, a step rule, a networkx graph. Raises UserError, which names
-    each wrong key, its value, and what is allowed.
+    Pass a section as a mapping, such as `record={"every": 20}`. The task, the method and the
+    topology may also be Python objects: a function, a Task, a step rule or a networkx graph.
+
+    Raises:
+        UserError: if a key is unknown or a value is invalid. The message names each such key, its
+            value, and what is allowed.
     """
 
     name: Annotated[str, Field(pattern=r"^[A-Za-z0-9._-]+$")] = "run"
-    """The run's name, which begins the name of its directory."""
+    """The run's name, which is the prefix of its directory's name."""
     seed: Seed = 0
     """The seed of all random numbers."""
     workers: Section[Annotated[int, Field(gt=0, le=MAX_WORKERS)], None]
-    """How many workers train; `{min: 4, max: 16}` takes as many as the cluster has room for."""
+    """The number of workers; `{min: 4, max: 16}` uses as many as fit on the cluster."""
     min_workers: PositiveInt | None = None
-    """The run ends when fewer workers are left; `workers: {min: 4, max: 16}` sets it."""
+    """The run ends if fewer workers than this remain; `workers: {min: 4, max: 16}` sets it."""
     on_worker_failure: Literal["replace", "shrink", "stop"] = "replace"
-    """After a worker's death: start another one, go on without it, or stop the run."""
+    """What to do when a worker fails: start a replacement, continue without it, or stop the run."""
     on_not_finite: Literal["warn", "stop"] = "warn"
-    """When a loss or model becomes infinite or NaN: say so and go on, or stop the run."""
+    """What to do when a loss or model becomes infinite or NaN: warn and continue, or stop."""
     steps: PositiveInt
-    """How many steps each worker takes."""
+    """The number of steps that each worker takes."""
     pace: Literal["equal", "by_speed"] = "equal"
-    """`by_speed` lets slow workers skip steps between two exchanges, so that nobody waits."""
+    """`by_speed` lets slow workers skip steps between two exchanges, so that no worker waits."""
     weighting: Literal["equal", "samples"] = "equal"
     """`samples` weighs each worker by its number of training samples."""
     participation: Share = 1.0
-    """The share of the workers that is drawn to train in each round, as in FedAvg."""
+    """The fraction of the workers that is sampled to train in each round, as in FedAvg."""
     engine: Literal["sim", "ray", "launch"] = "sim"
     """`sim` simulates all workers in one process; `ray` starts a process for each worker. `launch`
-    stands in the config that `decentral launch` writes."""
+    appears only in the config that `decentral launch` writes."""
     task: Section[TaskConfig, "str | Task | Callable[..., Task]"]
     """What to train: a model, a loss and data."""
     optimizer: Section[OptimizerConfig, str]
-    """What turns gradients into steps: one optimizer, or one for matrices and one for the rest."""
+    """The local optimizer, or one optimizer for matrices and one for the other parameters."""
     lr_schedule: Section[Component | None, str] = default(None)
-    """The `name` of a learning-rate schedule, with its arguments; by default it is constant."""
+    """The `name` of a learning-rate schedule, with its arguments; by default a constant rate."""
     gradient: Section[GradientConfig, None] = default(GradientConfig())
     """How a worker computes its gradient."""
     buffers: Literal["average", "local", "recalibrate"] = "average"
-    """BatchNorm's statistics: average them, keep them local, or compute them anew to evaluate."""
+    """How to treat BatchNorm's statistics: average them, keep them local, or recompute them before
+    each evaluation."""
     norm_test: Section[NormTestConfig | None, None] = default(None)
-    """Lets batches grow when the gradient is mostly noise."""
+    """Increases the batch size when the gradient is mostly noise."""
     scale_lr: Section[ScaleConfig | None, None] = default(None)
     """Scales the learning rate to the batch of this run."""
     algorithm: Section[
@@ -433,7 +444,7 @@ class Config(Keys):
     checkpoint: Section[CheckpointConfig, None] = default(CheckpointConfig())
     """When and where the run saves checkpoints."""
     loggers: Section[list[Named], Sequence[str | Mapping[str, Any]]] = default([])
-    """Where records go too, such as `[tensorboard]`; see docs/run_directory.md."""
+    """Additional destinations for records, such as `[tensorboard]`; see docs/run_directory.md."""
     dtype: Literal["float32", "float64", "bfloat16"] = "float32"
     """The precision of parameters and gradients; bfloat16 costs accuracy (docs/simulator.md)."""
     sim: Section[SimConfig, None] = default(SimConfig())
@@ -441,7 +452,7 @@ class Config(Keys):
     ray: Section[RayConfig, None] = default(RayConfig())
     """Options of the Ray engine."""
 
-    if not TYPE_CHECKING:  # editors show the keys above
+    if not TYPE_CHECKING:  # hidden from type checkers, so that editors show the keys above
 
         def __init__(self, /, **keys):
             keys = written_out(keys, Config)
@@ -453,9 +464,10 @@ class Config(Keys):
             _check_workers(self)
 
     def known(self, exclude: Collection[str] = ()) -> dict[str, Any]:
-        """The keys and their values, without those that are None.
+        """Return the config as a dictionary, without None values and the keys in `exclude`.
 
-        For a launched run these are only the keys that are known: its loop decides all others.
+        For a run of `decentral launch`, only the keys that were set explicitly are included,
+        because the user's training loop determines the rest.
         """
         return self.model_dump(
             exclude_none=True, exclude_unset=self.engine == "launch", exclude={*exclude}
@@ -463,8 +475,8 @@ class Config(Keys):
 
 
 def _check_workers(config: Config) -> None:
-    """Raise UserError if the keys that count workers do not fit each other."""
-    ray, wrong = config.ray, None
+    """Raise UserError if the keys for workers and their resources contradict each other."""
+    ray = config.ray
     if config.min_workers is not None and config.min_workers > config.workers:
         raise UserError(
             f"must be at most workers, which is {config.workers}; got {config.min_workers}",
@@ -475,16 +487,17 @@ def _check_workers(config: Config) -> None:
             f"must have a number for each of the {config.workers} workers; got {ray.sizes}",
             "ray.sizes",
         )
-    if own := {"CPU", "GPU"} & {*(ray.resources or ())}:
-        key = f"ray.{min(own).lower()}s_per_worker"
+    if builtin := {"CPU", "GPU"} & {*(ray.resources or ())}:
+        key = f"ray.{min(builtin).lower()}s_per_worker"
         raise UserError(
-            f"is for custom resources; set {key} in place of {min(own)}", "ray.resources"
+            f"is for custom resources; set {key} in place of {min(builtin)}", "ray.resources"
         )
+    message = None
     if not ray.gpus_per_worker:
-        wrong = "needs GPUs for the other workers; set ray.gpus_per_worker, or remove cpu_workers"
+        message = "needs GPUs for the other workers; set ray.gpus_per_worker, or remove cpu_workers"
     elif ray.cpu_workers >= config.workers:
-        wrong = f"must be below workers, which is {config.workers}; got {ray.cpu_workers}"
+        message = f"must be below workers, which is {config.workers}; got {ray.cpu_workers}"
     elif config.min_workers is not None:
-        wrong = "cannot be used when the number of workers may change; set workers to one number"
-    if ray.cpu_workers and wrong is not None:
-        raise UserError(wrong, "ray.cpu_workers")
+        message = "cannot be used when the number of workers may change; set workers to one number"
+    if ray.cpu_workers and message is not None:
+        raise UserError(message, "ray.cpu_workers")

@@ -6,17 +6,17 @@ PACKAGE = Path(__file__).parents[1]
 
 
 def shipped_config(name: str | Path) -> Path | None:
-    """The file of a config such as `quickstart` or `compare/digits`."""
+    """Return the path of a shipped config, such as `quickstart` or `compare/digits`, or None."""
     return _find("configs", f"{name}.yaml")
 
 
 def shipped_graph(name: str) -> Path | None:
-    """The file of a graph such as `abilene`."""
+    """Return the path of a shipped graph, such as `abilene`, or None."""
     return _find("topologies", f"{name}.gml")
 
 
 def _find(folder: str, file: str) -> Path | None:
-    """An installed package has the folder inside, a checkout has it beside the package."""
+    """Look for `folder/file` inside the package (if installed) or next to it (in a checkout)."""
     if Path(file).is_absolute() or ".." in Path(file).parts:
         return None
     folders = (PACKAGE / folder, PACKAGE.parent / folder)

@@ -1,4 +1,4 @@
-"""What the keys of a config are made of: numbers with limits, sections, and things with a name."""
+"""The building blocks of the config schema: bounded numbers, sections and named components."""
 
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Annotated, Any, Generic, TypeVar
@@ -15,8 +15,8 @@ Positive = Annotated[float, Field(gt=0, allow_inf_nan=False)]
 AtLeastOne = Annotated[float, Field(ge=1, allow_inf_nan=False)]
 Fraction = Annotated[float, Field(ge=0, lt=1)]
 Share = Annotated[float, Field(gt=0, le=1)]
-Chance = Annotated[float, Field(ge=1e-4, le=1)]  # of something that must happen now and then
-# A name, or in Python an object in its place.
+Chance = Annotated[float, Field(ge=1e-4, le=1)]  # the probability of an event that must recur
+# A name, or a Python object that replaces it.
 Name = Annotated[str, WrapValidator(validate_name), PlainSerializer(str, return_type=str)]
 
 Held = TypeVar("Held")
@@ -25,8 +25,10 @@ Other = TypeVar("Other")
 if TYPE_CHECKING:
 
     class Section(Generic[Held, Other]):
-        """Tells editors what a key of `Config(...)` takes: what it holds later, its keys as a
-        mapping, or something `Other` that stands for it."""
+        """Describes a key of `Config(...)` to type checkers.
+
+        The attribute has the type `Held`. The constructor also accepts a mapping or an `Other`.
+        """
 
         def __get__(self, config: object, owner: Any) -> Held: ...
         def __set__(self, config: object, value: Held | Mapping[str, Any] | Other) -> None: ...
@@ -39,12 +41,12 @@ else:
 
 
 def default(value: Any) -> Any:
-    """`value`. To type checkers, a default of type `Held` is no `Section`."""
+    """Return `value` typed as Any, so that type checkers accept it as a `Section`'s default."""
     return value
 
 
 class Keys(BaseModel):
-    """The text under each key is its description in the documentation."""
+    """A config section with fixed keys. The docstring under a key describes it in the manual."""
 
     model_config = ConfigDict(
         extra="forbid", strict=True, frozen=True, use_attribute_docstrings=True
@@ -52,7 +54,7 @@ class Keys(BaseModel):
 
 
 class Choice(BaseModel):
-    """Something chosen. Keys beyond the schema are its options, checked against its signature."""
+    """A config section that selects a function. Its extra keys are the function's options."""
 
     model_config = ConfigDict(
         extra="allow", strict=True, frozen=True, use_attribute_docstrings=True
@@ -64,10 +66,10 @@ class Choice(BaseModel):
 
 
 class Component(Choice):
-    """Something chosen by name."""
+    """A config section that selects a function by `name`."""
 
     name: str
-    """Which one; its options stand beside the name."""
+    """The name of the component. Its options go in the same section."""
 
 
 # A name alone is a component without options.

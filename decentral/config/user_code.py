@@ -16,7 +16,7 @@ from decentral.config.objects import ObjectName
 from decentral.config.options import bind, call
 from decentral.errors import UserError
 
-# Calls in these packages do not explain an error in the user's code.
+# Stack frames in decentral and torch do not help to explain an error in the user's code.
 _PACKAGES = tuple(
     os.path.join(folder, "")
     for folder in (os.path.dirname(os.path.dirname(__file__)), os.path.dirname(torch.__file__))
@@ -31,8 +31,11 @@ def call_named(
     beside: Collection[str],
     **given: Any,
 ) -> Any:
-    """As `options.call`, but `name` may also be the user's own function, as `module:function`, or
-    stand for an object. An object that cannot be called is returned itself."""
+    """Call a built-in or user-defined function with validated options, like `options.call`.
+
+    `name` may be a key of `table`, a user's `module:function`, or an ObjectName. If the ObjectName
+    holds an object that is not callable, that object is returned.
+    """
     if ":" not in name:
         return call(table, name, options, key, key, beside, **given)
     is_object = isinstance(name, ObjectName)
@@ -40,8 +43,8 @@ def call_named(
     if not callable(function):
         if options:
             option = next(iter(options))
-            told = f"{name} is no function, so it takes no options; remove it"
-            raise UserError(told, f"{key}.{option}")
+            message = f"{name} is no function, so it takes no options; remove it"
+            raise UserError(message, f"{key}.{option}")
         return function
     parameters = inspect.signature(function).parameters
     missing = [parameter for parameter in given if parameter not in parameters]
@@ -57,8 +60,12 @@ def call_named(
 
 
 def import_function(path: str, key: str) -> Callable[..., Any]:
-    """The function at `module:function`; `key` is the config key that holds the path. Raises
-    UserError if there is no such module or function, or if importing it fails."""
+    """Import the function that `path` names as `module:function`.
+
+    Raises:
+        UserError: for the config key `key`, if the module or function is missing or the import
+            fails.
+    """
     module_name, _, attribute = path.partition(":")
     if module_name == "__main__" or "<" in attribute:
         raise UserError(
@@ -84,9 +91,10 @@ def import_function(path: str, key: str) -> Callable[..., Any]:
 
 
 def find_function(path: str, key: str) -> Callable[..., Any]:
-    """As `import_function`, but the module may also be a file: `train.py:train`.
+    """Load a function from `module:function`, or from a file, as in `train.py:train`.
 
-    Other machines need no copy of the file: the function is pickled with all that it uses there.
+    Other machines need no copy of the file, because the function is pickled together with
+    everything that it uses from the file.
     """
     file, _, name = path.rpartition(":")
     if not file.endswith(".py"):
@@ -104,17 +112,20 @@ def find_function(path: str, key: str) -> Callable[..., Any]:
 
 
 def error_with_line(error: Exception) -> str:
-    """The error in one line, with the file and line that raised it."""
+    """Format an exception as one line, with the file and line number that raised it."""
     frame = traceback.extract_tb(error.__traceback__)[-1]
     return f"{type(error).__name__}: {error} ({frame.filename}:{frame.lineno})"
 
 
 def user_traceback(error: BaseException) -> str:
-    """The error, and the calls that led to it, from the user's own code on. If none of the calls is
-    the user's, all are shown. A UserError explains itself, so it needs only the user's calls."""
+    """Format an exception and its traceback, starting at the first frame in the user's code.
+
+    If no frame is in the user's code, all frames are shown. For a UserError, which explains itself,
+    only the user's frames are shown.
+    """
     calls = traceback.extract_tb(error.__traceback__)
-    own = [n for n, call in enumerate(calls) if not call.filename.startswith(_PACKAGES)]
-    if isinstance(error, UserError) and own:
-        return "\n".join([str(error), *traceback.format_list([calls[n] for n in own])]).rstrip()
+    user = [n for n, call in enumerate(calls) if not call.filename.startswith(_PACKAGES)]
+    if isinstance(error, UserError) and user:
+        return "\n".join([str(error), *traceback.format_list([calls[n] for n in user])]).rstrip()
     reason = "".join(traceback.format_exception_only(error)).strip()
-    return "\n".join([reason, *traceback.format_list(calls[own[0] if own else 0 :])]).rstrip()
+    return "\n".join([reason, *traceback.format_list(calls[user[0] if user else 0 :])]).rstrip()

@@ -1,4 +1,4 @@
-"""Lion, an optimizer that torch does not have."""
+"""The Lion optimizer, which torch does not provide."""
 
 from collections.abc import Sequence
 from typing import Annotated, Any
@@ -10,17 +10,23 @@ from decentral.config.types import Fraction, NonNegative
 
 
 class Lion(torch.optim.Optimizer):
-    """Sign of an interpolated momentum: every element moves by lr, whatever its gradient's size.
+    """The Lion optimizer, which moves every element by lr along the sign of its momentum.
 
         c <- beta1 m + (1 - beta1) g
         x <- x - lr (sign(c) + weight_decay x)
         m <- beta2 m + (1 - beta2) g
 
-    A good lr is 3 to 10 times below AdamW's, and weight_decay as many times above it. It keeps
-    one tensor of state where AdamW keeps two.
+    It keeps one tensor of state where AdamW keeps two.
 
     Chen et al., Symbolic Discovery of Optimization Algorithms, NeurIPS 2023, arXiv 2302.06675,
     Algorithm 2.
+
+    Args:
+        params: the parameters or parameter groups to optimize.
+        lr: the learning rate. A good value is 3 to 10 times smaller than for AdamW.
+        betas: (beta1, beta2), each in [0, 1).
+        weight_decay: the decoupled weight decay. A good value is 3 to 10 times larger than for
+            AdamW.
     """
 
     def __init__(
@@ -34,9 +40,10 @@ class Lion(torch.optim.Optimizer):
 
     @torch.no_grad()
     def step(self) -> None:  # type: ignore[override]
-        """One update of every parameter that has a gradient. Replicas pass no closure."""
+        """Update every parameter that has a gradient. Closures are not supported."""
         for group in self.param_groups:
-            lr, (beta1, beta2) = group["lr"], group["betas"]
+            lr = group["lr"]
+            beta1, beta2 = group["betas"]
             for x in group["params"]:
                 if x.grad is None:
                     continue

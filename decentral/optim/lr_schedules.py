@@ -14,9 +14,9 @@ from decentral.optim.optimizers import MakeOptimizer
 
 
 class LinearToZero(lr_scheduler.LambdaLR):
-    """lr (1 - k/steps) at step k. It reaches zero after the last step.
+    """A schedule with the rate lr (1 - k/steps) at step k, which is zero after the last step.
 
-    If a run is resumed with more steps, it continues on the line of the longer run.
+    A run that is resumed with more steps continues on the line of the longer run.
 
     Defazio et al., Optimal Linear Decay Learning Rate Schedules and Further Refinements, 2023,
     arXiv 2310.07831: in theory the best schedule for the last iterate, in practice as good as
@@ -34,7 +34,10 @@ class LinearToZero(lr_scheduler.LambdaLR):
         return {"last_epoch": self.last_epoch}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Call it after the optimizer's, whose learning rate may be that of a shorter run."""
+        """Restore the step, and recompute the learning rate for the current length of the run.
+
+        Call this after loading the optimizer, whose saved rate may be that of a shorter run.
+        """
         self.last_epoch = state_dict["last_epoch"]
         for group, lr in zip(self.optimizer.param_groups, self.base_lrs, strict=True):
             group["lr"] = lr * self._factor(self.last_epoch)
@@ -102,10 +105,11 @@ def stretch_options(
 
 
 class WarmUp:
-    """lr (k+1)/steps at steps k = 0 .. steps-1, and then `schedule`, from its step 0.
+    """A linear warm-up, lr (k+1)/steps at steps k = 0 .. steps-1, followed by `schedule`.
 
-    lr is the first learning rate of `schedule`, so nothing jumps. torch's SequentialLR rises to the
-    optimizer's lr instead, at which some schedules, such as constant and cyclic, do not start.
+    lr is the initial learning rate of `schedule`, which starts from its own step 0, so the rate
+    does not jump. torch's SequentialLR would warm up to the optimizer's lr instead, at which some
+    schedules, such as constant and cyclic, do not start.
     """
 
     def __init__(
@@ -116,26 +120,26 @@ class WarmUp:
         self._steps = steps
         self._finished = 0
         self._lrs = [group["lr"] for group in optimizer.param_groups]
-        self._rise()
+        self._set_warmup_lr()
 
     def step(self) -> None:
         self._finished += 1
         if self._finished > self._steps:
             self._schedule.step()
         else:
-            self._rise()
+            self._set_warmup_lr()
 
     def state_dict(self) -> dict[str, Any]:
         return {"finished": self._finished, "schedule": self._schedule.state_dict()}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Call it after the optimizer's, which restores the present learning rate."""
+        """Restore the state. Call this after loading the optimizer, which restores the rate."""
         self._finished = state_dict["finished"]
         self._schedule.load_state_dict(state_dict["schedule"])
         if self._finished <= self._steps:
-            self._rise()
+            self._set_warmup_lr()
 
-    def _rise(self) -> None:
+    def _set_warmup_lr(self) -> None:
         factor = min(1.0, (self._finished + 1) / self._steps)
         for group, lr in zip(self._optimizer.param_groups, self._lrs, strict=True):
             group["lr"] = lr * factor
@@ -146,17 +150,22 @@ MakeScheduler = Callable[[torch.optim.Optimizer], Scheduler]
 
 
 def lr_schedule(name: str, options: dict[str, Any], steps: int) -> MakeScheduler:
-    """A function that makes the scheduler `name` for a run of `steps`. It counts steps, not epochs.
+    """Validate a learning-rate schedule, and return a function that creates it for an optimizer.
 
-    Every schedule accepts the option `warmup`: the number of steps with a linear rise before it.
+    Args:
+        name: a key of `LR_SCHEDULES`.
+        options: the scheduler's arguments, which count steps rather than epochs. Every schedule
+            also accepts `warmup`, the number of linear warm-up steps before it starts.
+        steps: the length of the run, including the warm-up.
 
-    Raises UserError for an unknown name or option, and for a warm-up that is longer than the run.
+    Raises:
+        UserError: if the name or an option is invalid, or the warm-up does not end before the run.
     """
     kind = choose(LR_SCHEDULES, name, "lr_schedule.name", "learning-rate schedule")
-    own = {option: value for option, value in options.items() if option != "warmup"}
+    scheduler_options = {option: value for option, value in options.items() if option != "warmup"}
     given = ("optimizer", "steps")
-    bound = bind(kind, own, "lr_schedule", given, name, beside=("warmup",))
-    bind(_warmup, {"warmup": options.get("warmup", 0)}, "lr_schedule")
+    bound = bind(kind, scheduler_options, "lr_schedule", given, name, beside=("warmup",))
+    bind(_warmup_schema, {"warmup": options.get("warmup", 0)}, "lr_schedule")
     warmup = options.get("warmup", 0)
     if warmup >= steps:
         raise UserError(
@@ -173,14 +182,15 @@ def lr_schedule(name: str, options: dict[str, Any], steps: int) -> MakeScheduler
     return make
 
 
-def _warmup(warmup: Annotated[int, Field(ge=0)]) -> None:
-    """The schema of the option that all schedules share."""
+def _warmup_schema(warmup: Annotated[int, Field(ge=0)]) -> None:
+    """Declare the type of the option `warmup`, so that `bind` can validate it."""
 
 
 def check_schedule(make: MakeScheduler, make_optimizer: MakeOptimizer, steps: int) -> list[float]:
-    """Try a schedule, and return the learning rates of the first 100,000 steps at most.
+    """Run a schedule on a dummy parameter, and return its rates for up to 100,000 steps.
 
-    Raises UserError if torch refuses the schedule for this optimizer or this many steps.
+    Raises:
+        UserError: if torch rejects the schedule for this optimizer or this number of steps.
     """
     optimizer = make_optimizer([torch.zeros(1)])
     rates = []
@@ -190,6 +200,6 @@ def check_schedule(make: MakeScheduler, make_optimizer: MakeOptimizer, steps: in
         for _ in range(min(steps, 100_000)):
             rates.append(float(optimizer.param_groups[0]["lr"]))
             scheduler.step()
-    except Exception as error:  # torch checks some options, and fails on others
+    except Exception as error:  # torch validates only some options; others fail in any way
         raise UserError(f"torch refuses it: {error}", "lr_schedule") from None
     return rates

@@ -8,27 +8,31 @@ from torch import Tensor
 
 from decentral.config.types import Fraction, NonNegative
 
-A, B, C = 3.4445, -4.7750, 2.0315  # of Jordan et al.: they raise small singular values fastest
+A, B, C = 3.4445, -4.7750, 2.0315  # from Jordan et al., to raise small singular values fastest
 ITERATIONS = 5
 EPS = 1e-7
 
 
 class Muon(torch.optim.Optimizer):
-    """Momentum in which all directions count alike: its singular values become about 1.
+    """The Muon optimizer, which orthogonalizes the momentum of each weight matrix.
 
         m <- beta m + (1 - beta) g
         u <- beta m + (1 - beta) g, or m without nesterov
         x <- x - lr (s orthogonalized(u) + weight_decay x)
 
-    s is max(1, rows / columns)^(1/2). With `adjust_lr_fn: match_rms_adamw` it is
-    0.2 max(rows, columns)^(1/2), and learning rates of AdamW fit. beta is `momentum`.
-
-    Each parameter group needs a `shape`, (rows, columns). Its parameters are flat: [..., D] holds
-    one or more matrices of this shape. The state is flat too, as that of other optimizers.
-
     Jordan et al., Muon: An optimizer for hidden layers in neural networks, 2024,
     https://kellerjordan.github.io/posts/muon/. The options are those of
     torch.optim.Muon, without the constants of the iteration.
+
+    Args:
+        params: parameter groups, each with a `shape` (rows, columns). The parameters and the state
+            are flat: [..., D] holds one or more matrices of this shape.
+        lr: the learning rate.
+        weight_decay: the decoupled weight decay.
+        momentum: beta, in [0, 1).
+        nesterov: whether to use Nesterov momentum.
+        adjust_lr_fn: `original` sets s = max(1, rows / columns)^(1/2). `match_rms_adamw` sets s =
+            0.2 max(rows, columns)^(1/2), so that learning rates tuned for AdamW apply.
     """
 
     def __init__(
@@ -45,7 +49,7 @@ class Muon(torch.optim.Optimizer):
 
     @torch.no_grad()
     def step(self) -> None:  # type: ignore[override]
-        """One update of every parameter that has a gradient. Replicas pass no closure."""
+        """Update every parameter that has a gradient. Closures are not supported."""
         for group in self.param_groups:
             lr, beta = group["lr"], group["momentum"]
             for x in group["params"]:
@@ -66,9 +70,10 @@ class Muon(torch.optim.Optimizer):
 
 
 def orthogonalized(matrices: Tensor) -> Tensor:
-    """Matrices [..., rows, columns] with the same singular vectors, and singular values of about 1.
+    """Return the matrices [..., rows, columns] with their singular values moved to about 1.
 
-    Newton-Schulz iteration: X <- a X + (b X X^T + c (X X^T)^2) X, from X / ||X||_F.
+    This uses the Newton-Schulz iteration X <- a X + (b X X^T + c (X X^T)^2) X, starting from X /
+    ||X||_F. The singular vectors do not change.
     """
     x = matrices
     if x.is_cuda and x.dtype == torch.float32:

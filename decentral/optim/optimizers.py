@@ -1,8 +1,8 @@
 """Local optimizers by name: those of torch, Lion, and Muon for matrices.
 
-A replica's optimizer gets one flat tensor, [D] or [n, D]. So it must be element-wise: the update of
-an element may depend only on the history of that element. Only Muon differs; parameter_groups.py
-tells it the shapes of matrices.
+A replica's optimizer gets one flat tensor, [D] or [n, D], so it must be element-wise: the update of
+an element may depend only on that element's history. Muon is the exception, and parameter_groups.py
+passes it the shapes of the matrices.
 """
 
 import inspect
@@ -32,15 +32,17 @@ MakeOptimizer = Callable[[list[Tensor]], torch.optim.Optimizer]
 
 
 def optimizer(name: str, options: dict[str, Any], key: str = "optimizer") -> MakeOptimizer:
-    """A function that makes the optimizer `name`. `options` are its arguments; lr is required.
+    """Validate an optimizer's options, and return a function that creates it for parameters.
 
-    Every optimizer with a weight_decay also accepts `weight_decay_exclude`. `for_model` in
-    parameter_groups.py applies it, because it needs the shapes of the parameters.
+    Args:
+        name: a key of `OPTIMIZERS`.
+        options: the optimizer's arguments, of which `lr` is required. An optimizer with
+            `weight_decay` also accepts `weight_decay_exclude`, which `parameter_groups.for_model`
+            applies because it requires the shapes of the parameters.
+        key: the config key of the optimizer. Muon is allowed only at "optimizer.matrices".
 
-    key: the config key of the optimizer. Muon is allowed at "optimizer.matrices" only.
-
-    Raises UserError for an option that torch refuses and for an optimizer that is not
-    element-wise.
+    Raises:
+        UserError: if torch rejects an option, or the optimizer is not element-wise.
     """
     kind = choose(OPTIMIZERS, name, f"{key}.name", "optimizer")
     if kind is Muon and key != "optimizer.matrices":
@@ -49,9 +51,9 @@ def optimizer(name: str, options: dict[str, Any], key: str = "optimizer") -> Mak
             " {name: adamw, lr: 3.0e-4}}",
             f"{key}.name",
         )
-    own = {option: value for option, value in options.items() if option != EXCLUDE}
-    bound = bind(kind, own, key, given=("params",), name=name, beside=(EXCLUDE,))
-    bind(_exclude, {EXCLUDE: excluded(options)}, key)
+    optimizer_options = {option: value for option, value in options.items() if option != EXCLUDE}
+    bound = bind(kind, optimizer_options, key, given=("params",), name=name, beside=(EXCLUDE,))
+    bind(_exclude_schema, {EXCLUDE: excluded(options)}, key)
     if excluded(options) != "none" and "weight_decay" not in inspect.signature(kind).parameters:
         raise UserError(f"{name} has no weight_decay; take it away", f"{key}.{EXCLUDE}")
     if "lr" not in bound:
@@ -59,11 +61,11 @@ def optimizer(name: str, options: dict[str, Any], key: str = "optimizer") -> Mak
     if not bound["lr"] >= 0:
         raise UserError(f"must be at least 0; got {bound['lr']!r}", f"{key}.lr")
 
-    # A list, such as betas in YAML, has no hash, so its result would not be kept.
+    # Lists, such as betas from YAML, are unhashable and would prevent caching of the check.
     hashable = tuple((o, tuple(v) if isinstance(v, list) else v) for o, v in bound.items())
     try:
         element_wise = kind is Muon or _is_element_wise(kind, hashable)
-    except Exception as error:  # torch checks some options, and fails on others
+    except Exception as error:  # torch validates only some options; others fail in any way
         raise UserError(
             f"{name} refuses its options, or to step on one flat vector of parameters: {error}",
             key,
@@ -74,17 +76,21 @@ def optimizer(name: str, options: dict[str, Any], key: str = "optimizer") -> Mak
             " parameters of a worker are one flat vector; take one that is, such as sgd or adamw",
             f"{key}.name",
         )
-    return _maker(kind, bound)
+    return _factory(kind, bound)
 
 
-def _maker(kind: type[torch.optim.Optimizer], options: dict[str, Any]) -> MakeOptimizer:
-    """A function that makes an optimizer of this kind, with these options."""
-    light = without_compiler(kind)
+def _factory(kind: type[torch.optim.Optimizer], options: dict[str, Any]) -> MakeOptimizer:
+    """Return a function that creates the optimizer `kind` with `options`, fused if possible."""
+    optimizer_class = without_compiler(kind)
 
     def make(parameters: list[Any]) -> torch.optim.Optimizer:
-        tensors = [t for of in parameters for t in (of["params"] if isinstance(of, dict) else [of])]
+        tensors = [
+            t
+            for entry in parameters
+            for t in (entry["params"] if isinstance(entry, dict) else [entry])
+        ]
         form: dict[str, Any] = {"fused": True} if fuses(kind, options, tensors) else {}
-        return light(parameters, **(options | form))
+        return optimizer_class(parameters, **(options | form))
 
     return make
 
@@ -93,22 +99,22 @@ EXCLUDE = "weight_decay_exclude"
 
 
 def excluded(options: dict[str, Any]) -> Any:
-    """The value of weight_decay_exclude in the options of an optimizer."""
+    """Return the value of `weight_decay_exclude` in an optimizer's options, by default "none"."""
     return options.get(EXCLUDE, "none")
 
 
-def _exclude(weight_decay_exclude: Literal["none", "norms_and_biases"]) -> None:
-    """The schema of the option that all optimizers share."""
+def _exclude_schema(weight_decay_exclude: Literal["none", "norms_and_biases"]) -> None:
+    """Declare the type of the option `weight_decay_exclude`, so that `bind` can validate it."""
 
 
 def fuses(
     kind: type[torch.optim.Optimizer], options: Mapping[str, Any], tensors: Iterable[Tensor]
 ) -> bool:
-    """Whether to use torch's fused form of an optimizer, which passes over the memory only once.
+    """Return whether to use torch's fused optimizer, which makes a single pass over memory.
 
-    Not if an option asks for another form. Not for tensors with gaps in memory, such as columns of
-    a matrix: torch 2.13 writes into the gaps on CPUs. Not in bfloat16, where the steps of torch's
-    fused SGD are wrong.
+    It is not used if an option selects another implementation, for non-contiguous tensors such as
+    columns of a matrix (torch 2.13 writes into the gaps on CPUs), or in bfloat16, where torch's
+    fused SGD takes wrong steps.
     """
     return (
         kind in FUSED
@@ -127,8 +133,8 @@ def fuses(
 def _is_element_wise(
     kind: type[torch.optim.Optimizer], options: tuple[tuple[str, Any], ...]
 ) -> bool:
-    """Whether three steps on a matrix equal three steps on each element by itself."""
-    make = _maker(kind, dict(options))
+    """Return whether three steps on a matrix equal three steps on each element separately."""
+    make = _factory(kind, dict(options))
     generator = torch.Generator().manual_seed(0)
     start = torch.randn(3, 4, dtype=torch.float64, generator=generator)
     gradients = torch.randn(3, 3, 4, dtype=torch.float64, generator=generator)

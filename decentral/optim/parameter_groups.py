@@ -1,7 +1,7 @@
-"""Optimizers that treat the parameters of a model differently.
+"""Applies different optimizers or options to different parameters of a model.
 
-A replica's optimizer gets one flat tensor, [D] or [n, D]. Here it becomes views, [..., d], in
-groups: parameters with and without weight decay, or matrices and others.
+A replica's optimizer gets one flat tensor, [D] or [n, D]. This module splits it into groups of
+views [..., d]: parameters with and without weight decay, or hidden matrices and the rest.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -16,17 +16,21 @@ from decentral.optim.optimizers import MakeOptimizer, excluded
 from decentral.optim.without_compiler import without_compiler
 
 Group = tuple[int, tuple[tuple[str, Any], ...]]
-"""The number of an optimizer, and the options of a parameter group there."""
+"""The index of an optimizer, and the options of one of its parameter groups."""
 
 
 def for_model(
     makes: Sequence[MakeOptimizer], chosen: OptimizerConfig, model: nn.Module
 ) -> MakeOptimizer:
-    """A function that makes one optimizer for the flat tensor of the model's parameters.
+    """Return a function that creates a single optimizer for the model's flat parameter tensor.
 
-    makes: what makes each optimizer of `chosen`, in order.
+    Args:
+        makes: a factory for each optimizer in `chosen`, in the same order.
+        chosen: the config's `optimizer` section.
+        model: the model, whose parameter shapes determine the groups.
 
-    Raises UserError if `chosen` has an optimizer for matrices and the model has none.
+    Raises:
+        UserError: if `chosen` has an optimizer for matrices, but the model has no hidden matrix.
     """
     parts = list(chosen.each.values())
     if len(parts) == 1 and excluded(parts[0].options) == "none":
@@ -48,16 +52,16 @@ def for_model(
 
     places: dict[Group, list[slice]] = {}
     for parameter, place in _in_flat_tensor(model):
-        own = places.setdefault(group_of(parameter), [])
-        if own and own[-1].stop == place.start:
-            own[-1] = slice(own[-1].start, place.stop)
+        slices = places.setdefault(group_of(parameter), [])
+        if slices and slices[-1].stop == place.start:
+            slices[-1] = slice(slices[-1].start, place.stop)
         else:
-            own.append(place)
+            slices.append(place)
     return _on_views(makes, places)
 
 
 def _in_flat_tensor(model: nn.Module) -> Iterator[tuple[Tensor, slice]]:
-    """Each parameter that trains, and its place in the flat tensor of all."""
+    """Yield each trainable parameter with its slice of the flat parameter tensor."""
     start = 0
     for parameter in model.parameters():
         if parameter.requires_grad:
@@ -66,9 +70,9 @@ def _in_flat_tensor(model: nn.Module) -> Iterator[tuple[Tensor, slice]]:
 
 
 def hidden_matrices(model: nn.Module) -> set[int]:
-    """The ids of the parameters with two dimensions, except embeddings and the last layer.
+    """Return the ids of the trainable 2-D parameters, except embeddings and the last layer.
 
-    The last layer is the last module that has parameters of its own.
+    The last layer is the last module that directly owns parameters.
     """
     layers = [layer for layer in model.modules() if list(layer.parameters(recurse=False))]
     ends = [layer for layer in layers if isinstance(layer, nn.Embedding)] + layers[-1:]
@@ -77,15 +81,15 @@ def hidden_matrices(model: nn.Module) -> set[int]:
 
 
 def places_of_matrices(model: nn.Module) -> list[tuple[slice, torch.Size]]:
-    """Where the `hidden_matrices` are in the flat tensor of the parameters, and their shapes."""
+    """Return the slice in the flat parameter tensor, and the shape, of each hidden matrix."""
     hidden = hidden_matrices(model)
     return [(place, p.shape) for p, place in _in_flat_tensor(model) if id(p) in hidden]
 
 
 def _on_views(makes: Sequence[MakeOptimizer], places: Mapping[Group, list[slice]]) -> MakeOptimizer:
-    """A function that makes one optimizer for a flat tensor, whose parts are in several groups.
+    """Return a function that creates one optimizer over grouped views of a flat tensor.
 
-    It reads the gradient of the flat tensor, so callers see no difference.
+    The optimizer reads the flat tensor's gradient, so callers use it like any other optimizer.
     """
     combined: Any = without_compiler(Combined)
 
@@ -93,32 +97,32 @@ def _on_views(makes: Sequence[MakeOptimizer], places: Mapping[Group, list[slice]
         (flat,) = parameters
         views: list[tuple[Tensor, slice]] = []
         groups: list[list[Any]] = [[] for _ in makes]
-        for (number, options), own in places.items():
-            mine = [flat[..., place] for place in own]
-            groups[number].append({"params": mine, **dict(options)})
-            views += zip(mine, own, strict=True)
-        each = [make(own) for make, own in zip(makes, groups, strict=True)]
-        optimizer = each[0] if len(each) == 1 else combined(each)
+        for (number, options), slices in places.items():
+            group_views = [flat[..., place] for place in slices]
+            groups[number].append({"params": group_views, **dict(options)})
+            views += zip(group_views, slices, strict=True)
+        optimizers = [make(group) for make, group in zip(makes, groups, strict=True)]
+        optimizer = optimizers[0] if len(optimizers) == 1 else combined(optimizers)
 
-        def hand_over(*_: Any) -> None:
+        def set_view_gradients(*_: Any) -> None:
             for view, place in views:
                 view.grad = None if flat.grad is None else flat.grad[..., place]
 
-        optimizer.register_step_pre_hook(hand_over)
+        optimizer.register_step_pre_hook(set_view_gradients)
         return optimizer
 
     return make
 
 
 class Combined(torch.optim.Optimizer):
-    """Several optimizers as one, which has all their parameter groups and their state."""
+    """An optimizer that wraps several optimizers, and holds their parameter groups and state."""
 
     def __init__(self, optimizers: Sequence[torch.optim.Optimizer]):
         super().__init__([group for each in optimizers for group in each.param_groups], {})
         self._optimizers = optimizers
 
     def step(self) -> None:  # type: ignore[override]
-        """One step of each optimizer."""
+        """Step each of the wrapped optimizers."""
         start = 0
         for optimizer in self._optimizers:
             # Set at each step, because load_state_dict replaces the groups and the state.

@@ -10,21 +10,22 @@ import torch
 
 @cache
 def without_compiler(kind: type[torch.optim.Optimizer]) -> type[torch.optim.Optimizer]:
-    """The same optimizer, but no call of it imports torch.compile.
+    """Return a subclass of the optimizer `kind` whose methods do not import torch.compile.
 
-    torch wraps some methods of its optimizers, so that the compiler leaves them alone. The first
-    call of such a method imports the compiler. The methods here are the ones inside the wrappers.
+    torch wraps some optimizer methods to exclude them from compilation, and the first call of such
+    a wrapper imports the compiler. The subclass uses the unwrapped methods.
 
-    Without hooks, a step needs none of torch's wrappers, which take longer than the step of a small
-    model. They turn autograd off, but the parameters of a replica need no gradient.
+    If no hooks are registered, `step` also skips torch's other wrappers, which take longer than the
+    step of a small model. They disable autograd, but a replica's parameters do not require
+    gradients.
 
-    If this torch keeps its hooks elsewhere, the result is `kind` itself.
+    If this version of torch stores its hooks differently, `kind` is returned unchanged.
     """
     names = vars(sys.modules[torch.optim.Optimizer.__module__])
-    common = [names.get(f"_global_optimizer_{when}_hooks") for when in ("pre", "post")]
-    if None in common or not hasattr(torch.optim.Optimizer, "profile_hook_step"):
+    global_hooks = [names.get(f"_global_optimizer_{when}_hooks") for when in ("pre", "post")]
+    if None in global_hooks or not hasattr(torch.optim.Optimizer, "profile_hook_step"):
         return kind
-    plain = {
+    unwrapped = {
         name: inspect.unwrap(method)
         for name, method in vars(torch.optim.Optimizer).items()
         if inspect.isfunction(method) and hasattr(method, "__wrapped__")
@@ -36,7 +37,7 @@ def without_compiler(kind: type[torch.optim.Optimizer]) -> type[torch.optim.Opti
     def step(self: torch.optim.Optimizer) -> Any:
         pre = getattr(self, "_optimizer_step_pre_hooks", True)
         post = getattr(self, "_optimizer_step_post_hooks", True)
-        return with_hooks(self) if pre or post or any(common) else inner(self)
+        return with_hooks(self) if pre or post or any(global_hooks) else inner(self)
 
     step.hooked = True  # type: ignore[attr-defined]  # else torch wraps it again
-    return type(kind.__name__, (kind,), plain | {"step": step})
+    return type(kind.__name__, (kind,), unwrapped | {"step": step})

@@ -1,4 +1,4 @@
-"""Topologies: which workers average with which, and with what weights. `build` makes them."""
+"""Topologies: which workers average with each other, and with what weights. Start at `build`."""
 
 from pathlib import Path
 from typing import Any
@@ -38,16 +38,23 @@ def build(
     weights: str | None = None,
     **options: Any,
 ) -> Topology:
-    """The topology of `n` workers from a generator or a graph file, with its mixing weights.
+    """Build a topology and its mixing weights from a generator or a graph file.
 
-    name     a key of `GENERATORS`, or your own function as `module:function`, and `options` are its
-             parameters; or a graph that comes with decentral, such as `abilene`
-    file     a graph file (see `read`); it sets n
-    weights  a key of `WEIGHTS`; by default metropolis, on directed graphs uniform, and own if the
-             edges have weights
+    Args:
+        n: the number of workers. It may be omitted for a graph file, whose nodes are the workers.
+        name: a key of `GENERATORS`, your own generator as `module:function`, or a graph that ships
+            with decentral, such as `abilene`.
+        file: the path of a graph file, as an alternative to `name`; see `read`.
+        weights: a key of `WEIGHTS`. The default is `own` if all edges have mixing weights,
+            otherwise `metropolis` on undirected graphs and `uniform` on directed graphs.
+        **options: the arguments of the generator.
 
-    Raises UserError if not exactly one of name and file is given, if the options do not fit, or if
-    there is no connected graph of n workers.
+    Returns:
+        The topology, with one graph and one mixing matrix for each step of its period.
+
+    Raises:
+        UserError: if both or neither of `name` and `file` are given, if an option is invalid, or if
+            the result is not a connected graph of `n` workers.
     """
     if (name is None) == (file is None):
         raise UserError(
@@ -65,7 +72,8 @@ def build(
         if file is None and Path(name).suffix.lower() in READERS:
             raise UserError(f"for a graph file, use topology.file={name}", key="topology")
     if file is not None:
-        graphs, name = [_from_file(file, n, options)], Path(file).name
+        graphs = [_from_file(file, n, options)]
+        name = Path(file).name
     else:
         assert name is not None
         graphs = _generate(name, n, options)
@@ -77,6 +85,7 @@ def build(
 
 
 def _from_file(file: str | Path, n: int | None, options: dict[str, Any]) -> nx.Graph:
+    """Read a graph file, and check that it has `n` nodes and that no options were given."""
     if options:
         raise UserError(
             f"a topology file takes no options, but got {', '.join(options)}; remove them",
@@ -93,6 +102,7 @@ def _from_file(file: str | Path, n: int | None, options: dict[str, Any]) -> nx.G
 
 
 def _generate(name: str, n: int | None, options: dict[str, Any]) -> list[nx.Graph]:
+    """Call the built-in or user-defined generator `name`, and return its list of graphs."""
     if n is None:
         raise UserError(f"topology {name} needs a number of workers; set workers", key="workers")
     if ":" in name:  # the user's own function

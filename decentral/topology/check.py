@@ -1,4 +1,4 @@
-"""Checks of a topology: what holds for every one, and what a method requires of it."""
+"""Validates a topology, both in general and against the requirements of a method."""
 
 import math
 from fractions import Fraction
@@ -13,14 +13,14 @@ from decentral.topology.core import ROUND_OFF, Topology
 from decentral.topology.spectrum import smallest_eigenvalue
 from decentral.topology.theory import momentum_growth
 
-GROWTH = 1e-3  # the error of `momentum_growth`
+GROWTH_TOLERANCE = 1e-3  # the estimation error of `momentum_growth`
 
 
 def check(topology: Topology) -> None:
     """Raise UserError unless all rows of every W(k) sum to 1 and the graph is connected.
 
-    With weights `push` it is the columns that sum to 1. Directed graphs must be strongly connected.
-    For a sequence of graphs, their union must be connected.
+    With the weights `push`, the columns must sum to 1 instead. Directed graphs must be strongly
+    connected. For a sequence of graphs, their union must be connected.
     """
     line, axis = ("column", 0) if topology.weights == "push" else ("row", 1)
     step, worst, total = _worst_sum(topology, axis)
@@ -47,11 +47,15 @@ def check(topology: Topology) -> None:
 
 
 def require(topology: Topology, requirement: str, method: str) -> None:
-    """Raise UserError, on behalf of `method`, unless the mixing matrix W is what it requires.
+    """Raise UserError unless the topology meets a method's requirement.
 
-    requirement: one of `Requirement` in training/rule.py.
+    Args:
+        topology: the topology to check.
+        requirement: a value of `Requirement` in training/rule.py, such as "doubly stochastic".
+        method: the name of the method, for the error message.
     """
-    name, directed = topology.name, topology.is_directed
+    name = topology.name
+    directed = topology.is_directed
 
     def refuse(needed: str, found: str, remedy: str, key: str = "topology.name") -> None:
         raise UserError(f"{method} needs {needed}, but {found}; {remedy}", key=key)
@@ -86,7 +90,8 @@ def require(topology: Topology, requirement: str, method: str) -> None:
         if not _is_symmetric(W):
             remedy = "choose an undirected graph with weights: metropolis"
             refuse("a symmetric W", f"that of topology {name} is not", remedy)
-        smallest, bound = smallest_eigenvalue(W), requirement.rpartition(" ")[2]
+        smallest = smallest_eigenvalue(W)
+        bound = requirement.rpartition(" ")[2]
         if smallest <= Fraction(bound) + ROUND_OFF:
             found = f"the smallest of topology {name} is {smallest:.4g}"
             remedy = "use weights: lazy, which is (I + W) / 2"
@@ -96,14 +101,17 @@ def require(topology: Topology, requirement: str, method: str) -> None:
 def require_damped(
     topology: Topology, lr: float, momentum: float, keep: float, method: str
 ) -> None:
-    """Raise UserError if the momentum of `method` would drive workers apart on this topology. See
-    `momentum_growth`. The error names a momentum that is safe."""
+    """Raise UserError if a method's momentum would make the workers diverge on this topology.
+
+    `lr`, `momentum` and `keep` are the arguments of `momentum_growth`. The error names the
+    `method`, and suggests a safe momentum.
+    """
     symmetric = topology.period == 1 and _is_symmetric(topology.matrices[0])
     # No eigenvalue of W is below -1.
     if topology.n == 1 or (symmetric and keep == 0 and lr < 1 + momentum):
         return
     growth = momentum_growth(topology, lr, momentum, keep)
-    if growth <= 1 + GROWTH:
+    if growth <= 1 + GROWTH_TOLERANCE:
         return
     tenths = range(math.ceil(10 * momentum) - 1, -1, -1)
     safe = next((t / 10 for t in tenths if momentum_growth(topology, lr, t / 10, keep) < 1), None)
@@ -117,7 +125,7 @@ def require_damped(
 
 
 def _worst_sum(topology: Topology, axis: int) -> tuple[int, int, float]:
-    """Step, number and sum of the row or column of a W(k) whose sum is farthest from 1."""
+    """Return (step, index, sum) of the row or column of any W(k) whose sum is farthest from 1."""
     sums = np.array([W.sum(axis=axis) for W in topology.matrices])
     step, worst = np.unravel_index(np.argmax(np.abs(sums - 1)), sums.shape)
     return int(step), int(worst), float(sums[step, worst])

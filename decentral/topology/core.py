@@ -1,4 +1,4 @@
-"""A topology as graphs and as mixing matrices. `decentral.topology.build` makes it."""
+"""The `Topology` class: graphs and their mixing matrices. `decentral.topology.build` creates it."""
 
 from dataclasses import dataclass
 from functools import cached_property
@@ -7,20 +7,22 @@ import networkx as nx
 import numpy as np
 from scipy.sparse import csr_array
 
-ROUND_OFF = 1e-9  # how far a row or column sum may be from 1
+ROUND_OFF = 1e-9  # tolerance for row and column sums that must be 1
 
 
 @dataclass(frozen=True, eq=False)
 class Topology:
-    """Who mixes with whom at step k, and with which weights: x <- W(k) x.
+    """A periodic sequence of graphs and mixing matrices. Step k computes x <- W(k) x.
 
-    W_ij is the weight that worker i gives to the model of j. A directed edge (u, v) means that u
-    sends to v, so W_vu > 0. Step k uses graph and matrix number k mod `period`.
+    W_ij is the weight that worker i gives to the model of worker j. A directed edge (u, v) means
+    that u sends to v, so W_vu > 0. Step k uses the graph and matrix at index k mod `period`.
 
-    name      of the generator, or of the graph file with its suffix
-    graphs    for each step of the period; nodes 0..n-1 in this order, no self-loops
-    matrices  of each graph, float64 [n, n], with the workers' own weights, indices sorted
-    weights   the rule that made the matrices, a key of `WEIGHTS`
+    Attributes:
+        name: the name of the generator, or of the graph file with its suffix.
+        graphs: one graph per step of the period, with nodes 0..n-1 in order and no self-loops.
+        matrices: the mixing matrix of each graph, float64 [n, n], with the self-weights on the
+            diagonal and sorted indices.
+        weights: the rule that produced the matrices, a key of `WEIGHTS`.
     """
 
     name: str
@@ -30,6 +32,7 @@ class Topology:
 
     @property
     def n(self) -> int:
+        """The number of workers."""
         return len(self.graphs[0])
 
     @property
@@ -42,17 +45,18 @@ class Topology:
         return any(graph.is_directed() for graph in self.graphs)
 
     def graph(self, k: int) -> nx.Graph:
+        """Return the graph used at step `k`."""
         return self.graphs[k % self.period]
 
     def matrix(self, k: int) -> csr_array:
-        """The mixing matrix W(k), csr_array [n, n]."""
+        """Return the mixing matrix W(k) used at step `k`, [n, n]."""
         return self.matrices[k % self.period]
 
     def disagreement(self, k: int) -> float:
-        """How far apart the workers were, for each unit that mixing with W(k) moved them.
+        """Return the expected ratio of the consensus distance to the change that W(k) causes.
 
-        sqrt((n-1) / ||I - W(k)||_F^2), for root mean squares, if the models differ in random
-        directions; 0 if W(k) moves nobody.
+        The ratio of the two root mean squares is sqrt((n-1) / ||I - W(k)||_F^2), if the models
+        differ in random directions. The result is 0 if W(k) is the identity.
         """
         W = self.matrix(k)
         moved = W.multiply(W).sum() - 2 * W.diagonal().sum() + self.n  # ||I - W||_F^2
@@ -60,8 +64,10 @@ class Topology:
 
     @cached_property
     def is_doubly_stochastic(self) -> bool:
-        """Whether every W(k) has non-negative entries and rows and columns that sum to 1. Such
-        matrices keep the mean of the workers: 1'Wx = 1'x."""
+        """Whether every W(k) is non-negative, with rows and columns that sum to 1.
+
+        Such matrices preserve the mean over the workers: 1'Wx = 1'x.
+        """
         return all(
             bool(np.all(W.data >= 0))
             and all(np.allclose(W.sum(axis), 1, rtol=0, atol=ROUND_OFF) for axis in (0, 1))

@@ -1,4 +1,4 @@
-"""All metrics of a topology at once, ready for JSON: what `decentral topology` prints."""
+"""Collects the metrics of a topology that `decentral topology` prints."""
 
 import logging
 import math
@@ -22,7 +22,7 @@ from decentral.topology.theory import (
 
 log = logging.getLogger(__name__)
 
-GAMMAS = (0.9, 0.99)  # for which effective neighbours are given
+GAMMAS = (0.9, 0.99)  # the values of gamma at which effective neighbours are reported
 SCALAR_BITS = 32  # of a float32 parameter
 
 
@@ -33,23 +33,31 @@ def describe(
     latency_ms: float = 0.1,
     bandwidth_gbps: float = 10.0,
 ) -> dict[str, Any]:
-    """The metrics of a topology in plain Python types, ready for JSON (infinities are None).
+    """Compute the metrics of a topology, as a dictionary that can be written as JSON.
 
-    `graphs` is the number of graphs in a time-varying sequence (1: static), `edges` the links used
-    at least once in it; `degree` counts the workers that one hears from in a step, over all workers
-    and steps. `period` is the H of global averaging that the theory is for, None for never.
+    Args:
+        topology: the topology to analyse.
+        period: H, the steps between global averages that the theory assumes; None for never.
+        parameters: the number of float32 parameters of the model; by default that of ResNet-50.
+        latency_ms: the latency of links that do not specify one.
+        bandwidth_gbps: the bandwidth of links that do not specify one.
 
-    `beta_random`, if graphs > 1, is for matrices drawn at random from the sequence. Then
-    c_beta, d_beta and transient_steps take the better of two rates: beta^graphs a period, or
-    beta_random a step, in expectation. The first suits a designed sequence, the second a long
-    random one.
-    `transient_steps` are orders, up to a constant; `step_cost_s` is the communication of a step,
-    for a model of `parameters` float32 numbers (ResNet-50's by default) and the largest degree, if
-    all links have the highest latency and the lowest bandwidth; `transient_s` the product of the
-    two. `latency_ms` and `bandwidth_gbps` are for links that have none of their own.
+    Returns:
+        The metrics, with None for infinite values. If W is not doubly stochastic, `spectral_gap`
+        and the metrics derived from it are None too. The keys include:
 
-    Theory is only for a doubly stochastic W. For others, spectral_gap and all that follows from it
-    are None.
+        - `graphs`: the number of graphs in the sequence, 1 for a static topology.
+        - `edges`: the number of links that are used at least once in the sequence.
+        - `degree`: the minimum, mean and maximum number of messages that a worker receives in a
+          step.
+        - `beta_random` (only if graphs > 1): the mixing rate for matrices drawn at random from the
+          sequence. `c_beta`, `d_beta` and `transient_steps` then use the better of two rates:
+          beta^graphs per period, which suits a designed sequence, or beta_random per step in
+          expectation, which suits a long random sequence.
+        - `transient_steps`: the steps before linear speed-up, up to a constant.
+        - `step_cost_s`: the communication time per step at the maximum degree, if all links have
+          the highest latency and the lowest bandwidth.
+        - `transient_s`: the product of `transient_steps` and `step_cost_s`.
     """
     degrees = np.concatenate([np.diff(W.indptr) - 1 for W in topology.matrices])
     links = {
@@ -101,8 +109,8 @@ def describe(
         },
         "c_beta": _finite(c_beta(rate, period, graphs)),
         "d_beta": _finite(d_beta(rate, period, graphs)),
-        "transient_steps": {method: _times(order, 1) for method, order in steps.items()},
-        "transient_s": {method: _times(order, cost[method]) for method, order in steps.items()},
+        "transient_steps": {method: _scaled(order, 1) for method, order in steps.items()},
+        "transient_s": {method: _scaled(order, cost[method]) for method, order in steps.items()},
     }
 
 
@@ -114,7 +122,7 @@ def warn_of_unknown_columns(topology: Topology) -> None:
 
 @cache
 def _warn_of_columns(name: str, columns: str) -> None:
-    """Once for each file, because a sweep has many runs with it."""
+    """Log the warning once per file, because a sweep reads the same file in many runs."""
     log.warning(
         "warning: the simulated clock does not know the columns %s of %s; it takes latencies from"
         " latency_ms, and bandwidths from bandwidth_gbps",
@@ -123,7 +131,7 @@ def _warn_of_columns(name: str, columns: str) -> None:
     )
 
 
-def _times(order: Transient, factor: float) -> dict[str, float | None]:
+def _scaled(order: Transient, factor: float) -> dict[str, float | None]:
     return {"iid": _finite(order.iid * factor), "non_iid": _finite(order.non_iid * factor)}
 
 

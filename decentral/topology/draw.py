@@ -1,7 +1,7 @@
-"""Pictures of topologies: workers, links with their bandwidth, and the classes that workers hold.
+"""Draws topologies: the workers, the links with their bandwidth, and each worker's classes.
 
-A picture has only numbers, in pixels from the top left. `draw` shows it with matplotlib, for
-`decentral topology --plot` and for the files of a report. The page of a report shows it as SVG.
+A `Picture` holds only geometry, in pixels from the top left. `draw` renders it with matplotlib, for
+`decentral topology --plot` and for the files of a report. A report's page renders it as SVG.
 """
 
 import math
@@ -22,23 +22,34 @@ from decentral.topology.theory import beta
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-PANELS, COLUMNS = 6, 3  # graphs of a sequence that are drawn
-WIDTH, PANEL = 640.0, 400.0  # pixels of a picture, and of one of several
-HISTOGRAM, FRAME = (46.0, 26.0), (54.0, 34.0)  # width and height
-RADIUS = 11.0  # of a worker; smaller ones if there are many
-MAX_NAMED = 128  # workers; with more, their numbers and names cannot be read
-MAX_LINK_LABELS, MAX_ARROWS = 48, 500  # links
-LONGEST = 24  # characters of a worker's name
-LETTER, LINE = 6.5, 14.0  # pixels of a name
-DOTS, POINT = 100, 0.72  # pixels in an inch, and points in a pixel
+MAX_PANELS = 6  # graphs of a sequence that are drawn
+MAX_COLUMNS = 3  # of panels
+MAX_NAMED = 128  # workers; with more, their numbers and names would be illegible
+MAX_LINK_LABELS = 48
+MAX_ARROWS = 500
+MAX_NAME_LENGTH = 24  # characters
+
+# Sizes in pixels
+WIDTH = 640.0  # of a single picture
+PANEL_WIDTH = 400.0  # of each picture in a sequence
+HISTOGRAM = (46.0, 26.0)  # width and height
+FRAME = (54.0, 34.0)  # width and height of the box around a histogram
+RADIUS = 11.0  # of a worker; reduced if there are many workers
+LETTER_WIDTH = 6.5
+LINE_HEIGHT = 14.0
+DPI = 100
+POINTS_PER_PIXEL = 0.72
+
 COLOUR, LINK, EDGE, TEXT = "#0077bb", "#9aa3b2", "#8a92a0", "#1d2433"
 
 
 @dataclass(frozen=True)
 class Worker:
-    """A worker at (x, y), with its number inside and its name below, at (x, name_y).
+    """A worker drawn at (x, y), with its number inside and its name below, at (x, name_y).
 
-    bars  (x, y, width, height) of its histogram, if it has one instead of the number
+    Attributes:
+        bars: (x, y, width, height) of each bar of the class histogram, which replaces the number.
+            Empty if there is no histogram.
     """
 
     x: float
@@ -52,8 +63,10 @@ class Worker:
 
 @dataclass(frozen=True)
 class Link:
-    """A link from (x1, y1) to (x2, y2). Its bandwidth, if it is known and there is room, is written
-    at (x, y)."""
+    """A link drawn from (x1, y1) to (x2, y2), with its bandwidth as a label at (x, y).
+
+    The label is empty if the bandwidth is unknown or there is no room for it.
+    """
 
     x1: float
     y1: float
@@ -68,7 +81,7 @@ class Link:
 
 @dataclass(frozen=True)
 class Picture:
-    """Workers, and the links of all graphs of a topology."""
+    """The geometry of a drawing: the workers, and the links of all graphs of a topology."""
 
     width: float
     height: float
@@ -82,19 +95,28 @@ def picture(
     counts: np.ndarray | None = None,
     width: float = WIDTH,
 ) -> Picture:
-    """A picture of a topology.
+    """Lay out a topology as a Picture.
 
-    cables  the graph whose edges have the links' bandwidths; by default the topology's
-    counts  samples of each class at each worker, [n, classes], for histograms
+    Args:
+        topology: the topology to lay out.
+        cables: the graph whose edges hold the link bandwidths; by default the topology's graph.
+        counts: each worker's samples per class, [n, classes], to show as histograms.
+        width: the width of the picture, in pixels.
 
-    Raises UserError if workers of a graph file are too far apart.
+    Raises:
+        UserError: if the coordinates in a graph file are too far apart.
     """
-    graph, n, has_bars = nx.compose_all(topology.graphs), topology.n, counts is not None
+    graph = nx.compose_all(topology.graphs)
+    n = topology.n
+    has_bars = counts is not None
     names = [_name(graph, i, has_bars) if n <= MAX_NAMED else "" for i in range(n)]
     radius = min(RADIUS, RADIUS * 8 / math.sqrt(n) * width / WIDTH)
     wide, tall = FRAME if has_bars else (2 * radius, 2 * radius)
-    boxes = [(max(wide, LETTER * len(name)) + 6, tall + LINE * bool(name) + 6) for name in names]
-    places, height = place(topology, np.array(boxes), LINE / 2 if any(names) else 0, width)
+    boxes = [
+        (max(wide, LETTER_WIDTH * len(name)) + 6, tall + LINE_HEIGHT * bool(name) + 6)
+        for name in names
+    ]
+    places, height = place(topology, np.array(boxes), LINE_HEIGHT / 2 if any(names) else 0, width)
     workers = [
         Worker(
             x,
@@ -102,7 +124,7 @@ def picture(
             math.hypot(*HISTOGRAM) / 2 if has_bars else radius,
             str(i) if n <= MAX_NAMED and not has_bars else "",
             names[i],
-            y + (tall + LINE) / 2 + 1,
+            y + (tall + LINE_HEIGHT) / 2 + 1,
             _bars(x, y, counts[i]) if counts is not None else [],
         )
         for i, (x, y) in enumerate(places.tolist())
@@ -111,27 +133,28 @@ def picture(
 
 
 def _name(graph: nx.Graph, worker: int, has_number: bool) -> str:
-    """The name that a file gives to a worker, if it does, with or without the worker's number."""
-    name = str(graph.nodes[worker].get("label", worker))[:LONGEST]
+    """Return a worker's caption: its number if `has_number`, then its name from a file, if any."""
+    name = str(graph.nodes[worker].get("label", worker))[:MAX_NAME_LENGTH]
     words = [str(worker)] if has_number else []
     return " ".join(words if name == str(worker) else [*words, name])
 
 
 def _bars(x: float, y: float, counts: np.ndarray) -> list[tuple[float, float, float, float]]:
-    """A bar for each class, in a histogram around (x, y)."""
-    (width, height), step = HISTOGRAM, HISTOGRAM[0] / len(counts)
+    """Return (x, y, width, height) of each bar in a histogram of `counts` centred at (x, y)."""
+    width, height = HISTOGRAM
+    step = width / len(counts)
     heights = (height * counts / max(1, counts.max())).tolist()
     left, bottom = x - width / 2, y + height / 2
     return [(left + i * step, bottom - tall, 0.8 * step, tall) for i, tall in enumerate(heights)]
 
 
 def _links(graph: nx.Graph, cables: nx.Graph, workers: Sequence[Worker]) -> list[Link]:
-    """The links of a graph. Those with much bandwidth are thick."""
+    """Lay out the links of `graph`, thicker for a higher bandwidth in `cables`."""
     places = np.array([(worker.x, worker.y) for worker in workers])
     bandwidths = {
         edge: cables.get_edge_data(*edge, {}).get("bandwidth_gbps") for edge in graph.edges
     }
-    most = max((value for value in bandwidths.values() if value), default=1.0)
+    max_bandwidth = max((value for value in bandwidths.values() if value), default=1.0)
     links: list[Link] = []
     for (u, v), bandwidth in bandwidths.items():
         one_way = not graph.has_edge(v, u)
@@ -139,11 +162,11 @@ def _links(graph: nx.Graph, cables: nx.Graph, workers: Sequence[Worker]) -> list
             continue  # drawn already
         start, end = places[u], places[v]
         if one_way:  # the arrow ends outside the worker
-            way = end - start
-            end = end - way / max(1e-9, float(np.hypot(*way))) * workers[v].radius
+            direction = end - start
+            end = end - direction / max(1e-9, float(np.hypot(*direction))) * workers[v].radius
         thickness = 1.4 if len(places) <= 40 else 0.7
         if bandwidth:
-            thickness = 1 + 4 * math.sqrt(bandwidth / most)
+            thickness = 1 + 4 * math.sqrt(bandwidth / max_bandwidth)
         has_label = bandwidth and graph.number_of_edges() <= MAX_LINK_LABELS
         free = _free_place(start, end, places, links) if has_label else None
         label, (x, y) = ("", start) if free is None else (f"{bandwidth:g}", free)
@@ -156,10 +179,12 @@ def _links(graph: nx.Graph, cables: nx.Graph, workers: Sequence[Worker]) -> list
 def _free_place(
     start: np.ndarray, end: np.ndarray, places: np.ndarray, links: Sequence[Link]
 ) -> np.ndarray | None:
-    """A place for a link's label near its middle, away from workers, their names and other labels.
-    None if there is no room."""
+    """Find a label position near the middle of a link, clear of workers and other labels.
+
+    Returns None if there is no room.
+    """
     labels = np.array([(link.x, link.y) for link in links if link.label]).reshape(-1, 2)
-    taken = places + np.array([0, LINE / 2])
+    taken = places + np.array([0, LINE_HEIGHT / 2])
     for along in (0.5, 0.42, 0.58, 0.35, 0.65, 0.28, 0.72):
         place = start + along * (end - start)
         is_clear = (np.abs(taken - place) > (48, 35)).any(axis=1).all()
@@ -169,8 +194,15 @@ def _free_place(
 
 
 def plot(topology: Topology, path: str | Path) -> None:
-    """Draw the graphs of one period, up to `PANELS`, to an image file; its suffix sets the format.
-    Raises UserError if matplotlib is missing or cannot write `path`."""
+    """Draw a topology to an image file, with one panel for each of its first six graphs.
+
+    Args:
+        topology: the topology to draw.
+        path: the output file, whose suffix determines the format.
+
+    Raises:
+        UserError: if matplotlib is missing or cannot write `path`.
+    """
     try:
         from matplotlib.figure import Figure
     except ImportError as error:
@@ -178,18 +210,20 @@ def plot(topology: Topology, path: str | Path) -> None:
             f"a picture needs matplotlib, which is not installed; {install_command('plot')}"
         ) from error
 
-    drawn = picture(topology, width=WIDTH if topology.period == 1 else PANEL)
-    graphs = topology.graphs[:PANELS]
+    drawn = picture(topology, width=WIDTH if topology.period == 1 else PANEL_WIDTH)
+    graphs = topology.graphs[:MAX_PANELS]
     steps = [replace(drawn, links=_links(graph, graph, drawn.workers)) for graph in graphs]
-    shown = f", first {PANELS} of {topology.period} graphs" if topology.period > PANELS else ""
+    notes = (
+        f", first {MAX_PANELS} of {topology.period} graphs" if topology.period > MAX_PANELS else ""
+    )
     if any(link.label for step in steps for link in step.links):
-        shown += "\nnumbers on links: Gbit/s"
+        notes += "\nnumbers on links: Gbit/s"
     figure = Figure(layout="constrained")
     draw(
         figure,
         steps,
         f"{topology.name}\nn = {topology.n}, β = {beta(topology):.4g} "
-        f"({topology.weights} weights){shown}",
+        f"({topology.weights} weights){notes}",
     )
     try:
         figure.savefig(path, dpi=150)
@@ -198,36 +232,35 @@ def plot(topology: Topology, path: str | Path) -> None:
 
 
 def draw(figure: "Figure", pictures: Sequence[Picture], title: str = "") -> None:
-    """Draw a topology in an empty figure, which gets the size of the pictures: one for each step,
-    or one for all."""
+    """Render each of the `pictures` as a panel in an empty `figure`, which is resized to fit."""
     from matplotlib.collections import LineCollection
     from matplotlib.patches import Circle, FancyArrowPatch, Rectangle
     from matplotlib.patheffects import withStroke
 
-    width, height = pictures[0].width / DOTS, pictures[0].height / DOTS
-    columns = min(len(pictures), COLUMNS)
+    width, height = pictures[0].width / DPI, pictures[0].height / DPI
+    columns = min(len(pictures), MAX_COLUMNS)
     rows = math.ceil(len(pictures) / columns)
     figure.set_size_inches(columns * width, rows * height + (0.5 if title else 0))
     figure.suptitle(title, fontsize=11, color=TEXT, parse_math=False)
     middle = {"ha": "center", "va": "center", "zorder": 4, "parse_math": False, "usetex": False}
-    halo = [withStroke(linewidth=2.5, foreground="white")]  # over links
-    for number, shown in enumerate(pictures):
+    halo = [withStroke(linewidth=2.5, foreground="white")]  # keeps names legible over links
+    for number, panel in enumerate(pictures):
         area = figure.add_subplot(rows, columns, number + 1, aspect="equal")
-        area.set(xlim=(0, shown.width), ylim=(shown.height, 0))
+        area.set(xlim=(0, panel.width), ylim=(panel.height, 0))
         area.set_axis_off()
         if len(pictures) > 1:
             area.set_title(f"step {number}", fontsize=10, color=TEXT)
-        ends = [((link.x1, link.y1), (link.x2, link.y2)) for link in shown.links]
-        widths = [POINT * link.thickness for link in shown.links]
+        ends = [((link.x1, link.y1), (link.x2, link.y2)) for link in panel.links]
+        widths = [POINTS_PER_PIXEL * link.thickness for link in panel.links]
         area.add_collection(LineCollection(ends, linewidths=widths, colors=LINK, zorder=1))
-        for link, (start, end) in zip(shown.links, ends, strict=True):
+        for link, (start, end) in zip(panel.links, ends, strict=True):
             if link.arrow:
                 style = {"arrowstyle": "-|>", "shrinkA": 0, "shrinkB": 0, "color": LINK}
                 area.add_patch(FancyArrowPatch(start, end, mutation_scale=10, **style))
             if link.label:
                 box = {"boxstyle": "round,pad=0.15", "fc": "white", "ec": "none"}
                 area.text(link.x, link.y, link.label, fontsize=7, bbox=box, **middle)
-        for worker in shown.workers:
+        for worker in panel.workers:
             x, y = worker.x, worker.y
             if worker.bars:
                 corner = (x - FRAME[0] / 2, y - FRAME[1] / 2)

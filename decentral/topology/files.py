@@ -28,23 +28,30 @@ EDGE_ATTRIBUTES = ("latency_ms", "bandwidth_gbps", "mixing")  # finite numbers a
 NODE_ATTRIBUTES = ("compute_scale",)
 MAY_BE_ZERO = ("latency_ms",)
 
-MAX_BYTES = 2**26  # of a file, unpacked: a million links
+MAX_BYTES = 2**26  # per file after decompression; enough for a million links
 MAX_NODES = 100_000
 
 
 def read(path: str | Path, key: str = "topology.file", workers: int | None = None) -> nx.Graph:
-    """The graph in a file, with a node for each worker.
+    """Read a graph file, whose nodes become the workers.
 
-    If the nodes are named 0 to n - 1, these are the workers' numbers, as in a graph from Python.
-    Otherwise they are numbered from 0 in the order of the file, or of `parse_links`. A node's name
-    becomes its attribute `label`. Self-loops are dropped, and parallel links are merged. Lists of
-    links and adjacency lists are undirected. `key` is the config key that names the file.
+    Nodes named 0 to n - 1 keep these numbers. Otherwise the nodes are numbered from 0 in the order
+    of the file, or of `parse_links`. A node's name becomes its attribute `label`. Self-loops are
+    dropped, and parallel links are merged. Lists of links and adjacency lists are undirected.
 
-    In a list of links, `Zurich` and `zurich` are one worker, unless only two give the number of
-    `workers`. A warning says so.
+    Args:
+        path: the file, with a suffix in `READERS` that may be followed by .gz.
+        key: the config key that names the file, for error messages.
+        workers: the expected number of nodes. In a list of links, names such as `Zurich` and
+            `zurich` count as one worker, unless keeping them apart gives this number. Either way a
+            warning is logged.
 
-    Raises UserError for a file that is missing, unreadable or empty, for an unknown suffix, and for
-    wrong attributes.
+    Returns:
+        The graph, with the nodes 0 to n - 1.
+
+    Raises:
+        UserError: if the file is missing, unreadable or empty, or has an unknown suffix or invalid
+            attributes.
     """
     path = Path(path)
     suffix = Path(path.name.lower().removesuffix(".gz")).suffix
@@ -86,6 +93,7 @@ def read(path: str | Path, key: str = "topology.file", workers: int | None = Non
 
 
 def _with_one_spelling(graph: nx.Graph, file: str, workers: int | None) -> nx.Graph:
+    """Merge nodes whose names differ only in case or spaces, unless there are `workers` nodes."""
     spellings = other_spellings(graph)
     if not spellings:
         return graph
@@ -98,17 +106,18 @@ def _with_one_spelling(graph: nx.Graph, file: str, workers: int | None) -> nx.Gr
 
 @cache
 def _warn(text: str) -> None:
-    """Once, because a sweep has many runs with the same file."""
+    """Log each distinct warning once, because a sweep reads the same file in many runs."""
     log.warning("warning: %s", text)
 
 
 def _text(path: Path) -> str:
-    """The text in a file, unpacked. Raises ValueError if it is empty or longer than MAX_BYTES."""
+    """Decompress and decode a file. Raise ValueError if it is empty or exceeds MAX_BYTES."""
     with gzip.open(path) if path.suffix.lower() == ".gz" else path.open("rb") as stream:
         content = stream.read(MAX_BYTES + 1)
     if len(content) > MAX_BYTES:
         raise ValueError(f"it is longer than {MAX_BYTES} bytes, unpacked")
-    # XML names its encoding. If the file is saved again in UTF-8 or UTF-16, the name may be wrong.
+    # XML declares its encoding, but a declared UTF variant may be stale if the file was saved
+    # again.
     declared = re.match(rb"<\?xml[^>]*encoding=.(?!utf)([\w-]+)", content, re.IGNORECASE)
     text = content.decode(declared[1].decode()) if declared else decode(content)
     if not text.strip():
@@ -117,7 +126,10 @@ def _text(path: Path) -> str:
 
 
 def _check_size(nodes: int) -> None:
-    """Parsers call it early, because networkx takes half a minute for a graph that is too large."""
+    """Raise ValueError if there are more than MAX_NODES nodes.
+
+    Parsers call this early, because networkx takes half a minute to build such a graph.
+    """
     if nodes > MAX_NODES:
         raise ValueError(f"it may have {MAX_NODES} nodes, but has {nodes}")
 
@@ -135,7 +147,7 @@ def _parse_gml(text: str) -> nx.Graph:
 
 
 def _parse_xml(read: Callable[[BytesIO], nx.Graph], text: str) -> nx.Graph:
-    """GraphML and GEXF."""
+    """Parse GraphML or GEXF with the networkx function `read`."""
     text = re.sub(r"^\s*<\?xml.*?\?>", "", text, flags=re.DOTALL)  # the encoding is UTF-8 now
     _check_size(nodes := len(re.findall(r"<(?:\w+:)?node\b", text)))
     graph = read(BytesIO(text.strip().encode()))
@@ -157,7 +169,10 @@ def _parse_json(text: str) -> nx.Graph:
 
 
 def _parse_adjlist(text: str) -> nx.Graph:
-    """Each line has a node and its neighbours. networkx would number them as they are mentioned."""
+    """Parse lines of a node and its neighbours, keeping the nodes in the order of their lines.
+
+    networkx's parser would order the nodes by their first mention.
+    """
     lines = [line.partition("#")[0].split() for line in text.split("\n")]
     graph = nx.Graph()
     graph.add_nodes_from(line[0] for line in lines if line)
@@ -171,7 +186,7 @@ def _parse_pajek(text: str) -> nx.Graph:
         _check_size(int(count[1]))
     graph = nx.parse_pajek(text)
     if count is not None:
-        if int(count[1]) > len(graph):  # networkx takes them for one
+        if int(count[1]) > len(graph):  # networkx merges vertices with equal labels
             raise ValueError("two vertices have the same label; change one")
         _check_ends(graph, int(count[1]))
     return graph
@@ -185,7 +200,7 @@ def _parse_sparse6(text: str) -> nx.Graph:
 
 
 def _check_ends(graph: nx.Graph, nodes: int) -> None:
-    """Raise ValueError if a link ends at none of the file's nodes. networkx adds its end."""
+    """Raise ValueError if a link ends at an undeclared node, which networkx adds silently."""
     if len(graph) > nodes:
         unknown = [*graph][nodes]
         raise ValueError(f"a link ends at {unknown!r}, which is none of the {nodes} nodes")
@@ -209,15 +224,15 @@ PARSERS: dict[str, Callable[[str], nx.Graph]] = {
 READERS = (*PARSERS,)  # the suffixes of graph files
 
 
-# What decentral uses of a graph
+# Validation of the attributes that decentral uses
 
 
 def _check_links(graph: nx.Graph) -> None:
-    """Raise ValueError for a wrong attribute of a link, or one in which parallel links differ."""
+    """Raise ValueError if a link attribute is invalid, or differs between parallel links."""
     arrow = "->" if graph.is_directed() else "--"
     known: dict[Any, Any] = {}
     for u, v, data in graph.edges(data=True):
-        if u == v:  # workers always count their own model
+        if u == v:  # self-loops are dropped: a worker always includes its own model
             continue
         _check_numbers(data, EDGE_ATTRIBUTES, f"edge {u} {arrow} {v}")
         for name in data.keys() & {*EDGE_ATTRIBUTES}:
@@ -229,8 +244,13 @@ def _check_links(graph: nx.Graph) -> None:
 
 
 def _check_numbers(data: Mapping[str, Any], attributes: Collection[str], where: str) -> None:
+    """Raise ValueError if one of the `attributes` in `data` is not a finite, positive number.
+
+    Attributes in MAY_BE_ZERO may also be 0. `where` names the node or edge in the message.
+    """
     for attribute in data.keys() & {*attributes}:
-        value, may_be_zero = data[attribute], attribute in MAY_BE_ZERO
+        value = data[attribute]
+        may_be_zero = attribute in MAY_BE_ZERO
         is_number = isinstance(value, int | float) and not isinstance(value, bool)
         if not (is_number and (0 < value < math.inf or (may_be_zero and value == 0))):
             rule = f"a number {'>=' if may_be_zero else '>'} 0"

@@ -1,9 +1,11 @@
-"""The table of topologies, and the generators that build on another topology.
+"""The table of topology generators, and the generators that build on another topology.
 
-A generator is a function of the number of workers n and its own options. It returns one graph, or a
-list of graphs for a topology that changes from step to step. A directed edge (u, v) means that u
-sends to v. If every edge has the attribute `mixing`, that is the weight the construction gives it.
-A generator raises UserError if it has no graph for this n, and names an n that works.
+A generator is a function of the number of workers n and its options. It returns one graph, or a
+list of graphs for a time-varying topology. A directed edge (u, v) means that u sends to v. If every
+edge has the attribute `mixing`, these are the construction's mixing weights. If no graph exists for
+n, the generator raises a UserError that suggests a valid n.
+
+The manual shows each generator's docstring as prose (docs/hooks.py).
 """
 
 import itertools
@@ -29,15 +31,18 @@ def groups(
     links: Literal["leaders", "everyone"] = "leaders",
     inside: PositiveInt | None = None,
 ) -> Graphs:
-    """Groups of workers: everyone is connected inside a group, and a few links join the groups.
-    Take it if links inside a machine or rack are much faster than those between them.
+    """Split the workers into fully connected groups, and join the groups with a few links.
 
-    groups   the number of groups; by default about sqrt(n)
-    between  the topology of the groups, static and undirected
-    links    `leaders` links the first workers of two groups, `everyone` all workers of both
-    inside   so many steps inside the groups, then one between them; by default both at each step
+    Use it if links inside a machine or rack are much faster than those between them.
 
-    With links: everyone, between: complete and inside: 1 equal groups average exactly in two steps.
+    `groups` is the number of groups, by default about sqrt(n). `between` names the static,
+    undirected topology that connects the groups. With `links: leaders` only the first workers of
+    two neighbouring groups are linked; with `links: everyone` each worker is linked to its
+    counterpart in the other group. `inside` is the number of steps inside the groups before each
+    step between them; by default every step uses both kinds of links.
+
+    With `links: everyone`, `between: complete` and `inside: 1`, groups of equal size average
+    exactly in two steps.
     """
     count = max(1, round(math.sqrt(n))) if groups is None else groups
     if not 1 <= count <= n:
@@ -62,12 +67,13 @@ def groups(
 def random_matchings(
     n: int, graph: str = "complete", rounds: PositiveInt = 32, seed: int = 0
 ) -> list[nx.Graph]:
-    """At each step the workers form random pairs of neighbours in `graph`, and each pair averages.
-    Take it for noloco, or to send one message per step.
+    """Pair the workers at random at each step, so that each averages with at most one other.
 
-    `graph` is a static, undirected topology. After `rounds` steps the sequence starts again. On the
-    complete graph of an even n, ||E[W'W] - J|| = (n-2) / (2(n-1)). After the pairwise gossip of
-    Boyd et al., "Randomized gossip algorithms", IEEE Trans. Inf. Theory 52 (2006).
+    Use it for noloco, or to send one message per step. The pairs are neighbours in `graph`, which
+    names a static, undirected topology. The sequence repeats after `rounds` steps.
+
+    On the complete graph with even n, ||E[W'W] - J|| = (n-2) / (2(n-1)). After the pairwise gossip
+    of Boyd et al., "Randomized gossip algorithms", IEEE Trans. Inf. Theory 52 (2006).
     """
     random_graphs.require_links("random_matchings", n * rounds, "topology.rounds")
     rng = random.Random(seed)
@@ -75,7 +81,7 @@ def random_matchings(
 
     def draw() -> nx.Graph:
         matching = nx.empty_graph(n)
-        if edges is None:  # a random order, two by two, without listing n^2 pairs
+        if edges is None:  # pair up a random permutation, which avoids listing n^2 edges
             order = rng.sample(range(n), n)
             matching.add_edges_from(zip(order[::2], order[1::2], strict=False))
             return matching
@@ -114,7 +120,11 @@ GENERATORS: dict[str, Callable[..., Graphs]] = {
 
 
 def static(name: str, n: int, key: str) -> nx.Graph:
-    """The static, undirected graph `name` of n workers. Raises UserError, for `key`, for others."""
+    """Generate the graph `name` for n workers, which must be static and undirected.
+
+    Raises:
+        UserError: for the config key `key`, if the topology is unknown, time-varying or directed.
+    """
     graph = choose(GENERATORS, name, key, "topology")(n)
     if isinstance(graph, list) or graph.is_directed():
         raise UserError(

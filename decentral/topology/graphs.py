@@ -1,4 +1,4 @@
-"""Topologies that do not change: each is a function of the number of workers and its options."""
+"""Generators of static topologies. Each is a function of the number of workers and options."""
 
 import math
 
@@ -11,56 +11,66 @@ from decentral.topology.sequences import log2_ceil, shifts
 
 
 def ring(n: int) -> nx.Graph:
-    """Each worker has two neighbours. It sends little, but many workers take long to agree."""
+    """Connect the workers in a cycle, so that each has two neighbours.
+
+    A ring sends little data, but mixes slowly with many workers.
+    """
     return nx.cycle_graph(n) if n > 2 else nx.path_graph(n)
 
 
 def path(n: int) -> nx.Graph:
-    """A ring without one of its links. Take it for machines in a chain."""
+    """Connect the workers in a line: a ring without one of its links.
+
+    Use it for machines that are cabled in a chain.
+    """
     return nx.path_graph(n)
 
 
 def star(n: int) -> nx.Graph:
-    """Worker 0 is the neighbour of all others, so its link is the bottleneck."""
+    """Connect worker 0 to all other workers. The link of worker 0 is the bottleneck."""
     return nx.star_graph(n - 1)
 
 
 def complete(n: int) -> nx.Graph:
-    """All workers are neighbours, so each step averages over everyone. An all-reduce sends less."""
+    """Connect all pairs of workers, so that each step computes the global average.
+
+    An all-reduce computes the same average with less traffic.
+    """
     require_links("complete", n * (n - 1) // 2, "topology.name")
     return nx.complete_graph(n)
 
 
 def grid(n: int, rows: int | None = None) -> nx.Graph:
-    """A rectangle of workers. Each has the ones beside, above and below it as neighbours. Take it
-    if the machines are cabled this way; otherwise a torus mixes faster.
+    """Arrange the workers in a rectangle, with links to the left, right, above and below.
 
-    It has `rows` rows; by default it is as close to a square as n allows.
+    Use it if the machines are cabled this way; otherwise a torus mixes faster.
 
-    Worker i stands in row i // columns, column i % columns.
+    `rows` is the number of rows; by default the grid is as close to a square as n allows. Worker i
+    is in row i // columns and column i % columns.
     """
     rows, columns = _rectangle("grid", n, rows)
     graph = nx.convert_node_labels_to_integers(nx.grid_2d_graph(rows, columns))
-    for i, data in graph.nodes(data=True):  # for a picture, row 0 at the top
+    for i, data in graph.nodes(data=True):  # coordinates for drawing, with row 0 at the top
         data.update(x=i % columns, y=-(i // columns))
     return graph
 
 
 def torus(n: int, rows: int | None = None) -> nx.Graph:
-    """A grid whose opposite sides are connected too, so that each worker has four neighbours. It
-    mixes faster than a ring and needs twice the messages.
+    """Arrange the workers in a grid that wraps around, so that each has four neighbours.
 
-    With fewer than three rows or columns there are fewer neighbours.
+    A torus mixes faster than a ring and sends twice as many messages. With fewer than three rows or
+    columns, workers have fewer neighbours.
     """
     rows, columns = _rectangle("torus", n, rows)
-    meets = (rows > 2, columns > 2)
-    lattice = nx.grid_2d_graph(rows, columns, periodic=meets)  # pyright: ignore
+    wraps = (rows > 2, columns > 2)
+    lattice = nx.grid_2d_graph(rows, columns, periodic=wraps)  # pyright: ignore
     return nx.convert_node_labels_to_integers(lattice)
 
 
 def hypercube(n: int) -> nx.Graph:
-    """Workers are neighbours if their binary numbers differ in one digit; n is a power of two. It
-    mixes fast, with log2 n neighbours each.
+    """Connect workers whose binary numbers differ in one bit. n must be a power of two.
+
+    A hypercube mixes fast, with log2 n neighbours per worker.
     """
     dimension = n.bit_length() - 1
     if n != 2**dimension:
@@ -75,20 +85,21 @@ def hypercube(n: int) -> nx.Graph:
 
 
 def exponential(n: int) -> nx.DiGraph:
-    """Each worker sends to those 1, 2, 4, 8, ... places further on, all at each step. It mixes fast
-    for any number of workers, with about log2 n messages each.
+    """Let each worker send to the workers 1, 2, 4, 8, ... positions ahead, at every step.
 
-    i sends to i + 2^t mod n for every t = 0 .. ceil(log2 n) - 1.
+    It mixes fast for any number of workers, with about log2 n messages per worker. Worker i sends
+    to i + 2^t mod n for every t = 0 .. ceil(log2 n) - 1.
 
-    Ying et al., "Exponential graph is provably efficient for decentralized deep training",
-    NeurIPS 2021, arXiv 2110.13363.
+    Ying et al., "Exponential graph is provably efficient for decentralized deep training", NeurIPS
+    2021, arXiv 2110.13363.
     """
     return shifts(n, [2**t for t in range(log2_ceil(n))])
 
 
 def tree(n: int, branching: PositiveInt = 2) -> nx.Graph:
-    """A balanced tree with worker 0 at the top. Each worker has `branching` others below it.
-    Take it for relay_sgd, or if the network is a tree.
+    """Connect the workers in a balanced tree with root 0 and `branching` children per worker.
+
+    Use it for relay_sgd, or if the network is a tree.
     """
     graph = nx.empty_graph(n)
     graph.add_edges_from(((i - 1) // branching, i) for i in range(1, n))
@@ -96,7 +107,7 @@ def tree(n: int, branching: PositiveInt = 2) -> nx.Graph:
 
 
 def _rectangle(name: str, n: int, rows: int | None) -> tuple[int, int]:
-    """(rows, columns) with rows * columns = n; both >= 2 unless n is 1 or rows is given."""
+    """Factor n into (rows, columns). Both are at least 2, unless n is 1 or `rows` is given."""
     if rows is not None:
         if rows < 1 or n % rows:
             divisors = ", ".join(str(d) for d in range(1, n + 1) if n % d == 0)
@@ -105,17 +116,17 @@ def _rectangle(name: str, n: int, rows: int | None) -> tuple[int, int]:
                 key="topology.rows",
             )
         return rows, n // rows
-    if n > 1 and _widest(n) == 1:
-        below = next(m for m in range(n - 1, 0, -1) if m == 1 or _widest(m) > 1)
-        above = next(m for m in range(n + 1, 2 * n + 1) if _widest(m) > 1)
+    if n > 1 and _default_rows(n) == 1:
+        below = next(m for m in range(n - 1, 0, -1) if m == 1 or _default_rows(m) > 1)
+        above = next(m for m in range(n + 1, 2 * n + 1) if _default_rows(m) > 1)
         raise UserError(
             f"{name} needs n = rows x columns with both at least 2, but n is {n}; "
             f"use workers: {below} or {above}, or rows: 1",
             key="workers",
         )
-    return _widest(n), n // _widest(n)
+    return _default_rows(n), n // _default_rows(n)
 
 
-def _widest(n: int) -> int:
-    """The largest divisor of n that is at most its square root."""
+def _default_rows(n: int) -> int:
+    """Return the largest divisor of n that is at most its square root."""
     return next(d for d in range(math.isqrt(n), 0, -1) if n % d == 0)

@@ -1,4 +1,4 @@
-"""Where workers are in the picture of a topology."""
+"""Computes the positions of the workers in the picture of a topology."""
 
 import math
 from collections.abc import Sequence
@@ -13,45 +13,58 @@ ON_A_CIRCLE = {
     *("ring", "complete", "exponential", "one_peer_exponential", "small_world"),
     *("equi_static", "equi_dynamic", "random_matchings", "base", "simple_base", "hyper_hypercube"),
 }
-SMALL = 64  # workers of a picture in which boxes get room
-TALLEST, LOWEST, MARGIN = 640.0, 260.0, 52.0  # of a picture, in pixels
-ROUNDS = 400
-MAX_LINKS = 3  # for each worker; with more, some link runs through everything
-STEP = 0.25  # part of an overlap that a round removes
+MAX_SPREAD_WORKERS = 64  # overlaps are removed only up to this number of workers
+MIN_HEIGHT, MAX_HEIGHT = 260.0, 640.0  # of a picture, in pixels
+MARGIN = 52.0  # pixels
+MAX_ROUNDS = 400
+MAX_LINKS_PER_WORKER = 3  # in denser graphs, links cannot be kept clear of the workers
+STEP = 0.25  # the fraction of an overlap that one round removes
 
 
 def place(
     topology: Topology, boxes: np.ndarray, below: float, width: float
 ) -> tuple[np.ndarray, float]:
-    """The places of workers in pixels from the top left, [n, 2], and the height of the picture.
+    """Position the workers in a picture of the given width.
 
-    boxes  width and height of what is drawn at each worker, such as its name, [n, 2]
-    below  how far the middle of a box is below its worker
+    Args:
+        topology: the topology to lay out.
+        boxes: the width and height of what is drawn at each worker, including its name, [n, 2].
+        below: the distance from a worker down to the centre of its box.
+        width: the width of the picture, in pixels.
 
-    Raises UserError if workers of a graph file are too far apart.
+    Returns:
+        The positions in pixels from the top left, [n, 2], and the height of the picture.
+
+    Raises:
+        UserError: if the coordinates in a graph file are too far apart.
     """
-    found = positions(topology)
-    if not np.isfinite(found).all() or np.abs(found).max() > 1e9:
+    points = positions(topology)
+    if not np.isfinite(points).all() or np.abs(points).max() > 1e9:
         raise UserError("its workers are too far apart")
-    spread = np.maximum(np.ptp(found, axis=0), 1e-6)  # workers may be on a line
-    factor = min((np.array([width, TALLEST]) - 2 * MARGIN) / spread)
-    places = width / 2 + (found - (found.min(axis=0) + found.max(axis=0)) / 2) * (factor, -factor)
-    if len(places) <= SMALL:
+    spread = np.maximum(np.ptp(points, axis=0), 1e-6)  # workers may be on a line
+    factor = min((np.array([width, MAX_HEIGHT]) - 2 * MARGIN) / spread)
+    places = width / 2 + (points - (points.min(axis=0) + points.max(axis=0)) / 2) * (
+        factor,
+        -factor,
+    )
+    if len(places) <= MAX_SPREAD_WORKERS:
         places = spread_out(places, boxes, below, list(_union(topology).edges), width)
     low, high = places[:, 1].min(), places[:, 1].max()
-    height = max(LOWEST, high - low + 2 * MARGIN)
+    height = max(MIN_HEIGHT, high - low + 2 * MARGIN)
     places[:, 1] += (height - high - low) / 2
     return places, float(height)
 
 
 def positions(topology: Topology) -> np.ndarray:
-    """The place of each worker, [n, 2], with the second axis up. It is from the attributes `lat`
-    and `lon` or `x` and `y` if the nodes have them."""
+    """Return unscaled coordinates for each worker, [n, 2], with the second axis pointing up.
+
+    They come from the node attributes `lat` and `lon`, or `x` and `y`, if all nodes have them.
+    """
     n, nodes = topology.n, topology.graphs[0].nodes
     for across, up in (("lon", "lat"), ("x", "y")):
-        found = [(nodes[i].get(across), nodes[i].get(up)) for i in range(n)]
-        if all(isinstance(value, int | float) for pair in found for value in pair):
-            placed = np.array(found, float)
+        points = [(nodes[i].get(across), nodes[i].get(up)) for i in range(n)]
+        if all(isinstance(value, int | float) for pair in points for value in pair):
+            placed = np.array(points, float)
             if up == "lat":  # a degree of longitude is shorter than one of latitude
                 placed[:, 0] *= math.cos(math.radians(placed[:, 1].mean()))
             return placed
@@ -60,16 +73,16 @@ def positions(topology: Topology) -> np.ndarray:
         return np.stack([np.sin(angles), np.cos(angles)], axis=1)
     union = _union(topology)
     if n > 200:
-        found = nx.spring_layout(union, seed=0)
+        points = nx.spring_layout(union, seed=0)
     else:
         start = nx.spectral_layout(union)  # from its default, a circle, a grid comes out folded
         jitter = 0.01 * np.random.default_rng(0).standard_normal((n, 2))
-        found = nx.kamada_kawai_layout(union, pos={i: start[i] + jitter[i] for i in union})
-    return np.array([found[i] for i in range(n)])
+        points = nx.kamada_kawai_layout(union, pos={i: start[i] + jitter[i] for i in union})
+    return np.array([points[i] for i in range(n)])
 
 
 def _union(topology: Topology) -> nx.Graph:
-    """The links of all graphs, without their weights."""
+    """Return an undirected, unweighted graph with the links of all graphs of the topology."""
     union = nx.Graph()
     union.add_nodes_from(range(topology.n))
     union.add_edges_from(edge for graph in topology.graphs for edge in graph.edges)
@@ -83,16 +96,18 @@ def spread_out(
     links: Sequence[tuple[int, int]],
     width: float,
 ) -> np.ndarray:
-    """Move workers until their boxes do not overlap, and no link runs through the box of a third
-    worker. In a crowded picture some overlaps may remain.
+    """Move the workers until no boxes overlap and no link crosses the box of a third worker.
 
-    The arguments are those of `place`. Horizontal places stay between 0 and `width`.
+    In a crowded picture some overlaps may remain. `boxes`, `below` and `width` are as in `place`.
+    The new positions [n, 2] are returned, with horizontal coordinates between 0 and `width`.
     """
     places = places.astype(float)
     one, other = np.triu_indices(len(places), 1)
-    ends = np.array(links if len(links) <= MAX_LINKS * len(places) else [], int).reshape(-1, 2)
+    ends = np.array(links if len(links) <= MAX_LINKS_PER_WORKER * len(places) else [], int).reshape(
+        -1, 2
+    )
     room = (boxes[one] + boxes[other]) / 2
-    for _ in range(ROUNDS):
+    for _ in range(MAX_ROUNDS):
         between = places[other] - places[one]
         overlap = room - np.abs(between)
         overlaps = (overlap > 0).all(axis=1, keepdims=True)
@@ -111,7 +126,7 @@ def spread_out(
 def _away_from_links(
     places: np.ndarray, middles: np.ndarray, boxes: np.ndarray, ends: np.ndarray
 ) -> np.ndarray:
-    """How to move workers, and links that run through their boxes, away from each other, [n, 2]."""
+    """Return worker displacements [n, 2] that push boxes and the links crossing them apart."""
     u, v = ends.T
     along = places[v] - places[u]  # [links, 2]
     length = np.hypot(*along.T).clip(1e-9)[:, None]
@@ -119,11 +134,11 @@ def _away_from_links(
     from_u = middles - places[u][:, None]  # [links, n, 2]
     distance = np.einsum("lnd,ld->ln", from_u, normal)
     share = np.einsum("lnd,ld->ln", from_u, along) / length**2  # of the way from u to v
-    lack = np.abs(normal) @ boxes.T / 2 - np.abs(distance)
-    lack[(share < 0) | (share > 1) | (lack < 0)] = 0
+    overlap = np.abs(normal) @ boxes.T / 2 - np.abs(distance)
+    overlap[(share < 0) | (share > 1) | (overlap < 0)] = 0
     links = np.arange(len(ends))
-    lack[links, u] = lack[links, v] = 0
-    push = STEP * (lack * np.where(distance < 0, -1, 1))[..., None] * normal[:, None]
+    overlap[links, u] = overlap[links, v] = 0
+    push = STEP * (overlap * np.where(distance < 0, -1, 1))[..., None] * normal[:, None]
     moves = push.sum(axis=0)
     for end in (u, v):
         np.add.at(moves, end, -push.sum(axis=1) / 2)

@@ -1,4 +1,4 @@
-"""Reads lists of links: edge lists of networkx, and tables that people and spreadsheets save."""
+"""Parses lists of links: networkx edge lists, and tables written by hand or by spreadsheets."""
 
 import ast
 import csv
@@ -9,25 +9,33 @@ import networkx as nx
 
 from decentral.config.decoding import NUMBER, check_commas
 
-ENDS = (("source", "target"), ("from", "to"), ("src", "dst"), ("node1", "node2"))
-MEASURES = ("latency_ms", "bandwidth_gbps")
-KNOWN = {*MEASURES, "mixing", "weight"}
-TITLES = 5  # rows among which the names of the columns may be, below titles
+ENDPOINT_COLUMNS = (("source", "target"), ("from", "to"), ("src", "dst"), ("node1", "node2"))
+LINK_COLUMNS = ("latency_ms", "bandwidth_gbps")
+KNOWN_COLUMNS = {*LINK_COLUMNS, "mixing", "weight"}
+MAX_HEADER_ROW = 5  # the header may follow some title rows
 FAILED_FORMULA = re.compile(r"#(N/A|REF!|NAME\?|VALUE!|DIV/0!|NUM!|NULL!)")
 
 Row = tuple[int, list[str], dict[str, Any]]  # line, columns, and attributes in braces
 
 
 def parse_links(text: str, spaces: bool = True) -> nx.MultiGraph:
-    """The undirected graph of a text with a link in each line: two names, and perhaps a weight, or
-    attributes as a Python dictionary.
+    """Parse a text with one link per line into an undirected multigraph.
 
-    Tabs, semicolons or commas separate the columns, or white space, unless `spaces` is false. A
-    line such as source,target,latency_ms may name the columns. If all names of nodes are whole
-    numbers, the nodes are in the order of these, otherwise in that of the text. If decentral knows
-    none of the other columns, they are the graph's attribute `unknown_columns`. Without names,
-    a third column is the links' `weight`, and the graph has the attribute `unnamed_column`. Raises
-    ValueError for a line that is no link.
+    A line has two node names, optionally followed by a weight or by attributes as a Python
+    dictionary. A header such as source,target,latency_ms may name the columns.
+
+    Args:
+        text: the lines, with columns separated by tabs, semicolons, commas or whitespace.
+        spaces: whether to prefer whitespace as the separator if the lines allow it.
+
+    Returns:
+        The graph. Its nodes are in numerical order if all names are integers, and otherwise in
+        order of appearance. If decentral knows none of the additional columns, the graph attribute
+        `unknown_columns` lists them. Without a header, a third column becomes the links' `weight`,
+        and the graph attribute `unnamed_column` is set.
+
+    Raises:
+        ValueError: if a line does not describe a link.
     """
     named, rows = _named_columns(_rows(text, spaces))
     columns = named or ["source", "target", "weight"]
@@ -46,7 +54,7 @@ def parse_links(text: str, spaces: bool = True) -> nx.MultiGraph:
     numbers = {name: whole_number(name) for u, v, _ in links for name in (u, v)}
     others = [name for name in columns if name not in ("source", "target", "")]
     graph = nx.MultiGraph()
-    if others and KNOWN.isdisjoint({*others}.union(*(data for *_, data in links))):
+    if others and KNOWN_COLUMNS.isdisjoint({*others}.union(*(data for *_, data in links))):
         graph.graph["unknown_columns"] = others
     if named is None and any(any(fields[2:]) for _, fields, _ in rows):
         graph.graph["unnamed_column"] = True
@@ -58,9 +66,9 @@ def parse_links(text: str, spaces: bool = True) -> nx.MultiGraph:
 
 
 def other_spellings(graph: nx.Graph) -> dict[str, str]:
-    """For each name that differs from an earlier one only in letter case or spaces, that one.
+    """Map each node name that differs from an earlier name only in case or spaces to that name.
 
-    Two names with a link between them are two workers.
+    Two names that have a link between them are treated as different workers.
     """
     first: dict[str, str] = {}
     spellings = {}
@@ -73,25 +81,25 @@ def other_spellings(graph: nx.Graph) -> dict[str, str]:
 
 
 def whole_number(name: Any) -> int | None:
-    """The number in the name of a node, such as 1, "1" or "1.0"; None if it is another name."""
+    """Return the integer that a node name such as 1, "1" or "1.0" denotes, or None."""
     value = _value(str(name))
     return int(value) if not isinstance(value, str) and value == value // 1 else None
 
 
 def _value(text: str) -> int | float | str:
-    """A number, perhaps with a decimal comma, or the text itself."""
+    """Parse a number, which may have a decimal comma. Return any other text unchanged."""
     if not NUMBER.fullmatch(text):
         return text
     return int(text) if text.isdecimal() else float(text.replace(",", "."))
 
 
 def _rows(text: str, spaces: bool) -> list[Row]:
-    """The lines that are neither empty nor comments."""
+    """Split the text into rows of fields, skipping empty lines and comments."""
     lines = []
     for number, line in enumerate(text.split("\n"), 1):
         if FAILED_FORMULA.search(line):
             raise ValueError(f"line {number} has a formula that failed: {line.strip():.80}")
-        if not line.lstrip().startswith(("#", "%", "sep=")):  # Excel names the separator so
+        if not line.lstrip().startswith(("#", "%", "sep=")):  # Excel declares its separator
             columns, brace, attributes = line.partition("{")
             lines.append((number, columns, brace + attributes))
     mark = _separator([columns for _, columns, _ in lines if columns.strip()], spaces)
@@ -109,7 +117,7 @@ def _rows(text: str, spaces: bool) -> list[Row]:
 
 
 def _separator(lines: list[str], spaces: bool) -> str:
-    """What separates the columns. Names may have spaces, and numbers a comma."""
+    """Detect the column separator, allowing for spaces in names and commas in numbers."""
     words = [line.split() for line in lines[1:] or lines]
     if spaces and all(len(w) > 1 and all(map(NUMBER.fullmatch, w[2:])) for w in words):
         return " "
@@ -117,13 +125,13 @@ def _separator(lines: list[str], spaces: bool) -> str:
 
 
 def _named_columns(rows: list[Row]) -> tuple[list[str] | None, list[Row]]:
-    """The names of the columns, if a line has them, and the rows below it."""
-    for place, (line, fields, _) in enumerate(rows[:TITLES]):
+    """Return the column names in the header, or None without a header, and the data rows."""
+    for place, (line, fields, _) in enumerate(rows[:MAX_HEADER_ROW]):
         names = [re.sub(r"\W+", "_", field.lower()).strip("_") for field in fields]
-        pair = next((pair for pair in ENDS if {*pair} <= {*names}), None)
-        if pair is None and place == 0 and len(names) > 1 and _is_above_numbers(rows):
+        pair = next((pair for pair in ENDPOINT_COLUMNS if {*pair} <= {*names}), None)
+        if pair is None and place == 0 and len(names) > 1 and _looks_like_header(rows):
             pair = names[0], names[1]
-        known = {*names}.intersection(MEASURES)
+        known = {*names}.intersection(LINK_COLUMNS)
         if known and (pair is None or known & {*pair}):
             raise ValueError(
                 f"line {line} must name the columns of two nodes, such as"
@@ -131,9 +139,9 @@ def _named_columns(rows: list[Row]) -> tuple[list[str] | None, list[Row]]:
             )
         if pair is not None:
             for name, field in zip(names, fields, strict=True):
-                if name.startswith(("latency", "bandwidth")) and name not in MEASURES:
+                if name.startswith(("latency", "bandwidth")) and name not in LINK_COLUMNS:
                     raise ValueError(
-                        f"line {line}: the column {field} must be one of {', '.join(MEASURES)},"
+                        f"line {line}: the column {field} must be one of {', '.join(LINK_COLUMNS)},"
                         " with its numbers in milliseconds or in Gbit/s (Mbit/s / 1000)"
                     )
             ends = dict(zip(pair, ("source", "target"), strict=True))
@@ -141,8 +149,8 @@ def _named_columns(rows: list[Row]) -> tuple[list[str] | None, list[Row]]:
     return None, rows
 
 
-def _is_above_numbers(rows: list[Row]) -> bool:
-    """Whether the first row has no number, and those below have numbers as names or weights."""
+def _looks_like_header(rows: list[Row]) -> bool:
+    """Return whether the first row has no numbers, but later rows have numeric names or weights."""
     (_, first, _), *others = rows
 
     def numbers(column: int) -> bool:

@@ -1,4 +1,4 @@
-"""Graphs and mixing matrices from Python, in the place of a topology's name."""
+"""Converts the networkx graphs and mixing matrices that users pass in place of a topology name."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -10,25 +10,34 @@ from decentral.errors import UserError
 from decentral.topology.core import ROUND_OFF
 
 NUMBER = (int, float, np.integer, np.floating)
-FLOAT32 = 1e-5  # how far rows may be from 1 that were computed in float32
+ROW_SUM_TOLERANCE = 1e-5  # allows for matrices that were computed in float32
 
 
-def own_graphs(made: Any, n: int, name: str) -> list[nx.Graph]:
-    """The graphs that a user gave, or that a function returned: a networkx graph, a mixing matrix
-    [n, n], or a list of these that take turns. Raises UserError, with the `name`, for all else."""
-    items = list(made) if isinstance(made, list | tuple) else [made]
+def own_graphs(value: Any, n: int, name: str) -> list[nx.Graph]:
+    """Validate a user-defined topology, and convert it to a list of graphs.
+
+    Args:
+        value: a networkx graph, a mixing matrix [n, n], or a list of these with one for each step.
+        n: the number of workers.
+        name: the name of the topology, for error messages.
+
+    Raises:
+        UserError: if `value` is none of these, or does not have n workers.
+    """
+    items = list(value) if isinstance(value, list | tuple) else [value]
     if not items:
         raise UserError(f"{name} returned an empty list", key="topology.name")
     return [
-        _from_matrix(item, n, name) if isinstance(item, np.ndarray) else _checked(item, n, name)
+        _from_matrix(item, n, name) if isinstance(item, np.ndarray) else _from_graph(item, n, name)
         for item in items
     ]
 
 
 def of_workers(graph: nx.Graph, numbers: Sequence[int | None]) -> nx.Graph:
-    """The graph with the nodes 0 to n - 1 in this order, without self-loops and parallel links.
+    """Return a copy of `graph` with nodes 0 to n - 1 in order, and no self-loops or parallel links.
 
-    `numbers` has one for each node; unless they are 0 to n - 1, the nodes keep their order.
+    `numbers` gives the new number of each node. If it is not a permutation of 0 to n - 1, the nodes
+    are numbered in their current order instead.
     """
     n = len(graph)
     if {*numbers} != {*range(n)}:
@@ -45,10 +54,11 @@ def of_workers(graph: nx.Graph, numbers: Sequence[int | None]) -> nx.Graph:
 
 
 def _keep_mixing(graph: nx.Graph) -> None:
-    """Give the links their attribute `mixing` if the graph stands for a mixing matrix.
+    """Copy the edge attribute `weight` to `mixing` if the weights form a mixing matrix.
 
-    networkx.from_numpy_array(W) makes a graph whose attribute `weight`, with the loops, is the
-    matrix: each row sums to 1, and not all weights are 1, as in an adjacency matrix.
+    networkx.from_numpy_array(W) stores W in `weight`, with the diagonal as self-loops. The weights
+    count as a mixing matrix if each row sums to 1 and they are not all 1, as those of an adjacency
+    matrix are.
     """
     weights = [weight for *_, weight in graph.edges(data="weight")]
     if graph.is_directed() or not all(isinstance(w, NUMBER) and w >= 0 for w in weights):
@@ -60,13 +70,14 @@ def _keep_mixing(graph: nx.Graph) -> None:
         else:
             sums[u] += weight
             sums[v] += weight
-    if {*weights} != {1} and all(abs(sums[u] + loops[u] - 1) <= FLOAT32 for u in graph):
-        most = max([1.0, *sums.values()])  # it can be above 1 by round-off
+    if {*weights} != {1} and all(abs(sums[u] + loops[u] - 1) <= ROW_SUM_TOLERANCE for u in graph):
+        max_sum = max([1.0, *sums.values()])  # it can be above 1 by round-off
         for *_, data in graph.edges(data=True):
-            data.setdefault("mixing", data["weight"] / most)
+            data.setdefault("mixing", data["weight"] / max_sum)
 
 
-def _checked(graph: Any, n: int, name: str) -> nx.Graph:
+def _from_graph(graph: Any, n: int, name: str) -> nx.Graph:
+    """Validate a user's networkx graph, and normalise it with `of_workers`."""
     if not isinstance(graph, nx.Graph) or {*graph} != {*range(n)}:
         raise UserError(
             f"{name} must be or return a networkx graph with the nodes 0 to {n - 1}, a mixing"
@@ -93,7 +104,7 @@ def _checked(graph: Any, n: int, name: str) -> nx.Graph:
 
 
 def _from_matrix(W: np.ndarray, n: int, name: str) -> nx.Graph:
-    """The graph whose links have the mixing weights W_ij, which i gives to the model of j."""
+    """Convert a mixing matrix to a graph in which the edge j -> i has the `mixing` W_ij."""
     is_number = np.issubdtype(W.dtype, np.floating) or np.issubdtype(W.dtype, np.integer)
     if W.shape != (n, n) or not is_number or not (W >= 0).all():
         raise UserError(
@@ -102,9 +113,10 @@ def _from_matrix(W: np.ndarray, n: int, name: str) -> nx.Graph:
             key="topology.name",
         )
     W = W.astype(np.float64)
-    sums, others = W.sum(axis=1), W - np.diag(W.diagonal())
+    sums = W.sum(axis=1)
+    others = W - np.diag(W.diagonal())
     worst = int(np.abs(sums - 1).argmax())
-    if abs(sums[worst] - 1) > FLOAT32 or others.max() == 1:
+    if abs(sums[worst] - 1) > ROW_SUM_TOLERANCE or others.max() == 1:
         raise UserError(
             f"every row of a mixing matrix must sum to 1, and no worker may take over another's"
             f" model; row {worst} sums to {sums[worst]:.6g}. If it is an adjacency matrix A, use"

@@ -1,6 +1,6 @@
-"""Random topologies: the same number of workers, options and seed give the same graphs.
+"""Generators of random topologies. Equal arguments, including the seed, give equal graphs.
 
-Every graph here must be connected. If one is not, it is drawn again, up to `DRAWS` times.
+Every graph must be connected. A disconnected graph is drawn again, up to `MAX_DRAWS` times.
 """
 
 import math
@@ -14,21 +14,21 @@ from decentral.config.types import PositiveInt, Probability
 from decentral.errors import UserError
 
 MAX_LINKS = 5_000_000  # about 2 GB as a networkx graph
-DRAWS = 100  # attempts to draw a connected graph
-ETA = 0.5  # the share of a one-peer EquiTopo step that is mixed (Song et al. 2022)
+MAX_DRAWS = 100  # attempts to draw a connected graph
+ETA = 0.5  # the mixing rate of a one-peer EquiTopo step (Song et al. 2022)
 
 
 def random_regular(n: int, degree: int = 4, seed: int = 0) -> nx.Graph:
-    """A random connected graph where every worker has `degree` neighbours. It mixes fast even with
-    few neighbours and many workers.
+    """Draw a random connected graph in which every worker has `degree` neighbours.
 
-    Needs n > degree, n * degree even, and degree >= 2 for more than two workers.
+    It mixes fast even with few neighbours and many workers. It requires n > degree, an even n *
+    degree, and degree >= 2 for more than two workers.
     """
-    least = min(n - 1, 2)
-    if not least <= degree < n or n * degree % 2:
+    min_degree = min(n - 1, 2)
+    if not min_degree <= degree < n or n * degree % 2:
         raise UserError(
-            f"random_regular needs {least} <= degree < n and an even n * degree, but n is {n} and"
-            f" degree is {degree}; use workers: {max(n, degree) + 1} or another degree",
+            f"random_regular needs {min_degree} <= degree < n and an even n * degree, but n is {n}"
+            f" and degree is {degree}; use workers: {max(n, degree) + 1} or another degree",
             key="topology.degree",
         )
     require_links("random_regular", n * degree // 2, "topology.degree")
@@ -43,13 +43,13 @@ def random_regular(n: int, degree: int = 4, seed: int = 0) -> nx.Graph:
 
 
 def erdos_renyi(n: int, p: Probability | None = None, seed: int = 0) -> nx.Graph:
-    """Each pair of workers is linked with probability `p`. The graph is always connected.
+    """Link each pair of workers with probability `p`, redrawing until the graph is connected.
 
-    p defaults to min(1, 2 ln n / n), twice the threshold of connectedness: a worker is then left
-    alone with probability about 1/n^2.
+    p defaults to min(1, 2 ln n / n), twice the threshold for connectivity. A worker is then
+    isolated with probability about 1/n^2.
     """
-    likely = min(1.0, 2 * math.log(n) / n)
-    p = likely if p is None else p
+    default_p = min(1.0, 2 * math.log(n) / n)
+    p = default_p if p is None else p
     require_links("erdos_renyi", round(p * n * (n - 1) / 2), "topology.p")
     return _connected(
         lambda rng: nx.fast_gnp_random_graph(n, p, seed=rng),
@@ -57,17 +57,17 @@ def erdos_renyi(n: int, p: Probability | None = None, seed: int = 0) -> nx.Graph
         seed,
         f"erdos_renyi with n {n} and p {p:.3g}",
         key="topology.p",
-        remedy=f"use p: {likely:.3g} or more",
+        remedy=f"use p: {default_p:.3g} or more",
     )
 
 
 def small_world(n: int, degree: int = 4, rewire: Probability = 0.1, seed: int = 0) -> nx.Graph:
-    """A ring with links to the `degree` nearest workers, some of them moved to random places.
+    """Link each worker to its `degree` nearest on a ring, then rewire some links at random.
 
-    Each link is moved with probability `rewire`. The graph is always connected.
+    Each link is rewired with probability `rewire`. The graph is always connected. It requires an
+    even degree with 2 <= degree < n.
 
-    Needs n > degree, degree even and >= 2. Watts and Strogatz, "Collective dynamics of
-    'small-world' networks", Nature 393 (1998).
+    Watts and Strogatz, "Collective dynamics of 'small-world' networks", Nature 393 (1998).
     """
     if not 2 <= degree < n or degree % 2:
         raise UserError(
@@ -89,33 +89,36 @@ def small_world(n: int, degree: int = 4, rewire: Probability = 0.1, seed: int = 
 def equi_static(
     n: int, shifts: int | None = None, directed: bool = True, seed: int = 0
 ) -> nx.Graph:
-    """Each worker sends to several others at random distances, the same for all workers and steps.
+    """Let each worker send at several random offsets, which are equal for all workers and steps.
 
-    i sends to i + s mod n for M = `shifts` different random shifts s.
+    Worker i sends to i + s mod n for M = `shifts` distinct random shifts s. By default M =
+    ceil(log2 n), as many messages as the exponential graph sends.
 
-    W = (1/n) I + (n-1)/n (1/M) sum_s P_s, P_s the shift by s; undirected: with (P_s + P_s') / 2.
-    M = ceil(log2 n) by default, as many messages as the exponential graph; M = n - 1 gives W = J.
-    beta < e with probability >= 1 - p if M >= 8 ln(2n/p) / (3 e^2). EquiStatic of Song et al.,
-    "Communication-efficient topologies for decentralized learning with O(1) consensus rate",
-    NeurIPS 2022, arXiv 2210.07881. They draw with replacement; the bound also holds without (Gross
-    and Nesme 2010, arXiv 1001.2738).
+    W = (1/n) I + (n-1)/n (1/M) sum_s P_s, where P_s is the shift by s, or (P_s + P_s') / 2 if
+    `directed` is false. M = n - 1 gives W = J. beta < e with probability >= 1 - p if M >= 8
+    ln(2n/p) / (3 e^2).
+
+    This is EquiStatic of Song et al., "Communication-efficient topologies for decentralized
+    learning with O(1) consensus rate", NeurIPS 2022, arXiv 2210.07881. They draw the shifts with
+    replacement; the bound also holds without replacement (Gross and Nesme 2010, arXiv 1001.2738).
     """
-    most = max(n - 1, 0)
+    max_shifts = max(n - 1, 0)
     count = (n - 1).bit_length() if shifts is None else shifts
-    if not min(1, most) <= count <= most:
+    if not min(1, max_shifts) <= count <= max_shifts:
         raise UserError(
-            f"must be 1 to n - 1; got {count} for n = {n}. Use shifts: {min(max(count, 1), most)}",
+            f"must be 1 to n - 1; got {count} for n = {n}. Use shifts:"
+            f" {min(max(count, 1), max_shifts)}",
             key="topology.shifts",
         )
     require_links("equi_static", n * count, "topology.shifts")
     rng = random.Random(seed)
-    for _ in range(DRAWS):
+    for _ in range(MAX_DRAWS):
         drawn = rng.sample(range(1, n), count)
         if math.gcd(n, *drawn) == 1 or n == 1:  # connected
             break
     else:
         raise UserError(
-            f"no draw of {DRAWS} was connected; use more than {count} shifts or another seed",
+            f"no draw of {MAX_DRAWS} was connected; use more than {count} shifts or another seed",
             key="topology.shifts",
         )
     weight: dict[int, float] = defaultdict(float)  # of each shift
@@ -133,15 +136,17 @@ def equi_static(
 def equi_dynamic(
     n: int, directed: bool = True, rounds: PositiveInt = 32, seed: int = 0
 ) -> list[nx.Graph]:
-    """At each step, each worker sends to one other at a random distance, the same for all workers.
+    """Let each worker send to one other, at a common offset that is drawn anew at each step.
 
-    i sends to i + s mod n; if `directed` is false, pairs (i, i+s) exchange. After `rounds` steps
-    the sequence starts again.
+    Worker i sends to i + s mod n. If `directed` is false, pairs (i, i+s) exchange instead. The
+    sequence repeats after `rounds` steps.
 
-    W = (1 - eta) I + eta ((1/n) I + (n-1)/n A), eta = 1/2, A the shift or the swap of the pairs.
-    Directed: ||E[W'W] - J|| = (n-1) / (2n) < 1/2 for every n. OD- and OU-EquiDyn of Song et al.
-    2022, arXiv 2210.07881. They find pairs greedily. Here every second link of each cycle of the
-    shift is a pair, so at most one worker of a cycle stays alone.
+    W = (1 - eta) I + eta ((1/n) I + (n-1)/n A), where eta = 1/2 and A is the shift or the swap of
+    the pairs. In the directed case, ||E[W'W] - J|| = (n-1) / (2n) < 1/2 for every n.
+
+    These are OD- and OU-EquiDyn of Song et al. 2022, arXiv 2210.07881, who find the pairs greedily.
+    Here every second link of each cycle of the shift is a pair, so at most one worker per cycle is
+    unpaired.
     """
     require_links("equi_dynamic", n * rounds, "topology.rounds")
     rng = random.Random(seed)
@@ -160,7 +165,7 @@ def equi_dynamic(
 
 
 def _pairs(n: int, s: int, rng: random.Random) -> list[tuple[int, int]]:
-    """Every second link of each cycle i -> i + s mod n, each cycle from a random start on."""
+    """Pair workers along every second link of each cycle i -> i + s mod n, from a random start."""
     length = n // math.gcd(n, s)
     pairs = []
     for first in range(n // length):
@@ -170,23 +175,38 @@ def _pairs(n: int, s: int, rng: random.Random) -> list[tuple[int, int]]:
 
 
 def _connected(
-    draw: Callable[[random.Random], nx.Graph], n: int, seed: int, what: str, key: str, remedy: str
+    draw: Callable[[random.Random], nx.Graph],
+    n: int,
+    seed: int,
+    description: str,
+    key: str,
+    remedy: str,
 ) -> nx.Graph:
-    """The first connected graph of DRAWS draws from one generator; the same for the same seed."""
+    """Call `draw` until it returns a connected graph, and return that graph.
+
+    Raises:
+        UserError: after MAX_DRAWS attempts, with `description`, `remedy` and the config `key`.
+    """
     rng = random.Random(seed)
-    for _ in range(DRAWS):
+    for _ in range(MAX_DRAWS):
         graph = nx.empty_graph(n)  # a draw lists nodes in the order of its edges
         graph.add_edges_from(draw(rng).edges())
         if nx.is_connected(graph):
             return graph
-    raise UserError(f"{what} must be connected, but no draw of {DRAWS} was; {remedy}", key=key)
+    raise UserError(
+        f"{description} must be connected, but no draw of {MAX_DRAWS} was; {remedy}", key=key
+    )
 
 
 def connected_sequence(
     draw: Callable[[], nx.Graph], n: int, rounds: int, name: str
 ) -> list[nx.Graph]:
-    """The first of DRAWS / 10 sequences of `rounds` draws whose union is connected."""
-    for _ in range(DRAWS // 10):
+    """Draw sequences of `rounds` graphs until their union is connected, and return that sequence.
+
+    Raises:
+        UserError: after MAX_DRAWS / 10 attempts, naming the topology `name`.
+    """
+    for _ in range(MAX_DRAWS // 10):
         graphs = [draw() for _ in range(rounds)]
         # Directed graphs are shifts: if they are weakly connected, they are strongly connected.
         union = nx.empty_graph(n)
@@ -195,13 +215,13 @@ def connected_sequence(
             return graphs
     raise UserError(
         f"{name} on {n} workers must be connected over its {rounds} rounds, but no draw of "
-        f"{DRAWS // 10} was; use rounds: {2 * rounds}",
+        f"{MAX_DRAWS // 10} was; use rounds: {2 * rounds}",
         key="topology.rounds",
     )
 
 
 def require_links(name: str, links: int, key: str) -> None:
-    """Raise UserError for graphs that would fill the memory."""
+    """Raise UserError if the topology `name` would have more than MAX_LINKS links."""
     if links > MAX_LINKS:
         raise UserError(
             f"a topology may have {MAX_LINKS} links, but {name} would have {links}; use a sparser"

@@ -1,4 +1,4 @@
-"""The topology of the workers that are present after some have failed or joined."""
+"""Rebuilds a topology for the workers that are present after failures or joins."""
 
 import itertools
 from collections.abc import Callable, Sequence
@@ -14,50 +14,55 @@ from decentral.topology.weights import WEIGHTS
 def repair(
     topology: Topology, members: Sequence[int], remake: Callable[[int], Topology] | None = None
 ) -> Topology:
-    """The topology of `members`, workers of `topology`; row r is worker members[r].
+    """Return a connected topology for a subset of the workers of `topology`.
 
-    remake: generates the topology of so many workers, or raises UserError if there is none. Without
-    it, or if there is none, the links among the members stay, with their attributes. The fewest
-    possible links are added to connect them again, between workers with few links.
+    The rule for the weights is kept, unless it does not apply or W would no longer be doubly
+    stochastic. In that case metropolis is used, or sinkhorn on directed graphs.
 
-    The rule for weights stays, unless it cannot be used or W would no longer be doubly stochastic.
-    Then it is metropolis, or sinkhorn on directed graphs.
+    Args:
+        topology: the topology of all workers.
+        members: the workers that are present. Row r of the result is worker members[r].
+        remake: generates the topology for a given number of workers, or raises UserError if none
+            exists. If it is None or raises, the links among the members are kept with their
+            attributes, and the minimum number of links is added to reconnect them, between workers
+            of low degree.
     """
     if remake is not None:
         try:
-            made = remake(len(members))
-            if made.is_doubly_stochastic or not topology.is_doubly_stochastic:
-                return made
-            return _weighed(topology, made.graphs)
+            regenerated = remake(len(members))
+            if regenerated.is_doubly_stochastic or not topology.is_doubly_stochastic:
+                return regenerated
+            return _with_weights(topology, regenerated.graphs)
         except UserError:
             pass
-    graphs = [_among(graph, members) for graph in topology.graphs]
+    graphs = [_subgraph(graph, members) for graph in topology.graphs]
     if len(graphs) == 1 and isinstance(graphs[0], nx.DiGraph):
         _join_strongly(graphs[0])
     else:
         _join(graphs)
-    return _weighed(topology, graphs)
+    return _with_weights(topology, graphs)
 
 
-def _weighed(topology: Topology, graphs: Sequence[nx.Graph]) -> Topology:
-    """These graphs with weights, by the topology's rule if possible."""
+def _with_weights(topology: Topology, graphs: Sequence[nx.Graph]) -> Topology:
+    """Build a topology from `graphs`, using the weight rule of `topology` if possible."""
     directed = any(graph.is_directed() for graph in graphs)
     for weights in (topology.weights, "sinkhorn" if directed else "metropolis"):
         try:
             matrices = tuple(WEIGHTS[weights](graph) for graph in graphs)
         except UserError:
             continue
-        knit = Topology(topology.name, tuple(graphs), matrices, weights)
-        if knit.is_doubly_stochastic or not topology.is_doubly_stochastic:
-            check(knit)
-            return knit
+        repaired = Topology(topology.name, tuple(graphs), matrices, weights)
+        if repaired.is_doubly_stochastic or not topology.is_doubly_stochastic:
+            check(repaired)
+            return repaired
     raise UserError(
         f"no weights make W doubly stochastic on {len(graphs[0])} workers of {topology.name}",
         key="topology.weights",
     )
 
 
-def _among(graph: nx.Graph, members: Sequence[int]) -> nx.Graph:
+def _subgraph(graph: nx.Graph, members: Sequence[int]) -> nx.Graph:
+    """Return the subgraph on `members`, with members[r] renumbered to r."""
     row = {member: r for r, member in enumerate(members)}
     among = nx.DiGraph() if graph.is_directed() else nx.Graph()
     among.graph.update(graph.graph)
@@ -69,11 +74,11 @@ def _among(graph: nx.Graph, members: Sequence[int]) -> nx.Graph:
 
 
 def _join(graphs: Sequence[nx.Graph]) -> None:
-    """Connect the union of a sequence of graphs, with one link for each part that is separate.
+    """Connect the union of `graphs` in place, adding one link for each separate component.
 
-    A new link is between the workers with the fewest links on both sides, in the graph in which the
-    two have the fewest. In directed graphs it goes both ways, and links that are on no cycle are
-    removed, because no doubly stochastic W can use them.
+    A new link joins the workers of lowest degree on both sides, in the graph where their degrees
+    are lowest. In directed graphs it goes both ways, and links that are on no cycle are removed,
+    because no doubly stochastic W can use them.
     """
     for graph in graphs:
         if isinstance(graph, nx.DiGraph):
@@ -88,18 +93,18 @@ def _join(graphs: Sequence[nx.Graph]) -> None:
     parts = sorted(nx.connected_components(union), key=min)
     joined = set(parts[0])
     for part in parts[1:]:
-        u, v = _fewest(graphs, joined), _fewest(graphs, part)
+        u, v = _lowest_degree(graphs, joined), _lowest_degree(graphs, part)
         best = min(graphs, key=lambda graph: graph.degree(u) + graph.degree(v))
         best.add_edges_from([(u, v), (v, u)])  # the same link, if undirected
         joined |= part
 
 
 def _join_strongly(graph: nx.DiGraph) -> None:
-    """Make a directed graph strongly connected with the fewest new links.
+    """Make a directed graph strongly connected in place, with the minimum number of new links.
 
-    Look at the graph of its strongly connected parts. With s sources, t sinks, and q parts without
-    any links, max(s, t) + q links are enough: Eswaran and Tarjan, "Augmentation problems", SIAM J.
-    Comput. 5 (1976).
+    If the graph of its strongly connected components has s sources, t sinks and q isolated nodes,
+    max(s, t) + q links suffice: Eswaran and Tarjan, "Augmentation problems", SIAM J. Comput. 5
+    (1976).
     """
     parts = nx.condensation(graph, sorted(nx.strongly_connected_components(graph), key=min))
     if len(parts) == 1:
@@ -127,8 +132,11 @@ def _join_strongly(graph: nx.DiGraph) -> None:
 
 
 def _matched(parts: nx.DiGraph, sources: list[int], sinks: list[int]) -> list[tuple[int, int]]:
-    """Pairs of a source and a sink that it reaches. Every other source reaches a sink in a pair,
-    and every other sink is reached by a source in a pair."""
+    """Return a maximal set of disjoint (source, sink) pairs in which the source reaches the sink.
+
+    Every unpaired source reaches a paired sink, and every unpaired sink is reached by a paired
+    source.
+    """
     seen: set[int] = set()
     pairs = []
     for source in sources:
@@ -145,5 +153,6 @@ def _matched(parts: nx.DiGraph, sources: list[int], sinks: list[int]) -> list[tu
     return pairs
 
 
-def _fewest(graphs: Sequence[nx.Graph], workers: set[int]) -> int:
+def _lowest_degree(graphs: Sequence[nx.Graph], workers: set[int]) -> int:
+    """Return the worker with the lowest total degree in `graphs`; the lowest number wins ties."""
     return min(workers, key=lambda u: (sum(graph.degree(u) for graph in graphs), u))

@@ -1,7 +1,8 @@
-"""What the spectrum of the mixing matrices says about a topology.
+"""Mixing rates and cost estimates that follow from the spectrum of the mixing matrices.
 
-Symbols as in Chen et al., "Accelerating gossip SGD with periodic global averaging", ICML 2021,
-arXiv 2105.09080: W doubly stochastic, J = 11'/n, period H; None for H = infinity.
+The notation is that of Chen et al., "Accelerating gossip SGD with periodic global averaging", ICML
+2021, arXiv 2105.09080: W is doubly stochastic, J = 11'/n, and H is the number of steps between
+global averages. The argument `period` is H, with None for infinity.
 """
 
 import math
@@ -14,18 +15,24 @@ from scipy.sparse import csr_array
 from decentral.topology import spectrum
 from decentral.topology.core import Topology
 
-EXACT_UP_TO = 400  # workers, for effective neighbours by dense products, which take 1 s then
-PROBES = 16  # random vectors with more workers, for slow modes and for the rest
-ROUNDS = 200  # at least, that growth is averaged over
-WARM_UP = 30  # steps after which slow modes are left
-NEGLIGIBLE = 1e-6  # relative error of a series that is cut off
+MAX_EXACT_WORKERS = 400  # for effective neighbours by dense products, which take 1 s at this size
+PROBES = 16  # random vectors that estimate the slow modes, and as many for the remainder
+MIN_GROWTH_ROUNDS = 200  # over which `momentum_growth` averages
+WARM_UP = 30  # mixing steps after which only the slow modes remain
+NEGLIGIBLE = 1e-6  # relative error at which a series is truncated
 
 
 def beta(topology: Topology) -> float:
-    """How much of the disagreement between workers is left after one step of mixing.
+    """Return the worst-case fraction of the consensus distance that remains after a mixing step.
 
-    ||W - J||_2, or for a sequence ||P - J||_2^(1/tau), where P = W(tau-1) ... W(0) is the product
-    over one period. 0 is exact averaging, 1 is none. It may exceed 1 if W is not doubly stochastic.
+    beta = ||W - J||_2. For a sequence of tau matrices it is ||P - J||_2^(1/tau), where P = W(tau-1)
+    ... W(0) is the product over one period.
+
+    Args:
+        topology: the topology to analyse.
+
+    Returns:
+        0 for exact averaging and 1 for no mixing. It may exceed 1 if W is not doubly stochastic.
     """
     norm = spectrum.product_norm(topology.matrices, topology.is_doubly_stochastic)
     # The root would make round-off visible: (1e-17)^(1/4) = 6e-5.
@@ -33,11 +40,13 @@ def beta(topology: Topology) -> float:
 
 
 def beta_random(topology: Topology) -> float:
-    """||E[W'W] - J||_2^(1/2) for a W drawn anew at each step, evenly from the topology's sequence.
+    """Return the mixing rate if each step draws W uniformly from the topology's sequence.
 
-    Of the square of the disagreement at most beta^2 is left on average: with d = x - xbar,
-    E|Wd|^2 <= beta^2 |d|^2. Boyd, Ghosh, Prabhakar and Shah, "Randomized gossip algorithms", IEEE
-    Trans. Inf. Theory 52 (2006). W(k) must be doubly stochastic. For a static W the same as `beta`.
+    The rate is ||E[W'W] - J||_2^(1/2), so that E|Wd|^2 <= rate^2 |d|^2 for the deviation d = x -
+    xbar. Every W(k) must be doubly stochastic. For a static W it equals `beta`.
+
+    Boyd, Ghosh, Prabhakar and Shah, "Randomized gossip algorithms", IEEE Trans. Inf. Theory 52
+    (2006).
     """
     return math.sqrt(spectrum.random_norm(topology.matrices))
 
@@ -45,9 +54,15 @@ def beta_random(topology: Topology) -> float:
 def better_rate(
     topology: Topology, norm: float, at_random: float | None = None
 ) -> tuple[float, int]:
-    """(beta, graphs) for `transient_steps`: `norm`, by period, or `at_random`, by step, if better.
+    """Choose the better of a topology's two mixing rates: per period, or per random step.
 
-    norm, at_random: `beta` and `beta_random` of the topology.
+    Args:
+        topology: the topology.
+        norm: its `beta`.
+        at_random: its `beta_random`, if known.
+
+    Returns:
+        The arguments (beta, graphs) for `transient_steps`.
     """
     graphs = topology.period
     if at_random is not None and c_beta(at_random, None) < c_beta(norm, None, graphs):
@@ -56,12 +71,14 @@ def better_rate(
 
 
 def c_beta(beta: float, period: int | None, graphs: int = 1) -> float:
-    """C_beta = sum_{k<H} beta^k = (1 - beta^H) / (1 - beta), the steps that disagreement lasts.
+    """Return C_beta, the effective number of steps for which a disagreement persists.
 
-    Chen et al. 2021, for a static W. In a sequence of tau = `graphs` matrices only a whole period
-    is known to shrink the disagreement, by beta^tau. So there the sum is over
-    beta^(tau floor(k / tau)), which is tau if one period averages exactly (beta = 0), as in Ying et
-    al. 2021 (arXiv 2110.13363) for the one-peer exponential graph.
+        C_beta = sum_{k<H} beta^k = (1 - beta^H) / (1 - beta),    H = period
+
+    This is the definition of Chen et al. 2021 for a static W. For a sequence of tau = `graphs`
+    matrices, only a whole period is known to shrink the disagreement, by beta^tau. The sum is then
+    over beta^(tau floor(k / tau)). It is tau if one period averages exactly (beta = 0), as in Ying
+    et al. 2021 (arXiv 2110.13363) for the one-peer exponential graph.
     """
     left = beta**graphs
     if left == 1:
@@ -73,28 +90,32 @@ def c_beta(beta: float, period: int | None, graphs: int = 1) -> float:
 
 
 def d_beta(beta: float, period: int | None, graphs: int = 1) -> float:
-    """D_beta = min(H, 1 / (1 - beta)), for 0 <= beta <= 1; for a sequence as in `c_beta`. Chen et
-    al. 2021."""
+    """Return D_beta = min(H, 1 / (1 - beta)) of Chen et al. 2021, for 0 <= beta <= 1.
+
+    H is `period`. A sequence of `graphs` matrices is treated as in `c_beta`.
+    """
     by_mixing = c_beta(beta, None, graphs)
     return by_mixing if period is None else min(float(period), by_mixing)
 
 
 def momentum_growth(topology: Topology, lr: float, momentum: float, keep: float = 0.0) -> float:
-    """By how much the workers' disagreement x grows each round if mixing has momentum:
+    """Estimate the factor by which the disagreement x grows per round if mixing has momentum.
 
         m <- momentum m - lr (x - W(k) y);    x <- x + m;    y <- keep y + (1 - keep) x
 
-    y is x where keep is 0.
-    Above 1 the workers drift apart. Each W(k) alone draws them together, but if W changes, or is
-    not symmetric, momentum from one round can push the wrong way in the next. On random pairs
-    x^2 shrinks on average if and only if lr (1 - momentum / (n-1)) < 2 (1 - momentum^2).
+    With keep = 0, y equals x. A factor above 1 means that the workers diverge. Each W(k) alone
+    draws them together, but if W changes or is not symmetric, the momentum from one round can push
+    the wrong way in the next. On random pairs, x^2 shrinks on average if and only if lr (1 -
+    momentum / (n-1)) < 2 (1 - momentum^2).
 
-    An estimate from a few hundred rounds with random x; its error is about 0.001.
+    The estimate simulates a few hundred rounds from a random x. Its error is about 0.001.
     """
     n, tau = topology.n, topology.period
-    rounds = tau * math.ceil(ROUNDS / tau)
+    rounds = tau * math.ceil(MIN_GROWTH_ROUNDS / tau)
     x = np.random.default_rng(0).standard_normal((n, 4))
-    y, m, growth = x, np.zeros_like(x), 0.0
+    y = x
+    m = np.zeros_like(x)
+    growth = 0.0
     for k in range(2 * rounds):
         x, y = x - x.mean(axis=0), y - y.mean(axis=0)
         m = momentum * m - lr * (x - topology.matrix(k) @ y)
@@ -104,13 +125,13 @@ def momentum_growth(topology: Topology, lr: float, momentum: float, keep: float 
         if size < spectrum.ZERO:
             return 0.0
         x, y, m = x / size, y / size, m / size
-        if k >= rounds:  # the first half singles out what grows most
+        if k >= rounds:  # the first half lets the fastest-growing mode dominate
             growth += math.log(size)
     return math.exp(growth / rounds)
 
 
 class Transient(NamedTuple):
-    """Steps before linear speed-up, up to a constant, if workers' data are alike and if not."""
+    """The steps before linear speed-up begins, up to a constant, for IID and non-IID data."""
 
     iid: float
     non_iid: float
@@ -119,15 +140,26 @@ class Transient(NamedTuple):
 def transient_steps(
     beta: float, n: int, period: int | None, graphs: int = 1
 ) -> dict[str, Transient]:
-    """Steps until sigma / sqrt(nT) dominates the rate, up to a constant without n, beta and H.
+    """Return the length of each method's transient stage, before linear speed-up begins.
 
         gossip_sgd   n^3 beta^4 / (1 - beta)^2      non-iid: n^3 beta^4 / (1 - beta)^4
         local_sgd    n^3 H^2                        non-iid: n^3 H^4
         gossip_pga   n^3 beta^4 C_beta^2            non-iid: n^3 beta^4 C_beta^2 D_beta^2
 
-    Chen et al. 2021, tables 2 and 3. For a sequence of `graphs` matrices see `c_beta`; beta^4 is
-    then 1, since one step need not mix. Use them to compare methods, not as predictions. With
-    period None local_sgd never averages, and gossip_pga is gossip_sgd.
+    These are the steps until sigma / sqrt(nT) dominates the convergence rate, up to a constant that
+    is independent of n, beta and H (Chen et al. 2021, tables 2 and 3). Use them to compare methods,
+    not as predictions.
+
+    Args:
+        beta: the mixing rate, in [0, 1].
+        n: the number of workers.
+        period: H, the steps between global averages. With None, local_sgd never averages, and
+            gossip_pga equals gossip_sgd.
+        graphs: the number of matrices in the topology's sequence; see `c_beta`. With more than one,
+            the factor beta^4 is replaced by 1, because a single step need not mix.
+
+    Returns:
+        The number of steps for IID and non-IID data, by method name.
     """
     one_step = beta if graphs == 1 else 1.0
 
@@ -148,15 +180,23 @@ def transient_steps(
 def step_cost_s(
     d: int, degree: int, n: int, theta: float, alpha: float, period: int | None
 ) -> dict[str, float]:
-    """Seconds of communication in a step, on average, of a model of d scalars.
+    """Return each method's mean communication time per step, in seconds, by method name.
 
         parallel_sgd   2 (n-1) (theta d / n + alpha)  a ring all-reduce
-        gossip_sgd     |N| theta d + alpha            |N| = degree, the neighbours of one worker
+        gossip_sgd     degree theta d + alpha
         local_sgd      all-reduce / H
         gossip_pga     (1 - 1/H) gossip + all-reduce / H
 
-    theta: seconds of a scalar on a link; alpha: latency in seconds. After Chen et al. 2021, section
-    3, who use 2 theta d + n alpha for the all-reduce, and gossip + all-reduce / H for gossip_pga.
+    After Chen et al. 2021, section 3, who use 2 theta d + n alpha for the all-reduce, and gossip +
+    all-reduce / H for gossip_pga.
+
+    Args:
+        d: the number of scalars in the model.
+        degree: the number of neighbours of one worker.
+        n: the number of workers.
+        theta: the seconds to send one scalar over a link.
+        alpha: the latency, in seconds.
+        period: H, the steps between global averages, or None for never.
     """
     all_reduce = 2 * (n - 1) * (theta * d / n + alpha)
     gossip = degree * theta * d + alpha if degree else 0.0
@@ -170,28 +210,35 @@ def step_cost_s(
 
 
 def effective_neighbours(topology: Topology, gamma: float) -> float:
-    """n_W(gamma), from 1 to n: the noise of so many workers is averaged in effect, 0 <= gamma < 1.
+    """Return n_W(gamma), the effective number of workers whose noise the topology averages.
 
-    Each worker takes random steps, forgets a share 1 - gamma of its variance, and mixes:
-    x <- W (sqrt(gamma) x + noise). Alone its variance would settle at 1 / (1 - gamma). n_W is the
-    ratio of that to the mean variance with mixing,
+        n_W(gamma) = [1 / (1 - gamma)] / [(1/n) sum_{s>=0} gamma^s ||W^{s+1}||_F^2]
 
-        n_W(gamma) = [1 / (1 - gamma)] / [(1/n) sum_{s>=0} gamma^s ||W^{s+1}||_F^2].
+    Each worker takes random steps, forgets a share 1 - gamma of its variance, and mixes: x <- W
+    (sqrt(gamma) x + noise). Without mixing its variance would settle at 1 / (1 - gamma). n_W is the
+    ratio of that variance to the mean variance with mixing, which for a sequence is averaged over
+    the steps of a period. Vogels, Hendrikx and Jaggi, "Beyond spectral gap", NeurIPS 2022, arXiv
+    2206.03093.
 
-    At gamma = 0 it is the degree + 1 of a regular graph, at gamma -> 1 it is n. For SGD gamma is
-    about (1 - lr curvature)^2. Vogels, Hendrikx and Jaggi, "Beyond spectral gap", NeurIPS 2022,
-    arXiv 2206.03093. For a sequence it is the mean over the steps of a period.
+    The result is exact for circulant matrices and up to `MAX_EXACT_WORKERS`. Above that, the norms
+    are estimated from random vectors: within 3% on six graphs of 500 workers, and closer on larger
+    ones.
 
-    Exact for circulant matrices and up to `EXACT_UP_TO` workers. With more, the norms are estimated
-    from random vectors: within 3% on six graphs of 500 workers, closer on larger ones.
-    W must be doubly stochastic.
+    Args:
+        topology: a topology whose matrices are doubly stochastic.
+        gamma: the decay of the variance per step, in [0, 1). For SGD it is about (1 - lr
+            curvature)^2.
+
+    Returns:
+        A number from 1 to n. It is degree + 1 for a regular graph at gamma = 0, and tends to n as
+        gamma -> 1.
     """
     matrices = topology.matrices
     n, tau = topology.n, topology.period
     eigenvalues = spectrum.circulant_eigenvalues(matrices)
     if eigenvalues is not None:
         variance = _settled_circulant(np.abs(eigenvalues) ** 2, gamma)
-    elif n <= EXACT_UP_TO:
+    elif n <= MAX_EXACT_WORKERS:
         variance = _settled_dense([W.toarray() for W in matrices], gamma)
     else:
         variance = _settled_by_probes(matrices, gamma)
@@ -199,8 +246,11 @@ def effective_neighbours(topology: Topology, gamma: float) -> float:
 
 
 def _settled_circulant(power: np.ndarray, gamma: float) -> float:
-    """Mean variance of a worker, summed over the period; power [tau, n] is |eigenvalue|^2. In every
-    mode v <- power (gamma v + 1). Over a period this map is affine and has a fixed point."""
+    """Return a worker's mean stationary variance, summed over a period, for circulant matrices.
+
+    `power` [tau, n] holds |eigenvalue|^2. In every Fourier mode v <- power (gamma v + 1). Over one
+    period this map is affine, and its fixed point is the stationary variance.
+    """
     over_period = np.zeros(power.shape[1])
     for row in power:
         over_period = row * (gamma * over_period + 1)
@@ -213,10 +263,11 @@ def _settled_circulant(power: np.ndarray, gamma: float) -> float:
 
 
 def _settled_dense(matrices: list[np.ndarray], gamma: float) -> float:
-    """The same from the covariance [n, n]: C <- W (gamma C + I) W'.
+    """Return a worker's mean stationary variance, summed over a period, using dense matrices.
 
-    Over one period C <- A C A' + Q with A = gamma^(tau/2) P. Its fixed point is the sum over s of
-    A^s Q A'^s. Each round Q <- Q + A Q A', A <- A A doubles the number of its terms.
+    The covariance [n, n] follows C <- W (gamma C + I) W'. Over one period this is C <- A C A' + Q
+    with A = gamma^(tau/2) P, whose fixed point is the sum over s of A^s Q A'^s. Each iteration of Q
+    <- Q + A Q A', A <- A A doubles the number of terms summed.
     """
     n = len(matrices[0])
     A, Q = np.eye(n), np.zeros((n, n))
@@ -232,12 +283,15 @@ def _settled_dense(matrices: list[np.ndarray], gamma: float) -> float:
 
 
 def _settled_by_probes(matrices: Sequence[csr_array], gamma: float) -> float:
-    """The same from sum_s gamma^s ||Pi_s||_F^2 / n, Pi_s = W(t) W(t-1) ... W(t-s), over all t.
+    """Estimate a worker's mean stationary variance, summed over a period, with random probes.
 
-    J's part of Pi_s gives 1 / n, and the rest E|Pi_s' z|^2 / n over random signs z without their
-    mean. If the graph mixes slowly, a few slow modes make up most of the sum. What is left of
-    random vectors after `WARM_UP` steps spans them. That part is summed exactly, and z is only for
-    the rest (Meyer et al. 2021, "Hutch++", arXiv 2010.09649).
+    The variance at step t is sum_s gamma^s ||Pi_s||_F^2 / n, with Pi_s = W(t) W(t-1) ... W(t-s).
+    The component of Pi_s along J contributes 1 / n, and the remainder contributes E|Pi_s' z|^2 / n
+    for centred random signs z.
+
+    If the graph mixes slowly, a few slow modes dominate the sum. Random vectors span these modes
+    after `WARM_UP` mixing steps. That subspace is summed exactly, and z estimates only the rest
+    (Meyer et al. 2021, "Hutch++", arXiv 2010.09649).
     """
     n, tau = len(matrices[0].indptr) - 1, len(matrices)
     transposed = [W.T.tocsr() for W in matrices]
@@ -256,10 +310,13 @@ def _settled_by_probes(matrices: Sequence[csr_array], gamma: float) -> float:
         z = rng.choice([-1.0, 1.0], size=(n, probes))
         z -= z.mean(axis=0)
         z = np.hstack([Q, (z - Q @ (Q.T @ z)) / math.sqrt(probes)])
-        weight, s, left = 1.0, 0, math.inf
+        weight = 1.0
+        s = 0
+        left = math.inf
         while left > NEGLIGIBLE * (1 - gamma) * total:
             z = transposed[(t - s) % tau] @ z
             left = weight * float((z**2).sum()) / n
             total += left
-            weight, s = weight * gamma, s + 1
+            weight *= gamma
+            s += 1
     return total

@@ -1,4 +1,4 @@
-"""Rules for mixing weights: each makes the matrix W of a graph."""
+"""Rules for mixing weights. Each rule maps a graph to its mixing matrix W."""
 
 from collections.abc import Callable
 from functools import partial
@@ -12,18 +12,18 @@ from decentral.errors import UserError
 from decentral.imports import install_command
 from decentral.topology.core import ROUND_OFF
 
-wrong_weights = partial(UserError, key="topology.weights")
+weights_error = partial(UserError, key="topology.weights")
 
-SINKHORN_ROUNDS = 100_000  # graphs that mix slowly need thousands
+MAX_SINKHORN_ROUNDS = 100_000  # graphs that mix slowly need thousands
 SINKHORN_TOLERANCE = 1e-12  # of each row sum; columns sum to 1 by construction
-FASTEST_UP_TO = 64  # workers: it takes 2 s for 50 workers and 80 s for 100
+MAX_FASTEST_WORKERS = 64  # the solver takes 2 s for 50 workers and 80 s for 100
 
 
 def uniform(graph: nx.Graph) -> csr_array:
-    """A worker gives itself and each neighbour that it hears from the same weight.
+    """Give equal weight to a worker's own model and to each model that it receives.
 
-    W_ij = 1 / (d_i + 1) for j = i and each neighbour j, where d_i is the degree, or in-degree.
-    Doubly stochastic if all in- and out-degrees are equal, as on a ring or the exponential graph.
+    W_ij = 1 / (d_i + 1) for j = i and each neighbour j, where d_i is the degree, or in-degree. W is
+    doubly stochastic if all in- and out-degrees are equal, as on a ring or the exponential graph.
     """
     receiver, sender = _links(graph)
     n = len(graph)
@@ -32,12 +32,13 @@ def uniform(graph: nx.Graph) -> csr_array:
 
 
 def metropolis(graph: nx.Graph) -> csr_array:
-    """Symmetric weights: less for a neighbour with many links. The default on undirected graphs.
+    """Use symmetric weights, smaller for neighbours with many links; the undirected default.
 
-    W_ij = 1 / (1 + max(d_i, d_j)) for neighbours i, j; W_ii is what is left of 1.
-    Symmetric and doubly stochastic on every undirected graph. Xiao, Boyd and Kim, "Distributed
-    average consensus with least-mean-square deviation", J. Parallel Distrib. Comput. 67 (2007),
-    after Metropolis and Hastings.
+    W_ij = 1 / (1 + max(d_i, d_j)) for neighbours i, j, and W_ii makes the row sum to 1. W is
+    symmetric and doubly stochastic on every undirected graph.
+
+    Xiao, Boyd and Kim, "Distributed average consensus with least-mean-square deviation", J.
+    Parallel Distrib. Comput. 67 (2007), after Metropolis and Hastings.
     """
     _require_undirected(graph, "metropolis")
     receiver, sender = _links(graph)
@@ -48,7 +49,7 @@ def metropolis(graph: nx.Graph) -> csr_array:
 
 
 def lazy(graph: nx.Graph) -> csr_array:
-    """The default weights, but each worker keeps half of its own model: (I + W) / 2.
+    """Use (I + W) / 2 of the default weights W: each worker keeps at least half of its model.
 
     No eigenvalue is below 0.
     """
@@ -59,9 +60,9 @@ def lazy(graph: nx.Graph) -> csr_array:
 
 
 def push(graph: nx.Graph) -> csr_array:
-    """A sender splits its model evenly over itself and those that hear it: for push-sum.
+    """Split each sender's model evenly between itself and its receivers, as push-sum requires.
 
-    W_ij = 1 / (d_j + 1) for j = i and each j that i hears from, where d_j is the degree, or
+    W_ij = 1 / (d_j + 1) for j = i and each j that sends to i, where d_j is the degree, or
     out-degree, of j. Columns sum to 1. Kempe, Dobra and Gehrke 2003.
     """
     receiver, sender = _links(graph)
@@ -70,11 +71,13 @@ def push(graph: nx.Graph) -> csr_array:
 
 
 def max_degree(graph: nx.Graph) -> csr_array:
-    """The same weight on every link, from the largest number of neighbours.
+    """Give every link the same weight, 1 / (1 + maximum degree).
 
-    W_ij = 1 / (1 + max_k d_k), W_ii what is left of 1: W = I - L / (1 + d_max).
-    Symmetric; slower than `metropolis` if degrees differ. Xiao and Boyd, "Fast linear iterations
-    for distributed averaging", Systems & Control Letters 53 (2004).
+    W = I - L / (1 + d_max), where L is the graph Laplacian. W is symmetric, and mixes more slowly
+    than with `metropolis` if degrees differ.
+
+    Xiao and Boyd, "Fast linear iterations for distributed averaging", Systems & Control Letters 53
+    (2004).
     """
     _require_undirected(graph, "max_degree")
     receiver, sender = _links(graph)
@@ -84,18 +87,19 @@ def max_degree(graph: nx.Graph) -> csr_array:
 
 
 def fastest(graph: nx.Graph) -> csr_array:
-    """The symmetric weights that mix fastest on this graph. Needs cvxpy.
+    """Solve for the symmetric weights that mix fastest on this graph. Requires cvxpy.
 
-    They are the W >= 0 on these links with the smallest ||W - J||_2, for up to 64 workers.
-    A convex problem in the weights w of the links: W = I - B diag(w) B', B the incidence matrix,
-    w >= 0 and W_ii >= 0. Boyd, Diaconis and Xiao, "Fastest mixing Markov chain on a graph", SIAM
-    Review 46 (2004).
+    The result is the W >= 0 on the graph's links that minimises ||W - J||_2, for up to 64 workers.
+    The problem is convex in the link weights w: W = I - B diag(w) B', where B is the incidence
+    matrix, w >= 0 and W_ii >= 0.
+
+    Boyd, Diaconis and Xiao, "Fastest mixing Markov chain on a graph", SIAM Review 46 (2004).
     """
     _require_undirected(graph, "fastest")
     n = len(graph)
-    if n > FASTEST_UP_TO:
-        raise wrong_weights(
-            f"fastest weights are for up to {FASTEST_UP_TO} workers, but there are {n};"
+    if n > MAX_FASTEST_WORKERS:
+        raise weights_error(
+            f"fastest weights are for up to {MAX_FASTEST_WORKERS} workers, but there are {n};"
             " use weights: metropolis"
         )
     if graph.number_of_edges() == 0:
@@ -103,7 +107,7 @@ def fastest(graph: nx.Graph) -> csr_array:
     try:
         import cvxpy  # pyright: ignore[reportMissingImports]
     except ImportError as error:
-        raise wrong_weights(
+        raise weights_error(
             "fastest weights need cvxpy, which is not installed; use weights: metropolis, or"
             f" {install_command('fastest')}"
         ) from error
@@ -115,9 +119,9 @@ def fastest(graph: nx.Graph) -> csr_array:
     deviation = np.eye(n) - 1 / n - B @ cvxpy.diag(w) @ B.T  # W - J, between -s I and s I
     bounds = [s * np.eye(n) - deviation >> 0, s * np.eye(n) + deviation >> 0, np.abs(B) @ w <= 1]
     problem = cvxpy.Problem(cvxpy.Minimize(s), bounds)
-    problem.solve(solver=cvxpy.CLARABEL)  # it gives eight digits, others three
+    problem.solve(solver=cvxpy.CLARABEL)  # accurate to eight digits; other solvers reach three
     if w.value is None:
-        raise wrong_weights(
+        raise weights_error(
             f"cvxpy found no fastest weights: {problem.status}; use weights: metropolis"
         )
     share = np.maximum(w.value, 0)  # the solution is within its bounds to about 1e-8
@@ -128,47 +132,47 @@ def fastest(graph: nx.Graph) -> csr_array:
 
 
 def sinkhorn(graph: nx.Graph) -> csr_array:
-    """Weights whose rows and columns sum to 1, on directed graphs too.
+    """Compute weights whose rows and columns sum to 1, even on directed graphs.
 
-    W = D_1 A D_2, where A_ij = 1 for j = i and each j that i hears from. Rows and columns of A are
-    scaled in turn (Sinkhorn and Knopp, "Concerning nonnegative matrices and doubly stochastic
-    matrices", Pacific J. Math. 21, 1967). This converges if every link is on a cycle, as in
-    strongly connected graphs.
+    W = D_1 A D_2, where A_ij = 1 for j = i and each j that sends to i. The rows and columns of A
+    are scaled alternately (Sinkhorn and Knopp, "Concerning nonnegative matrices and doubly
+    stochastic matrices", Pacific J. Math. 21, 1967). This converges if every link is on a cycle, as
+    in strongly connected graphs.
     """
     receiver, sender = _links(graph)
     n = len(graph)
     A = _matrix(receiver, sender, np.ones(len(receiver)), np.ones(n))
     _, part = connected_components(A, directed=True, connection="strong")
-    lost = np.flatnonzero(part[receiver] != part[sender])
-    if len(lost):
-        u, v = int(sender[lost[0]]), int(receiver[lost[0]])
-        raise wrong_weights(
+    off_cycle = np.flatnonzero(part[receiver] != part[sender])
+    if len(off_cycle):
+        u, v = int(sender[off_cycle[0]]), int(receiver[off_cycle[0]])
+        raise weights_error(
             f"sinkhorn weights need every link on a cycle, but {u} -> {v} is on none; add a way"
             f" back from {v} to {u}"
         )
     transposed = A.T.tocsr()
     left, right = np.ones(n), np.ones(n)
-    for _ in range(SINKHORN_ROUNDS):
+    for _ in range(MAX_SINKHORN_ROUNDS):
         left = 1 / np.asarray(A @ right)
         right = 1 / np.asarray(transposed @ left)
         if np.abs(left * (A @ right) - 1).max() <= SINKHORN_TOLERANCE:
             share = left[receiver] * right[sender]
             return _matrix(receiver, sender, share, left * right)
-    raise wrong_weights(
-        f"sinkhorn weights did not converge in {SINKHORN_ROUNDS} rounds; add links to workers with"
-        " few, or use algorithm: sgp with weights: push"
+    raise weights_error(
+        f"sinkhorn weights did not converge in {MAX_SINKHORN_ROUNDS} rounds; add links to workers"
+        " with few, or use algorithm: sgp with weights: push"
     )
 
 
 def own(graph: nx.Graph) -> csr_array:
-    """The weights in the attribute `mixing` of the edges, from a generator or a graph file.
+    """Use the weights in the edge attribute `mixing`, which a generator or a graph file sets.
 
-    W_vu is the `mixing` of edge (u, v), W_ii what is left of 1.
+    W_vu is the `mixing` of edge (u, v), and W_ii makes the row sum to 1.
     """
     given = [data.get("mixing") for _, _, data in graph.edges(data=True)]
     if None in given:
         u, v = list(graph.edges())[given.index(None)]
-        raise wrong_weights(
+        raise weights_error(
             f"own weights are the attribute mixing of every edge, but edge {u}, {v} has none;"
             " use weights: metropolis, or uniform for a directed graph"
         )
@@ -178,7 +182,7 @@ def own(graph: nx.Graph) -> csr_array:
     kept = 1 - np.bincount(receiver, weights=share, minlength=len(graph))
     if kept.min() < -ROUND_OFF:
         worst = int(kept.argmin())
-        raise wrong_weights(
+        raise weights_error(
             f"the mixing of a worker's edges is at most 1 in sum, but at worker {worst} it is"
             f" {1 - kept[worst]:.6g}; correct the values"
         )
@@ -198,7 +202,11 @@ WEIGHTS: dict[str, Callable[[nx.Graph], csr_array]] = {
 
 
 def default_weights(graphs: list[nx.Graph]) -> str:
-    """`own` if every edge has a weight, or else metropolis, or uniform if a graph is directed."""
+    """Return the name of the default rule for the weights of `graphs`.
+
+    It is `own` if every edge has a mixing weight, otherwise `uniform` if any graph is directed, and
+    otherwise `metropolis`.
+    """
     given = [weight for graph in graphs for *_, weight in graph.edges(data="mixing")]
     if given and None not in given:
         return "own"
@@ -207,14 +215,14 @@ def default_weights(graphs: list[nx.Graph]) -> str:
 
 def _require_undirected(graph: nx.Graph, rule: str) -> None:
     if graph.is_directed():
-        raise wrong_weights(
+        raise weights_error(
             f"{rule} weights need an undirected graph, but this one is directed;"
             " use weights: uniform, or sinkhorn for a doubly stochastic W"
         )
 
 
 def _links(graph: nx.Graph) -> tuple[np.ndarray, np.ndarray]:
-    """Receiver and sender of every message of a step, [messages] each."""
+    """Return the receiver and the sender of every message of a step, [messages] each."""
     edges = np.array(graph.edges(), dtype=np.int64).reshape(-1, 2)
     sender, receiver = edges[:, 0], edges[:, 1]
     if graph.is_directed():
@@ -225,7 +233,7 @@ def _links(graph: nx.Graph) -> tuple[np.ndarray, np.ndarray]:
 def _matrix(
     receiver: np.ndarray, sender: np.ndarray, share: np.ndarray, kept: np.ndarray
 ) -> csr_array:
-    """W with W[receiver, sender] = share and diagonal `kept`."""
+    """Assemble the sparse W with W[receiver, sender] = share and the diagonal `kept`."""
     n = len(kept)
     workers = np.arange(n)
     rows = np.concatenate([receiver, workers])
