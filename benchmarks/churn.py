@@ -41,7 +41,7 @@ from decentral.experiment import Experiment, build
 from decentral.runs.coordinator import Coordinator
 from decentral.simulator.engine import Simulator
 from decentral.simulator.worker_modules import WorkerModules
-from decentral.training.replica import Replica
+from decentral.training.synchronous import SynchronousReplica
 
 WORKERS = 16
 LOST = 0.05
@@ -143,9 +143,9 @@ class WatchedSimulator(Simulator):
         """The drift in standard deviations, the root mean square over coordinates."""
         return (self.drift.square() / self.variance).mean().sqrt().item()
 
-    def _replicas(self, modules: WorkerModules | None) -> Replica:
+    def _replicas(self, modules: WorkerModules | None) -> SynchronousReplica:
         replica = super()._replicas(modules)
-        assert isinstance(replica, Replica)
+        assert isinstance(replica, SynchronousReplica)
         topology = self._experiment.topology_of(self.members)
         assert topology is not None
         links = topology.matrices[0].tocoo()  # a self weight counts for nothing: x_i - x_i

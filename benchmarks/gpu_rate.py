@@ -44,8 +44,8 @@ from decentral.simulator.engine import Simulator
 from decentral.simulator.fast.cuda_graph import CudaGraphs
 from decentral.simulator.stacked_gradient import StackedGradient
 from decentral.tasks import fetch
-from decentral.training.replica import Replica
 from decentral.training.segment import Averaging
+from decentral.training.synchronous import SynchronousReplica
 
 PERIOD = 4
 SGD: dict[str, Any] = {"lr": 0.01, "momentum": 0.9}
@@ -251,7 +251,7 @@ def measure(experiment: Experiment, rounds: int, seconds: float) -> dict[str, An
             times[name].append(timed(halves[name]) / PERIOD)
     step_s = statistics.median(times["simulated"])
     replica = simulator.replica
-    assert isinstance(replica, Replica), "the methods measured here have steps"
+    assert isinstance(replica, SynchronousReplica), "the methods measured here have steps"
     return {
         "parameters": sum(p.numel() for p in experiment.task.model.parameters()),
         "rounds": len(times["single"]),
@@ -295,7 +295,7 @@ def single_model(experiment: Experiment) -> Callable[[], None]:
     return period
 
 
-def parts(experiment: Experiment, replica: Replica) -> dict[str, float]:
+def parts(experiment: Experiment, replica: SynchronousReplica) -> dict[str, float]:
     """Milliseconds of each part of a simulated step, timed alone: the best of three."""
     sampler = experiment.sampler(list(range(experiment.config.workers)))
     gradient = replica.passes.gradient
@@ -321,7 +321,7 @@ def parts(experiment: Experiment, replica: Replica) -> dict[str, float]:
 def ways(experiment: Experiment, seconds: float) -> list[dict[str, Any]]:
     """Milliseconds of forward and backward pass of all workers on one batch, in several ways."""
     replica = Simulator(experiment).replica
-    assert isinstance(replica, Replica), "the methods measured here have steps"
+    assert isinstance(replica, SynchronousReplica), "the methods measured here have steps"
     gradient = replica.passes.gradient
     assert isinstance(gradient, StackedGradient)
     n = experiment.config.workers

@@ -42,7 +42,7 @@ from decentral.simulator.engine import Simulator
 from decentral.simulator.fast.recorded_pass import CALLS_BEFORE
 from decentral.simulator.stacked_gradient import StackedGradient
 from decentral.tasks import Sampler, fetch
-from decentral.training.replica import Replica
+from decentral.training.synchronous import SynchronousReplica
 
 PERIOD = 8
 SGD: dict[str, Any] = {"lr": 0.05, "momentum": 0.9}
@@ -157,7 +157,7 @@ def warmed_up(simulator: Simulator, experiment: Experiment, steps: int) -> Calla
 
 
 def gradient_of(simulator: Simulator) -> StackedGradient:
-    assert isinstance(simulator.replica, Replica), "the methods measured here have steps"
+    assert isinstance(simulator.replica, SynchronousReplica), "the methods measured here have steps"
     gradient = simulator.replica.passes.gradient
     assert isinstance(gradient, StackedGradient)
     return gradient
@@ -196,7 +196,7 @@ def parts(experiment: Experiment, steps: int) -> dict[str, float]:
         times.setdefault(name, []).append(time.perf_counter() - start)
         return value
 
-    assert isinstance(replica, Replica), "the methods measured here have steps"
+    assert isinstance(replica, SynchronousReplica), "the methods measured here have steps"
     with torch.no_grad():
         for step in range(steps):
             replica.step = step

@@ -20,8 +20,8 @@ from decentral.config.schema import Config
 from decentral.experiment import build
 from decentral.simulator.engine import Simulator
 from decentral.topology import Topology
-from decentral.training.replica import Replica
 from decentral.training.segment import Segment
+from decentral.training.synchronous import SynchronousReplica
 
 NEVER = 2**62  # the period of an average over all trials
 
@@ -57,7 +57,7 @@ class Trials:
         self._simulator.run(Segment(self.step, stop, self._between, False, False))
         self.step = stop
         replica = self._simulator.replica
-        assert isinstance(replica, Replica)
+        assert isinstance(replica, SynchronousReplica)
         return replica.x.view(self._trials, self._n, -1).mean(dim=1, dtype=torch.float64)
 
 

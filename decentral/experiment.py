@@ -49,9 +49,11 @@ from decentral.training.asynchronous import AsynchronousRule
 from decentral.training.clipping import Clipping
 from decentral.training.flat_model import Layout, trained_parts
 from decentral.training.interfaces import Gradient
-from decentral.training.keys import common_key, worker_keys
+from decentral.training.keys import Keys
+from decentral.training.local_optimizer import LocalOptimizer
 from decentral.training.recovery import Repair
-from decentral.training.replica import Replica
+from decentral.training.replica import AveragingOptions
+from decentral.training.synchronous import Periods, SynchronousReplica
 from decentral.training.weighting import Weighting
 from decentral.validation import (
     check_learning_rates,
@@ -181,30 +183,29 @@ class Experiment:
 
     def replica(
         self, gradient: Gradient, comm: Comm, workers: Tensor, members: Sequence[int] | None = None
-    ) -> Replica:
+    ) -> SynchronousReplica:
         """The replica of `workers`, int64 [n], or of one of them, int64 [], while only `members`
         are present."""
         algorithm = self.algorithm
         assert not isinstance(algorithm.rule, AsynchronousRule)
         layout, limit = Layout(trained_parts(self.task.model)), algorithm.clip_changes
-        return Replica(
-            gradient,
-            algorithm.rule,
-            comm,
-            self.make_optimizer,
-            self.make_scheduler,
-            worker_keys(self.config.seed, workers),
-            common_key(self.config.seed).to(workers.device),
+        options = AveragingOptions(
             outer=algorithm.outer and algorithm.outer.for_model(self.task.model),
             wire=algorithm.wire,
-            gossip_period=algorithm.gossip_period,
-            group_period=algorithm.schedule.group_period,
             average_buffers=self.config.buffers == "average",
             watches_drift=self.watches_drift,
             clips=None if limit is None else Clipping(limit, layout),
-            repair=Repair(workers.reshape(-1).tolist(), layout.name_at),
             weighting=self.weighting(workers, members),
             loss_scale=self.loss_scale(workers, members),
+        )
+        return SynchronousReplica(
+            algorithm.rule,
+            LocalOptimizer(gradient, self.make_optimizer, self.make_scheduler),
+            comm,
+            Keys.from_seed(self.config.seed, workers),
+            options,
+            Periods(algorithm.gossip_period, algorithm.schedule.group_period),
+            Repair(workers.reshape(-1).tolist(), layout.name_at),
         )
 
     def weighting(self, workers: Tensor, members: Sequence[int] | None = None) -> Weighting | None:

@@ -148,7 +148,7 @@ class Average(TrainerCallback):
     ) -> Tensor:
         tokens = 0 if self._job is None else self._job.tokens_in(inputs)
         loss = step(model, inputs, *more, **named)
-        self._training.tell(loss, tokens)
+        self._training.optimizer.add_batch(loss, tokens)
         return loss
 
     def after_step(

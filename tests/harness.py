@@ -13,8 +13,12 @@ from decentral.network.stacked import StackedComm
 from decentral.optim.optimizers import optimizer
 from decentral.training.clipping import Clipping
 from decentral.training.flat_model import Layout
-from decentral.training.replica import Replica
+from decentral.training.keys import Keys
+from decentral.training.local_optimizer import LocalOptimizer
+from decentral.training.recovery import Repair
+from decentral.training.replica import AveragingOptions
 from decentral.training.segment import Batches, Segment
+from decentral.training.synchronous import Periods, SynchronousReplica
 
 N, D = 5, 3
 
@@ -44,27 +48,21 @@ class Quadratic:
 
 def replica_of(algorithm, problem, topology=None, name="sgd", average_buffers=True, **options):
     n, limit = len(problem.parameters), algorithm.clip_changes
-    return Replica(
-        problem,
+    groups = consecutive_groups(n, algorithm.schedule.groups)
+    layout = Layout({"x": torch.ones(2), "y": torch.ones(D - 2)})
+    return SynchronousReplica(
         algorithm.rule,
-        StackedComm(
-            n,
-            algorithm.mixing(topology),
-            torch.float64,
-            groups=consecutive_groups(n, algorithm.schedule.groups),
+        LocalOptimizer(problem, optimizer(name, {"lr": 0.1, **options})),
+        StackedComm(n, algorithm.mixing(topology), torch.float64, groups=groups),
+        Keys(hash64(7, torch.arange(n)), hash64(8)),
+        AveragingOptions(
+            outer=algorithm.outer,
+            wire=algorithm.wire,
+            average_buffers=average_buffers,
+            clips=Clipping(limit, layout) if limit else None,
         ),
-        optimizer(name, {"lr": 0.1, **options}),
-        None,
-        key=hash64(7, torch.arange(n)),
-        outer=algorithm.outer,
-        wire=algorithm.wire,
-        gossip_period=algorithm.gossip_period,
-        group_period=algorithm.schedule.group_period,
-        shared_key=hash64(8),
-        average_buffers=average_buffers,
-        clips=Clipping(limit, Layout({"x": torch.ones(2), "y": torch.ones(D - 2)}))
-        if limit
-        else None,
+        Periods(algorithm.gossip_period, algorithm.schedule.group_period),
+        Repair(),
     )
 
 

@@ -1,6 +1,5 @@
 """The documentation is right: its code runs, and its tables agree with the code."""
 
-import inspect
 import re
 import sys
 from typing import Any, Literal, get_args, get_origin
@@ -186,10 +185,9 @@ def test_the_pages_name_all_methods_that_cannot_do_something():
 
 
 def test_the_page_of_own_methods_has_all_that_a_rule_may_use_of_a_replica():
-    for_rules = inspect.getsource(Replica).split("# For step rules.")[1].split("# For the loop")[0]
-    offered = {*re.findall(r"    def ([a-z]\w*)", for_rules)}
+    offered = {name for name in vars(Replica) if not name.startswith("_")}
     rules = "".join(file.read_text() for file in (ROOT / "decentral/algorithms").rglob("*.py"))
-    used = {*re.findall(r"(?<![.\w])replica\.(\w+)", rules)} - {"run"}  # stability.py runs one
+    used = {*re.findall(r"(?<![.\w])replica\.(\w+)", rules)} - {"run_step"}  # stability.py runs one
     listed = re.findall(r"`replica\.(\w+)", (DOCS / "own_method.md").read_text())
     assert (offered | used) - {*listed} == set()
 

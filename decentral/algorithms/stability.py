@@ -14,10 +14,13 @@ from decentral.network.mixing import Mixing
 from decentral.network.stacked import StackedComm
 from decentral.topology import Topology
 from decentral.training.flat_model import Layout
-from decentral.training.replica import Replica
+from decentral.training.keys import Keys
+from decentral.training.local_optimizer import LocalOptimizer
+from decentral.training.recovery import Repair
+from decentral.training.replica import AveragingOptions
 from decentral.training.rule import StepRule
 from decentral.training.segment import Averaging, Batches, Segment
-from decentral.training.steps import run_step
+from decentral.training.synchronous import Periods, SynchronousReplica
 
 MIN_STEPS = 200  # over which the growth is averaged
 BLOCK_STEPS = 10  # between two measurements of the disagreement
@@ -48,7 +51,7 @@ def growth_without_gradients(rule: StepRule, topology: Topology) -> float:
     blocks = math.ceil(MIN_STEPS / cycle) * cycle // BLOCK_STEPS
     for block in range(2 * blocks):
         for step in range(block * BLOCK_STEPS, (block + 1) * BLOCK_STEPS):
-            run_step(replica, Segment(step, step + 1, Averaging.NEIGHBOURS, False, False), step)
+            replica.run_step(Segment(step, step + 1, Averaging.NEIGHBOURS, False, False), step)
         tensors = [replica.x, *replica.state.values()]
         for tensor in tensors:
             tensor -= tensor.mean(dim=0)
@@ -62,17 +65,17 @@ def growth_without_gradients(rule: StepRule, topology: Topology) -> float:
     return math.exp(growth / (blocks * BLOCK_STEPS))
 
 
-def _replica(rule: StepRule, topology: Topology) -> Replica:
+def _replica(rule: StepRule, topology: Topology) -> SynchronousReplica:
     """Build stacked workers with different random models and zero gradients."""
     gradient = NoGradient(topology.n)
-    return Replica(
-        gradient,
+    return SynchronousReplica(
         rule,
+        LocalOptimizer(gradient, lambda parameters: torch.optim.SGD(parameters, lr=1.0)),
         StackedComm(topology.n, Mixing(topology), torch.float64),
-        lambda parameters: torch.optim.SGD(parameters, lr=1.0),
-        None,
-        key=torch.zeros(topology.n, dtype=torch.int64),
-        shared_key=torch.zeros((), dtype=torch.int64),
+        Keys(torch.zeros(topology.n, dtype=torch.int64), torch.zeros((), dtype=torch.int64)),
+        AveragingOptions(),
+        Periods(),
+        Repair(),
     )
 
 

@@ -35,9 +35,9 @@ from decentral.tasks import Sampler
 from decentral.training.flat_model import FlatModel
 from decentral.training.module_pass import ModulePass
 from decentral.training.recovery import blank_state, change_workers, with_zeros
-from decentral.training.replica import Replica
 from decentral.training.segment import Batches, Report, Segment, combine_reports
 from decentral.training.snapshot import Snapshot
+from decentral.training.synchronous import SynchronousReplica
 
 # Flags of a `Segment` that request work at its end.
 END_FLAGS = ("global_average", "record", "watch", "measure", "drift")
@@ -90,7 +90,7 @@ class ClusterWorker:
         self._diagnostics = diagnostics_of(experiment, device)
         idles = experiment.config.participation < 1
         self._timeout = AdaptiveTimeout(config.patience, config.timeout_s, idles=idles)
-        self._replica: Replica | PeerReplica | None = None
+        self._replica: SynchronousReplica | PeerReplica | None = None
         self._elastic = ElasticGroup(rendezvous, self)
         self.steps = 0  # finished steps
         self._has_begun = False
@@ -361,7 +361,7 @@ class ClusterWorker:
                 self._replica = self._parts.replica(self._gradient, comm, store)
             self._set_weights(members)
             return
-        assert isinstance(replica, Replica), "the members of an asynchronous run never change"
+        assert isinstance(replica, SynchronousReplica), "asynchronous runs have fixed members"
         self._set_weights(members)
         new = None
         if assignment.new:
@@ -389,7 +389,7 @@ class ClusterWorker:
 
     def _set_weights(self, members: Sequence[int]) -> None:
         """Set this worker's averaging weight and loss scale for the given `members`."""
-        if isinstance(self._replica, Replica):
+        if isinstance(self._replica, SynchronousReplica):
             number = torch.tensor(self._number, device=self._model.device)
             self._replica.weighting = self._experiment.weighting(number, members)
             self._replica.loss_scale = self._experiment.loss_scale(number, members)
@@ -400,7 +400,7 @@ class ClusterWorker:
         return self._elastic.comm
 
     @property
-    def _trained(self) -> Replica | PeerReplica:
+    def _trained(self) -> SynchronousReplica | PeerReplica:
         assert self._replica is not None, "a rendezvous comes first"
         return self._replica
 

@@ -15,9 +15,9 @@ from decentral.tasks import Sampler
 from decentral.training.asynchronous import AsynchronousRule
 from decentral.training.flat_model import FlatModel, copy_tensors
 from decentral.training.module_gradient import ModuleGradient
-from decentral.training.replica import Replica
 from decentral.training.segment import Batches
 from decentral.training.snapshot import restoring
+from decentral.training.synchronous import SynchronousReplica
 
 
 @dataclass(frozen=True)
@@ -54,7 +54,7 @@ class WorkerParts:
 
     def replica(
         self, gradient: ModuleGradient, comm: PeerComm, store: dist.Store | None
-    ) -> Replica | PeerReplica:
+    ) -> SynchronousReplica | PeerReplica:
         """Build the replica in its initial state. Only asynchronous methods require `store`."""
         experiment, rule = self.experiment, self.experiment.algorithm.rule
         number = torch.tensor(self.number, device=self.model.device)

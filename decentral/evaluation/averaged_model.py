@@ -18,7 +18,7 @@ from decentral.tasks import Data, Task, fetch, length
 from decentral.tasks.generators import seed_generators
 from decentral.training.asynchronous import AsynchronousReplica
 from decentral.training.flat_model import FlatModel
-from decentral.training.replica import Replica
+from decentral.training.synchronous import SynchronousReplica
 from decentral.training.weighting import start_weighted_mean
 
 log = logging.getLogger(__name__)
@@ -33,7 +33,9 @@ PASS_BYTES = 2**28
 MOST = 2**18
 
 
-def mean_of_workers(replica: Replica | AsynchronousReplica, step: int) -> tuple[Tensor, Tensor]:
+def mean_of_workers(
+    replica: SynchronousReplica | AsynchronousReplica, step: int
+) -> tuple[Tensor, Tensor]:
     """Return the mean of the workers' parameters and of their floating-point buffers.
 
     Workers whose values are not finite are excluded, and the rest are weighted as in a global
@@ -41,7 +43,7 @@ def mean_of_workers(replica: Replica | AsynchronousReplica, step: int) -> tuple[
     function. Its communication is not counted in the run's statistics.
     """
     comm = replica.comm
-    weighting = replica.weighting if isinstance(replica, Replica) else None
+    weighting = replica.weighting if isinstance(replica, SynchronousReplica) else None
 
     def mean(v: Tensor) -> Tensor:
         if weighting is None:

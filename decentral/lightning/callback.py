@@ -145,10 +145,10 @@ class _Fit:
 
     def begin_batch(self, batch: Any) -> None:
         if self._job is not None:
-            self.training.tell(tokens=self._job.tokens_in(batch))
+            self.training.optimizer.add_batch(tokens=self._job.tokens_in(batch))
 
     def _before_backward(self, before: Callable[[Tensor], None], loss: Tensor) -> None:
-        self.training.tell(loss)  # a GradScaler has not scaled it yet
+        self.training.optimizer.add_batch(loss)  # a GradScaler has not scaled it yet
         before(loss)
 
     def _step(self, step: Callable[..., Any], optimizer: Any, *more: Any, **named: Any) -> Any:

@@ -10,6 +10,7 @@ from torch import nn
 
 from decentral.errors import UserError, require_attribute
 from decentral.wrapper import AveragingOptimizer
+from decentral.wrapper.peers.uneven_inputs import only_averages_models
 
 
 def is_a(thing: Any, name: str) -> bool:
@@ -83,7 +84,8 @@ def check_optimizers(trainer: Any, module: Any) -> None:
 def check_wrapped(optimizer: AveragingOptimizer, module: nn.Module, optimizers: int) -> None:
     """Raise UserError for what depends on the method and on the processes of a worker."""
     check_batch_norms(module, optimizer.strategy.replica_groups.own)
-    if optimizers > 1 and not optimizer.strategy.only_averages_models:
+    peers = optimizer.peers
+    if optimizers > 1 and peers is not None and not only_averages_models(peers.algorithm):
         raise UserError(
             "with several optimizers, workers can only average models after the steps of a batch,"
             " but this method needs their gradients; use diloco, local_sgd or gossip_pga"

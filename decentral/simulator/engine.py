@@ -30,9 +30,9 @@ from decentral.training.flat_model import FlatModel
 from decentral.training.module_copies import copy_module
 from decentral.training.module_gradient import ModuleGradient
 from decentral.training.recovery import change_workers, rows_of
-from decentral.training.replica import Replica
 from decentral.training.segment import Report, Segment
 from decentral.training.snapshot import restoring
+from decentral.training.synchronous import SynchronousReplica
 
 log = logging.getLogger(__name__)
 
@@ -40,7 +40,7 @@ FILE = "workers.pt"  # of a checkpoint
 
 
 class Simulator(Engine):
-    """One Replica holds [n, D]; mixing is a matrix product."""
+    """One SynchronousReplica holds [n, D]; mixing is a matrix product."""
 
     def __init__(self, experiment: Experiment):
         keep_freed_memory()
@@ -61,7 +61,7 @@ class Simulator(Engine):
     def sites(self) -> SiteReplicas | None:
         return self.replica if isinstance(self.replica, SiteReplicas) else None
 
-    def _replicas(self, modules: WorkerModules | None) -> Replica | StackedReplicas:
+    def _replicas(self, modules: WorkerModules | None) -> SynchronousReplica | StackedReplicas:
         """The members' replicas in their initial state, with the `modules` that they had."""
         experiment, config = self._experiment, self._experiment.config
         n = len(self.members)
@@ -127,7 +127,7 @@ class Simulator(Engine):
             return self.replica.run(segment.of_workers(self.members))
 
     def regroup(self, members: Sequence[int], new: Sequence[int] = ()) -> None:
-        assert isinstance(self.replica, Replica), "asynchronous workers stay"
+        assert isinstance(self.replica, SynchronousReplica), "asynchronous workers stay"
         before, state = self.members, self.replica.state_dict()
         device = self.replica.x.device
         place = {worker: row for row, worker in enumerate(before) if worker not in new}
@@ -137,7 +137,7 @@ class Simulator(Engine):
         if (modules := self._gradient.modules) is not None:
             modules.keep([worker for worker in members if worker not in new])
         replica = self._replicas(modules)
-        assert isinstance(replica, Replica)
+        assert isinstance(replica, SynchronousReplica)
         # Messages that are in flight when workers leave or join are lost.
         replica.load_state_dict(rows_of(state, rows, len(before)) | {"history": {}})
         change_workers(

@@ -1,18 +1,27 @@
 """The random bits from which step rules draw: see `Replica.key` and `Replica.shared_key`."""
 
+from typing import NamedTuple
+
 from torch import Tensor
 
 from decentral.counter_random import hash64
 
-_METHODS = int.from_bytes(b"methods", "little")  # apart from other uses of the same seed
+_METHODS = int.from_bytes(b"methods", "little")  # separates these bits from other uses of the seed
 _SHARED = int.from_bytes(b"shared", "little")
 
 
-def worker_keys(seed: int, workers: Tensor) -> Tensor:
-    """Random bits of each worker, int64 of the shape of `workers`, for methods that draw."""
-    return hash64(_METHODS, seed, workers)
+class Keys(NamedTuple):
+    """The random bits of a replica.
 
+    Attributes:
+        worker: Different bits for each worker, int64 [...].
+        shared: Bits that are the same on all workers, int64 [].
+    """
 
-def common_key(seed: int) -> Tensor:
-    """Random bits that all workers have in common, int64."""
-    return hash64(_SHARED, seed)
+    worker: Tensor
+    shared: Tensor
+
+    @classmethod
+    def from_seed(cls, seed: int, workers: Tensor) -> "Keys":
+        """Derive the keys of `workers`, int64 [...], on their device."""
+        return cls(hash64(_METHODS, seed, workers), hash64(_SHARED, seed).to(workers.device))

@@ -6,7 +6,7 @@ Both take the mean of the other workers.
 import logging
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -14,9 +14,7 @@ from torch.utils._pytree import tree_map_only
 
 from decentral.network.comm import Comm
 from decentral.training.flat_model import local
-
-if TYPE_CHECKING:
-    from decentral.training.replica import Replica
+from decentral.training.synchronous import SynchronousReplica
 
 log = logging.getLogger(__name__)
 
@@ -39,7 +37,7 @@ class Repair:
         self._workers, self._name_at = workers, name_at
         self._named: set[int] = set()  # workers that a warning has named
 
-    def __call__(self, replica: "Replica") -> None:
+    def __call__(self, replica: SynchronousReplica) -> None:
         """Call this after each step."""
         comm = replica.comm
         if comm.left_out is None and comm.masked is None:
@@ -67,7 +65,7 @@ class Repair:
             forget_not_finite(replica)
 
 
-def change_workers(replica: "Replica", comm: Comm, new: Tensor | None) -> None:
+def change_workers(replica: SynchronousReplica, comm: Comm, new: Tensor | None) -> None:
     """Continue over `comm`, which connects other workers than before.
 
     `new`, bool [...], says which workers have just joined; None if nobody has. They start from the
@@ -91,7 +89,7 @@ def change_workers(replica: "Replica", comm: Comm, new: Tensor | None) -> None:
         take_mean_of_others(replica, is_new)
 
 
-def take_mean_of_others(replica: "Replica", new: Tensor) -> None:
+def take_mean_of_others(replica: SynchronousReplica, new: Tensor) -> None:
     """Give `new` workers, bool [...], the mean of the others: of their models, and of the state of
     their optimizers and step rules. If the method keeps all models equal, all take it."""
     comm, takes_mean = replica.comm, (new | replica.rule.one_model).unsqueeze(-1)
@@ -106,13 +104,13 @@ def take_mean_of_others(replica: "Replica", new: Tensor) -> None:
         tensor.copy_(torch.where(takes_mean.to(flat.device), mean, flat).view_as(tensor))
 
 
-def forget_not_finite(replica: "Replica") -> None:
+def forget_not_finite(replica: SynchronousReplica) -> None:
     """Let what is not finite in the state of the optimizer and the method start from 0."""
     for tensor in _remembered(replica):
         tensor.nan_to_num_(0.0, 0.0, 0.0)
 
 
-def _remembered(replica: "Replica") -> list[Tensor]:
+def _remembered(replica: SynchronousReplica) -> list[Tensor]:
     """The floats that the method and the optimizer keep for each worker, [..., *]."""
     remembered = [replica.state, *replica.optimizer.state.values()]
     # Workers may have created their state in a different order.
@@ -125,7 +123,7 @@ def _remembered(replica: "Replica") -> list[Tensor]:
     ]
 
 
-def blank_state(replica: "Replica") -> dict[str, Any]:
+def blank_state(replica: SynchronousReplica) -> dict[str, Any]:
     """The state that a joining worker loads before it takes the mean of the others.
 
     Its tensors have a shape and a dtype, but no values: they are on the device "meta". Only single

@@ -32,8 +32,8 @@ log = logging.getLogger(__name__)
 def follow_accelerators(optimizer: AveragingOptimizer, given: list[Any]) -> None:
     """Hook into each Accelerator there is. given: the optimizers that `wrap` has got."""
     kind = getattr(sys.modules.get("accelerate"), "Accelerator", None)
-    peers = optimizer.strategy
-    if kind is None or not isinstance(peers, Peers) or not peers.has_one_group or peers.comm.n == 1:
+    peers = optimizer.peers
+    if kind is None or peers is None or not peers.has_one_group or peers.comm.n == 1:
         return
     is_prepared = any(hasattr(each, "gradient_state") for each in given)
     if is_prepared and peers.is_new and peers.optimizers.state and dist.get_rank() == 0:
@@ -68,7 +68,7 @@ class Workers:
         Replaced().add(accelerator, "load_state", self._load)  # it has no hook that comes after
 
     def follow(self, optimizer: AveragingOptimizer) -> None:
-        self._frozen[optimizer] = _fingerprints(optimizer.peers("save"))
+        self._frozen[optimizer] = _fingerprints(optimizer.checkpoint_peers())
 
     def _optimizer(self) -> AveragingOptimizer | None:
         prepared = {id(p) for model in self._accelerator._models for p in model.parameters()}
@@ -86,7 +86,7 @@ class Workers:
     def _save(self, models: Any, weights: Any, folder: str) -> None:
         if (optimizer := self._optimizer()) is None:
             return
-        peers, others = optimizer.peers("save"), {}
+        peers, others = optimizer.checkpoint_peers(), {}
         with optimizer.unaveraged():
             for name, other in self._others().items():
                 with suppress(UserError):  # Accelerate pickles that of the first process
@@ -111,7 +111,7 @@ class Workers:
         load(*arguments, **named)
         if (optimizer := self._optimizer()) is None or self._loaded is None:
             return
-        peers = optimizer.peers("load")
+        peers = optimizer.checkpoint_peers()
         if (source := find_source(self._loaded, peers, needs_all=True)) is None:
             log.warning(
                 "%s does not have all workers, so they go on from the one model that Accelerate has"

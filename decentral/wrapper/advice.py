@@ -42,7 +42,7 @@ def warn_of_outer_defaults(
     algorithm, options: as `wrap` got them; `options` may have its other arguments too.
     steps: of this worker's optimizer in the whole training. Not above 0, or infinite: not known.
     """
-    if not isinstance(optimizer.strategy, SiteStrategy):
+    if optimizer.site is None:
         named = algorithm if isinstance(algorithm, Mapping) else {"name": algorithm}
         warn_of_short_training({**named, **options}, steps, optimizer.strategy.replica_groups)
 

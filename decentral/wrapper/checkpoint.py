@@ -90,7 +90,7 @@ def save(
     Raises UserError, before it writes, if workers are at different steps, or if `load` could not
     open one of these states without running code.
     """
-    return save_peers(path, model, _peers_of(optimizer, "save"), frozen, others)
+    return save_peers(path, model, _peers_of(optimizer), frozen, others)
 
 
 def save_peers(
@@ -221,7 +221,7 @@ def load(
 
     missing_ok: do nothing if no machine has a checkpoint at `path`.
     """
-    peers = _peers_of(optimizer, "load")
+    peers = _peers_of(optimizer)
     if _last is not None:
         # A failed save has been logged, and leaves the previous checkpoint, which can be loaded.
         with suppress(NotWrittenError, TimeoutError):
@@ -311,11 +311,11 @@ def load_source(source: Source, model: nn.Module, peers: Peers) -> dict[str, Any
     return rest["others"]
 
 
-def _peers_of(optimizer: torch.optim.Optimizer, call: str) -> Peers:
+def _peers_of(optimizer: torch.optim.Optimizer) -> Peers:
     found = innermost(optimizer)
     if not isinstance(found, AveragingOptimizer):
         raise UserError(f"must be what wrap has returned; got {type(found).__name__}", "optimizer")
-    return found.peers(call)
+    return found.checkpoint_peers()
 
 
 @torch.no_grad()

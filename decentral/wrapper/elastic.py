@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar, NoReturn, TypeVar
 
 import torch
 from torch import Tensor, nn
@@ -75,11 +75,6 @@ class ElasticPeers(Peers):
     topology_of: the topology while only some of the workers are present.
     """
 
-    refuses: ClassVar[Mapping[str, str]] = {
-        **Peers.refuses,
-        "join": "under decentral.launch, join() does not work; loop over worker.steps(loader,"
-        " steps), which gives all workers the same number of batches",
-    }
     has_one_group: ClassVar[bool] = False
 
     def __init__(
@@ -132,6 +127,12 @@ class ElasticPeers(Peers):
             self._elastic.owes_average |= segment.global_average
         elif exchanges and self._needs_rendezvous(segment.global_average):
             self._elastic.owes_average, self._is_due = segment.global_average, True
+
+    def uneven_inputs(self, announce_batch: Callable[[], None]) -> NoReturn:
+        raise UserError(
+            "under decentral.launch, join() does not work; loop over worker.steps(loader, steps),"
+            " which gives all workers the same number of batches"
+        )
 
     def _follow_changes(self) -> None:
         if added := len(self.optimizers.param_groups) - self._groups:
@@ -267,7 +268,7 @@ class ElasticPeers(Peers):
             )
             self.optimizers.average_remembered(self.replica.mean_)
         self.model.scatter()
-        self.loaded_weights.forget()
+        self._loaded_weights.forget()
 
     def _take_blank_state(self, module: nn.Module, root: int, is_new: bool) -> None:
         """Let a new worker remember as many numbers as an old one, all 0, and the same steps."""

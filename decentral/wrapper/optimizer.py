@@ -10,20 +10,16 @@ import torch
 from torch import Tensor
 
 from decentral.errors import UserError
-from decentral.wrapper.core.checks import (
-    check_no_master_weights,
-    check_scale,
-    only_creates_state,
-    trains_apart,
-)
 from decentral.wrapper.core.ddp import DataParallel
 from decentral.wrapper.core.loaders import Source
 from decentral.wrapper.core.mean import Copy, Mean
-from decentral.wrapper.core.state import add_step_zero
-from decentral.wrapper.core.strategy import Strategy
+from decentral.wrapper.core.state import PREFIX, PROGRESS, add_step_zero
+from decentral.wrapper.core.strategy import GradScaling
+from decentral.wrapper.peers import uneven_inputs
 from decentral.wrapper.peers.peers import Peers
+from decentral.wrapper.site import job
 from decentral.wrapper.site.schedule import Scheduler
-from decentral.wrapper.site.site import SiteStrategy
+from decentral.wrapper.site.site import IN_BUCKET, SiteStrategy
 
 log = logging.getLogger(__name__)
 
@@ -38,22 +34,29 @@ class AveragingOptimizer(torch.optim.Optimizer):
     the step; to agree on that, they all-reduce one number.
     """
 
-    def __init__(self, strategy: Strategy, ddp: DataParallel):
-        self.strategy, self._ddp = strategy, ddp
-        self._model, self._optimizers = strategy.model, strategy.optimizers
-        self._has_stepped = self._is_complete = False  # in this process
+    def __init__(self, strategy: Peers | SiteStrategy, ddp: DataParallel):
+        self.strategy = strategy
+        # Exactly one of these is set. Some methods exist only for peers, or only for a site.
+        self.peers = strategy if isinstance(strategy, Peers) else None
+        self.site = strategy if isinstance(strategy, SiteStrategy) else None
+        self._ddp = ddp
+        self._optimizers = strategy.optimizers
         self._mean: Mean | None = None  # of the outermost `averaged`
+        self._pending: tuple[float | Tensor, int] | None = None  # see `add_batch`
         self._has_warned_of_changes = False
+        self._is_stepped = False  # whether the loop has called `step`
+        self._is_initialized = False
         super().__init__(self._optimizers.param_groups, {})
-        self._is_complete, self.defaults = True, self._optimizers.defaults
-        if strategy.has_loaded_state():
-            strategy.take_loaded_state(super().state_dict())
+        self._is_initialized = True
+        self.defaults = self._optimizers.defaults
+        if any(PREFIX + PROGRESS in state for state in self._optimizers.state.values()):
+            strategy.resume(super().state_dict())
 
-    def peers(self, call: str) -> Peers:
-        """The strategy, for a call that needs connections to the other workers."""
-        self.strategy.require(call)
-        assert isinstance(self.strategy, Peers), "others refuse the call"
-        return self.strategy
+    def checkpoint_peers(self) -> Peers:
+        """Return the strategy for saving or loading. Raises UserError for a site."""
+        if self.peers is None:
+            raise UserError(IN_BUCKET)
+        return self.peers
 
     @property
     def steps(self) -> int:
@@ -82,16 +85,20 @@ class AveragingOptimizer(torch.optim.Optimizer):
 
     def confine_ddp(self) -> None:
         """Keep a DDP that has come after `wrap` inside this worker. All must call this."""
-        self._ddp = DataParallel(self._model.module, self.strategy.replica_groups)
+        self._ddp = DataParallel(self.strategy.model.module, self.strategy.replica_groups)
         self._ddp.confine()
 
     def follow_loop(self) -> None:
         """From now on the loop itself steps the user's optimizers, and `step` only exchanges."""
         self._optimizers.are_stepped_by_loop = True
         self._optimizers.expect_steps()
-        if self.strategy.is_new:  # the first `step` comes too late to see the model's start
-            self.strategy.restart()
-            self.strategy.is_new, self.strategy.has_state = False, True
+        self.strategy.start()  # the first `step` comes too late to see the initial weights
+
+    def add_batch(self, loss: float | Tensor = 0.0, tokens: int = 0) -> None:
+        """Add a batch's loss and tokens to the next `step`, which a trainer calls without them."""
+        total_loss, total_tokens = self._pending or (0.0, 0)
+        loss = loss.detach().mean() if isinstance(loss, Tensor) else loss
+        self._pending = total_loss + loss, total_tokens + tokens
 
     @torch.no_grad()
     def step(  # type: ignore[override]
@@ -113,65 +120,33 @@ class AveragingOptimizer(torch.optim.Optimizer):
 
         Raises PeerError, with the step and the worker that failed, if an exchange fails.
         """
-        strategy = self.strategy
-        if not self._has_stepped:
+        if not self._is_stepped:
+            self._is_stepped = True
             self._optimizers.expect_steps()
-        if isinstance(tokens, Tensor) or tokens:
-            strategy.require("tokens")
+        if self.site is None and (isinstance(tokens, Tensor) or tokens):
+            raise UserError(
+                "only sites with a bucket count by their tokens; remove tokens= from step"
+            )
         if self._optimizers.accumulates:
             return None
-        strategy.check_ready()
+        self.strategy.check_ready()
         if closure is not None:
             with torch.enable_grad():
                 loss = closure()
-        if strategy.is_new and only_creates_state(self._model, self.param_groups):
-            strategy.has_state = True
-            self._optimizers.run()
+        if self.strategy.initialize_state():
             return loss
-        if strategy.told is not None:
-            (loss, tokens), strategy.told = strategy.told, None
+        if self._pending is not None:
+            (loss, tokens), self._pending = self._pending, None
         self._ddp.check()
-        strategy.begin_step(loss)
-        if self._overflows():
-            strategy.skip_step()
-            return loss
-        if strategy.is_new:
-            strategy.begin_run()
-            strategy.is_new, strategy.has_state = False, True
-        if self._has_stepped:
-            strategy.step(loss, tokens)
-        else:
-            self._first_step(loss, tokens)
+        self.strategy.step(loss, tokens, self._grad_scaling())
         return loss
 
-    def _first_step(self, loss: float | Tensor | None, tokens: float | Tensor) -> None:
-        """Take the first step of this process, which shows what the user's optimizers do."""
-        strategy = self.strategy
-        if not strategy.keeps_one_model:
-            self._optimizers.after_first_step = check_no_master_weights
-        is_apart = trains_apart(self._model, strategy.replica_groups) and not strategy.unite()
-        strategy.step(loss, tokens)
-        if is_apart and not self._optimizers.collectives.has_seen:
-            raise UserError(
-                f"the ranks {strategy.replica_groups.own} train one model together, but they have"
-                " different gradients; share the model by DistributedDataParallel or fully_shard"
-                " before wrap"
-            )
-        self._has_stepped = True
-
-    def _overflows(self) -> bool:
-        """Whether a GradScaler lets this worker skip the step; unscales the gradient if not."""
-        found = getattr(self, "found_inf", None)  # set by GradScaler while it calls `step`
-        self.strategy.has_scaler = found is not None
-        if found is None:
-            check_scale(self._model.module)
-            return False
-        if self.strategy.any_overflows(bool(found > 0)):
-            return True
-        scale = getattr(self, "grad_scale", None)  # None where the gradients are unscaled
-        if scale is not None:
-            torch._foreach_div_(self._model.gradients(), scale)
-        return False
+    def _grad_scaling(self) -> GradScaling | None:
+        """Read the attributes that a GradScaler sets while it calls `step`."""
+        found_inf = getattr(self, "found_inf", None)
+        if found_inf is None:
+            return None
+        return GradScaling(bool(found_inf > 0), getattr(self, "grad_scale", None))
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         if not self._optimizers.accumulates:
@@ -190,7 +165,8 @@ class AveragingOptimizer(torch.optim.Optimizer):
         With a GradScaler, call `scaler.unscale_(optimizer)` first. `step` does not average again,
         unless there was another `backward`. With other methods this does nothing.
         """
-        self.strategy.average_gradients()
+        if self.peers is not None:
+            self.peers.average_gradients()
 
     def rests(self) -> bool:
         """Whether this worker skips the coming step, because it is slower than the others.
@@ -207,7 +183,7 @@ class AveragingOptimizer(torch.optim.Optimizer):
         All workers have the same number of steps, and the slow ones train in fewer of them. So what
         all workers must call, such as `save` or `averaged`, belongs outside of the condition.
         """
-        return self.strategy.rests()
+        return self.peers is not None and self.peers.rests()
 
     def join(self) -> AbstractContextManager[None]:
         """Put the loop over the batches inside, if some workers may have more batches than others.
@@ -224,8 +200,7 @@ class AveragingOptimizer(torch.optim.Optimizer):
 
         Raises UserError if the method needs a gradient of each worker in each step.
         """
-        self.strategy.require("join")
-        return self.strategy.join()
+        return nullcontext() if self.peers is None else uneven_inputs.join(self.peers)
 
     def train(self) -> None:
         """Call this before you train with a schedule-free optimizer."""
@@ -252,14 +227,17 @@ class AveragingOptimizer(torch.optim.Optimizer):
             the run, so do not call its `step`.
         same_batch: whether all processes of the site get the same batch, for tensor parallelism.
         """
-        self.strategy.require("batches")
-        assert isinstance(self.strategy, SiteStrategy), "others refuse the call"
-        return self.strategy.batches(data, scheduler, same_batch)
+        if self.site is None:
+            raise UserError(
+                "only sites with a bucket share a job; loop over a DataLoader with a"
+                " DistributedSampler"
+            )
+        return job.batches(self.site, data, scheduler, same_batch)
 
     @property
     def is_finished(self) -> bool:
         """With `over`: whether the run has reached its `total_steps` or `total_tokens`."""
-        return self.strategy.is_finished
+        return self.site is not None and self.site.is_finished
 
     def close(self) -> None:
         """With `over`: contribute what is left, and wait until the model of all sites has it.
@@ -267,8 +245,11 @@ class AveragingOptimizer(torch.optim.Optimizer):
         Call it at the end of the loop, on each process of the site. If the site's work cannot get
         in, it keeps its own model, writes that into the working directory, and raises RunError.
         """
-        self.strategy.require("close")
-        self.strategy.close()
+        if self.site is None:
+            raise UserError(
+                "only sites with a bucket need close(); end the training with average()"
+            )
+        self.site.close()
 
     def average(self, *copies: Copy) -> None:
         """Replace the model by the mean of the workers' models, as `averaged` does, and keep it.
@@ -276,7 +257,8 @@ class AveragingOptimizer(torch.optim.Optimizer):
         Do this at the end of the training. All workers must call it. To train on with a
         schedule-free optimizer, call `train` first. With `over`, it calls `close` first.
         """
-        self.strategy.close()
+        if self.site is not None:
+            self.site.close()
         self.eval()
         Mean(self.strategy, copies)
 
@@ -315,7 +297,9 @@ class AveragingOptimizer(torch.optim.Optimizer):
 
         After a global average it is 0, except for rounding.
         """
-        return self.peers("consensus_distance").consensus_distance()
+        if self.peers is None:
+            raise UserError("sites do not know each other's models; remove it")
+        return self.peers.consensus_distance()
 
     def restart(self) -> None:
         """Forget all that the method remembers, and go on from the model's present weights.
@@ -347,7 +331,7 @@ class AveragingOptimizer(torch.optim.Optimizer):
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Train more parameters of the model from the next step on. All workers must call this."""
-        if self._is_complete:  # torch's own constructor adds those that are there
+        if self._is_initialized:  # torch's own constructor adds those that are there
             self._optimizers.add_param_group(param_group)
 
     def state_dict(self) -> dict[str, Any]:
@@ -361,4 +345,4 @@ class AveragingOptimizer(torch.optim.Optimizer):
         It may be that of an optimizer that was not wrapped: the method then starts at the present
         step, from the weights that the model has by then.
         """
-        self.peers("load").load_state_dict(state_dict)
+        self.checkpoint_peers().load_state_dict(state_dict)

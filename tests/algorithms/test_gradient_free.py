@@ -16,7 +16,7 @@ from decentral.experiment import build
 from decentral.network.comm import all_reduce_bytes
 from decentral.runs import timing
 from decentral.simulator.engine import Simulator
-from decentral.training.keys import common_key
+from decentral.training.keys import Keys
 from decentral.training.module_gradient import ModuleGradient
 from decentral.training.segment import Segment
 
@@ -217,7 +217,7 @@ def test_particles_find_the_least_of_many_minima_where_descent_is_caught(options
 
 @pytest.mark.slow
 def test_shared_directions_are_those_of_the_seed():
-    keys = [int(common_key(seed)) for seed in (0, 0, 1)]
+    keys = [int(Keys.from_seed(seed, torch.tensor(0)).shared) for seed in (0, 0, 1)]
     assert keys[0] == keys[1] != keys[2]
 
 

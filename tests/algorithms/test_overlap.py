@@ -23,8 +23,12 @@ from decentral.network.tcp.groups import open_groups
 from decentral.network.timeout import AdaptiveTimeout
 from decentral.network.transport import Transport
 from decentral.optim.optimizers import optimizer
-from decentral.training.replica import Replica
+from decentral.training.keys import Keys
+from decentral.training.local_optimizer import LocalOptimizer
+from decentral.training.recovery import Repair
+from decentral.training.replica import AveragingOptions
 from decentral.training.segment import Segment
+from decentral.training.synchronous import Periods, SynchronousReplica
 
 WORKERS, STEPS = 3, 8
 LARGE = 2**20  # float64: more than sockets hold
@@ -70,16 +74,14 @@ def trained(algorithm, replica):
 
 def one_of(rank, algorithm, problem, comm):
     """The replica of one worker."""
-    return Replica(
-        problem,
+    return SynchronousReplica(
         algorithm.rule,
+        LocalOptimizer(problem, optimizer("sgd", {"lr": 0.1})),
         comm,
-        optimizer("sgd", {"lr": 0.1}),
-        None,
-        key=hash64(7, torch.tensor(rank)),
-        shared_key=hash64(8),
-        wire=algorithm.wire,
-        group_period=algorithm.schedule.group_period,
+        Keys(hash64(7, torch.tensor(rank)), hash64(8)),
+        AveragingOptions(wire=algorithm.wire),
+        Periods(group=algorithm.schedule.group_period),
+        Repair(),
     )
 
 

@@ -20,7 +20,7 @@ from decentral.runs.coordinator import Coordinator
 from decentral.simulator.engine import Simulator
 from decentral.simulator.fast.recorded_pass import CALLS_BEFORE
 from decentral.tasks.models import build_model
-from decentral.training.replica import Replica
+from decentral.training.synchronous import SynchronousReplica
 
 pytestmark = pytest.mark.slow
 
@@ -339,8 +339,8 @@ def test_the_simulator_takes_only_threads_that_the_work_is_worth(quick, monkeypa
         seen.append(torch.get_num_threads())
         return original(self, *_, **__)
 
-    original = Replica.run
-    monkeypatch.setattr(Replica, "run", watch)
+    original = SynchronousReplica.run
+    monkeypatch.setattr(SynchronousReplica, "run", watch)
     before = torch.get_num_threads()
     large = {"name": "digits", "batch_size": 64, "model": {"name": "mlp", "hidden": [1024, 1024]}}
     try:

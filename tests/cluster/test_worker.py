@@ -17,8 +17,8 @@ from decentral.experiment import build
 from decentral.network.tcp.sockets import LOCAL, interface_of, use_interface_of
 from decentral.simulator.engine import Simulator
 from decentral.tasks import fetch
-from decentral.training.replica import Replica
 from decentral.training.segment import Averaging, Segment
+from decentral.training.synchronous import SynchronousReplica
 
 
 @pytest.mark.parametrize(
@@ -99,7 +99,7 @@ def test_each_worker_is_tested_on_its_own_part_of_a_large_test_set(quick, monkey
     config = load(quick, {"workers": 7, "dtype": "float64"})
     simulator = Simulator(build(config))
     simulator.regroup((0, 1, 3, 4, 6))
-    assert isinstance(simulator.replica, Replica)
+    assert isinstance(simulator.replica, SynchronousReplica)
     x = simulator.replica.x
     x += 0.5 * torch.randn(x.shape, dtype=x.dtype, generator=torch.Generator().manual_seed(0))
     own = {}

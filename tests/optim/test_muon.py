@@ -18,8 +18,8 @@ from decentral.simulator.engine import Simulator
 from decentral.tasks.models import mlp
 from decentral.tasks.text import gpt
 from decentral.training.flat_model import FlatModel
-from decentral.training.replica import Replica
 from decentral.training.segment import Averaging, Segment
+from decentral.training.synchronous import SynchronousReplica
 
 BOTH: dict[str, Any] = {
     "matrices": {"name": "muon", "lr": 0.02},
@@ -176,7 +176,7 @@ def test_new_workers_start_from_the_mean_state_of_both(quick):
     simulator.run(Segment(0, 3, Averaging.NEIGHBOURS, False, record=False))
 
     def memory():
-        assert isinstance(simulator.replica, Replica)
+        assert isinstance(simulator.replica, SynchronousReplica)
         held = simulator.replica.optimizer.state.values()
         return [t.clone() for each in held for t in each.values() if t.dim()]
 

@@ -24,8 +24,8 @@ from decentral.network.timeout import FixedTimeout
 from decentral.network.transport import Transport
 from decentral.simulator.engine import Simulator
 from decentral.training.recovery import change_workers
-from decentral.training.replica import Replica
 from decentral.training.segment import Averaging, Segment
+from decentral.training.synchronous import SynchronousReplica
 
 LR = 0.1
 
@@ -96,7 +96,7 @@ def test_the_memory_of_the_old_group_is_freed_at_once(points, optimizer):
     try:
         simulator.run(segment)
         replica = simulator.replica
-        assert isinstance(replica, Replica)
+        assert isinstance(replica, SynchronousReplica)
         state = [t for held in replica.optimizer.state.values() for t in held.values()]
         buffers = [replica.x, replica.passes.gradient.value, *(t for t in state if t.dim() == 2)]
         assert len(buffers) >= 3
@@ -235,7 +235,7 @@ def test_new_workers_start_from_the_mean_model_and_state(quick, change, count):
 
     def memory():
         replica = simulator.replica
-        assert isinstance(replica, Replica)
+        assert isinstance(replica, SynchronousReplica)
         return [replica.x.clone(), *tensors(replica.state), *tensors(replica.optimizer.state)]
 
     before = memory()

@@ -50,7 +50,7 @@ def loaded_right_after_saving(rank, folder):
     train(rank, model, optimizer, 4)
     decentral.save(folder, model, optimizer).result()
     train(rank, model, optimizer, 8)
-    is_awaited, peers = threading.Event(), optimizer.peers("load")
+    is_awaited, peers = threading.Event(), optimizer.checkpoint_peers()
     checkpoint._writer.submit(is_awaited.wait, 30)  # the next checkpoint queues behind this
     decentral.save(folder, model, optimizer)
 

@@ -7,7 +7,7 @@ momentum teacher, and copies outside the model, such as a moving average of the 
 import logging
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import torch
 from torch import Tensor, nn
@@ -15,31 +15,54 @@ from torch.distributed.fsdp import FSDPModule
 
 from decentral.errors import UserError
 from decentral.training.flat_model import copy_tensors, local
-from decentral.wrapper.core.model import fingerprints, float_buffers
-
-if TYPE_CHECKING:
-    from decentral.wrapper.core.strategy import Strategy
+from decentral.wrapper.core.model import UserModel, fingerprints, float_buffers
 
 log = logging.getLogger(__name__)
 
 Copy = nn.Module | Iterable[Tensor]
 
 
+class ModelAverager(Protocol):
+    """The part of a strategy that averages models outside a training step."""
+
+    model: UserModel
+
+    def copy_model(self) -> list[Tensor]:
+        """Return flat copies of the tensors that the method averages."""
+        ...
+
+    def set_model(self, copies: Sequence[Tensor]) -> None:
+        """Write the result of `copy_model` or `mean_model` into the model."""
+        ...
+
+    def mean_model(self, local: Sequence[Tensor], with_copies: bool) -> list[Tensor]:
+        """Return the common model of all workers.
+
+        Args:
+            local: The result of `copy_model`.
+            with_copies: Whether the user's copies of the model are averaged afterwards.
+        """
+        ...
+
+    def means_of_different(self, tensors: Sequence[Tensor]) -> tuple[list[Tensor], list[Tensor]]:
+        """Return the tensors that differ between workers, and this process's shard of each mean."""
+        ...
+
+
 class Mean:
     """Replaces the model and its `copies` by the mean of all workers. All must make one."""
 
     @torch.no_grad()
-    def __init__(self, strategy: "Strategy", copies: Sequence[Copy] = ()):
-        if copies:
-            strategy.require("copies")
-        self.strategy, self._copies = strategy, copies
+    def __init__(self, strategy: ModelAverager, copies: Sequence[Copy] = ()):
+        self.strategy = strategy
+        self._copies = copies
         self._reshard()
         trained = {*map(id, strategy.model.named.values())}
         outside = [tensor for copy in copies for tensor in _tensors_of(copy)]
         outside += _pruned_weights(strategy.model.module)
         others = {id(t): t for t in (*strategy.model.frozen, *outside) if id(t) not in trained}
         self._own = strategy.copy_model()
-        flat = strategy.means_of(self._own, "copies" if copies else "averaged")
+        flat = strategy.mean_model(self._own, with_copies=bool(copies))
         self._others, means = strategy.means_of_different([*others.values()])
         self._own_others = self._copy_others()
         self._warn_of_added_buffers()
@@ -53,7 +76,7 @@ class Mean:
         """
         modified = self._take_fingerprints() != self._fingerprints
         count = modified[: len(self.strategy.model.named)].sum()
-        return bool(self.strategy.replica_groups.sum(count) > 0)
+        return bool(self.strategy.model.replica_groups.sum(count) > 0)
 
     @torch.no_grad()
     def undo(self, keep_modified: bool = False) -> None:

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from decentral.errors import UserError
-from decentral.training.replica import Replica
+from decentral.training.synchronous import SynchronousReplica
 from decentral.wrapper.core.model import UserModel, shaped_like
 from decentral.wrapper.core.position import has_begun, survives_rounding
 
@@ -154,12 +154,12 @@ def split(state_dict: State, groups: Sequence[State]) -> tuple[State, dict[Tenso
     return state_dict | {"state": states}, of_method
 
 
-def load(states: Sequence[State], replica: Replica, model: UserModel) -> None:
+def load(states: Sequence[State], replica: SynchronousReplica, model: UserModel) -> None:
     """Let a replica remember `states`, one for each parameter.
 
     Raises UserError if they are those of another method.
     """
-    replica.remember_start()
+    replica.reset_state()
     x, needed = replica.x, dict(replica.state)
     replica.state.clear()
     for name, tensor in sorted(chain.from_iterable(map(dict.items, states)), key=itemgetter(0)):

@@ -1,166 +1,187 @@
-"""What the optimizer of `wrap` asks of the way in which workers exchange.
+"""The interface between the optimizer that `wrap` returns and the way in which workers communicate.
 
-There are three: `Peers` over a process group (peers.py), `ElasticPeers` under `decentral.launch`
-(elastic.py), and `SiteStrategy` through a bucket (site.py).
+It is implemented by `Peers` (a process group), `ElasticPeers` (`decentral.launch`) and
+`SiteStrategy` (a bucket).
 """
 
-from collections.abc import Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
-from typing import Any, ClassVar
+from abc import ABC, abstractmethod
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
 from decentral.errors import UserError
-from decentral.training.flat_model import copy_tensors
-from decentral.wrapper.core.checks import LoadedWeights
+from decentral.wrapper.core.checks import (
+    LoadedWeights,
+    check_no_master_weights,
+    check_scale,
+    only_creates_state,
+    trains_apart,
+)
 from decentral.wrapper.core.model import UserModel
 from decentral.wrapper.core.replica_groups import ReplicaGroups
-from decentral.wrapper.core.state import PREFIX, PROGRESS, State
+from decentral.wrapper.core.state import State
 from decentral.wrapper.core.user_optimizers import UserOptimizers
 
 
-class Strategy:
-    """Takes the steps of a user's model and optimizers, and exchanges with other workers.
+class GradScaling(NamedTuple):
+    """What a GradScaler reports about the gradients of a step.
 
-    The methods that do nothing here are right for a worker that never waits for another.
-
-    is_new: whether nobody has taken a step or loaded a state.
-    has_state: whether `state` has what the method remembers.
-    has_scaler: whether a GradScaler has called the last step.
-    told: a loss and tokens for the next step, where a trainer calls that without arguments.
+    Attributes:
+        found_inf: Whether a gradient on this process is not finite.
+        scale: The factor by which the gradients are scaled, or None if they have been unscaled.
     """
 
-    refuses: ClassVar[Mapping[str, str]] = {}
-    """The calls that it does not offer, each with what to do instead."""
+    found_inf: bool
+    scale: Tensor | None
 
-    def __init__(self, model: UserModel, optimizers: UserOptimizers):
-        self.model, self.optimizers = model, optimizers
-        self.loaded_weights = LoadedWeights(model)
-        self.is_new, self.has_state, self.has_scaler = True, False, False
-        self.keeps_one_model = False  # whether all workers have the same model after every step
-        self.told: tuple[float | Tensor, int] | None = None
 
-    def require(self, call: str) -> None:
-        """Raise UserError if this strategy does not offer the call."""
-        if call in self.refuses:
-            raise UserError(self.refuses[call])
+class Strategy(ABC):
+    """Steps the user's optimizers and communicates with the other workers.
+
+    Args:
+        model: The user's model.
+        optimizers: The user's optimizers.
+        keeps_one_model: Whether all workers have the same model after every step.
+
+    Attributes:
+        is_new: Whether the run has not begun, so no step has been taken and no state loaded.
+    """
+
+    def __init__(self, model: UserModel, optimizers: UserOptimizers, keeps_one_model: bool = False):
+        self.model = model
+        self.optimizers = optimizers
+        self.is_new = True
+        self._loaded_weights = LoadedWeights(model)
+        self._keeps_one_model = keeps_one_model
+        self._has_state = False  # whether `state` includes the method's state
+        self._has_stepped = False  # in this process
+        self._uses_scaler = False  # whether a GradScaler called the last step
 
     @property
     def replica_groups(self) -> ReplicaGroups:
         return self.model.replica_groups
 
     @property
+    @abstractmethod
     def steps(self) -> int:
-        raise NotImplementedError
+        """The number of completed steps."""
 
     @property
+    @abstractmethod
     def period(self) -> int | None:
-        raise NotImplementedError
+        """The current number of steps between global averages, or None if it is not fixed."""
 
     @property
+    @abstractmethod
     def bytes_sent(self) -> int:
-        raise NotImplementedError
+        """The number of bytes that this process has sent for the method."""
 
-    @property
-    def is_finished(self) -> bool:
-        return False
-
-    @property
-    def only_averages_models(self) -> bool:
-        """Whether the method takes a plain local step, and then needs nothing but the model."""
-        return True
-
-    # A step, in the order of the calls.
-
+    @abstractmethod
     def check_ready(self) -> None:
-        """Raise an error if the worker can take no more steps."""
-        raise NotImplementedError
+        """Raise an error if this worker cannot take another step."""
 
-    def begin_step(self, loss: float | Tensor | None) -> None:
-        """Check a step, and follow what the loop has changed. `backward` has left a gradient."""
-        raise NotImplementedError
-
-    def mean_of_all(self, value: Tensor) -> Tensor:
-        """The mean over all processes that take their steps together, the same on each."""
-        return self.replica_groups.mean(value)
-
-    def any_overflows(self, own: bool) -> bool:
-        """Whether a GradScaler has found an infinity on a process that this step depends on."""
-        found = torch.tensor(float(own), device=self.model.parameters.device)
-        return bool(self.mean_of_all(found) > 0)
-
-    def skip_step(self) -> None:
-        """Forget the gradient, because a GradScaler has found an infinity."""
-
-    def begin_run(self) -> None:
-        """Check the first gradient, and take the present model as the start."""
-        raise NotImplementedError
-
-    def unite(self) -> bool:
-        """Let the processes of a worker share their gradients, if the strategy can see to that."""
-        return False
-
-    def step(self, loss: float | Tensor | None, tokens: float | Tensor) -> None:
-        """Take the local step, and exchange what is due."""
-        raise NotImplementedError
-
-    # What else the loop may call: see `AveragingOptimizer`.
-
-    def average_gradients(self) -> None:
-        pass
-
-    def rests(self) -> bool:
-        return False
-
-    def join(self) -> AbstractContextManager[None]:
-        return nullcontext()
-
-    def close(self) -> None:
-        pass
-
+    @abstractmethod
     def restart(self) -> None:
-        raise NotImplementedError
+        """Reset the method's state, and continue from the model's current weights."""
 
-    # The model and the state.
-
-    @torch.no_grad()
-    def copy_model(self) -> list[Tensor]:
-        """Flat copies of what is averaged of this worker's model."""
-        self.model.gather()
-        return [flat.clone() for flat in self.model.flat]
-
-    @torch.no_grad()
-    def set_model(self, copies: Sequence[Tensor]) -> None:
-        """Let the model have the values that `copy_model` has returned."""
-        copy_tensors(copies, self.model.flat)
-        self.model.scatter()
-
-    def means_of(self, own: Sequence[Tensor], purpose: str) -> list[Tensor]:
-        """The model of all workers, where `own` is what `copy_model` has returned."""
-        raise NotImplementedError
-
-    def means_of_different(self, tensors: Sequence[Tensor]) -> tuple[list[Tensor], list[Tensor]]:
-        """Those of the tensors that differ between workers, and this process's part of each mean.
-
-        A worker that cannot reach the others finds none.
-        """
-        return [], []
+    @abstractmethod
+    def resume(self, state_dict: dict[str, Any]) -> None:
+        """Continue from a state loaded before `wrap`. All workers must call this."""
 
     def state(self) -> dict[Tensor, State]:
-        """What the optimizers and the method remember, by parameter and sharded like it."""
+        """Return the state of the optimizers and the method, by parameter and sharded like it."""
         state = self.optimizers.state
-        for parameter, own in (self.state_of_method() if self.has_state else {}).items():
-            state[parameter] = state.get(parameter, {}) | own
+        for parameter, of_method in (self._method_state() if self._has_state else {}).items():
+            state[parameter] = state.get(parameter, {}) | of_method
         return state
 
-    def state_of_method(self) -> dict[Tensor, State]:
-        raise NotImplementedError
+    def start(self) -> None:
+        """Begin the run at the current weights, for loops that change them before `step`."""
+        if self.is_new:
+            self.restart()
+            self._mark_started()
 
-    def has_loaded_state(self) -> bool:
-        """Whether the user's optimizers have loaded the state of a wrapped one before `wrap`."""
-        return any(PREFIX + PROGRESS in state for state in self.optimizers.state.values())
+    def initialize_state(self) -> bool:
+        """Handle a dummy step that a library takes only to create the optimizers' state.
 
-    def take_loaded_state(self, state_dict: dict[str, Any]) -> None:
-        """Go on from that state, which is `state_dict`. All workers must call this."""
-        raise NotImplementedError
+        Returns:
+            Whether the current step is such a step. If not, nothing is done.
+        """
+        if not (self.is_new and only_creates_state(self.model, self.optimizers.param_groups)):
+            return False
+        self._has_state = True
+        self.optimizers.step_model()
+        return True
+
+    def step(
+        self, loss: float | Tensor | None, tokens: float | Tensor, scaling: GradScaling | None
+    ) -> None:
+        """Take a local step with the gradients from `backward`, and run the exchanges that are due.
+
+        Args:
+            loss: The loss of this step's batch, if known.
+            tokens: The number of tokens in this step's batch, or 0.
+            scaling: The report of a GradScaler, if one is used.
+        """
+        self._begin_step(loss)
+        self._uses_scaler = scaling is not None
+        if scaling is None:
+            check_scale(self.model.module)
+        elif self._skip_on_overflow(scaling.found_inf):
+            return
+        elif scaling.scale is not None:
+            torch._foreach_div_(self.model.gradients(), scaling.scale)
+        if self.is_new:
+            self._begin_run()
+            self._mark_started()
+        if self._has_stepped:
+            self._take_step(loss, tokens)
+        else:
+            self._take_first_step(loss, tokens)
+
+    def _mark_started(self) -> None:
+        self.is_new = False
+        self._has_state = True
+
+    def _take_first_step(self, loss: float | Tensor | None, tokens: float | Tensor) -> None:
+        """Take this process's first step, and verify what the user's optimizers do in it."""
+        if not self._keeps_one_model:
+            self.optimizers.after_first_step = check_no_master_weights
+        gradients_differ = (
+            trains_apart(self.model, self.replica_groups) and not self._enable_gradient_sync()
+        )
+        self._take_step(loss, tokens)
+        if gradients_differ and not self.optimizers.collectives.has_seen:
+            raise UserError(
+                f"the ranks {self.replica_groups.own} train one model together, but they have"
+                " different gradients; share the model by DistributedDataParallel or fully_shard"
+                " before wrap"
+            )
+        self._has_stepped = True
+
+    # What subclasses implement.
+
+    @abstractmethod
+    def _begin_step(self, loss: float | Tensor | None) -> None:
+        """Validate the step, and adapt to changes that the loop has made to the model."""
+
+    @abstractmethod
+    def _skip_on_overflow(self, found_inf: bool) -> bool:
+        """Agree with the processes concerned whether to skip this step, and return the decision."""
+
+    @abstractmethod
+    def _begin_run(self) -> None:
+        """Validate the first gradient, and take the current model as the initial one."""
+
+    @abstractmethod
+    def _take_step(self, loss: float | Tensor | None, tokens: float | Tensor) -> None:
+        """Step the user's optimizers with unscaled gradients, and run the exchanges."""
+
+    @abstractmethod
+    def _method_state(self) -> dict[Tensor, State]:
+        """Return the method's state by parameter."""
+
+    def _enable_gradient_sync(self) -> bool:
+        """Average gradients within the replica group from now on. Return False if unsupported."""
+        return False

@@ -57,7 +57,7 @@ class UserOptimizers:
         self.after_first_step: Callable[[dict[Tensor, dict[str, Any]]], None] | None = None
         self._exchanged: dict[Tensor, dict[str, Any]] | None = None  # inside of `exchanging`
         self._trains_later: bool | None = None  # inside of `evaluating`: the mode after that
-        self.are_stepped_by_loop = False  # whether they have taken their step before `run`
+        self.are_stepped_by_loop = False  # whether they have taken their step before `step_model`
         bypass.watch(self._optimizers)
 
     def expect_steps(self) -> None:
@@ -106,13 +106,13 @@ class UserOptimizers:
             self._model.scatter(buffers=False)
         direction = self._model.parameters.grad
         if direction is None:
-            self.run()
+            self.step_model()
         else:
             with self._model.with_gradient(direction):
-                self.run()
+                self.step_model()
         self._model.gather(buffers=False)
 
-    def run(self) -> None:
+    def step_model(self) -> None:
         """A step on the model itself."""
         for optimizer in () if self.are_stepped_by_loop else self._given:
             self.collectives.step(optimizer)

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from decentral.network.peer import PeerComm
-from decentral.training.replica import Replica
+from decentral.training.synchronous import SynchronousReplica
 from decentral.wrapper.core.checks import replace_different
 from decentral.wrapper.core.model import UserModel
 
@@ -31,7 +31,9 @@ def make_equal(
     replace_different(new, partial(comm.copy_of, root=0, step=step), comm, model, step)
 
 
-def parts_by_parameter(replica: Replica, model: UserModel) -> dict[str, dict[Tensor, Tensor]]:
+def parts_by_parameter(
+    replica: SynchronousReplica, model: UserModel
+) -> dict[str, dict[Tensor, Tensor]]:
     """What the method remembers of each parameter, by the name in `replica.state`."""
     return {
         name: dict(zip(model.named.values(), model.views(tensor), strict=True))
@@ -41,7 +43,10 @@ def parts_by_parameter(replica: Replica, model: UserModel) -> dict[str, dict[Ten
 
 
 def carry_over(
-    parts: Mapping[str, Mapping[Tensor, Tensor]], old: Replica, new: Replica, model: UserModel
+    parts: Mapping[str, Mapping[Tensor, Tensor]],
+    old: SynchronousReplica,
+    new: SynchronousReplica,
+    model: UserModel,
 ) -> None:
     """Let the `new` replica remember what the `old` one did of the parameters that both have.
 

@@ -1,7 +1,7 @@
 """What a method remembers in a user's loop, and how that is saved and loaded with the optimizer."""
 
-from collections.abc import Callable, Sequence
-from functools import partial
+from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any, cast
 
 import torch
@@ -13,9 +13,11 @@ from decentral.released import data
 from decentral.training.asynchronous import AsynchronousRule
 from decentral.training.clipping import Clipping
 from decentral.training.host_threads import own_cores
-from decentral.training.keys import common_key, worker_keys
+from decentral.training.keys import Keys
+from decentral.training.local_optimizer import LocalOptimizer
 from decentral.training.recovery import Repair
-from decentral.training.replica import Replica
+from decentral.training.replica import AveragingOptions
+from decentral.training.synchronous import Periods, SynchronousReplica
 from decentral.wrapper.core.model import UserModel
 from decentral.wrapper.core.position import Position, has_begun
 from decentral.wrapper.core.state import (
@@ -39,7 +41,7 @@ class ReshardingRepair(Repair):
         super().__init__(workers, model.layout.name_at)
         self._sum, self._optimizers = model.replica_groups.sum, optimizers
 
-    def __call__(self, replica: Replica) -> None:
+    def __call__(self, replica: SynchronousReplica) -> None:
         found = replica.comm.left_out is not None or replica.comm.masked is not None
         if self._sum(torch.tensor(float(found), device=replica.x.device)) > 0:
             with self._optimizers.exchanging():
@@ -66,21 +68,16 @@ class MethodState:
         by_speed: bool,
     ):
         assert not isinstance(algorithm.rule, AsynchronousRule), "refused by wrap"
-        self._model, self._optimizers, self._algorithm = model, optimizers, algorithm
+        self._model = model
+        self._optimizers = optimizers
+        self._algorithm = algorithm
+        self._rule = algorithm.rule
         device, replica_groups = model.parameters.device, model.replica_groups
-        self._make_replica: Callable[..., Replica] = partial(
-            Replica,
-            model,
-            algorithm.rule,
-            make_optimizer=lambda flat: cast(torch.optim.Optimizer, optimizers),
-            make_scheduler=None,
-            key=worker_keys(seed, torch.tensor(replica_groups.number)).to(device),
-            shared_key=common_key(seed).to(device),
+        self._keys = Keys.from_seed(seed, torch.tensor(replica_groups.number, device=device))
+        self._options = AveragingOptions(
             outer_device=outer_device,
             outer_threads=None if outer_device is None else own_cores(),
             wire=algorithm.wire,
-            gossip_period=algorithm.gossip_period,
-            group_period=algorithm.schedule.group_period,
             average_buffers=average_buffers,
         )
         self.renew_replica(comm)
@@ -96,12 +93,20 @@ class MethodState:
         repair = Repair(workers, model.layout.name_at)
         if model.reshards:
             repair = ReshardingRepair(workers, model, self._optimizers)
-        self.replica = self._make_replica(
-            comm=comm,
+        options = replace(
+            self._options,
             outer=None if outer is None else outer.for_model(model.module),
-            counted=model.counted,
             clips=None if limit is None else Clipping(limit, model.layout),
-            repair=repair,
+        )
+        optimizers = cast(torch.optim.Optimizer, self._optimizers)
+        self.replica = SynchronousReplica(
+            self._rule,
+            LocalOptimizer(model, lambda flat: optimizers, counted=model.counted),
+            comm,
+            self._keys,
+            options,
+            Periods(self._algorithm.gossip_period, self._algorithm.schedule.group_period),
+            repair,
         )
 
     def by_parameter(self, comm: PeerComm, is_new: bool) -> dict[Tensor, State]:
@@ -135,7 +140,7 @@ class MethodState:
             self.renew_replica(comm)
         progress, numbers, states = restored([of_method[p] for p in model.named.values()])
         if progress is None or not has_begun(progress):
-            self.replica.remember_start()
+            self.replica.reset_state()
             return False
         workers, number, sent = self.position.load(progress)
         comm.continue_from(sent)

@@ -1,7 +1,7 @@
-"""The strategy of workers that are connected: each step is a step of a `Replica`."""
+"""The strategy of workers that are connected: each step is a step of a `SynchronousReplica`."""
 
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager
 from dataclasses import replace
@@ -18,12 +18,12 @@ from decentral.algorithms.segments import next_segment, show_distance
 from decentral.errors import UserError
 from decentral.network.peer import PeerComm
 from decentral.topology import Topology
+from decentral.training.flat_model import copy_tensors
 from decentral.training.measurements import squared_distance
 from decentral.training.pace import trains
 from decentral.training.recovery import change_workers
-from decentral.training.replica import Replica
 from decentral.training.segment import Averaging, Segment
-from decentral.training.steps import run_step, start_average_early
+from decentral.training.synchronous import SynchronousReplica
 from decentral.wrapper.core.checks import check_arguments, check_first_step, find_different
 from decentral.wrapper.core.model import UserModel, number_of, trained_parameters
 from decentral.wrapper.core.state import State
@@ -32,12 +32,6 @@ from decentral.wrapper.core.user_optimizers import UserOptimizers
 from decentral.wrapper.peers.changes import carry_over, make_equal, parts_by_parameter
 from decentral.wrapper.peers.method_state import MethodState
 from decentral.wrapper.peers.pace import StepTimer
-from decentral.wrapper.peers.uneven_inputs import (
-    announce_batch,
-    check_join,
-    only_averages_models,
-    take_part,
-)
 
 T = TypeVar("T")
 
@@ -48,12 +42,6 @@ class Peers(Strategy):
     options: of `MethodState`.
     """
 
-    refuses: ClassVar[Mapping[str, str]] = {
-        "tokens": "only sites with a bucket count by their tokens; remove tokens= from step",
-        "close": "only sites with a bucket need close(); end the training with average()",
-        "batches": "only sites with a bucket share a job; loop over a DataLoader with a"
-        " DistributedSampler",
-    }
     has_one_group: ClassVar[bool] = True
     """Whether the default process group has the processes of all workers."""
 
@@ -66,18 +54,20 @@ class Peers(Strategy):
         topology: Topology | None,
         **options: Any,
     ):
-        super().__init__(model, optimizers)
-        self.algorithm, self.comm, self._topology = algorithm, comm, topology
+        super().__init__(model, optimizers, algorithm.rule.one_model)
+        self.algorithm = algorithm
+        self.comm = comm
+        self._topology = topology
         self.method = MethodState(model, optimizers, algorithm, comm, **options)
-        self.position, self.keeps_one_model = self.method.position, algorithm.rule.one_model
+        self.position = self.method.position
         self._begun: Segment | None = None  # the next step, if its averaging is in flight
         self._has_lost_average = False  # whether a loaded state was saved with one in flight
         self._timer = StepTimer(algorithm.rule.delay)
-        self._is_joined = False  # whether workers may run out of batches: see `join`
+        self._announce_batch: Callable[[], None] | None = None  # set inside `uneven_inputs`
         self._hooks: list[RemovableHandle] = []  # that notice a `backward` after the average
 
     @property
-    def replica(self) -> Replica:
+    def replica(self) -> SynchronousReplica:
         return self.method.replica
 
     @property
@@ -93,10 +83,6 @@ class Peers(Strategy):
         return self.comm.bytes_sent
 
     @property
-    def only_averages_models(self) -> bool:
-        return only_averages_models(self.algorithm)
-
-    @property
     def timeout_s(self) -> float:
         """How long this worker waits for the others."""
         return self.comm.transport.timeout.next().total_seconds()
@@ -108,7 +94,7 @@ class Peers(Strategy):
         if self.comm.failure is not None:
             raise self.comm.failure
 
-    def begin_step(self, loss: float | Tensor | None) -> None:
+    def _begin_step(self, loss: float | Tensor | None) -> None:
         if not self._trains_next():
             raise UserError(
                 "this worker is slow and skips this step; put the gradient and optimizer.step()"
@@ -117,28 +103,31 @@ class Peers(Strategy):
             )
         check_arguments(self.algorithm, loss, self.optimizers.param_groups)
         if self.is_new or not self.replica.state:
-            self.loaded_weights.forget()
+            self._loaded_weights.forget()
         self._prepare_step()
         self.model.begin_step()
         while self._hooks:
             self._hooks.pop().remove()
 
     def _prepare_step(self) -> None:
-        self.loaded_weights.check()
+        self._loaded_weights.check()
         self._follow_changes()
-        if self._is_joined:
-            announce_batch(self)
+        if self._announce_batch is not None:
+            self._announce_batch()
 
-    def any_overflows(self, own: bool) -> bool:
-        if not self._is_alone_in_step():
-            return super().any_overflows(own)
-        found = torch.tensor(float(own), device=self.model.parameters.device)
-        return bool(self.replica_groups.sum(found) > 0)
-
-    def skip_step(self) -> None:
+    def _skip_on_overflow(self, found_inf: bool) -> bool:
+        if not self._any_overflows(found_inf):
+            return False
         self.replica.has_mean_gradient = False
-        if self._is_alone_in_step():  # the others go on, so it counts
+        if self._is_alone_in_step():  # the other workers continue, so the step counts
             self.run_step(self.next_segment(), skips=True)
+        return True
+
+    def _any_overflows(self, found_inf: bool) -> bool:
+        """Return whether any process that this step depends on has found an infinity."""
+        flag = torch.tensor(float(found_inf), device=self.model.parameters.device)
+        combine = self.replica_groups.sum if self._is_alone_in_step() else self.mean_of_all
+        return bool(combine(flag) > 0)
 
     def _is_alone_in_step(self) -> bool:
         """Whether there are other workers, and the coming step has no exchange with them."""
@@ -146,12 +135,12 @@ class Peers(Strategy):
             return False
         return not self.exchanges(self.next_segment())
 
-    def begin_run(self) -> None:
+    def _begin_run(self) -> None:
         if not self.replica.has_mean_gradient:  # or `average_gradients` has checked it
             check_first_step(self.model, self.comm)
         self.restart()
 
-    def step(self, loss: float | Tensor | None, tokens: float | Tensor) -> None:
+    def _take_step(self, loss: float | Tensor | None, tokens: float | Tensor) -> None:
         if loss is not None:
             self.position.add_loss(loss)
         if self._has_lost_average:  # it has the buffers from before this step's forward pass
@@ -174,7 +163,7 @@ class Peers(Strategy):
             segment = replace(segment, pace=(0.0,))
         if not self.exchanges(segment):  # without a copy of the model
             if not skips:
-                self.optimizers.run()
+                self.optimizers.step_model()
         else:
             # The local step gathers the parameters itself, but there is none if this worker skips
             # it.
@@ -184,7 +173,7 @@ class Peers(Strategy):
                 if report.moved is not None:
                     self._show_distance(step, report.moved, report.gradient_square)
             else:
-                run_step(replica, segment, step)
+                replica.run_step(segment, step)
             self.model.scatter()
             self.optimizers.average_remembered(replica.mix_)
         self.comm.take_events()  # only the simulated clock reads them
@@ -209,10 +198,10 @@ class Peers(Strategy):
         """Start to send the flat copies for the next step, if the method averages before it."""
         # After a global average, the schedule first needs the learning rate of the next step.
         # In `join`, nobody knows yet whether there is a next step.
-        overlaps = self.algorithm.rule.overlaps and not self._is_joined
+        overlaps = self.algorithm.rule.overlaps and self._announce_batch is None
         if overlaps and not self.position.has_news:
             self._begun = self.next_segment()
-            start_average_early(self.replica, self._begun)
+            self.replica.start_average_early(self._begun)
 
     def _discard_begun(self) -> None:
         self.replica.discard_pending_average()
@@ -297,27 +286,27 @@ class Peers(Strategy):
 
     def idle(self) -> None:
         """Take part in a step without a gradient, unless a GradScaler lets all workers skip it."""
-        if not (self.has_scaler and self.any_overflows(False)):
+        if not (self._uses_scaler and self._any_overflows(False)):
             self.run_step(self.next_segment(), skips=True)
 
     @contextmanager
-    def join(self) -> Iterator[None]:
-        check_join(self.algorithm)
+    def uneven_inputs(self, announce_batch: Callable[[], None]) -> Iterator[None]:
+        """Allow workers to run out of batches. `announce_batch` is called before each step."""
         self._agree_on_state()
         self._discard_begun()
-        self._is_joined = True
+        self._announce_batch = announce_batch
         try:
             yield
-            take_part(self)
         finally:
-            self._is_joined, self.replica.lr_of_all = False, None
+            self._announce_batch = None
+            self.replica.lr_of_all = None
 
     @torch.no_grad()
     def restart(self) -> None:
         self._discard_begun()
-        self.loaded_weights.forget()
+        self._loaded_weights.forget()
         self.model.gather()
-        self.replica.remember_start()
+        self.replica.reset_state()
 
     @torch.no_grad()
     def consensus_distance(self) -> float:
@@ -333,17 +322,31 @@ class Peers(Strategy):
 
         return math.sqrt(self.together("distance", measure))
 
-    def means_of(self, own: Sequence[Tensor], purpose: str) -> list[Tensor]:
+    @torch.no_grad()
+    def copy_model(self) -> list[Tensor]:
+        """Return flat copies of the parameters and buffers that are averaged."""
+        self.model.gather()
+        return [flat.clone() for flat in self.model.flat]
+
+    @torch.no_grad()
+    def set_model(self, copies: Sequence[Tensor]) -> None:
+        """Write the result of `copy_model` or `mean_model` into the model."""
+        copy_tensors(copies, self.model.flat)
+        self.model.scatter()
+
+    def mean_model(self, local: Sequence[Tensor], with_copies: bool) -> list[Tensor]:
+        """Return the mean over all workers of `local`, the result of `copy_model`."""
+
         def exchange() -> list[Tensor]:
             mean = partial(self.comm.mean, step=self.steps, counted=False)
             of_buffers, n = self.replica.buffer_averages.mean, self.comm.n
-            pairs = zip(self.model.flat, own, strict=True)
+            pairs = zip(self.model.flat, local, strict=True)
             return [
                 of_buffers(t, mean, n) if flat is self.model.buffers else mean(t)
                 for flat, t in pairs
             ]
 
-        return self.together(purpose, exchange)
+        return self.together("copies" if with_copies else "averaged", exchange)
 
     def means_of_different(self, tensors: Sequence[Tensor]) -> tuple[list[Tensor], list[Tensor]]:
         def exchange() -> tuple[list[Tensor], list[Tensor]]:
@@ -368,20 +371,21 @@ class Peers(Strategy):
 
     # Saving and loading.
 
-    def state_of_method(self) -> dict[Tensor, State]:
+    def _method_state(self) -> dict[Tensor, State]:
         return self.method.by_parameter(self.comm, self.is_new)
 
     @torch.no_grad()
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         self._discard_begun()
-        self.loaded_weights.forget()
+        self._loaded_weights.forget()
         self.is_new = not self.method.load(state_dict, self.comm)
         if not self.is_new:
-            self.has_state, self._has_lost_average = True, self.algorithm.rule.overlaps
+            self._mark_started()
+            self._has_lost_average = self.algorithm.rule.overlaps
 
-    def take_loaded_state(self, state_dict: dict[str, Any]) -> None:
+    def resume(self, state_dict: dict[str, Any]) -> None:
         self.load_state_dict(state_dict)
-        self.loaded_weights.expect()
+        self._loaded_weights.expect()
         self._agree_on_state()
 
     def _agree_on_state(self) -> None:

@@ -4,8 +4,11 @@ Before each step with an exchange, all workers tell each other whether they stil
 worker without one then takes part in the exchange. Once nobody has one, the loop is over for all.
 """
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
 from itertools import count
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import torch
 
@@ -13,9 +16,7 @@ from decentral.algorithms import Algorithm
 from decentral.algorithms.segments import next_segment
 from decentral.errors import UserError
 from decentral.network.peer import PeerComm
-
-if TYPE_CHECKING:
-    from decentral.wrapper.peers.peers import Peers
+from decentral.wrapper.peers.peers import Peers
 
 
 class JoinStatus(NamedTuple):
@@ -32,9 +33,7 @@ class JoinStatus(NamedTuple):
     lr: float
 
 
-def gather_join_status(
-    comm: PeerComm, step: int, has_batch: bool, steps: int, lr: float
-) -> JoinStatus:
+def _gather_status(comm: PeerComm, step: int, has_batch: bool, steps: int, lr: float) -> JoinStatus:
     """All workers call this before the same `step`. `steps` is what this one has finished."""
     own = [-has_batch, has_batch, -steps, -lr if has_batch else 0.0]
     values = torch.tensor(own, dtype=torch.float64, device=comm.transport.device)
@@ -49,31 +48,41 @@ def only_averages_models(algorithm: Algorithm) -> bool:
     return not algorithm.schedule.needs_plain_average and (rule.plain_average or rule.has_schedule)
 
 
-def check_join(algorithm: Algorithm) -> None:
-    """Raise UserError if the method needs a gradient of each worker in each step."""
+@contextmanager
+def join(peers: Peers) -> Iterator[None]:
+    """Let this worker take part in exchanges after the block, until no worker has a batch.
+
+    Raises:
+        UserError: If the method requires a gradient from each worker in each step.
+    """
+    uneven_inputs = peers.uneven_inputs(partial(_announce_batch, peers))
+    algorithm = peers.algorithm
     if not only_averages_models(algorithm):
         raise UserError(
             f"{algorithm.name} needs a gradient of each worker in each step; give all workers the"
             " same number of batches, for example with a DistributedSampler, or use gossip_pga,"
             " local_sgd or diloco"
         )
+    with uneven_inputs:
+        yield
+        _take_part(peers)
 
 
-def announce_batch(peers: "Peers") -> None:
+def _announce_batch(peers: Peers) -> None:
     """Tell the others that this worker has a batch, if they exchange in this step."""
     if _gathers_status_at(peers, peers.steps):
-        status = gather_join_status(peers.comm, peers.steps, True, peers.steps, peers.replica.lr)
+        status = _gather_status(peers.comm, peers.steps, True, peers.steps, peers.replica.lr)
         _check_first_batch(peers, status)
         peers.replica.lr_of_all = status.lr
 
 
 @torch.no_grad()
-def take_part(peers: "Peers") -> None:
+def _take_part(peers: Peers) -> None:
     """Skip steps, without a batch, until no worker has one."""
     finished = peers.steps
     while True:
         step = next(step for step in count(peers.steps) if _gathers_status_at(peers, step))
-        status = gather_join_status(peers.comm, step, False, finished, peers.replica.lr)
+        status = _gather_status(peers.comm, step, False, finished, peers.replica.lr)
         _check_first_batch(peers, status)
         while peers.steps < (step if status.anyone else status.steps):
             peers.run_step(peers.next_segment(), skips=True)
@@ -83,7 +92,7 @@ def take_part(peers: "Peers") -> None:
         peers.idle()
 
 
-def _gathers_status_at(peers: "Peers", step: int) -> bool:
+def _gathers_status_at(peers: Peers, step: int) -> bool:
     """Whether workers in `join` tell each other before `step` whether they have a batch.
 
     They do so before an exchange. After a global average they do so because the schedule may
@@ -94,6 +103,6 @@ def _gathers_status_at(peers: "Peers", step: int) -> bool:
     return peers.exchanges(next_segment(peers.algorithm, step, stops=[step + 1]))
 
 
-def _check_first_batch(peers: "Peers", status: JoinStatus) -> None:
+def _check_first_batch(peers: Peers, status: JoinStatus) -> None:
     if peers.is_new and status.anyone and not status.everyone:
         raise UserError("each worker needs at least one batch before the first step")

@@ -2,20 +2,18 @@
 and ends it. See `AveragingOptimizer.batches`."""
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 
 from decentral.errors import UserError
-from decentral.wrapper.core.loaders import IDLE, Data, order_of_epoch
+from decentral.wrapper.core.loaders import IDLE, Data, Source, order_of_epoch
 from decentral.wrapper.core.mean import Mean
-from decentral.wrapper.site.schedule import Follower
-
-if TYPE_CHECKING:
-    from decentral.wrapper.site.site import SiteStrategy
+from decentral.wrapper.site.schedule import Follower, Scheduler
+from decentral.wrapper.site.site import SiteStrategy
 
 
-def samples_of_batches(site: "SiteStrategy", data: Data, same_batch: bool) -> Iterator[list[int]]:
+def samples_of_batches(site: SiteStrategy, data: Data, same_batch: bool) -> Iterator[list[int]]:
     """The samples of this process's batches, for ever, from the blocks that the site claims."""
     own = site.replica_groups.own
     processes, process = (
@@ -39,7 +37,20 @@ def samples_of_batches(site: "SiteStrategy", data: Data, same_batch: bool) -> It
 
 
 def batches(
-    site: "SiteStrategy", data: Data, follower: Follower | None, same_batch: bool
+    site: SiteStrategy, source: Source, scheduler: Scheduler | None, same_batch: bool
+) -> Iterator[Any]:
+    """Validate the arguments of `AveragingOptimizer.batches`, and return its iterator."""
+    if not site.has_end:
+        raise UserError(
+            "optimizer.batches needs a run with an end; begin one with"
+            " over=decentral.Bucket(URL, total_steps=...)"
+        )
+    follower = None if scheduler is None else Follower(scheduler, site.optimizers.param_groups)
+    return _batches(site, Data.of(source, "optimizer.batches"), follower, same_batch)
+
+
+def _batches(
+    site: SiteStrategy, data: Data, follower: Follower | None, same_batch: bool
 ) -> Iterator[Any]:
     drawn, idle = None, 0
     while (status := site.next_step()) is not None:

@@ -9,9 +9,9 @@ import math
 import os
 import time
 import weakref
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, ClassVar, NamedTuple, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 import torch
 import torch.distributed as dist
@@ -29,14 +29,12 @@ from decentral.sites.site import Site
 from decentral.sites.threads import Threads
 from decentral.training.host_threads import host_threads, own_cores
 from decentral.wrapper.core.checks import check_not_replaced
-from decentral.wrapper.core.loaders import Data, Source
+from decentral.wrapper.core.loaders import Data
 from decentral.wrapper.core.model import UserModel
 from decentral.wrapper.core.position import Position, has_begun
 from decentral.wrapper.core.state import State, by_parameter, exact_numbers, restored, split
 from decentral.wrapper.core.strategy import Strategy
 from decentral.wrapper.core.user_optimizers import UserOptimizers
-from decentral.wrapper.site import job as site_job
-from decentral.wrapper.site.schedule import Follower, Scheduler
 from decentral.wrapper.site.start import buffer_names, describe, join
 from decentral.wrapper.site.weights import FirstBatch, SiteWeights
 
@@ -68,14 +66,6 @@ class SiteStrategy(Strategy):
 
     `machine` is None on all processes but the first.
     """
-
-    refuses: ClassVar[Mapping[str, str]] = {
-        "save": IN_BUCKET,
-        "load": IN_BUCKET,
-        "consensus_distance": "sites do not know each other's models; remove it",
-        "copies": "sites exchange only the parameters that train, so a copy of the model has no"
-        " mean; leave it out, and each site keeps its own",
-    }
 
     def __init__(
         self,
@@ -146,7 +136,7 @@ class SiteStrategy(Strategy):
             )
         self.restart()
 
-    def begin_step(self, loss: float | Tensor | None) -> None:
+    def _begin_step(self, loss: float | Tensor | None) -> None:
         if self.model.has_changed(self.optimizers.param_groups):
             raise UserError(
                 "all sites must train the same parameters from the first step to the last, but"
@@ -154,10 +144,14 @@ class SiteStrategy(Strategy):
                 "over",
             )
 
-    def begin_run(self) -> None:
+    def _skip_on_overflow(self, found_inf: bool) -> bool:
+        flag = torch.tensor(float(found_inf), device=self.model.parameters.device)
+        return bool(self.replica_groups.mean(flag) > 0)
+
+    def _begin_run(self) -> None:
         check_not_replaced(self.model)
 
-    def unite(self) -> bool:
+    def _enable_gradient_sync(self) -> bool:
         self._averages_gradients = True
         if self.machine is not None:
             log.warning(
@@ -167,13 +161,13 @@ class SiteStrategy(Strategy):
             )
         return True
 
-    def step(self, loss: float | Tensor | None, tokens: float | Tensor) -> None:
+    def _take_step(self, loss: float | Tensor | None, tokens: float | Tensor) -> None:
         count = self._counted(tokens)
         for parameter in self.model.named.values() if self._averages_gradients else ():
             own = torch.zeros_like(parameter) if parameter.grad is None else parameter.grad
             parameter.grad = self.replica_groups.mean(own.to_dense().contiguous())
-        self.optimizers.run()
-        self._position.end_step(True, False, self.mean_of_all)
+        self.optimizers.step_model()
+        self._position.end_step(True, False, self.replica_groups.mean)
         first_batch = self._first_batch.take()
         if self.machine is not None:
             self.machine.first_batch = self.machine.first_batch or first_batch
@@ -254,16 +248,6 @@ class SiteStrategy(Strategy):
 
     # The job, and its end.
 
-    def batches(self, data: Source, scheduler: Scheduler | None, same_batch: bool) -> Iterator[Any]:
-        if not self.has_end:
-            raise UserError(
-                "optimizer.batches needs a run with an end; begin one with"
-                " over=decentral.Bucket(URL, total_steps=...)"
-            )
-        groups = self.optimizers.param_groups
-        follower = None if scheduler is None else Follower(scheduler, groups)
-        return site_job.batches(self, Data.of(data, "optimizer.batches"), follower, same_batch)
-
     def next_step(self) -> Status | None:
         """Where the run is before this site's next step; None if it has ended.
 
@@ -318,7 +302,7 @@ class SiteStrategy(Strategy):
     def restart(self) -> None:
         """Raise UserError if other weights were loaded: they would reach all sites."""
         try:
-            self.loaded_weights.check()
+            self._loaded_weights.check()
         except UserError:
             raise UserError(f"other weights were loaded into the model, but {IN_BUCKET}") from None
 
@@ -375,20 +359,29 @@ class SiteStrategy(Strategy):
                 self._weights.write(slice(start, start + len(copy)), copy)
                 start += len(copy)
 
-    def means_of(self, own: Sequence[Tensor], purpose: str) -> list[Tensor]:
-        """The outer model, which is the same at all sites."""
+    def mean_model(self, local: Sequence[Tensor], with_copies: bool) -> list[Tensor]:
+        """Return the outer model, which is the same at all sites, or `local` after a failure."""
+        if with_copies:
+            raise UserError(
+                "sites exchange only the parameters that train, so a copy of the model has no mean;"
+                " leave it out, and each site keeps its own"
+            )
         if self.machine is None or self._keeps_own:
-            return [*own]
+            return [*local]
         return [rounds.fragment.phi for rounds in self.machine.rounds]
 
-    def state_of_method(self) -> dict[Tensor, State]:
+    def means_of_different(self, tensors: Sequence[Tensor]) -> tuple[list[Tensor], list[Tensor]]:
+        """Return empty lists, because a site cannot compare tensors with other sites."""
+        return [], []
+
+    def _method_state(self) -> dict[Tensor, State]:
         progress = self._position.tensor(1, 0, self.bytes_sent)
         states = by_parameter({}, progress, self.model)
         if not self.is_new:
             next(iter(states.values())).update(exact_numbers({}, progress, {}))
         return states
 
-    def take_loaded_state(self, state_dict: dict[str, Any]) -> None:
+    def resume(self, state_dict: dict[str, Any]) -> None:
         """Keep what the user's optimizers have loaded before `wrap`, and count their steps on.
 
         A site cannot load a state later, so here it warns where a worker refuses.
@@ -400,7 +393,8 @@ class SiteStrategy(Strategy):
             if progress is None or not has_begun(progress):
                 return
             *_, self._bytes_before = self._position.load(progress)
-            self.is_new, self.has_state, has_more = False, True, any(states)
+            self._mark_started()
+            has_more = any(states)
         except UserError:  # of another schedule, or rounded by torch
             has_more = True
         if has_more:

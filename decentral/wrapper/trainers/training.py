@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
-from torch import Tensor, nn
+from torch import nn
 
 from decentral.errors import UserError
 from decentral.network.agreement import find_disagreement, gather
@@ -23,7 +23,6 @@ from decentral.wrapper.core.mean import Copy, Mean
 from decentral.wrapper.core.state import forget_method
 from decentral.wrapper.saving.disks import find_source
 from decentral.wrapper.saving.folder import find
-from decentral.wrapper.site.site import SiteStrategy
 
 log = logging.getLogger(__name__)
 
@@ -90,7 +89,7 @@ class Training:
                 forget_method(optimizer)
             self.optimizer = arguments.wrap(model, optimizers)
         self.strategy = strategy = self.optimizer.strategy
-        self.site = strategy if isinstance(strategy, SiteStrategy) else None
+        self.site = self.optimizer.site
         self.has_others = len(strategy.replica_groups.workers) > 1
         warn_of_outer_defaults(self.optimizer, arguments.algorithm, arguments.options, steps)
         if folder is not None and has_workers:
@@ -105,7 +104,7 @@ class Training:
 
     def _load_workers(self, folder: Path) -> None:
         """Load the workers in `folder`. Warn if their mean is not what the trainer has loaded."""
-        peers = self.optimizer.peers("load")
+        peers = self.optimizer.checkpoint_peers()
         loaded, *_ = peers.copy_model()
         source = find_source(folder, peers)
         assert source is not None, "a machine has it"
@@ -131,12 +130,6 @@ class Training:
                 other.load_state_dict(self.states[name])
 
     # A step.
-
-    def tell(self, loss: float | Tensor = 0.0, tokens: int = 0) -> None:
-        """Add the share of one batch to the loss and the tokens of the coming step."""
-        before = self.strategy.told or (0.0, 0)
-        own = loss.detach().mean() if isinstance(loss, Tensor) else loss
-        self.strategy.told = before[0] + own, before[1] + tokens
 
     def end_step(self) -> None:
         """Warn once if something else makes the workers wait for each other in every step."""

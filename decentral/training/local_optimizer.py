@@ -1,0 +1,233 @@
+"""The local optimizer of a replica, including workers that skip steps (`participation`, `pace`).
+
+Each worker must step as its own optimizer would. Adam's bias correction depends on the number of
+steps that this worker has taken, but the optimizer of stacked workers has one counter for all.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from decentral.network.comm import Comm
+from decentral.training.interfaces import Gradient
+from decentral.training.passes import Passes
+
+
+class LocalOptimizer:
+    """Computes gradients and applies a torch optimizer to the flat parameters.
+
+    Args:
+        gradient: The parameters and the function that computes their gradient.
+        make_optimizer: Creates the torch optimizer for a list of tensors.
+        make_scheduler: Creates the learning rate scheduler for that optimizer.
+        counted: The part of the parameters that counts in norms. See `Passes`.
+
+    Attributes:
+        steps_taken: Number of steps of each worker, int64 [...], or None while none has skipped.
+    """
+
+    def __init__(
+        self,
+        gradient: Gradient,
+        make_optimizer: Callable[[list[Tensor]], Optimizer],
+        make_scheduler: Callable[[Optimizer], Any] | None = None,
+        counted: slice = slice(None),
+    ):
+        self.passes = Passes(gradient, counted)
+        self.optimizer = make_optimizer([gradient.parameters])
+        self.scheduler = make_scheduler(self.optimizer) if make_scheduler else None
+        self.steps_taken: Tensor | None = None
+        self._x = gradient.parameters
+        self._buffers = [gradient.buffers, *gradient.counters.values()]
+        self._make_optimizer = make_optimizer
+
+    def descend(self, direction: Tensor) -> None:
+        """Step the optimizer with `direction` as the gradient."""
+        self._x.grad = direction.contiguous()
+        self.optimizer.step()
+
+    def start_step(
+        self, step: int, comm: Comm, correction: Tensor | None, counts_steps: bool
+    ) -> Callable[[], None]:
+        """Compute the gradient, and return a function that steps the workers that train in `step`.
+
+        Args:
+            step: The step whose batch is used.
+            comm: Counts the computation for the simulated clock.
+            correction: A term to add to the gradient, [..., D].
+            counts_steps: Whether a single worker maintains `steps_taken`. Stacked ones always do.
+        """
+        if self.passes.weights is None:
+            return self._start_plain_step(step, comm, correction)
+        skips = self.passes.weights == 0
+        if self._x.dim() > 1:
+            return self._start_stacked_step(step, comm, correction, skips)
+        taken = self._step_counts() if counts_steps else None
+        if skips:
+            return self._start_skipped_step(step, comm, skips)
+        if taken is not None:
+            if not taken:
+                _forget_blank_state(self.optimizer)
+            taken.add_(1)
+        return self._start_plain_step(step, comm, correction)
+
+    def _start_plain_step(
+        self, step: int, comm: Comm, correction: Tensor | None
+    ) -> Callable[[], None]:
+        self.passes.compute_gradient(step, comm)
+        if correction is None:
+            return self.optimizer.step
+        return partial(self.descend, self.passes.gradient.value + correction)
+
+    def _start_stacked_step(
+        self, step: int, comm: Comm, correction: Tensor | None, skips: Tensor
+    ) -> Callable[[], None]:
+        """Start the step of stacked workers, leaving those in `skips`, bool [n], unchanged."""
+        taken = self._step_counts()
+        trains = ~skips
+        if _can_step_together(self.optimizer, taken, trains):
+            undo = _prepare_undo(skips, [self._x, *self._buffers], self.optimizer.state)
+            apply = self._start_plain_step(step, comm, correction)
+        else:
+            undo = _prepare_undo(skips, self._buffers, {})
+            self.passes.compute_gradient(step, comm)
+            gradient = self.passes.gradient.value
+            direction = gradient if correction is None else gradient + correction
+            apply = partial(
+                _step_each, self.optimizer, self._make_optimizer, self._x, direction, taken, trains
+            )
+
+        def finish() -> None:
+            apply()
+            undo()
+            taken.add_(trains)
+
+        return finish
+
+    def _start_skipped_step(self, step: int, comm: Comm, skips: Tensor) -> Callable[[], None]:
+        """Start a step in which a single worker does not train."""
+        self.passes.count(torch.zeros_like(skips, dtype=self._x.dtype), step, comm)
+        if step > 0:
+            return lambda: None
+        undo = _prepare_undo(skips, [self._x, *self._buffers], self.optimizer.state)
+
+        def create_state() -> None:
+            """Let the optimizer create its state, which all workers need after the first step."""
+            self.descend(torch.zeros_like(self._x))
+            undo()
+            for state in self.optimizer.state.values():
+                if isinstance(count := state.get("step"), Tensor):
+                    count -= 1
+
+        return create_state
+
+    def _step_counts(self) -> Tensor:
+        """Return `steps_taken`, initializing it from the optimizer's counter on first use."""
+        if self.steps_taken is None:
+            taken = _steps_taken(self.optimizer)
+            self.steps_taken = torch.full(self._x.shape[:-1], taken, device=self._x.device)
+        return self.steps_taken
+
+
+def _prepare_undo(
+    skips: Tensor, tensors: Sequence[Tensor], state: Mapping[Any, Mapping[str, Any]]
+) -> Callable[[], None]:
+    """Return a function that undoes the next step for the workers in `skips`, bool [...].
+
+    The function restores their rows of `tensors` and of the optimizer's `state`. Their rows of any
+    state that the step creates become 0.
+    """
+
+    def per_worker_tensors() -> dict[Any, Tensor]:
+        entries = {(id(p), name): v for p, values in state.items() for name, v in values.items()}
+        named = [*enumerate(tensors), *entries.items()]
+        return {key: value for key, value in named if isinstance(value, Tensor) and value.dim()}
+
+    before = {key: tensor[skips] for key, tensor in per_worker_tensors().items()}
+
+    def undo() -> None:
+        for key, tensor in per_worker_tensors().items():
+            tensor[skips] = before.get(key, 0)
+
+    return undo
+
+
+def _steps_taken(optimizer: Optimizer) -> int:
+    """Return the optimizer's step counter. Without one, return 1 if it has state, and else 0."""
+    states = [state for state in optimizer.state.values() if state]
+    return max((int(state.get("step", 1)) for state in states), default=0)
+
+
+def _step_each(
+    optimizer: Optimizer,
+    make_optimizer: Callable[[list[Tensor]], Optimizer],
+    x: Tensor,
+    direction: Tensor,
+    counts: Tensor,
+    trains: Tensor,
+) -> None:
+    """Step the stacked workers that train, each with its own step count.
+
+    Workers with equal counts step together, with a temporary optimizer for their rows.
+
+    Args:
+        optimizer: the optimizer of `x`. It supplies the options and holds the state.
+        make_optimizer: the function that made it.
+        x: the parameters, [n, D].
+        direction: their gradient, [n, D].
+        counts: the steps that each worker has taken before this one, int64 [n].
+        trains: which workers take this step, bool [n].
+    """
+    if not _has_counter(optimizer):
+        counts = counts.clamp(max=1)
+    for count in counts[trains].unique().tolist():
+        rows = (trains & (counts == count)).nonzero().flatten()
+        part = x[rows]
+        part.grad = direction[rows]
+        stepper = make_optimizer([part])
+        pairs: list[tuple[Tensor, Tensor]] = []
+        for group, row_group in zip(optimizer.param_groups, stepper.param_groups, strict=True):
+            row_group.update({name: value for name, value in group.items() if name != "params"})
+            pairs += zip(group["params"], row_group["params"], strict=True)
+        for whole, selected in pairs:
+            state = optimizer.state.get(whole, {})
+            if count or "step" in state:  # see `_forget_blank_state`
+                stepper.state[selected] = {
+                    name: torch.full_like(value, count) if name == "step" else value[rows]
+                    for name, value in state.items()
+                }
+        stepper.step()
+        x[rows] = part
+        for whole, selected in pairs:
+            for name, value in stepper.state[selected].items():
+                if name != "step":
+                    optimizer.state[whole][name][rows] = value
+
+
+def _can_step_together(optimizer: Optimizer, counts: Tensor, trains: Tensor) -> bool:
+    """Return whether one step of `optimizer` is right for all workers that train.
+
+    The arguments are those of `_step_each`.
+    """
+    if not counts.any() or not any(optimizer.state.values()):
+        return True
+    return not _has_counter(optimizer) and bool(counts[trains].all())
+
+
+def _forget_blank_state(optimizer: Optimizer) -> None:
+    """Drop the zeros that stand in for the state of a worker that has not trained yet.
+
+    An optimizer without a step counter recognizes its first step by the missing state: SGD then
+    applies no dampening.
+    """
+    for state in optimizer.state.values():
+        if "step" not in state:
+            state.clear()
+
+
+def _has_counter(optimizer: Optimizer) -> bool:
+    return any("step" in state for state in optimizer.state.values())

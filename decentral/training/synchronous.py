@@ -1,0 +1,246 @@
+"""The replica of a synchronous method as engines see it: it runs steps, and saves its state.
+
+Engines run whole segments. A user's training loop runs one step at a time.
+"""
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from decentral.errors import UserError
+from decentral.network.comm import Comm
+from decentral.released import data
+from decentral.training.keys import Keys
+from decentral.training.local_optimizer import LocalOptimizer
+from decentral.training.measurements import CHECK_EVERY, per_worker
+from decentral.training.replica import REBOUND, AveragingOptions, Replica
+from decentral.training.rule import StepRule
+from decentral.training.segment import Averaging, Report, Segment
+
+
+class Periods(NamedTuple):
+    """How often workers average between two global averages.
+
+    Attributes:
+        gossip: Number of steps between averages with neighbours.
+        group: Number of steps between averages within groups, or None if there are no groups.
+    """
+
+    gossip: int = 1
+    group: int | None = None
+
+    def averaging_at(self, step: int, segment: Segment) -> Averaging:
+        """Return with whom the workers average at a step of `segment`."""
+        if step == segment.stop - 1 and segment.global_average:
+            return Averaging.EVERYONE
+        if self.group is not None and (step + 1) % self.group == 0:
+            return Averaging.GROUP
+        if segment.between is Averaging.NEIGHBOURS and (step + 1) % self.gossip:
+            return Averaging.NOBODY
+        return segment.between
+
+
+class SynchronousReplica(Replica):
+    """A `Replica` together with its step rule and the loop over steps.
+
+    Args:
+        rule: The step rule.
+        optimizer: The parameters, their gradient and the local optimizer.
+        comm: The connection to the other workers.
+        keys: The source of the rule's random bits.
+        options: How to average.
+        periods: When to average between global averages.
+        repair: Called after each step to restore workers whose model is not finite.
+
+    Attributes:
+        has_mean_gradient: Whether the user's loop has already averaged this step's gradient.
+    """
+
+    def __init__(
+        self,
+        rule: StepRule,
+        optimizer: LocalOptimizer,
+        comm: Comm,
+        keys: Keys,
+        options: AveragingOptions,
+        periods: Periods,
+        repair: Callable[["SynchronousReplica"], None],
+    ):
+        super().__init__(optimizer, comm, keys, options)
+        self.rule = rule
+        self.optimizer = optimizer.optimizer
+        self.counters = self.passes.gradient.counters
+        self.periods = periods
+        self.has_mean_gradient = False
+        self._repair = repair
+        self._pending_average: Callable[[], None] | None = None
+        self._sent: Tensor | None = None  # reused for the copy of x in a pending average
+        self.reset_state()
+
+    def reset_state(self) -> None:
+        """Reset the method's state, taking the current x as the initial model of all workers."""
+        self.state.clear()
+        self.in_flight.clear()
+        self._set_anchor()
+        self.rule.start(self)
+        if self._options.outer is not None:
+            self.state |= self._options.outer.start(self.x.to(self.outer_device))
+
+    def run(self, segment: Segment) -> Report:
+        """Run the steps of `segment`, stopping early after a step in which an exchange failed."""
+        passes = self.passes
+        passes.measured.reset()
+        passes.load = segment.load
+        if segment.batches is not None:
+            passes.gradient.batches = segment.batches
+        lr = self.lr
+        stop = segment.start
+        failed_before = self.comm.failure is not None
+        with torch.no_grad():
+            for step in range(segment.start, segment.stop):
+                lr = self.lr
+                stop = step + 1
+                self.run_step(segment, step)
+                if (stop - segment.start) % CHECK_EVERY == 0:
+                    passes.measured.check_losses()
+                if not failed_before and self.comm.has_failed(step):
+                    break
+            if segment.start == segment.stop:
+                self._complete_step(segment)
+        return passes.measured.report(
+            stop=stop,
+            variance=per_worker(passes.gradient.variance if segment.measure else None),
+            bytes_sent=self.comm.bytes_sent,
+            events=self.comm.take_events(),
+            lr=lr,
+            next_lr=self.lr,
+        )
+
+    def run_step(self, segment: Segment, step: int) -> None:
+        """Run one step of `segment`."""
+        self._prepare_step(segment, step)
+        passes = self.passes
+        is_last = step == segment.stop - 1
+        if segment.measure:
+            passes.gradient.measures = is_last
+        passes.has_loss = False
+        address = self.x.data_ptr()
+        self.rule.step(self)
+        if self.x.data_ptr() != address:
+            raise UserError(REBOUND, "algorithm")
+        if not passes.has_loss:
+            passes.measured.repeat_losses()
+        if passes.measured.deviation is None:  # the rule has not averaged in this step
+            self.record(self.x)
+        self._repair(self)
+        if is_last and segment.global_average:
+            self._set_anchor()
+        if (scheduler := self._local_optimizer.scheduler) is not None:
+            scheduler.step()
+
+    def start_average_early(self, segment: Segment) -> None:
+        """Start averaging a copy of x for the single step of `segment`, before its gradient exists.
+
+        The rule receives this average from `start_average`. x may change in between.
+        """
+        self._prepare_step(segment, segment.start)
+        self._sent = self.x.clone() if self._sent is None else self._sent.copy_(self.x)
+        self._pending_average = self._start_average(self._sent)
+
+    def start_average(self) -> Callable[[], None]:
+        pending, self._pending_average = self._pending_average, None
+        return pending or super().start_average()
+
+    def discard_pending_average(self) -> None:
+        """Complete the exchange of `start_average_early` without changing the model."""
+        if self._pending_average is not None:
+            x, buffers = self.x.clone(), self.buffers.clone()
+            self._pending_average()
+            self._pending_average = None
+            self.x.copy_(x)
+            self.buffers.copy_(buffers)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the replica's state as tensors and plain numbers. Tensors are not copied."""
+        scheduler = self._local_optimizer.scheduler
+        state = {
+            "x": self.x,
+            "buffers": self.buffers,
+            "anchor": self.anchor,
+            "counters": self.counters,
+            "state": self.state,
+            "optimizer": self.optimizer.state_dict(),
+            "scheduler": scheduler.state_dict() if scheduler else None,
+            "bytes_sent": self.comm.bytes_sent,
+            "history": self.comm.history,
+        }
+        if self.weighting is not None:
+            state["step"] = self.step  # determines which workers are drawn
+        if self._local_optimizer.steps_taken is not None:
+            state["steps_taken"] = self._local_optimizer.steps_taken
+        return state
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Load a `state_dict`. Parameters, buffers and counters are overwritten in place."""
+        self.x.copy_(state["x"])
+        self.buffers.copy_(state["buffers"])
+        if self.anchor is not None:
+            self.anchor.copy_(state["anchor"])
+        for name, counter in self.counters.items():
+            counter.copy_(state["counters"][name])
+        self.in_flight.clear()
+        self.step = state.get("step", self.step)
+        device = self.x.device
+        method_state = data.method_state(state["state"], state["x"], self)
+        self.state = {name: t.to(device, copy=True) for name, t in method_state.items()}
+        self.optimizer.load_state_dict(state["optimizer"])
+        taken = state.get("steps_taken")
+        self._local_optimizer.steps_taken = None if taken is None else taken.to(device, copy=True)
+        if (scheduler := self._local_optimizer.scheduler) is not None:
+            scheduler.load_state_dict(state["scheduler"])
+        history = {
+            number: [(step, x.to(device, copy=True)) for step, x in past]
+            for number, past in state["history"].items()
+        }
+        self.comm.continue_from(state["bytes_sent"], history)
+
+    def _average_gradient_(self, gradient: Tensor) -> None:
+        if not self.has_mean_gradient:
+            self.clip_(gradient)
+            self.rule.average_gradient_(self, gradient)
+        self.has_mean_gradient = False
+
+    def _start_average(self, x: Tensor) -> Callable[[], None]:
+        # Other rules call `clip_` themselves, on the changes that they send.
+        if self._options.clips is not None and self.rule.plain_average:
+            assert self.anchor is not None, "clipping keeps an anchor"
+            self.clip_(change := x - self.anchor)
+            torch.add(self.anchor, change, out=x)
+        return super()._start_average(x)
+
+    def _set_anchor(self) -> None:
+        """Make the current x the reference for drift and clipping."""
+        if self.anchor is not None:
+            self.anchor.copy_(self.x)
+
+    def _prepare_step(self, segment: Segment, step: int) -> None:
+        self.step = step
+        self.averaging = self.periods.averaging_at(step, segment)
+        self.passes.prepare(segment, step, self.activity())
+
+    def _complete_step(self, segment: Segment) -> None:
+        """Record and globally average a step that a worker failure has interrupted.
+
+        Some workers may have finished this average, so the state of the rule is averaged too.
+        """
+        self.step = segment.stop - 1  # workers may have been interrupted at different steps
+        self.passes.measured.choose(segment, last=True)
+        self.record(self.x)
+        if segment.global_average:
+            self.mean_(self.x)
+            self.average_buffers(self.mean_)
+            for tensor in self.state.values():
+                self.mean_(tensor)
+            self._set_anchor()
