@@ -1,1 +1,1 @@
-"""What a run writes: its directory, files in any storage, progress lines, loggers."""
+"""The output of a run: its directory, files in any storage, progress display and loggers."""

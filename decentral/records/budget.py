@@ -1,8 +1,8 @@
 """The budget of a run in a sweep, and `budget.yaml`, which records it in the run directory.
 
-The run's `config.yaml` has the steps that fitted into the budget. `budget.yaml` has the values that
-they replaced, so that sweeps and reports can recover the config as the user wrote it. Both also
-need to know which keys apply to the runs of `compare.one_machine`.
+The run's `config.yaml` holds the steps that fit into the budget. `budget.yaml` holds the original
+values, so that sweeps and reports can recover the config as the user wrote it. This module also
+defines which keys apply to the runs of `compare.one_machine`, which both of them need.
 """
 
 from pathlib import Path
@@ -17,7 +17,7 @@ from decentral.errors import UserError
 from decentral.records.run_directory import write_atomically
 
 FILE = "budget.yaml"
-# Keys that only describe how several workers cooperate. One machine has none of them.
+# Keys that only describe how several workers cooperate. They are removed for one-machine runs.
 REMOVED_KEYS = (
     "min_workers",
     "pace",
@@ -32,12 +32,12 @@ KEPT_NETWORK_KEYS = {"compute_ms", "jitter", "stragglers"}
 
 
 class Budget(Keys):
-    """What each run may spend. Give `seconds` or `bytes`."""
+    """The resources that each run may spend. Set either `seconds` or `bytes`."""
 
     seconds: Positive | None = None
-    """Simulated seconds, on the network of the config."""
+    """Simulated seconds on the configured network."""
     bytes: Positive | None = None
-    """Bytes that all workers send together."""
+    """Total bytes sent by all workers."""
 
     @model_validator(mode="after")
     def _check_one_unit(self) -> "Budget":
@@ -52,7 +52,7 @@ class Budget(Keys):
 
     @property
     def column(self) -> str:
-        """The column of the records that the budget limits."""
+        """The name of the recorded column that the budget limits."""
         return "bytes_sent" if self.seconds is None else "sim_time_s"
 
     @property
@@ -66,9 +66,9 @@ class BudgetRecord(Keys):
 
     budget: Budget
     planned: dict[str, Any]
-    """The dotted keys that were fitted to the budget, with their values before that."""
+    """The dotted keys that were fitted to the budget, with their original values."""
     closing_share: float = 0.0
-    """What a final average of all workers would cost, as a share of the budget."""
+    """The cost of a final average over all workers, as a fraction of the budget."""
 
     def planned_config(self, fitted: Config) -> Config:
         """Return the config of the run as it was before its steps were fitted."""

@@ -1,7 +1,7 @@
-"""The data files that a config names: graphs, texts, images, and what own functions read.
+"""Find and hash the data files that a config refers to, such as graphs, texts and images.
 
-Their content decides the result of a run, and their place does not. So a sweep knows its finished
-runs by the content of these files, and a run that is resumed needs the same content.
+The result of a run depends on the content of these files, not on their location. A sweep therefore
+identifies finished runs by the content, and resuming a run requires the same content.
 """
 
 import hashlib
@@ -16,75 +16,76 @@ from decentral.config.schema import Config
 from decentral.errors import UserError
 from decentral.records.run_directory import open_file
 
-BLOCK = 2**20  # bytes that are read at a time
-MAX_READ = 2**32  # bytes: of more than that, only names and sizes count, or reading takes minutes
+BLOCK = 2**20  # bytes per read
+MAX_READ = 2**32  # above this many bytes, hash only names and sizes; reading would take minutes
 
 
-def replace(value: Any, by: Callable[[str], str], is_own: bool = False) -> Any:
-    """A dumped config, or a part of it, with `by(path)` in the place of each path.
+def replace(value: Any, by: Callable[[str], str], is_custom: bool = False) -> Any:
+    """Return a dumped config, or a part of it, with each path replaced by `by(path)`.
 
-    Paths are absolute, as `load` makes them, except in options of the user's own functions. There
-    (`is_own`) every text counts that is the path of a file or folder.
+    A string counts as a path if it is absolute, as `load` makes all paths. In the options of
+    user-defined functions (`is_custom`), any string that names an existing file or folder counts
+    too.
     """
     if isinstance(value, Mapping):
-        is_own = is_own or ":" in str(value.get("name"))
-        return {key: replace(item, by, is_own) for key, item in value.items()}
+        is_custom = is_custom or ":" in str(value.get("name"))
+        return {key: replace(item, by, is_custom) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        return [replace(item, by, is_own) for item in value]
+        return [replace(item, by, is_custom) for item in value]
     if not isinstance(value, str):
         return value
-    return by(value) if os.path.isabs(value) or (is_own and os.path.exists(value)) else value
+    return by(value) if os.path.isabs(value) or (is_custom and os.path.exists(value)) else value
 
 
 def paths(config: Config) -> list[str]:
-    """The paths in a config."""
-    found: dict[str, str] = {}
-    replace(config.model_dump(), lambda path: found.setdefault(path, path))
-    return list(found)
+    """Return the distinct paths in a config."""
+    seen: dict[str, str] = {}
+    replace(config.model_dump(), lambda path: seen.setdefault(path, path))
+    return list(seen)
 
 
 def contents(config: Config) -> dict[str, str]:
-    """The `content` of all files that decide the result of a run, by path."""
-    found: dict[str, str] = {}
+    """Return the content hash of each file that affects the result of a run, by path."""
+    hashes: dict[str, str] = {}
     chosen = config.model_dump(include={"task", "topology", "algorithm"})
-    replace(chosen, lambda path: found.setdefault(path, content(path)))
-    return found
+    replace(chosen, lambda path: hashes.setdefault(path, content(path)))
+    return hashes
 
 
 def of_own_code(config: Config) -> list[str]:
-    """The paths among `contents` that the user's own functions get. These may write there."""
-    found: dict[str, str] = {}
+    """Return the paths passed to user-defined functions, which may also write to them."""
+    seen: dict[str, str] = {}
     for section in config.model_dump(include={"task", "topology", "algorithm"}).values():
         if section is not None and ":" in str(section.get("name")):
-            replace(section, lambda path: found.setdefault(path, path))
-    return list(found)
+            replace(section, lambda path: seen.setdefault(path, path))
+    return list(seen)
 
 
 def check_unchanged(before: Mapping[str, str], config: Config) -> dict[str, str]:
-    """Verify that the files of a resumed run have the content that they had at its start.
+    """Verify that the files of a resumed run still have the content that they had at its start.
 
     Args:
-        before: the `contents` that the run has recorded.
-        config: the config of the resumed run, which may name other paths.
+        before: The result of `contents` that the run recorded.
+        config: The config of the resumed run, which may use different paths.
 
     Returns:
         For each path, the first recorded path with the same content. Configs that are equal after
-        this replacement differ only in where their files are.
+        this replacement differ only in the location of their files.
 
     Raises:
-        UserError: if a recorded file is missing or has changed.
+        UserError: If a recorded file is missing or has changed.
     """
     now = contents(config)
-    for path, found in now.items():
-        if before.get(path, found) == found:
+    for path, digest in now.items():
+        if before.get(path, digest) == digest:
             continue
-        told = "has changed since this run began; restore it, or start a new run"
+        problem = "has changed since this run began; restore it, or start a new run"
         if not os.path.exists(path):
             key = _key_of(path, config.model_dump()) or "KEY"
-            told = f"does not exist; if it has moved, add {key}=NEW_PATH"
-        raise UserError(f"{path} {told}", "--resume")
-    first = {found: path for path, found in reversed([*before.items()])}
-    return {path: first.get(found, path) for path, found in (now | dict(before)).items()}
+            problem = f"does not exist; if it has moved, add {key}=NEW_PATH"
+        raise UserError(f"{path} {problem}", "--resume")
+    first = {digest: path for path, digest in reversed([*before.items()])}
+    return {path: first.get(digest, path) for path, digest in (now | dict(before)).items()}
 
 
 def _key_of(path: str, section: Mapping[str, Any]) -> str | None:
@@ -98,17 +99,17 @@ def _key_of(path: str, section: Mapping[str, Any]) -> str | None:
 
 
 def marks(paths: Iterable[str]) -> dict[str, int]:
-    """For each path, a number that changes when one of its files is written. It reads none."""
-    found = {}
+    """Return a fingerprint of file sizes and modification times for each path, to detect writes."""
+    fingerprints = {}
     for path in paths:
         with suppress(OSError):
-            about = ((file, os.stat(file)) for file in _files(path))
-            found[path] = hash(tuple((file, s.st_size, s.st_mtime_ns) for file, s in about))
-    return found
+            stats = ((file, os.stat(file)) for file in _files(path))
+            fingerprints[path] = hash(tuple((file, s.st_size, s.st_mtime_ns) for file, s in stats))
+    return fingerprints
 
 
 def content(path: str) -> str:
-    """A hash of a file, or of all files in a folder; the path itself if it cannot be read."""
+    """Return a hash of a file or of all files in a folder, or `path` itself if it is unreadable."""
     digest = hashlib.sha256()
     try:
         files = [*_files(path)]
@@ -129,9 +130,9 @@ def content(path: str) -> str:
 
 
 def _files(path: str) -> Iterator[str]:
-    """The path, or in a folder the files at any depth, without hidden ones."""
+    """Yield `path` if it is a file, or else all non-hidden files below it, recursively."""
     if not os.path.isdir(path):
         yield path
-    for folder, below, names in os.walk(path):
-        below[:] = sorted(name for name in below if not name.startswith("."))
+    for folder, subfolders, names in os.walk(path):
+        subfolders[:] = sorted(name for name in subfolders if not name.startswith("."))
         yield from (os.path.join(folder, name) for name in sorted(names) if name[0] != ".")

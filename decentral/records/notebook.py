@@ -1,4 +1,4 @@
-"""What a notebook shows: progress while a run goes on, and results as a table with curves."""
+"""Display the progress and the results of a run in a Jupyter notebook."""
 
 import math
 import sys
@@ -14,32 +14,37 @@ from decentral.records.progress import Watcher, record_line
 if TYPE_CHECKING:
     from decentral.records.run_directory import Record
 
-REDRAW_S = 0.5  # between two pictures of a run's progress
-MAX_POINTS = 200  # of a curve: a notebook keeps every picture
-WIDTH, HEIGHT, LEFT, RIGHT, TOP, BOTTOM = 440, 220, 52, 20, 24, 34  # pixels
-LOG_RATIO = 10.0  # a curve that spans more than this gets a logarithmic axis
+REDRAW_S = 0.5  # minimum interval between updates of the progress display
+MAX_POINTS = 200  # per curve, because the notebook file stores every chart
+WIDTH, HEIGHT, LEFT, RIGHT, TOP, BOTTOM = 440, 220, 52, 20, 24, 34  # size and margins in pixels
+LOG_RATIO = 10.0  # a curve whose maximum / minimum exceeds this gets a logarithmic axis
 LOSSES = {"loss": ("training loss", "#0077bb"), "eval_loss": ("test loss", "#ee7733")}
 
 
 def is_notebook() -> bool:
-    """Whether this is a kernel of Jupyter, which shows HTML."""
+    """Return whether this process is a Jupyter kernel, which can display HTML."""
     python = sys.modules.get("IPython")
     shell = python.get_ipython() if python is not None else None
     return shell is not None and "IPKernelApp" in shell.config
 
 
 def default_watcher() -> Watcher:
-    """What follows a run that was started in Python: a picture in a notebook, nothing elsewhere."""
+    """Return the watcher for runs started from Python, which is silent outside of notebooks."""
     return Notebook() if is_notebook() else Watcher()
 
 
 class Notebook(Watcher):
-    """Shows a bar and the loss so far, always in the same place of the notebook. A finished run
-    leaves one line, because its result shows the loss."""
+    """Shows a progress bar and a loss chart that update in place.
+
+    When the run finishes, the chart is removed, because the run's result displays it again.
+    """
 
     def __init__(self) -> None:
-        self._picture, self._drawn_at = Picture(), -math.inf
-        self._steps, self._step, self._told = 1, 0, "starting"
+        self._picture = Picture()
+        self._drawn_at = -math.inf
+        self._steps = 1
+        self._step = 0
+        self._status = "starting"
         self._records: list[Record] = []
 
     def say(self, line: str) -> None:
@@ -50,14 +55,14 @@ class Notebook(Watcher):
         self._draw()
 
     def evaluate(self) -> None:
-        self._told = "evaluating"
+        self._status = "evaluating"
         self._draw()
 
     def advance(self, step: int, record: "Record | None") -> None:
         self._step = step
         if record is not None:
             self._records.append(record)
-            self._told = record_line(record, self._steps)
+            self._status = record_line(record, self._steps)
         self._draw()
 
     def end(self) -> None:
@@ -68,20 +73,20 @@ class Notebook(Watcher):
         now = time.monotonic()
         if now - self._drawn_at >= REDRAW_S:
             self._drawn_at = now
-            html = bar_of(self._step, self._steps, self._told)
+            html = bar_of(self._step, self._steps, self._status)
             if self._step < self._steps:
                 html += loss_chart(self._records)
-            self._picture.show(html, self._told)
+            self._picture.show(html, self._status)
 
 
 class Picture:
-    """A place in the notebook, whose content can be replaced."""
+    """An output area in a notebook whose content can be replaced."""
 
     def __init__(self) -> None:
         self._handle: Any = None
 
     def show(self, html: str, text: str) -> None:
-        """text: for programs that show no HTML."""
+        """Replace the content with `html`. `text` is the fallback for front ends without HTML."""
         content = {"text/html": html, "text/plain": text}
         if self._handle is None:
             from IPython.display import display
@@ -92,14 +97,14 @@ class Picture:
 
 
 def bar_of(done: int, total: int, text: str) -> str:
-    """A progress bar, and a text beside it."""
+    """Render a progress bar followed by `text` as HTML."""
     return f'<div><progress value="{done}" max="{total}"></progress> {escape(text)}</div>'
 
 
 def result_of(
     title: str, rows: Iterable[tuple[str, str]], records: Sequence[Mapping[str, Any]]
 ) -> str:
-    """The results of a run as a table, with the losses beside it."""
+    """Render the results of a run as an HTML table next to a loss chart."""
     lines = "".join(
         f'<tr><td style="text-align:left">{escape(name)}</td>'
         f'<td style="text-align:right">{escape(value)}</td></tr>'
@@ -113,8 +118,10 @@ def result_of(
 
 
 def loss_chart(records: Sequence[Mapping[str, Any]]) -> str:
-    """Training loss and test loss by step, as a picture in SVG; empty if neither has two points.
-    The vertical axis is logarithmic if they span more than LOG_RATIO."""
+    """Render the training and test loss over steps as SVG, or "" if neither has two points.
+
+    The vertical axis is logarithmic if the losses span a ratio above LOG_RATIO.
+    """
     curves = {name: _curve(records, name) for name in LOSSES}
     if max(map(len, curves.values())) < 2:
         return ""
@@ -123,21 +130,21 @@ def loss_chart(records: Sequence[Mapping[str, Any]]) -> str:
     log = bool(low > 0 and high > LOG_RATIO * low)
     scaled = np.log10 if log else np.asarray
 
-    def across(steps: Any) -> Any:
+    def to_x(steps: Any) -> Any:
         return np.interp(steps, (first, last), (LEFT, WIDTH - RIGHT))
 
-    def up(losses: Any) -> Any:
+    def to_y(losses: Any) -> Any:
         return np.interp(scaled(losses), scaled((low, high)), (HEIGHT - BOTTOM, TOP))
 
     parts = [_text(WIDTH / 2, HEIGHT - 3, "step", "middle")]
     for tick in _ticks(first, last, log=False):
-        parts.append(_text(across(tick), HEIGHT - BOTTOM + 16, f"{tick:g}", "middle"))
+        parts.append(_text(to_x(tick), HEIGHT - BOTTOM + 16, f"{tick:g}", "middle"))
     for tick in _ticks(low, high, log):
-        y = up(tick)
+        y = to_y(tick)
         parts.append(_text(LEFT - 6, y + 4, f"{tick:g}", "end"))
         parts.append(f'<path d="M{LEFT} {y:.1f}H{WIDTH - RIGHT}" opacity=".15"/>')
     for place, (name, (title, colour)) in enumerate(LOSSES.items()):
-        xs, ys = across(curves[name][:, 0]), up(curves[name][:, 1])
+        xs, ys = to_x(curves[name][:, 0]), to_y(curves[name][:, 1])
         if len(xs):
             parts.append(_text(LEFT + 105 * place, 14, title, "start", colour))
             points = " ".join(f"{x:.1f},{y:.1f}" for x, y in zip(xs, ys, strict=True))
@@ -154,8 +161,7 @@ def loss_chart(records: Sequence[Mapping[str, Any]]) -> str:
 
 
 def _curve(records: Sequence[Mapping[str, Any]], name: str) -> np.ndarray:
-    """The finite values of a column with their steps, [points, 2]: at most MAX_POINTS of them,
-    with both ends."""
+    """Return up to MAX_POINTS finite (step, value) pairs of a column, including both ends."""
     points = np.array([(row["step"], row.get(name)) for row in records], float).reshape(-1, 2)
     points = points[np.isfinite(points).all(axis=1)]
     count = min(len(points), MAX_POINTS)
@@ -170,7 +176,7 @@ def _text(x: float, y: float, text: str, anchor: str, colour: str = "currentColo
 
 
 def _ticks(low: float, high: float, log: bool) -> np.ndarray:
-    """Two to six round numbers from low to high."""
+    """Return two to six round tick values between `low` and `high`."""
     if log:
         powers = 10.0 ** np.arange(math.floor(math.log10(low)), math.log10(high) + 1)
         ticks = powers[(low <= powers) & (powers <= high)]

@@ -1,7 +1,7 @@
-"""What the user sees of a run: a progress bar on a terminal, plain lines elsewhere.
+"""Display the progress of a run: as a progress bar on a terminal, and as plain lines elsewhere.
 
-A run tells a `Watcher` how far it is, and asks it whether to stop. Signals such as Ctrl-C are
-handled here too.
+A run reports its progress to a `Watcher`, and asks the watcher whether to stop. This module also
+handles signals such as Ctrl-C.
 """
 
 import os
@@ -32,8 +32,8 @@ if TYPE_CHECKING:
 
 # Sent by Ctrl-C, by schedulers, and when a terminal is closed.
 STOPPING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-LONG_S = 5.0  # an evaluation that takes longer gets a line
-PLAIN_LINES = 20  # about this many lines for a run if the output is not a terminal
+LONG_S = 5.0  # without a progress bar, print a line if an evaluation takes longer than this
+PLAIN_LINES = 20  # approximate number of progress lines per run if the output is not a terminal
 METRIC_FORMATS = {
     "loss": "loss {}",
     "consensus_distance": "consensus {}",
@@ -42,15 +42,15 @@ METRIC_FORMATS = {
     "eval_accuracy_workers": "(workers' own {})",
 }
 # The columns that `launch` itself records.
-OF_LAUNCH = ("step", "period", "lr", "bytes_sent", "time_s", "workers")
-OF_LAUNCH += ("workers_lost", "workers_waiting")
+LAUNCH_COLUMNS = ("step", "period", "lr", "bytes_sent", "time_s", "workers")
+LAUNCH_COLUMNS += ("workers_lost", "workers_waiting")
 
 
 class SafeConsole(Console):
-    """A console that prints escape codes as text, because they may come from other people's runs.
+    """A console that prints escape codes as text, because they may come from untrusted runs.
 
-    They could move the cursor, rename the window or fill the clipboard. Rich's own markup, such as
-    [red], is also printed as text, unless markup=True is given.
+    Escape codes could move the cursor, rename the window or fill the clipboard. Rich's markup, such
+    as [red], is also printed literally unless `markup=True` is passed.
     """
 
     def __init__(self, **options: Any):
@@ -64,37 +64,37 @@ class SafeConsole(Console):
 
 
 def visible(text: str) -> str:
-    """The text with control characters spelled out, except line ends and tabs."""
+    """Escape the control characters in `text`, except newlines and tabs."""
     if text.isprintable():
         return text
     return "".join(c if c.isprintable() or c in "\n\t" else ascii(c)[1:-1] for c in text)
 
 
 class Watcher:
-    """Follows a run. This base class shows nothing."""
+    """Receives progress updates from a run. This base class displays nothing."""
 
     def say(self, line: str) -> None:
-        """Show a line about the run."""
+        """Display a message about the run."""
 
     def begin(self, steps: int, step: int) -> None:
-        """A run of `steps` steps begins, or continues after `step` of them."""
+        """Handle the start of a run of `steps` steps, of which `step` are already finished."""
 
     def evaluate(self) -> None:
-        """An evaluation begins, and may take long. It ends before the next `advance`."""
+        """Handle the start of an evaluation, which ends before the next call to `advance`."""
 
     def advance(self, step: int, record: "Record | None") -> None:
-        """`step` steps are finished. `record` is their record, if there is one."""
+        """Handle the completion of `step` steps. `record` is None if this step has no record."""
 
     def end(self) -> None:
-        """The last step is finished."""
+        """Handle the end of training."""
 
     def wants_stop(self) -> bool:
-        """Whether to stop after this segment, with a checkpoint."""
+        """Return whether the run should write a checkpoint and stop after the current segment."""
         return False
 
 
 class Bars(Progress):
-    """The progress bars of runs on a terminal. Elsewhere there are none."""
+    """Progress bars for runs. They are disabled if the console is not a terminal."""
 
     def __init__(self, console: Console):
         super().__init__(
@@ -108,16 +108,19 @@ class Bars(Progress):
         )
 
     def stop(self) -> None:
-        if not self.disable:  # or rich prints an empty line
+        if not self.disable:  # otherwise rich prints an empty line
             super().stop()
 
 
 class RunDisplay(Watcher):
-    """Shows a run by a bar on a terminal, and by lines of text elsewhere. The `name` of the run is
-    at the beginning of each."""
+    """Shows a run as a progress bar on a terminal, and as lines of text elsewhere.
+
+    The bar and each line are prefixed with `name`.
+    """
 
     def __init__(self, bars: Bars, name: str = ""):
-        self._bars, self._name = bars, f"{name}  " if name else ""
+        self._bars = bars
+        self._name = f"{name}  " if name else ""
         self._bar: TaskID | None = None
         self._long_evaluation = Timer(0, lambda: None)
 
@@ -125,12 +128,13 @@ class RunDisplay(Watcher):
         print_line(self._bars.console, self._name + line)
 
     def begin(self, steps: int, step: int) -> None:
-        self._steps, self._next_line = steps, step
+        self._steps = steps
+        self._next_line = step
         self._bars.start()
         self._bar = self._bars.add_task("", total=steps, completed=step, name=escape(self._name))
 
     def evaluate(self) -> None:
-        """Without a bar, only an evaluation that takes long needs a line."""
+        """Show "evaluating" on the bar, or without a bar print it once LONG_S has passed."""
         self._update(description="evaluating")
         if self._bars.disable:
             self._long_evaluation = Timer(LONG_S, self.say, ["evaluating"])
@@ -157,9 +161,10 @@ class RunDisplay(Watcher):
 
 
 class Terminal(RunDisplay):
-    """Shows a run on the console, and stops it when a signal of STOPPING arrives inside `with`.
+    """Shows a run on the console and, as a context manager, turns signals into a graceful stop.
 
-    Before the first step such a signal raises KeyboardInterrupt, and so does a second Ctrl-C later.
+    A signal in STOPPING requests a stop with a checkpoint. Before the first step, it raises
+    KeyboardInterrupt instead, as does a second Ctrl-C.
     """
 
     def __init__(self, console: Console):
@@ -167,7 +172,7 @@ class Terminal(RunDisplay):
         self._stop = False
 
     def __enter__(self) -> "Terminal":
-        # With nohup, SIGHUP is ignored, and the run goes on when the terminal is closed.
+        # Under nohup, keep ignoring SIGHUP, so that the run continues when the terminal closes.
         is_nohup = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
         numbers = [n for n in STOPPING if not (is_nohup and n == signal.SIGHUP)]
         self._signals = handling(numbers, self._handle)
@@ -179,7 +184,7 @@ class Terminal(RunDisplay):
 
     def end(self) -> None:
         super().end()
-        self._stop = True  # only Ctrl-C interrupts the writing of the results
+        self._stop = True  # from now on, only Ctrl-C interrupts writing the results
 
     def wants_stop(self) -> bool:
         return self._stop
@@ -187,7 +192,7 @@ class Terminal(RunDisplay):
     def _handle(self, number: int, frame: FrameType | None) -> None:
         if self._bar is None or (self._stop and number == signal.SIGINT):
             raise KeyboardInterrupt
-        if not self._stop:  # a closed terminal sends several
+        if not self._stop:  # closing a terminal sends several signals
             self._stop = True
             with suppress(RuntimeError):  # the signal came while another line was being written
                 self.say("stopping soon; Ctrl-C again stops at once")
@@ -195,7 +200,7 @@ class Terminal(RunDisplay):
 
 @contextmanager
 def handling(numbers: Iterable[signal.Signals], handler: Any) -> Iterator[None]:
-    """Handle these signals with `handler` inside. Only the main thread can do this."""
+    """Install `handler` for these signals within the context. Do nothing off the main thread."""
     if threading.current_thread() is not threading.main_thread():
         yield
         return
@@ -209,25 +214,25 @@ def handling(numbers: Iterable[signal.Signals], handler: Any) -> Iterator[None]:
 
 @contextmanager
 def delayed_signals() -> Iterator[None]:
-    """Signals of STOPPING that arrive inside are handled at the end."""
-    came: list[int] = []
+    """Defer the signals in STOPPING until the context exits."""
+    received: list[int] = []
     numbers = [number for number in STOPPING if callable(signal.getsignal(number))]
     try:
-        with handling(numbers, lambda number, _: came.append(number)):
+        with handling(numbers, lambda number, _: received.append(number)):
             yield
     finally:
-        for number in came[:1]:
+        for number in received[:1]:
             signal.raise_signal(number)
 
 
-def deaf_to_interrupts() -> AbstractContextManager[None]:
-    """Processes that start inside ignore Ctrl-C, so that only this process handles it."""
+def ignoring_interrupts() -> AbstractContextManager[None]:
+    """Ignore Ctrl-C within the context, so that child processes started there ignore it too."""
     return handling([signal.SIGINT], signal.SIG_IGN)
 
 
 @contextmanager
 def ignoring_closed_output() -> Iterator[None]:
-    """Inside, writing to standard output or error never fails, even if nobody reads it."""
+    """Suppress errors from writing to a closed stdout or stderr within the context."""
     before = sys.stdout, sys.stderr
     sys.stdout, sys.stderr = (stream and _NeverFailing(stream) for stream in before)
     try:
@@ -237,7 +242,7 @@ def ignoring_closed_output() -> Iterator[None]:
 
 
 class _NeverFailing:
-    """A text stream that drops its text when nobody reads it any more."""
+    """A text stream wrapper that discards output once the underlying stream is closed."""
 
     def __init__(self, stream: TextIO):
         self._stream = stream
@@ -250,14 +255,14 @@ class _NeverFailing:
         try:
             return method(*arguments)
         except OSError:
-            # Redirect the file itself, because Python writes the rest of its buffer when it ends.
+            # Redirect the file descriptor, because Python flushes its buffer again at exit.
             nowhere = os.open(os.devnull, os.O_WRONLY)
             os.dup2(nowhere, self._stream.fileno())
             os.close(nowhere)
 
 
 def print_line(console: Console, line: str) -> None:
-    """Print a line as it is. Without a terminal use `print`, which is faster than rich."""
+    """Print a line without markup or wrapping. Off a terminal, use the faster built-in `print`."""
     if console.is_terminal:
         console.print(line, highlight=False, markup=False, soft_wrap=True)
     else:
@@ -265,30 +270,33 @@ def print_line(console: Console, line: str) -> None:
 
 
 def record_line(record: "Record", steps: int) -> str:
-    """A record as one line of text."""
+    """Format a record as one line of text. `steps` is the total number of steps of the run."""
     step = f"step {record['step']:>{len(str(steps))}}/{steps}"
     return "  ".join([step, *_metrics(record)])
 
 
 def _metrics(record: "Record") -> list[str]:
+    """Format the metrics of a record as strings such as `loss 0.1234`."""
     # Records have null in place of numbers that are not finite.
     numbers = {name: "nan" if value is None else f"{value:.4f}" for name, value in record.items()}
-    if "sim_time_s" not in record:  # of `launch`, where users choose what to log
-        return [f"{name} {number}" for name, number in numbers.items() if name not in OF_LAUNCH]
+    if "sim_time_s" not in record:  # a record of `launch`, where users choose what to log
+        return [
+            f"{name} {number}" for name, number in numbers.items() if name not in LAUNCH_COLUMNS
+        ]
     known = [text.format(numbers[name]) for name, text in METRIC_FORMATS.items() if name in numbers]
-    return known + [f"{title} {numbers[name]}" for name, title in own_metrics(record).items()]
+    return known + [f"{title} {numbers[name]}" for name, title in custom_metrics(record).items()]
 
 
-def own_metrics(record: "Record") -> dict[str, str]:
-    """The columns of the averaged model that are metrics of the user's task, with their titles."""
+def custom_metrics(record: "Record") -> dict[str, str]:
+    """Return the titles of the record's user-defined metrics of the averaged model, by column."""
 
-    def is_of_workers(name: str) -> bool:
+    def is_worker_metric(name: str) -> bool:
         return name.endswith("_workers") or f"{name.removesuffix('worst')}workers" in record
 
     return {
         name: name.removeprefix("eval_").replace("_", " ")
         for name in record
-        if name.startswith("eval_") and name not in METRIC_FORMATS and not is_of_workers(name)
+        if name.startswith("eval_") and name not in METRIC_FORMATS and not is_worker_metric(name)
     }
 
 
@@ -297,7 +305,7 @@ def summary_title(summary: Mapping[str, Any]) -> str:
 
 
 def summary_rows(summary: Mapping[str, Any]) -> list[tuple[str, str]]:
-    """The results of a run, each with its name."""
+    """Format the results in a run's summary as (name, value) rows."""
     final = summary["final"] or {}
     rows = {
         "steps": (final.get("step"), "{}"),
@@ -307,7 +315,7 @@ def summary_rows(summary: Mapping[str, Any]) -> list[tuple[str, str]]:
         "eval loss": (final.get("eval_loss"), "{:.4f}"),
         "accuracy, averaged model": (final.get("eval_accuracy"), "{:.4f}"),
         "accuracy, workers' own": (final.get("eval_accuracy_workers"), "{:.4f}"),
-        **{title: (final[name], "{:.4f}") for name, title in own_metrics(final).items()},
+        **{title: (final[name], "{:.4f}") for name, title in custom_metrics(final).items()},
         "sent by all workers": (final.get("bytes_sent", 0) / 1e6, "{:.1f} MB"),
         "simulated time": (final.get("sim_time_s"), "{:.2f} s"),
         "training time": (final.get("time_s"), "{:.1f} s"),

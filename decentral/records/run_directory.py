@@ -1,21 +1,21 @@
-"""The files of a run directory.
+"""Read and write the files of a run directory.
 
 | file | content | written |
 |---|---|---|
 | `format.json` | the format of these files, and the version that wrote them | at the start |
 | `config.yaml` | the config with all defaults | at the start |
 | `split.npz` | which training samples each worker has | at the start |
-| `code/` | the user's own code that the config names | at the start |
-| `metrics.jsonl` | a record on each line | during the run, line by line |
-| `initial.json` | step 0, which metrics.jsonl and workers.jsonl do not have | at the start |
-| `workers.jsonl` | the metrics of each worker, a line for each evaluation | during the run |
+| `code/` | the user code that the config refers to | at the start |
+| `metrics.jsonl` | one record per line | during the run, line by line |
+| `initial.json` | step 0, which metrics.jsonl and workers.jsonl omit | at the start |
+| `workers.jsonl` | per-worker metrics, one line per evaluation | during the run |
 | `model.pt` | state_dict of the averaged model | at the end |
-| `timeline.json` | what each worker did when, if the config asks for it | at the end |
-| `summary.json` | status, last record, failures, versions | at the end, after an error too |
-| `checkpoints/` | see checkpoints.py | during the run |
+| `timeline.json` | each worker's activity over time, if configured | at the end |
+| `summary.json` | status, last record, failures, versions | at the end, even after an error |
+| `checkpoints/` | see runs/checkpoints.py | during the run |
 
-The process that starts the run writes them. A run directory may come from a stranger, so links are
-not followed, and files that are too large are not read.
+The process that starts the run writes these files. A run directory may be untrusted, so symbolic
+links are not followed and oversized files are not read.
 """
 
 import errno
@@ -50,30 +50,30 @@ if TYPE_CHECKING:
 Record = dict[str, float | int | None]
 
 NUMBERS = ("step", "time_s", "workers")  # in every record; other columns may be null
-# Columns of the averaged model on the training samples. They follow all others of an evaluation.
+# Metrics of the averaged model on the training set. They come last in an evaluation's record.
 TRAIN_LOSS, GAP, DISTANCE = "train_loss_of_mean", "optimality_gap", "distance_to_optimum"
 OF_TRAINING = (TRAIN_LOSS, GAP, DISTANCE)
 ROUNDS = "communication_rounds"
 INITIAL = "initial.json"
 
-# Increase this when the files change so that released/data.py must convert older ones. The releases
-# 5bfc166 and da9c37b wrote no number.
+# Increase this when the files change in a way that requires a conversion in released/data.py. The
+# releases 5bfc166 and da9c37b wrote no format number.
 FORMAT = 1
 LOCK = ".lock"
 CODE = "code"
-MAX_FILES = 1000  # of the user's code
+MAX_FILES = 1000  # files of user code that are read
 DISK_FULL = (errno.ENOSPC, errno.EDQUOT)
-MAX_BYTES = 2**24  # of a small file, such as summary.json
+MAX_BYTES = 2**24  # for small files, such as summary.json
 MAX_METRICS = 2**29  # bytes of metrics.jsonl: two million records
-LONGEST_LINE = 2**16
-LONGEST_EVALUATION = 2**25  # a line of workers.jsonl: a million metrics
+MAX_LINE_BYTES = 2**16
+MAX_EVALUATION_BYTES = 2**25  # one line of workers.jsonl: a million metrics
 NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP)  # the file system has no locks
 
 log = logging.getLogger(__name__)
 
 
 def check(path: Path) -> None:
-    """Raise UserError if `path` holds a run."""
+    """Raise UserError if `path` already contains a run."""
     if (path / "config.yaml").exists() or (path / "metrics.jsonl").exists():
         raise UserError(
             f"{path} holds a run; use another folder, or continue it with --resume {path}", "--out"
@@ -81,23 +81,27 @@ def check(path: Path) -> None:
 
 
 def write_format(path: Path, files: Mapping[str, str] | None = None) -> None:
-    """files: what `data_files.contents` returns."""
-    about = {"format": FORMAT, "version": importlib.metadata.version("decentral")}
-    about |= {"files": dict(files)} if files else {}
-    write_atomically(path / "format.json", json.dumps(about).encode())
+    """Write format.json, including `files`, the hashes returned by `data_files.contents`."""
+    info = {"format": FORMAT, "version": importlib.metadata.version("decentral")}
+    info |= {"files": dict(files)} if files else {}
+    write_atomically(path / "format.json", json.dumps(info).encode())
 
 
 def check_format(path: Path) -> dict[str, str]:
-    """Raise UserError if a later release wrote the files in `path`, in a format of its own.
+    """Verify that this release can read the run in `path`.
 
-    Returns the `files` that `write_format` was given.
+    Returns:
+        The file hashes that were passed to `write_format`.
+
+    Raises:
+        UserError: If format.json is damaged, or if a later release wrote a newer format.
     """
     try:
         with open_file(path / "format.json") as file:
-            about = json.loads(file.read())
-        if about["format"] <= FORMAT:
-            return dict(about.get("files", {}))
-        writer = f"decentral {about['version']!s:.40}"
+            info = json.loads(file.read())
+        if info["format"] <= FORMAT:
+            return dict(info.get("files", {}))
+        writer = f"decentral {info['version']!s:.40}"
     except FileNotFoundError:
         return {}
     except (OSError, ValueError, RecursionError, KeyError, TypeError):
@@ -106,18 +110,19 @@ def check_format(path: Path) -> dict[str, str]:
 
 
 def is_run(path: Path) -> bool:
+    """Return whether `path` is a run directory."""
     return os.path.isfile(path / "config.yaml") or data.is_launched(path)
 
 
 def read_config(path: Path) -> Config:
-    """The config of the run in `path`. Raises UserError if it is damaged, or if there is no run."""
+    """Read the config of the run in `path`. Raise UserError if it is missing or damaged."""
     if data.is_launched(path):
         return load(data.launched_config(as_name(path.name), read(path / "metrics.jsonl")))
     return load(path / "config.yaml")
 
 
 def has_ended(path: Path) -> bool:
-    """Whether no process writes to the run in `path` any more, as far as one can know here."""
+    """Return whether no process writes to the run any more. Assume a remote lock holder does."""
     try:
         with open_file(path / LOCK) as file:
             holder = re.fullmatch(r"process (\d+) on (\S+)\n", file.read(300).decode())
@@ -130,11 +135,13 @@ def has_ended(path: Path) -> bool:
 
 @contextmanager
 def locked(directory: Path) -> Iterator[None]:
-    """Lock a directory for this process, and create it if it does not exist.
+    """Lock a directory for this process within the context, creating it if necessary.
 
-    Raises UserError if another process has locked it, or if it cannot be written. The kernel
-    releases the lock when the process ends. A directory that is still empty at the end is removed
-    if it was created here.
+    The kernel releases the lock if the process dies. A directory that was created here is removed
+    on exit if it is still empty.
+
+    Raises:
+        UserError: If another process holds the lock, or if the directory is not writable.
     """
     created = [folder for folder in (directory, *directory.parents) if not folder.exists()]
     path = directory / LOCK
@@ -144,8 +151,8 @@ def locked(directory: Path) -> Iterator[None]:
             file = _lock(path)
         except OSError as error:
             reason = error.strerror or error
-            told = f"cannot write {directory}: {reason}; use another folder"
-            raise UserError(told, "--out") from None
+            message = f"cannot write {directory}: {reason}; use another folder"
+            raise UserError(message, "--out") from None
         try:
             yield
         finally:
@@ -159,9 +166,13 @@ def locked(directory: Path) -> Iterator[None]:
 
 
 def _lock(path: Path) -> int:
-    """Create and lock a file that names this process. Raises UserError if another one holds it."""
+    """Create and lock a file that identifies this process, and return its file descriptor.
+
+    Raises:
+        UserError: If another process holds the lock.
+    """
     while True:
-        # O_NOFOLLOW: in a stranger's directory the lock may be a link to any file of this user.
+        # O_NOFOLLOW: in an untrusted directory, the lock may be a link to any file of this user.
         file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o644)
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -184,11 +195,11 @@ def _lock(path: Path) -> int:
             os.ftruncate(file, 0)
             os.write(file, f"process {os.getpid()} on {socket.gethostname()}\n".encode())
             return file
-        os.close(file)  # its last owner has removed it in the meantime
+        os.close(file)  # the previous holder removed the file in the meantime; try again
 
 
 def _is_at(file: int, path: Path) -> bool:
-    """Whether an open file is still the one at `path`: neither removed, moved nor replaced."""
+    """Return whether the open descriptor `file` still refers to the file at `path`."""
     try:
         return os.path.samestat(os.fstat(file), os.stat(path))
     except OSError:
@@ -196,23 +207,24 @@ def _is_at(file: int, path: Path) -> bool:
 
 
 class Lines:
-    """A file with JSON on each line, which grows. It is there from the first line on."""
+    """An append-only JSON Lines file, created by `start` or when the first line is written."""
 
     def __init__(self, path: Path):
         self.path = path
         self._file: IO[bytes] | None = None
-        self._unwritten = bytearray()  # lines for which the disk had no room
+        self._unwritten = bytearray()  # buffered lines; they stay here while the disk is full
 
     def start(self, rows: Sequence[Mapping[str, Any]]) -> None:
-        """Replace the file by these lines."""
+        """Replace the content of the file with `rows`, and open it for appending."""
         write_atomically(self.path, "".join(json.dumps(row) + "\n" for row in rows).encode())
         self._file = open(self.path, "ab", buffering=0)  # noqa: SIM115
 
     def add(self, row: Mapping[str, Any]) -> None:
-        """Add a line, which `write` writes."""
+        """Buffer a row until the next call to `write`."""
         self._unwritten += (json.dumps(_finite(row)) + "\n").encode()
 
     def write(self) -> None:
+        """Write the buffered rows. Raise RunError if the file was removed or moved."""
         if self._file is None:
             if self._unwritten:
                 self.start([])
@@ -228,9 +240,9 @@ class Lines:
             del self._unwritten[: self._file.write(self._unwritten)]
 
     def close(self) -> None:
-        """Write what is left, if there is room."""
+        """Write the buffered rows if the disk has room, and close the file."""
         try:
-            with suppress(OSError):  # the summary matters more
+            with suppress(OSError):  # writing the summary is more important
                 self.write()
         finally:
             if self._file is not None:
@@ -247,7 +259,8 @@ class RunDirectory:
         self.path = path
         self.started = False
         self._notify = notify
-        self._metrics, self._workers = Lines(path / "metrics.jsonl"), Lines(path / "workers.jsonl")
+        self._metrics = Lines(path / "metrics.jsonl")
+        self._workers = Lines(path / "workers.jsonl")
         self._was_full = False
 
     def start(
@@ -258,18 +271,28 @@ class RunDirectory:
         labels: "tuple[Tensor, Tensor] | None" = None,
         files: Mapping[str, str] | None = None,
     ) -> list[Record]:
-        """Write config and split, and open metrics.jsonl for the records after step `step`.
+        """Write the config, the data split and the user code, and open metrics.jsonl.
 
-        shards: the samples of each worker, if known.
-        labels: the classes, and how many samples of each class every worker has, if known.
-        files: what `data_files.contents` returns.
+        Existing records after `step` are dropped, because a resumed run produces them again.
 
-        Returns the records up to `step`, and drops later ones, because a resumed run makes them
-        again. Raises UserError if they cannot be read.
+        Args:
+            config: The run's config.
+            step: The number of finished steps; 0 for a new run.
+            shards: The sample indices of each worker, if known.
+            labels: The classes, and each worker's number of samples per class, if known.
+            files: The hashes returned by `data_files.contents`.
+
+        Returns:
+            The existing records up to `step`.
+
+        Raises:
+            UserError: If the existing records cannot be read.
         """
         try:
             rows = [row for row in read(self._metrics.path) if row["step"] <= step] if step else []
-            own = [row for row in read_workers(self.path) if row["step"] <= step] if step else []
+            worker_rows = (
+                [row for row in read_workers(self.path) if row["step"] <= step] if step else []
+            )
         except OSError as error:
             raise UserError(
                 f"cannot read {error.filename or self.path}: {error.strerror}", "--resume"
@@ -279,7 +302,7 @@ class RunDirectory:
             self.started = True
             # For `decentral watch`, a run with a summary is finished.
             (self.path / "summary.json").unlink(missing_ok=True)
-            for partial in self.path.glob(".*.partial"):  # of a process that was killed
+            for partial in self.path.glob(".*.partial"):  # left behind by a killed process
                 partial.unlink()
             write_format(self.path, files)
             self.save_config(config)
@@ -288,16 +311,18 @@ class RunDirectory:
             self._save_code(config, step)
             self._metrics.start(rows)
             self._workers.path.unlink(missing_ok=True)
-            if own:
-                self._workers.start(own)
+            if worker_rows:
+                self._workers.start(worker_rows)
         return rows
 
     def save_config(self, config: Config) -> None:
         write_atomically(self.path / "config.yaml", dump(config).encode())
 
-    def save_initial(self, record: Record, own: Mapping[str, Any] | None) -> None:
-        """Write for step 0 what `append` writes for later ones."""
-        short = own and {name: _short(values) for name, values in own.items()}
+    def save_initial(self, record: Record, worker_metrics: Mapping[str, Any] | None) -> None:
+        """Write the record and the per-worker metrics of step 0 to initial.json."""
+        short = worker_metrics and {
+            name: _rounded(values) for name, values in worker_metrics.items()
+        }
         text = json.dumps(_finite({"record": record, "workers": short})) + "\n"
         with self._writing():
             write_atomically(self.path / INITIAL, text.encode())
@@ -313,9 +338,9 @@ class RunDirectory:
             np.savez(file, **split)
 
     def _save_code(self, config: Config, step: int) -> None:
-        """Write the user's own code. If it has changed since a run began that is resumed at `step`,
-        warn, and keep the old code too."""
-        functions, folder = own_code.functions(config), self.path / CODE
+        """Copy the user code to `code/`. If it changed before a resume, warn and keep both."""
+        functions = own_code.functions(config)
+        folder = self.path / CODE
         texts = own_code.read(functions, as_imported=True)
         before = read_code(self.path) if step else {}
         if before and (changed := own_code.changed(functions, before, texts)):
@@ -333,14 +358,14 @@ class RunDirectory:
             path.parent.mkdir(parents=True, exist_ok=True)
             write_atomically(path, text.encode())
 
-    def append(self, record: Record, own: Mapping[str, Any] | None = None) -> None:
-        """Write a line of metrics.jsonl, and one of workers.jsonl if there are metrics of each
-        worker. If the disk is full, `notify` is told once. The lines are written later, when
-        there is
-        room."""
+    def append(self, record: Record, worker_metrics: Mapping[str, Any] | None = None) -> None:
+        """Append a record to metrics.jsonl, and any per-worker metrics to workers.jsonl.
+
+        If the disk is full, warn once through `notify` and buffer the lines until there is room.
+        """
         self._metrics.add(record)
-        if own is not None:
-            self._workers.add({name: _short(values) for name, values in own.items()})
+        if worker_metrics is not None:
+            self._workers.add({name: _rounded(values) for name, values in worker_metrics.items()})
         with self._writing():
             try:
                 self._write_lines()
@@ -355,7 +380,7 @@ class RunDirectory:
                     )
 
     def save_model(self, model: "Mapping[str, Tensor]") -> None:
-        """Write model.pt, after the records that are not written yet."""
+        """Write any buffered records, then model.pt."""
         import torch  # slow to import, and only needed here
 
         with self._writing():
@@ -364,7 +389,7 @@ class RunDirectory:
                 torch.save(dict(model), file)
 
     def finish(self, summary: Mapping[str, Any]) -> None:
-        """Write summary.json, the last file of a run, and close the metrics."""
+        """Close the metrics files and write summary.json, the last file of a run."""
         text = json.dumps(_finite(summary), indent=2) + "\n"
         with self._writing():
             with closing(self._workers), closing(self._metrics):
@@ -377,7 +402,7 @@ class RunDirectory:
 
     @contextmanager
     def _writing(self) -> Iterator[None]:
-        """Turn an OSError that is raised inside into a RunError."""
+        """Convert an OSError within the context into a RunError that explains how to resume."""
         try:
             yield
         except (OSError, RuntimeError) as error:
@@ -392,9 +417,13 @@ class RunDirectory:
 
 
 def read_code(directory: Path) -> dict[str, str]:
-    """The user's own code that a run has used: text by path, as `own_code.read` gives it. Files
-    that cannot be read are left out."""
-    top, texts = directory / CODE, {}
+    """Read the copy of the user code in a run directory, skipping unreadable files.
+
+    Returns:
+        The text of each file by relative path, in the format of `own_code.read`.
+    """
+    top = directory / CODE
+    texts = {}
     for folder, _, files in () if top.is_symlink() else os.walk(top):
         for name in sorted(files)[: MAX_FILES - len(texts)]:
             path = Path(folder, name)
@@ -404,43 +433,58 @@ def read_code(directory: Path) -> dict[str, str]:
 
 
 def read(metrics: Path) -> list[dict[str, Any]]:
-    """The records in a metrics.jsonl. Raises OSError if it cannot be read or is too long."""
+    """Read the records in a metrics.jsonl file. Raise OSError if it is unreadable or too large."""
     with open_file(metrics, MAX_METRICS) as file:
         return list(parse(file))
 
 
 def read_initial(run: Path) -> tuple[list[dict[str, Any]], list[dict[str, Any]]]:
-    """What `read` and `read_workers` lack: the rows of step 0, if the run has valid ones. Raises
-    OSError if the file cannot be read."""
+    """Read the rows of step 0 from initial.json.
+
+    Returns:
+        The rows to prepend to the results of `read` and of `read_workers`. Each list has one row,
+        or none if that row is missing or invalid.
+
+    Raises:
+        OSError: If the file exists but cannot be read.
+    """
     try:
-        with open_file(run / INITIAL, LONGEST_EVALUATION) as file:
+        with open_file(run / INITIAL, MAX_EVALUATION_BYTES) as file:
             initial = json.loads(file.read())
-        record, own = initial["record"], initial["workers"]
+        record, worker_metrics = initial["record"], initial["workers"]
     except (FileNotFoundError, ValueError, RecursionError, KeyError, TypeError):
         return [], []
     if not _is_record(record) or record["step"] != 0:
         return [], []
-    return [record], [own] if _is_of_workers(own) and own["step"] == 0 else []
+    return [record], [worker_metrics] if _is_workers_row(worker_metrics) and worker_metrics[
+        "step"
+    ] == 0 else []
 
 
 def read_workers(run: Path) -> list[dict[str, Any]]:
-    """The metrics of each worker, a row for each evaluation: `step`, `workers`, and a list for each
-    metric, with None where it was not finite. Invalid lines are skipped. Raises OSError if the file
-    cannot be read."""
+    """Read the per-worker metrics in workers.jsonl, skipping invalid lines.
+
+    Returns:
+        One row per evaluation, with `step`, `workers`, and a list of values for each metric.
+        Non-finite values are None.
+
+    Raises:
+        OSError: If the file exists but cannot be read.
+    """
     try:
         with open_file(run / "workers.jsonl", MAX_METRICS) as file:
-            lines = [*iter(lambda: file.readline(LONGEST_EVALUATION), b"")]
+            lines = [*iter(lambda: file.readline(MAX_EVALUATION_BYTES), b"")]
     except FileNotFoundError:
         return []
     rows = []
     for line in lines:
         with suppress(ValueError, RecursionError):
-            if _is_of_workers(row := json.loads(line)):
+            if _is_workers_row(row := json.loads(line)):
                 rows.append(row)
     return rows
 
 
-def _is_of_workers(row: Any) -> bool:
+def _is_workers_row(row: Any) -> bool:
     if not isinstance(row, dict) or type(row.get("step")) is not int or row["step"] < 0:
         return False
     lists = [values for name, values in row.items() if name != "step"]
@@ -458,13 +502,15 @@ def higher_is_better(column: str) -> bool:
 
 
 def parse(file: IO[bytes]) -> Iterator[dict[str, Any]]:
-    """The records in a metrics.jsonl from the current position on. Invalid lines are skipped.
-    Afterwards the position is at the end, or at the start of an incomplete last line."""
-    while line := file.readline(LONGEST_LINE):
+    """Yield the records of an open metrics.jsonl from its current position, skipping invalid lines.
+
+    Afterwards, the position is at the end of the file or at the start of an incomplete last line.
+    """
+    while line := file.readline(MAX_LINE_BYTES):
         try:
             row = json.loads(line)
         except (ValueError, RecursionError):
-            if len(line) < LONGEST_LINE and not line.endswith(b"\n"):
+            if len(line) < MAX_LINE_BYTES and not line.endswith(b"\n"):
                 file.seek(-len(line), os.SEEK_CUR)
                 return
             continue
@@ -472,19 +518,23 @@ def parse(file: IO[bytes]) -> Iterator[dict[str, Any]]:
             yield row
 
 
-def open_file(path: Path, most: int = MAX_BYTES) -> IO[bytes]:
-    """Open a file of a run directory to read it. Raises OSError if it has more than `most` bytes,
-    or if it is a pipe or a device, which may never end."""
+def open_file(path: Path, max_bytes: int = MAX_BYTES) -> IO[bytes]:
+    """Open an untrusted file for binary reading.
+
+    Raises:
+        OSError: If the file is larger than `max_bytes`, or is not a regular file. Reading a pipe or
+            a device might never end.
+    """
     file = open(  # noqa: SIM115
         path, "rb", opener=lambda name, flags: os.open(name, flags | os.O_NONBLOCK)
     )
-    about = os.fstat(file.fileno())
-    is_regular = stat.S_ISREG(about.st_mode)
-    if is_regular and about.st_size <= most:
+    info = os.fstat(file.fileno())
+    is_regular = stat.S_ISREG(info.st_mode)
+    if is_regular and info.st_size <= max_bytes:
         return file
     file.close()
-    wrong = f"It has more than {most} bytes" if is_regular else "Not a regular file"
-    raise OSError(errno.EINVAL, wrong, str(path))
+    problem = f"It has more than {max_bytes} bytes" if is_regular else "Not a regular file"
+    raise OSError(errno.EINVAL, problem, str(path))
 
 
 def remove(folder: Path) -> None:
@@ -509,16 +559,18 @@ def _is_number(value: Any) -> bool:
 
 
 def write_atomically(path: Path, content: bytes) -> None:
-    """Write a file so that it is never there in part."""
+    """Write `content` to `path` so that readers never see a partial file."""
     with atomic(path) as file:
         file.write(content)
 
 
 @contextmanager
 def atomic(path: Path) -> Iterator[IO[bytes]]:
-    """A binary file that gets its name when it is complete and on the disk. An existing link of
-    that name is replaced, not followed."""
-    # A random name, so that nobody can put a link there beforehand.
+    """Yield a temporary binary file that is synced to disk and renamed to `path` on success.
+
+    An existing symbolic link at `path` is replaced, not followed.
+    """
+    # Use a random name, so that nobody can plant a link there in advance.
     partial = path.with_name(f".{secrets.token_hex(8)}.partial")
     try:
         with open(partial, "xb") as file:
@@ -530,15 +582,15 @@ def atomic(path: Path) -> Iterator[IO[bytes]]:
         partial.unlink(missing_ok=True)
 
 
-def _short(values: Any) -> Any:
-    """A list of floats with six digits each."""
+def _rounded(values: Any) -> Any:
+    """Round the floats in a list to six significant digits. Return other values unchanged."""
     if not isinstance(values, list):
         return values
     return [float(f"{value:.6g}") if isinstance(value, float) else value for value in values]
 
 
 def _finite(value: Any) -> Any:
-    """The value with null for NaN and infinity, which JSON does not have."""
+    """Recursively replace NaN and infinity, which JSON cannot represent, with None."""
     if isinstance(value, Mapping):
         return {key: _finite(item) for key, item in value.items()}
     if isinstance(value, list | tuple):

@@ -1,7 +1,7 @@
-"""Reads and writes the files of checkpoints: in a local folder, or at any URL that fsspec knows.
+"""Read and write checkpoint files in a local folder or at any URL that fsspec supports.
 
-Each file is hashed while it is written, and checked against the hash before it is loaded. Files are
-never renamed, since object stores cannot do that.
+Each file is hashed while it is written, and verified against the hash before it is loaded. Files
+are never renamed, because object stores do not support renaming.
 """
 
 import hashlib
@@ -28,11 +28,11 @@ T = TypeVar("T")
 
 
 class StorageError(Exception):
-    """A file could not be written or read, or has changed since. The message names it."""
+    """A file could not be written or read, or has changed since it was written."""
 
 
 class Written(NamedTuple):
-    """A file that was written: name in its folder, size in bytes, SHA-256 in hex."""
+    """Metadata of a written file: its name within its folder, size in bytes, and hex SHA-256."""
 
     name: str
     size: int
@@ -40,22 +40,31 @@ class Written(NamedTuple):
 
 
 class Storage:
-    """A folder with a path or URL. Files in it are named `folder/file`.
+    """A local or remote folder. Files in it are addressed by relative names such as `folder/file`.
 
-    `url` is what the user wrote, `address` also works from another working directory. Raises
-    UserError if fsspec does not know the protocol, or if the package for it is missing. `key` names
-    the option that has the URL, for such errors. `options` are those of the file system.
+    Args:
+        url: A path or an fsspec URL.
+        key: The config key that holds the URL, for error messages.
+        **options: Options for the fsspec file system.
+
+    Attributes:
+        url: The path or URL as the user wrote it.
+        address: An equivalent URL that does not depend on the working directory.
+
+    Raises:
+        UserError: If fsspec does not know the protocol, or if the package for it is missing.
     """
 
     def __init__(self, url: str | Path, key: str = KEY, **options: Any):
-        self.url, self._key = str(url), key
+        self.url = str(url)
+        self._key = key
         if "::" in self.url:  # chained file systems may run code from a file
             raise UserError(f"must be one URL, without ::; got {self.url!r}", key)
         try:
             self._fs, root = fsspec.core.url_to_fs(self.url, **options)
         except ImportError as error:
-            raise UserError(f"{self.url} needs a package that is not here: {error}", key) from None
-        except Exception as error:  # each file system has exceptions of its own
+            raise UserError(f"{self.url} needs a missing package: {error}", key) from None
+        except Exception as error:  # each file system raises different exception types
             raise UserError(
                 f"must be a path, or a URL that fsspec knows, such as s3://bucket/run; got"
                 f" {self.url!r} ({error})",
@@ -72,13 +81,14 @@ class Storage:
         return Storage, (self.address,)
 
     def at(self, name: str) -> str:
-        """The URL of a file or folder in it, to show to the user."""
+        """Return the URL of a file or folder in this storage, for messages."""
         return f"{self.url.rstrip('/')}/{name}"
 
     def write(self, name: str, fill: Callable[[IO[bytes]], object]) -> Written:
-        """Write a file: `fill` gets an open file and writes the content.
+        """Create the file `name` and call `fill` with the open file to write its content.
 
-        If that fails, remove the file and raise StorageError.
+        Raises:
+            StorageError: If writing fails. The partial file is removed.
         """
         try:
             with self._create(name) as file:
@@ -87,30 +97,45 @@ class Storage:
                 if self._is_local:
                     file.flush()
                     os.fsync(file.fileno())
-        except Exception as error:  # each file system has exceptions of its own
+        except Exception as error:  # each file system raises different exception types
             with suppress(StorageError):
                 self.remove(name)
             raise StorageError(f"cannot write {self.at(name)}: {reason_of(error)}") from error
         return Written(name.rpartition("/")[2], sink.size, sink.digest.hexdigest())
 
-    def read(self, name: str, written: Written | None = None, most: int | None = None) -> bytes:
-        """The content of a file. Raises StorageError if it is unreadable, not as `written`, or
-        longer than `most` bytes."""
+    def read(
+        self, name: str, written: Written | None = None, max_bytes: int | None = None
+    ) -> bytes:
+        """Return the content of the file `name`.
+
+        Raises:
+            StorageError: If the file is unreadable, does not match the hash in `written`, or is
+                larger than `max_bytes`.
+        """
         with self._open(name) as file:
-            content = _reading(name, lambda: file.read(-1 if most is None else most + 1))
-        if most is not None and len(content) > most:
-            raise StorageError(f"{name} has more than {most} bytes")
+            content = _reading(name, lambda: file.read(-1 if max_bytes is None else max_bytes + 1))
+        if max_bytes is not None and len(content) > max_bytes:
+            raise StorageError(f"{name} has more than {max_bytes} bytes")
         if written is not None and hashlib.sha256(content).hexdigest() != written.sha256:
             raise StorageError(f"{written.name} is not what was written")
         return content
 
     def load(
-        self, folder: str, name: str, files: Mapping[str, Written], take: Callable[[Any], object]
+        self, folder: str, name: str, files: Mapping[str, Written], apply: Callable[[Any], object]
     ) -> None:
-        """Load the state in a file and pass it to `take`, with tensors on the CPU.
+        """Verify a state file, load it onto the CPU, and pass the state to `apply`.
 
-        Only data is loaded, never code. Raises StorageError if `files` does not name the file, if
-        it has changed since it was written, or if `take` fails.
+        Only data is loaded, never code.
+
+        Args:
+            folder: The folder of the file.
+            name: The name of the file within `folder`.
+            files: The expected hashes by file name.
+            apply: Called with the loaded state.
+
+        Raises:
+            StorageError: If the file is not in `files`, does not match its hash, cannot be loaded
+                safely, or if `apply` raises.
         """
         if name not in files:
             raise StorageError(f"{name} is missing")
@@ -124,29 +149,32 @@ class Storage:
         with self._open(path) as file:
             try:
                 state = load_safely(file)
-            except Exception as error:  # torch does not document what other files raise
+            except Exception as error:  # torch does not document its errors for invalid files
                 raise StorageError(f"{name} holds no state that is safe to load") from error
         try:
-            take(state)
+            apply(state)
         except Exception as error:  # a state can be wrong in many ways
-            raise StorageError(f"{name} is no state of this run") from error
+            raise StorageError(f"{name} is not a valid state for this run") from error
 
     def files(self, folder: str = "") -> dict[str, int]:
-        """Names and sizes of what is in a folder. Empty if there is no such folder."""
+        """Return the sizes of a folder's entries by name, or an empty dict if it does not exist."""
         if self._is_linked(folder):
             return {}
         try:
             self._fs.invalidate_cache()  # workers write here too
-            there = self._fs.ls(f"{self._root}/{folder}".rstrip("/"), detail=True)
+            entries = self._fs.ls(f"{self._root}/{folder}".rstrip("/"), detail=True)
         except FileNotFoundError:
             return {}
         except Exception as error:  # as in write
             raise StorageError(f"cannot read {self.at(folder)}: {reason_of(error)}") from error
-        return {entry["name"].rstrip("/").rpartition("/")[2]: entry["size"] for entry in there}
+        return {entry["name"].rstrip("/").rpartition("/")[2]: entry["size"] for entry in entries}
 
     def remove(self, name: str) -> None:
-        """Remove a file, or a folder with its content. If it is a link, remove only the link.
-        Raises StorageError if that fails."""
+        """Remove a file, or a folder with its content. For a link, remove only the link.
+
+        Raises:
+            StorageError: If the removal fails.
+        """
         path = f"{self._root}/{name}"
         try:
             if self._is_linked(name.rpartition("/")[0]):
@@ -162,11 +190,16 @@ class Storage:
 
     @contextmanager
     def probe(self) -> Iterator[str]:
-        """Inside, the folder has a test file with this name, which is also its content. Raises
-        UserError if it cannot be written. Removes the file, and folders created for it."""
+        """Write a temporary test file and yield its name, which is also its content.
+
+        On exit, the file and any folders created for it are removed.
+
+        Raises:
+            UserError: If the file cannot be written.
+        """
         name = f"probe-{uuid.uuid4().hex}"
         root = Path(self._root)
-        made = [f for f in (root, *root.parents) if not f.exists()] if self._is_local else []
+        created = [f for f in (root, *root.parents) if not f.exists()] if self._is_local else []
         try:
             self.write(name, lambda sink: sink.write(name.encode()))
             yield name
@@ -176,13 +209,15 @@ class Storage:
         finally:
             with suppress(StorageError):  # it was not written
                 self.remove(name)
-            for folder in made:
+            for folder in created:
                 with suppress(OSError):  # it is not empty, or was not created
                     folder.rmdir()
 
     def _is_linked(self, name: str) -> bool:
-        """Whether this file, or a folder on the path to it, is a link. In a stranger's run
-        directory a link may lead to any file of this user."""
+        """Return whether `name` or one of its parent folders in this storage is a symbolic link.
+
+        In an untrusted run directory, a link may point to any file of this user.
+        """
         parts = Path(name).parts
         paths = (os.path.join(self._root, *parts[: n + 1]) for n in range(len(parts)))
         return self._is_local and any(map(os.path.islink, paths))
@@ -207,7 +242,7 @@ class Storage:
 
 
 def background(function: Callable[[], T]) -> "Future[T]":
-    """Run a function in a thread: its future result. The process can end without waiting."""
+    """Run `function` in a daemon thread, and return a future for its result."""
     future: Future[T] = Future()
 
     def run() -> None:
@@ -221,7 +256,7 @@ def background(function: Callable[[], T]) -> "Future[T]":
 
 
 class _HashingWriter:
-    """Hashes what it writes to a file."""
+    """A file wrapper that tracks the size and SHA-256 of the written data."""
 
     def __init__(self, file: IO[bytes]):
         self._file = file
@@ -239,15 +274,16 @@ class _HashingWriter:
 
 
 def _reading(name: str, read: Callable[[], T]) -> T:
+    """Return `read()`, converting any exception into a StorageError about the file `name`."""
     try:
         return read()
-    except Exception as error:  # each store has exceptions of its own
+    except Exception as error:  # each file system raises different exception types
         raise StorageError(
             f"{name.rpartition('/')[2]} cannot be read: {reason_of(error)}"
         ) from error
 
 
 def reason_of(error: Exception) -> str:
-    """What went wrong, in one line."""
+    """Describe an exception in one line."""
     reason = error.strerror if isinstance(error, OSError) else None
     return reason or " ".join(str(error).split()) or type(error).__name__

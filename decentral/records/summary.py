@@ -1,4 +1,4 @@
-"""How a run has ended: the content of summary.json."""
+"""Build the content of summary.json, which describes how a run ended."""
 
 import importlib.metadata
 import os
@@ -23,8 +23,18 @@ def summary_of(
     final: Record | None,
     failures: Sequence[dict[str, Any]],
 ) -> dict[str, Any]:
-    """status: done, stopped or failed. parameters: numbers that the model learns. final: the last
-    record. failures: see WorkerGroup."""
+    """Build the content of summary.json.
+
+    Args:
+        config: The run's config.
+        status: `done`, `stopped` or `failed`.
+        seconds: Total duration of the run, including start-up.
+        evaluation_s: Time spent on evaluations.
+        parameters: Number of parameters that the model learns.
+        topology: Name of the topology, if any.
+        final: The last record, if any.
+        failures: The worker failures, as recorded by `WorkerGroup`.
+    """
     return {
         "name": config.name,
         "status": status,

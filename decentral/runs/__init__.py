@@ -1,1 +1,1 @@
-"""What `decentral run` does on either engine: the coordinator, its segments, and checkpoints."""
+"""The engine-independent parts of `decentral run`: coordinator, segment planning, checkpoints."""

@@ -1,4 +1,4 @@
-"""Writes the checkpoints of a run, and resumes a run from them.
+"""Write the checkpoints of a run, and resume a run from them.
 
 A checkpoint is a folder, such as `step-00000400`, in the run directory or in any other storage:
 
@@ -8,8 +8,9 @@ A checkpoint is a folder, such as `step-00000400`, in the run directory or in an
 | `coordinator.json` | schedule, simulated time, config and version |
 | `checksums.json` | size and SHA-256 of all other files |
 
-checksums.json is written last. Without it a checkpoint does not count, so an incomplete one is
-never loaded. Workers continue as soon as their state is copied, while the files are being written.
+checksums.json is written last and marks a checkpoint as complete, so an incomplete checkpoint is
+never loaded. Workers continue training as soon as their state is copied, while the files are
+written in the background.
 """
 
 import importlib.metadata
@@ -36,15 +37,19 @@ COORDINATOR = "coordinator.json"
 FORMAT = 5
 FOLDER = re.compile(r"step-(\d{8,})")
 FILE = re.compile(r"\w[\w.-]*")
-NO_STATE = f"{COORDINATOR} is no state of this run"
+NO_STATE = f"{COORDINATOR} is not a valid state for this run"
 
 
 class Checkpoint(NamedTuple):
     """A complete checkpoint.
 
-    config: with which it was written. Empty if it is so old that only the run directory has it.
-    state: of the coordinator.
-    version: of decentral, which wrote it.
+    Attributes:
+        folder: The name of its folder, such as `step-00000400`.
+        files: The size and hash of each file, by name.
+        config: The config of the run that wrote it. Empty for old checkpoints, whose config is only
+            in the run directory.
+        state: The coordinator's state.
+        version: The version of decentral that wrote it.
     """
 
     folder: str
@@ -62,8 +67,8 @@ class Checkpoint(NamedTuple):
 class _Unfinished:
     """A checkpoint that is being written.
 
-    `state` is the content of coordinator.json. `completion` is there once the workers have written
-    their files.
+    `state` is the content of coordinator.json. `completion` is the background task that finalizes
+    the checkpoint; it is None until the workers have written their files.
     """
 
     folder: str
@@ -72,11 +77,15 @@ class _Unfinished:
 
 
 class Checkpoints:
-    """Writes the checkpoints of a run, and keeps the newest `keep` of them.
+    """Writes the checkpoints of a run one at a time, and keeps the newest `keep` of them.
 
-    At most one is being written at a time. If one cannot be written, or its model is not finite,
-    `notify` is told, and `failure` has the reason until a later checkpoint is complete. Older
-    checkpoints stay.
+    If a checkpoint cannot be written or its model is not finite, a warning goes to `notify` and the
+    older checkpoints are kept.
+
+    Attributes:
+        storage: Where the checkpoints are stored.
+        failure: The reason for the last failure, until a later checkpoint succeeds.
+        last: The URL of the newest checkpoint that this object has completed.
     """
 
     def __init__(
@@ -84,7 +93,7 @@ class Checkpoints:
     ) -> None:
         self.storage = storage
         self.failure: str | None = None
-        self.last: str | None = None  # the newest complete checkpoint
+        self.last: str | None = None
         self._keep = keep
         self._notify = notify
         self._unfinished: _Unfinished | None = None
@@ -94,14 +103,15 @@ class Checkpoints:
     def of(
         cls, config: CheckpointConfig, run: Path, notify: Callable[[str], None] = lambda line: None
     ) -> "Checkpoints":
-        """The checkpoints of the run directory `run`, where the config puts them."""
-        own = run / "checkpoints"
-        if config.path is None and own.is_symlink():  # in a stranger's directory: to any run
-            raise UserError(f"{own} is a link; name the folder that it leads to", KEY)
-        return cls(Storage(config.path or own), config.keep, notify)
+        """Open the checkpoints at `config.path`, or by default in the run directory `run`."""
+        default_path = run / "checkpoints"
+        # In an untrusted directory, a link could point to the checkpoints of any other run.
+        if config.path is None and default_path.is_symlink():
+            raise UserError(f"{default_path} is a link; name the folder that it leads to", KEY)
+        return cls(Storage(config.path or default_path), config.keep, notify)
 
     def check(self, new: bool) -> None:
-        """Raise UserError if the storage cannot be written, or a `new` run would find others."""
+        """Raise UserError if the storage is not writable, or holds checkpoints for a `new` run."""
         if new and self._listed():
             raise UserError(
                 f"{self.storage.url} holds checkpoints of a run; give each run a place of its own,"
@@ -112,8 +122,11 @@ class Checkpoints:
             pass
 
     def begin(self, coordinator: Coordinator, engine: Engine) -> None:
-        """Begin a checkpoint of the present step. When this returns, the workers may continue. If
-        the last checkpoint is still being written, wait for it. `notify` is told the first time."""
+        """Start writing a checkpoint of the current step. Workers may continue once this returns.
+
+        If the previous checkpoint is still being written, wait for it first. The first such wait is
+        reported to `notify`.
+        """
         self.finish(engine, wait=False)
         if self._unfinished is not None:
             if not self._has_waited:
@@ -121,17 +134,17 @@ class Checkpoints:
                 self._notify("a checkpoint is due before the last one is written; waiting for it")
             self.finish(engine)
         folder = _folder(coordinator.step)
-        about = {
+        metadata = {
             "format": FORMAT,
             "version": importlib.metadata.version("decentral"),
             "config": coordinator.config.model_dump(mode="json", exclude_none=True),
         }
-        state = json.dumps(about | coordinator.state()).encode()
+        state = json.dumps(metadata | coordinator.state()).encode()
         engine.save(self.storage, folder)
         self._unfinished = _Unfinished(folder, state)
 
     def finish(self, engine: Engine, wait: bool = True) -> None:
-        """Complete the checkpoint that is being written, if its files are there, or `wait`."""
+        """Finalize the pending checkpoint. With `wait=False`, do so only if its files are ready."""
         unfinished = self._unfinished
         if unfinished is None:
             return
@@ -147,53 +160,59 @@ class Checkpoints:
                 self.last = self.storage.at(unfinished.folder)
         except (StorageError, WorkerError) as error:
             self._unfinished = None
-            again = self.failure is not None and self.failure.endswith(f": {error}")
+            is_repeated = self.failure is not None and self.failure.endswith(f": {error}")
             self.failure = f"no checkpoint {unfinished.folder}: {error}"
-            if not again:
+            if not is_repeated:
                 self._notify(f"warning: {self.failure}")
             with suppress(StorageError):  # make room for the next one
                 self.storage.remove(unfinished.folder)
 
     def newest(self) -> Checkpoint:
-        """The newest complete checkpoint. The workers' files are not read for this.
+        """Return the newest complete checkpoint, without reading the workers' files.
 
-        Raises UserError if there is none, or if another version wrote it in another format.
+        Raises:
+            UserError: If there is no such checkpoint, or if its format is incompatible.
         """
-        return self._first_sound(lambda found: None)
+        return self._newest_usable(lambda checkpoint: None)
 
     def restore(self, coordinator: Coordinator, engine: Engine) -> None:
-        """Load the newest undamaged checkpoint. `notify` is told of damaged newer ones.
+        """Load the newest intact checkpoint, and report damaged newer checkpoints to `notify`.
 
-        Raises UserError if there is none, or if another version wrote it in another format. The
-        engine cannot be used after that.
+        Raises:
+            UserError: If there is no intact checkpoint, or if its format is incompatible. The
+                engine is unusable afterwards.
         """
 
-        def load(found: Checkpoint) -> None:
-            if not _fits(found.state, coordinator) or found.state["step"] != found.step:
+        def load(checkpoint: Checkpoint) -> None:
+            if (
+                not _is_valid_state(checkpoint.state, coordinator)
+                or checkpoint.state["step"] != checkpoint.step
+            ):
                 raise StorageError(NO_STATE)
             coordinator.restore(
-                found.state, lambda: engine.load(self.storage, found.folder, found.files)
+                checkpoint.state,
+                lambda: engine.load(self.storage, checkpoint.folder, checkpoint.files),
             )
 
-        self._first_sound(load, self._notify)
+        self._newest_usable(load, self._notify)
 
-    def _first_sound(
+    def _newest_usable(
         self, use: Callable[[Checkpoint], None], notify: Callable[[str], None] = lambda line: None
     ) -> Checkpoint:
-        """The newest checkpoint that can be read, and that `use` takes without a StorageError."""
+        """Return the newest readable checkpoint for which `use` raises no StorageError."""
         damaged = []
         for folder in self._listed():
             try:
-                found = self._read(folder)
-                use(found)
+                checkpoint = self._read(folder)
+                use(checkpoint)
             except StorageError as error:
                 damaged.append(f"checkpoint {folder} is damaged: {error}")
                 continue
             for line in damaged:
                 notify(f"{line}; taking {folder}")
-            return found
+            return checkpoint
         if damaged:
-            why = f"no sound checkpoint: {'; '.join(damaged)}. Start the run again"
+            why = f"no intact checkpoint: {'; '.join(damaged)}. Start the run again"
         else:
             why = "no checkpoint; set checkpoint.every in a run that you may resume"
         raise UserError(f"{self.storage.url} holds {why}", "--resume")
@@ -201,13 +220,17 @@ class Checkpoints:
     def _complete(self, unfinished: _Unfinished, parts: list[Written]) -> None:
         """Write coordinator.json and checksums.json, then remove old checkpoints."""
         folder, storage = unfinished.folder, self.storage
-        own = storage.write(f"{folder}/{COORDINATOR}", lambda file: file.write(unfinished.state))
-        files = {part.name: {"size": part.size, "sha256": part.sha256} for part in (own, *parts)}
+        state_file = storage.write(
+            f"{folder}/{COORDINATOR}", lambda file: file.write(unfinished.state)
+        )
+        files = {
+            part.name: {"size": part.size, "sha256": part.sha256} for part in (state_file, *parts)
+        }
         for name in storage.files(folder).keys() - files.keys():  # from an earlier attempt
             storage.remove(f"{folder}/{name}")
         checksums = json.dumps(files, indent=2).encode()
         storage.write(f"{folder}/{CHECKSUMS}", lambda file: file.write(checksums))
-        # Newer checkpoints were damaged when the run was resumed from an older one: remove them.
+        # Newer checkpoints can only be damaged ones that a resume skipped, so remove them too.
         others = [other for other in self._folders() if other != folder]
         older = [o for o in others if _step(o) < _step(folder) and self._is_complete(o)]
         try:
@@ -219,11 +242,11 @@ class Checkpoints:
             self._notify(f"warning: an old checkpoint stays: {error}")
 
     def _folders(self) -> list[str]:
-        """The folders of all checkpoints, the newest first, complete or not."""
+        """List the folders of all checkpoints, complete or not, newest first."""
         return sorted(filter(FOLDER.fullmatch, self.storage.files()), key=_step, reverse=True)
 
     def _listed(self) -> list[str]:
-        """As `_folders`, but raises UserError if the storage cannot be read."""
+        """List the checkpoint folders like `_folders`, but raise UserError if listing fails."""
         try:
             return self._folders()
         except StorageError as error:
@@ -233,23 +256,27 @@ class Checkpoints:
         return CHECKSUMS in self.storage.files(folder)
 
     def _files(self, folder: str) -> dict[str, Written]:
-        """The files of a checkpoint. Raises StorageError if it is incomplete."""
-        there = self.storage.files(folder)
-        if CHECKSUMS not in there:
+        """Return the file metadata of a checkpoint. Raise StorageError if it is incomplete."""
+        sizes = self.storage.files(folder)
+        if CHECKSUMS not in sizes:
             raise StorageError(f"{CHECKSUMS} is missing: it was never completed")
         files = _parse(self.storage.read(f"{folder}/{CHECKSUMS}"))
         for name, file in files.items():
-            if name not in there:
+            if name not in sizes:
                 raise StorageError(f"{name} is missing")
-            if there[name] != file.size:
+            if sizes[name] != file.size:
                 raise StorageError(f"{name} is not what was written")
-        if foreign := there.keys() - files.keys() - {CHECKSUMS}:
+        if foreign := sizes.keys() - files.keys() - {CHECKSUMS}:
             raise StorageError(f"{min(foreign)} is not part of it")
         return files
 
     def _read(self, folder: str) -> Checkpoint:
-        """A checkpoint without the workers' states. Raises StorageError if it is damaged, and
-        UserError if it has another format."""
+        """Read a checkpoint's metadata and coordinator state, but not the workers' states.
+
+        Raises:
+            StorageError: If the checkpoint is damaged.
+            UserError: If its format is incompatible.
+        """
         files = self._files(folder)
         content = _json(self.storage.read(f"{folder}/{COORDINATOR}", files[COORDINATOR]))
         if not isinstance(content, dict):
@@ -280,7 +307,7 @@ def _step(folder: str) -> int:
 
 
 def _json(content: bytes) -> Any:
-    """The content of a JSON file, or None if it is invalid."""
+    """Parse JSON, and return None if it is invalid."""
     try:
         return json.loads(content)
     except (ValueError, RecursionError):
@@ -288,7 +315,7 @@ def _json(content: bytes) -> Any:
 
 
 def _parse(checksums: bytes) -> dict[str, Written]:
-    """The files that checksums.json names. Raises StorageError if it is invalid."""
+    """Parse checksums.json into file metadata by name. Raise StorageError if it is invalid."""
     files = {}
     rows = _json(checksums)
     if not isinstance(rows, dict) or COORDINATOR not in rows:
@@ -302,13 +329,15 @@ def _parse(checksums: bytes) -> dict[str, Written]:
     return files
 
 
-def _fits(state: dict[str, Any], coordinator: Coordinator) -> bool:
-    """Whether a state can be of the coordinator's run. The number of workers may differ."""
-    other, queue = coordinator.state(), coordinator.queue
-    of_workers = {"members": [], "away": [], "clock": [], "pace": other["pace"] and []}
-    if not _alike(state, other | of_workers):
+def _is_valid_state(state: dict[str, Any], coordinator: Coordinator) -> bool:
+    """Return whether `state` is a valid state for the coordinator, for any number of workers."""
+    template = coordinator.state()
+    queue = coordinator.queue
+    per_worker = {"members": [], "away": [], "clock": [], "pace": template["pace"] and []}
+    if not _same_structure(state, template | per_worker):
         return False
-    workers, members = range(len(state["clock"])), state["members"]
+    workers = range(len(state["clock"]))
+    members = state["members"]
     return (
         all(isinstance(seconds, int | float) for seconds in state["clock"])
         and all(isinstance(share, int | float) for share in state["pace"] or ())
@@ -319,18 +348,20 @@ def _fits(state: dict[str, Any], coordinator: Coordinator) -> bool:
     )
 
 
-def _alike(one: Any, other: Any) -> bool:
-    """Whether two states have the same keys, lengths and types of values. `other` is from the start
-    of a run: a list that is empty there may have any length."""
-    if isinstance(other, dict):
+def _same_structure(state: Any, template: Any) -> bool:
+    """Return whether `state` has the same keys, list lengths and value types as `template`.
+
+    `template` is the state at the start of a run, so an empty list in it matches any length.
+    """
+    if isinstance(template, dict):
         return (
-            isinstance(one, dict)
-            and one.keys() == other.keys()
-            and all(_alike(one[key], value) for key, value in other.items())
+            isinstance(state, dict)
+            and state.keys() == template.keys()
+            and all(_same_structure(state[key], value) for key, value in template.items())
         )
-    if isinstance(other, list):
-        grown = not other or (isinstance(one, list) and len(one) == len(other))
-        return isinstance(one, list) and grown and all(map(_alike, one, other))
-    if isinstance(other, float):
-        return isinstance(one, int | float)
-    return isinstance(one, type(other))
+    if isinstance(template, list):
+        grown = not template or (isinstance(state, list) and len(state) == len(template))
+        return isinstance(state, list) and grown and all(map(_same_structure, state, template))
+    if isinstance(template, float):
+        return isinstance(state, int | float)
+    return isinstance(state, type(template))

@@ -1,7 +1,7 @@
-"""The loop of a run.
+"""The main loop of a run.
 
-The coordinator asks its `Planner` for the next segment, lets the engine run it, moves the simulated
-clock and makes the record. `Membership` handles workers that fail or join.
+The coordinator gets the next segment from its `Planner`, runs it on the engine, advances the
+simulated clock, and builds the record. `Membership` handles workers that fail or join.
 """
 
 import logging
@@ -45,12 +45,20 @@ UNKNOWN_ROUNDS = -1
 
 
 class Coordinator:
-    """Runs an experiment on an engine. `step` counts the finished steps. `own` has the metrics of
-    each worker at the last evaluation.
+    """Runs an experiment on an engine.
 
-    `notify` is told what happens to workers, and `on_evaluation` is called before each evaluation.
-    `not_finite` names the first loss or model that is not finite. `evaluation_s` counts the seconds
-    of evaluations.
+    Args:
+        experiment: The experiment to run.
+        engine: The engine that holds the workers.
+        notify: Called with messages for the user, such as changes of the workers.
+        on_evaluation: Called before each evaluation.
+        wall_clock: The source of wall-clock time.
+
+    Attributes:
+        step: Number of finished steps.
+        worker_metrics: The per-worker metrics of the last evaluation, or None.
+        not_finite: Description of the first non-finite loss or model, or None.
+        evaluation_s: Total seconds spent on evaluations.
     """
 
     def __init__(
@@ -68,7 +76,9 @@ class Coordinator:
         self.own: dict[str, Any] | None = None
         self._on_evaluation = on_evaluation
         self.not_finite: str | None = None
-        self._experiment, self._engine, self._notify = experiment, engine, notify
+        self._experiment = experiment
+        self._engine = engine
+        self._notify = notify
         self._clock = clock_of(experiment, _compute_s(experiment, engine))
         self._optimality = optimality_of(experiment, notify)
         self._queue = _queue(experiment, self._clock, engine)
@@ -78,26 +88,30 @@ class Coordinator:
         if experiment.config.pace == "by_speed":
             self._set_pace(pace_of(self._clock.usual_s))
         self._membership = Membership(experiment, engine, self._clock, notify)
-        self._segments: deque[Segment] = deque()  # planned, and not yet reported
-        self._step_s = math.inf  # seconds of a step, measured whenever a plan is finished
+        self._segments: deque[Segment] = deque()  # planned, but not yet reported
+        self._step_s = math.inf  # seconds per step, measured over the last batch of segments
         self._loss = MeanLoss()  # since the last record
-        self._started = self._now()  # each evaluation moves it by its own duration
-        self._seconds_before = 0.0  # of the run before it was resumed
-        # The number of steps with an exchange so far, and the last of them. Asynchronous methods
-        # have no rounds, and checkpoints of version 0.3 have not counted them.
+        self._started = self._now()  # shifted by each evaluation, to exclude it from `time_s`
+        self._seconds_before = 0.0  # training time before the run was resumed
+        # The number of steps with communication so far, and the last such step. The number is
+        # unknown for asynchronous methods, which have no rounds, and for checkpoints of version
+        # 0.3.
         self._rounds = 0 if self._queue is None else UNKNOWN_ROUNDS
         self._last_exchange = -1
-        self._sent = 0  # bytes, by all workers so far
-        self._sent_by_gone = 0  # of these, by workers that a resumed run does not have
+        self._sent = 0  # bytes sent by all workers so far
+        self._sent_by_absent = 0  # the part of `_sent` from workers that are absent after a resume
 
     def run(self) -> Iterator[Record | None]:
-        """Run to the end, yielding after each segment: its record, or None if it has none. The
-        caller may stop between two segments if `may_stop`."""
+        """Run the remaining steps, and yield each segment's record, or None if it has no record.
+
+        The caller may stop iterating whenever `may_stop` is true.
+        """
         while self.step < self.config.steps:
             self._membership.update(self.step)
             ahead = self._engine.ahead_s / max(self._step_s, 1e-9)
             self._segments.extend(self._planner.plan(self.step, self._engine.members, ahead))
-            steps, seconds = self._segments[-1].stop - self.step, 0.0
+            steps = self._segments[-1].stop - self.step
+            seconds = 0.0
             while self._segments:
                 began = self._now()
                 segment, report = self._run_segment(self._segments.popleft())
@@ -118,7 +132,7 @@ class Coordinator:
 
     @property
     def may_stop(self) -> bool:
-        """Whether all workers are at `step`. If not, some are ahead of their reports."""
+        """Whether all workers are at `step`, rather than running ahead on planned segments."""
         return not self._segments
 
     @property
@@ -130,29 +144,31 @@ class Coordinator:
         return self._clock.timeline
 
     def average_model(self) -> nn.Module:
-        """The mean of the workers' models."""
+        """Return a new module that holds the mean of the workers' models."""
         state = self._engine.average_model()
         model = cast_module(copy_module(self._experiment.task.model), self._experiment.dtype)
         model.load_state_dict(state)
         return model
 
     def _run_segment(self, segment: Segment) -> tuple[Segment, Report]:
-        """Run a segment: with its events, if the method is asynchronous, and its report."""
+        """Run a segment. Return the segment, with any asynchronous events added, and its report."""
         if self._queue is not None:
             async_events = self._queue.run(segment.stop, together=segment.global_average)
             segment = replace(segment, async_events=async_events)
         report = self._engine.run(segment, tuple(self._segments))
-        self._count(segment.start, report)
+        self._apply_report(segment.start, report)
         return segment, report
 
-    def _count(self, start: int, report: Report) -> None:
-        """Count the steps from `start` on as finished."""
+    def _apply_report(self, start: int, report: Report) -> None:
+        """Update the step, loss, traffic and clock from a report on the steps since `start`."""
         if np.isfinite(report.not_finite_at).any():
             row = int(np.argmin(report.not_finite_at))
             worker, step = self._engine.members[row], int(report.not_finite_at[row])
             self._note_not_finite(f"the loss of worker {worker} is not finite at step {step}")
-        self.step, self._sent = report.stop, self._sent_by_gone + report.bytes_sent
-        steps, loss = report.stop - start, mean_of_finite(report.loss)
+        self.step = report.stop
+        self._sent = self._sent_by_absent + report.bytes_sent
+        steps = report.stop - start
+        loss = mean_of_finite(report.loss)
         self._loss.add(loss, steps)
         self._planner.count(steps, loss)
         if self._queue is not None:
@@ -169,10 +185,11 @@ class Coordinator:
     def _note_not_finite(self, what: str) -> None:
         if self.not_finite is None:
             self.not_finite = what
-            if self.config.on_not_finite == "warn":  # otherwise an error says it
+            if self.config.on_not_finite == "warn":  # otherwise an error reports it
                 self._notify(f"warning: {what}; set on_not_finite=stop to end such runs")
 
     def _record(self, report: Report) -> Record:
+        """Build the record of the current step, with an evaluation and diagnostics if due."""
         assert report.deviation is not None, "a segment that records measures the deviation"
         if self.step == self.config.steps and not np.isfinite(report.deviation).all():
             self._note_not_finite("the model is not finite after the last step")
@@ -185,7 +202,7 @@ class Coordinator:
             "bytes_sent": self._sent,
             "time_s": self._seconds_before + (report.ended or self._now()) - self._started,
             "sim_time_s": self._clock.time_s,
-            # Without workers that died before they had reported their metrics.
+            # Excludes workers that died before reporting their metrics.
             "workers": min(len(self._engine.members), len(report.deviation)),
             **self._engine.absent,
         }
@@ -207,8 +224,10 @@ class Coordinator:
         return record
 
     def initial_record(self) -> tuple[Record, dict[str, Any] | None]:
-        """The record of step 0, when all workers have the same model, and the metrics of each. It
-        has an evaluation if the run has some before its end."""
+        """Return the record and the per-worker metrics of step 0, when all models are identical.
+
+        The record includes an evaluation only if `record.evaluate_every` is set.
+        """
         record: Record = {"step": 0, "consensus_distance": 0.0, "bytes_sent": 0}
         record |= {"time_s": 0.0, "sim_time_s": 0.0, "workers": len(self._engine.members)}
         if self._rounds != UNKNOWN_ROUNDS:
@@ -216,23 +235,24 @@ class Coordinator:
         if self.config.record.evaluate_every is not None:
             self.evaluate(record)
             record |= {"loss": record[TRAIN_LOSS]} if TRAIN_LOSS in record else {}
-        own, self.own = self.own, None
-        return record, own
+        per_worker, self.own = self.own, None
+        return record, per_worker
 
     def evaluate(self, record: Record) -> None:
         """Evaluate the workers' models, and add the results to the record of this step."""
         with self.evaluation():
-            columns, own = self._engine.evaluate()
+            columns, per_worker = self._engine.evaluate()
             if self._optimality is not None:
                 columns |= self._optimality.columns(self._engine.average_model(), columns)
         last = {name: columns.pop(name) for name in OF_TRAINING if name in columns}
-        record.update(columns | own_models.columns(own) | columns)  # a metric of the user's wins
+        # `columns` comes last too, so that a user-defined metric wins if names collide.
+        record.update(columns | own_models.columns(per_worker) | columns)
         record.update({name: value for name, value in last.items() if name not in record})
-        self.own = {"step": self.step, **own} if own else None
+        self.own = {"step": self.step, **per_worker} if per_worker else None
 
     @contextmanager
     def evaluation(self) -> Iterator[None]:
-        """The time inside counts as evaluation, not as training."""
+        """Count the time within the context as evaluation time rather than training time."""
         began = self._now()
         self._on_evaluation()
         yield
@@ -242,14 +262,15 @@ class Coordinator:
 
     @property
     def queue(self) -> EventHeap | None:
-        """What orders the events of workers that have no common steps."""
+        """The event queue that orders asynchronous workers or sites; None for synchronous runs."""
         return self._queue
 
     def pause_at_records(self) -> None:
-        """From now on, all workers are at the step of a record when `run` yields it."""
+        """Stop planning beyond records, so that all workers are at the step of each record."""
         self._planner.pause_at_records()
 
     def _diagnose(self, diagnostics: DiagnosticsConfig, report: Report) -> Record:
+        """Compute the configured diagnostics as columns of a record."""
         record: Record = {}
         if diagnostics.of_the_model:
             record.update(self._engine.diagnose(self.step))
@@ -262,7 +283,7 @@ class Coordinator:
         return record
 
     def state(self) -> dict[str, Any]:
-        """What `restore` needs to go on from `step`, as plain numbers and lists."""
+        """Return a JSON-serializable state from which `restore` can continue at `step`."""
         return {
             "step": self.step,
             **self._membership.state(),
@@ -276,23 +297,25 @@ class Coordinator:
         }
 
     def restore(self, state: dict[str, Any], load: Callable[[], None]) -> None:
-        """Go on from a `state`; `load` gives the engine's workers their own state."""
+        """Resume from `state`. `load` is called to load the workers' states into the engine."""
         self._membership.restore(state, load)
         self._planner.restore(state)
         if self._queue is not None:
             self._queue.restore(state["queue"])
-        # With another number of workers, the pace that the clock has given them stays.
+        # If the number of workers has changed, keep the pace computed from the clock.
         if state["pace"] is not None and len(state["pace"]) == self.config.workers:
             self._set_pace(tuple(state["pace"]))
-        self.step, self._seconds_before = state["step"], state["seconds"]
+        self.step = state["step"]
+        self._seconds_before = state["seconds"]
         self._loss = MeanLoss(**state["recorded"])
         self._rounds, self._last_exchange = state["rounds"]
         known = self._engine.bytes_sent()
-        self._sent_by_gone = bytes_of_absent(state["bytes_sent"], known)
-        self._sent = self._sent_by_gone + known
+        self._sent_by_absent = bytes_of_absent(state["bytes_sent"], known)
+        self._sent = self._sent_by_absent + known
 
 
 def _compute_s(experiment: Experiment, engine: Engine) -> np.ndarray:
+    """Return each worker's seconds per step, [n]: `network.compute_ms`, or else a measurement."""
     config = experiment.config
     if config.network.compute_ms is None:
         return engine.step_seconds()
@@ -300,20 +323,23 @@ def _compute_s(experiment: Experiment, engine: Engine) -> np.ndarray:
 
 
 def clock_of(experiment: Experiment, compute_s: np.ndarray) -> Clock:
-    """The clock of a run. compute_s: seconds of a step on workers of usual speed, [n]."""
+    """Build a run's simulated clock from each worker's nominal seconds per step, shape [n]."""
     steps = experiment.config.record.timeline
     timeline = Timeline(steps) if steps else None
     return Clock(compute_s, topology=experiment.topology, timeline=timeline, **experiment.clock)
 
 
 def _queue(experiment: Experiment, clock: Clock, engine: Engine) -> EventHeap | None:
-    rule, config = experiment.algorithm.rule, experiment.config
+    """Build the event queue for sites or an asynchronous method. Return None for other runs."""
+    rule = experiment.algorithm.rule
+    config = experiment.config
     seconds = clock.compute_s_of, clock.bucket_s
     if (replicas := engine.sites) is not None:
         sites = replicas.sites, replicas.stores
         return SiteQueue(*sites, config.steps, *seconds, replicas.lr_at, clock.timeline)
     if config.over is not None:
-        plan, x = experiment.plan, torch.zeros(1, dtype=experiment.dtype)
+        plan = experiment.plan
+        x = torch.zeros(1, dtype=experiment.dtype)
         sizes = [plan.message_size(x.repeat(place.stop - place.start)) for place in plan.places]
         rounds = plan.turns(), plan.period, experiment.bucket
         return SiteQueue1(config.workers, *rounds, *seconds, sizes, clock.timeline)

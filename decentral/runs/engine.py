@@ -12,22 +12,23 @@ from decentral.training.segment import Report, Segment
 
 
 class Engine(Protocol):
-    """Holds the workers of a run until `close`. Arrays in reports have one entry for each member.
+    """Owns the workers of a run until `close`. Arrays in reports have one entry per member.
 
-    If workers fail during a call, the others finish it, and `members` has changed. WorkerError
-    is raised, with worker and step, if a worker's code fails, or if too few workers are left.
+    If workers fail during a call, the remaining workers complete it and `members` changes. A
+    WorkerError that names the worker and step is raised if a worker's code fails, or if too few
+    workers are left.
     """
 
-    ahead_s: float = 0.0  # seconds of work that `run` wants to have announced in `ahead`
+    ahead_s: float = 0.0  # seconds of future work that `run` should be given in `ahead`
 
     @property
     def failures(self) -> list[dict[str, Any]]:
-        """What has happened to workers, and how long it took until the others went on."""
+        """The worker failures so far, each with the time that the other workers took to recover."""
         return []
 
     @property
     def absent(self) -> dict[str, int]:
-        """Columns of a record: how many workers failed so far, and how many will yet join."""
+        """Record columns with the numbers of workers that have failed and that are yet to join."""
         return {}
 
     @property
@@ -37,68 +38,85 @@ class Engine(Protocol):
 
     @property
     def members(self) -> tuple[int, ...]:
-        """The numbers of the workers that are running, sorted."""
+        """The sorted ids of the running workers."""
         ...
 
     def bytes_sent(self) -> int:
-        """The bytes that the workers have counted so far, as a report has them."""
+        """Return the total bytes that the workers have sent so far, as in `Report.bytes_sent`."""
         ...
 
     def step_seconds(self) -> np.ndarray:
-        """Measured seconds of a local step of each worker, [n]. Changes no state."""
+        """Measure each worker's seconds per local step, shape [n], without changing any state."""
         ...
 
     def run(self, segment: Segment, ahead: Sequence[Segment] = ()) -> Report:
-        """Run a segment on all workers and wait for it.
+        """Run a segment on all workers, wait for it to finish, and return its report.
 
-        ahead: the segments that the next calls will ask for, with no other call that needs the
-        workers' state in between. An engine may begin them at once.
+        Args:
+            segment: The segment to run.
+            ahead: The segments that the next calls will run. No call in between needs the workers'
+                state, so the engine may start these segments early.
         """
         ...
 
     def regroup(self, members: Sequence[int], new: Sequence[int] = ()) -> None:
-        """Continue with these `members`, sorted, over their topology. All others leave.
+        """Continue with only the workers in `members`, on the topology for these workers.
 
-        new: the members that start from the mean of the others. This may be a worker that was there
-        before, if it lost its state. At least one member is not new.
+        Args:
+            members: Sorted worker ids. All other workers leave.
+            new: The members that start from the mean of the other members. This may include an
+                existing worker that lost its state. At least one member must not be new.
         """
 
     def renumber(self, members: Sequence[int]) -> None:
-        """Give the workers these numbers, sorted, before the first step. There are not more numbers
-        than workers, and all workers are in their initial state."""
+        """Assign the sorted ids in `members` to the workers, before the first step.
+
+        There are at most as many ids as workers, and all workers are in their initial state.
+        """
 
     def replacements(self, absent: Sequence[int]) -> list[int]:
-        """Those of the `absent` workers that have been started and can join in `regroup`, sorted.
-        Begins to start the others if there is room for them, and returns at once."""
+        """Return the sorted `absent` workers that have started and can join through `regroup`.
+
+        This also starts the remaining absent workers if resources allow, without waiting for them.
+        """
         return []
 
     def evaluate(self) -> tuple[dict[str, float], dict[str, list[float]]]:
-        """The `averaged_metrics` of the averaged model, and the `own_metrics` of the members."""
+        """Return the `averaged_metrics` of the averaged model and the members' `own_metrics`."""
         ...
 
     def diagnose(self, step: int) -> dict[str, float]:
-        """The diagnostics of the averaged model that the config asks for, by column name. `step`
-        steps are finished."""
+        """Return the configured diagnostics of the averaged model after `step` steps, by column."""
         ...
 
     def average_model(self) -> dict[str, Tensor]:
-        """The state_dict of the averaged model, on the CPU."""
+        """Return the state_dict of the averaged model, on the CPU."""
         ...
 
     def check_storage(self, storage: Storage) -> None:
         """Raise UserError if a worker cannot read what the driver writes to this storage."""
 
     def save(self, storage: Storage, folder: str) -> None:
-        """Copy the workers' state and begin to write it to files in `folder`. The workers are at
-        the same step, and may train on meanwhile. Wait for `saved` before the next `save`."""
+        """Copy the workers' state, and start writing it to `folder` in the background.
+
+        All workers must be at the same step, and may continue training during the write. `saved`
+        must report completion before the next `save`.
+        """
 
     def saved(self, wait: bool) -> list[Written] | None:
-        """The files of the last `save`, or None if they are not finished and `wait` is false.
-        Raises StorageError if one could not be written."""
+        """Return the files of the last `save`, or None if they are unfinished and `wait` is false.
+
+        Raises:
+            StorageError: If a file could not be written.
+        """
 
     def load(self, storage: Storage, folder: str, files: Mapping[str, Written]) -> None:
-        """Continue from the files that `save` wrote. Raises StorageError if a file is missing,
-        damaged, or from another run. Then another `load` must follow."""
+        """Restore the workers from the files that `save` wrote.
+
+        Raises:
+            StorageError: If a file is missing, damaged, or from another run. The engine is then
+                unusable until another `load` succeeds.
+        """
 
     def close(self) -> None:
-        """Stop all that the engine has started. May be called twice."""
+        """Release the workers and all other resources of the engine. Calling this twice is safe."""

@@ -1,4 +1,4 @@
-"""Who takes part in a run: workers leave and join as config.faults says, or when there is room."""
+"""Remove and add workers during a run, as `config.faults` scripts it or as resources allow."""
 
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -10,28 +10,26 @@ from decentral.runs.engine import Engine
 
 
 class Membership:
-    """Changes the workers of `engine`, and keeps `clock` in step with them, also if some fail.
+    """Applies membership changes to `engine`, and keeps `clock` consistent with its workers.
 
-    `notify` is told of each change.
+    This includes unplanned worker failures. Messages about changes go to `notify`.
     """
 
     def __init__(
         self, experiment: Experiment, engine: Engine, clock: Clock, notify: Callable[[str], None]
     ):
-        self._experiment, self._engine, self._clock, self._notify = (
-            experiment,
-            engine,
-            clock,
-            notify,
-        )
-        self._away: set[int] = set()  # workers that stay away until config.faults has them back
-        self._members = engine.members  # as the clock knows them
+        self._experiment = experiment
+        self._engine = engine
+        self._clock = clock
+        self._notify = notify
+        self._away: set[int] = set()  # workers that stay absent until config.faults adds them again
+        self._members = engine.members  # the members that the clock was last updated with
 
     def update(self, step: int) -> None:
-        """Before `step`: play the scripted faults, and take in workers that have started."""
-        if self._engine.members != self._members:  # some failed
-            self._move_clock()
-        self._play_faults(step)
+        """Apply the faults scripted for `step`, and admit replacement workers that are ready."""
+        if self._engine.members != self._members:  # workers have failed
+            self._sync_clock()
+        self._apply_scripted_faults(step)
         config = self._experiment.config
         if len(self._engine.members) == config.workers:
             return
@@ -41,15 +39,16 @@ class Membership:
             if new:
                 self._regroup(sorted([*self._engine.members, *new]), new)
 
-    def _move_clock(self) -> None:
-        """Let the clock go on with the workers that the engine has by now."""
+    def _sync_clock(self) -> None:
+        """Update the clock to the engine's current members and their topology."""
         self._members = self._engine.members
         self._clock.regroup(self._members, self._experiment.topology_of(self._members))
 
-    def _play_faults(self, step: int) -> None:
+    def _apply_scripted_faults(self, step: int) -> None:
         if not self._experiment.faults.changes_members:
             return
-        policy, members = self._experiment.config.on_worker_failure, self._engine.members
+        policy = self._experiment.config.on_worker_failure
+        members = self._engine.members
         changes = self._experiment.faults.changes(step, members)
         killed = changes.killed
         stay = set(members) - {*killed, *changes.left}
@@ -67,7 +66,7 @@ class Membership:
             self._regroup(sorted({*stay, *new}), new)
 
     def _regroup(self, members: Sequence[int], new: Sequence[int] = ()) -> None:
-        """Continue with `members`; the `new` ones start from the mean of the others."""
+        """Continue with `members`, of which the workers in `new` start from the others' mean."""
         try:
             self._experiment.topology_of(members)
         except UserError as error:
@@ -75,7 +74,7 @@ class Membership:
                 f"there is no topology for the {len(members)} workers that are left: {error}"
             ) from None
         self._engine.regroup(members, new)
-        self._move_clock()
+        self._sync_clock()
 
     def state(self) -> dict[str, Any]:
         return {
@@ -85,12 +84,13 @@ class Membership:
         }
 
     def restore(self, state: dict[str, Any], load: Callable[[], None]) -> None:
-        """Continue with the workers of a `state`; `load` gives them their own state.
+        """Restore the membership from `state`. `load` is called to load the workers' states.
 
-        If the run has more workers now, new ones join. If it has fewer, the last ones leave.
-        Workers that were absent are still absent.
+        If the run now has more workers, new workers join. If it has fewer, the workers with the
+        highest ids leave. Workers that were absent remain absent.
         """
-        workers, before = self._experiment.config.workers, len(state["clock"])
+        workers = self._experiment.config.workers
+        before = len(state["clock"])
         members = [worker for worker in state["members"] if worker < workers]
         members = members[: len(self._engine.members)]
         if list(self._engine.members) != members:
@@ -98,14 +98,14 @@ class Membership:
         load()
         self._away = {worker for worker in state["away"] if worker < workers}
         self._clock.now[: min(before, workers)] = state["clock"][:workers]
-        self._move_clock()
+        self._sync_clock()
         if before != workers or len(members) < len(state["members"]):
             self._notify(f"{len(members)} of {len(state['members'])} workers continue")
         if before < workers:
             self._regroup([*members, *range(before, workers)], range(before, workers))
             self._notify(f"{workers - before} new workers start from their mean")
         elif len(members) < len(state["members"]):
-            self._regroup(members)  # reset the state that depends on who takes part
+            self._regroup(members)  # reset the state that depends on the set of members
 
 
 def _names(workers: Sequence[int]) -> str:

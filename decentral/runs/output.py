@@ -1,4 +1,4 @@
-"""What a run gives beside its model: records, checkpoints, and the files of its run directory."""
+"""Manage the output of a run: its records, checkpoints, and run directory."""
 
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -19,53 +19,60 @@ from decentral.runs.engine import Engine
 
 
 class Output:
-    """Keeps the records of a run without a directory. Raises UserError if loggers cannot work."""
+    """The output of a run without a directory, which keeps its records in memory.
+
+    Raises:
+        UserError: If a logger is misconfigured.
+    """
 
     def __init__(self, config: Config, notify: Callable[[str], None], path: Path | None = None):
         self.resumes = False
-        self.of_workers: list[dict[str, Any]] = []  # at each evaluation, see RunDirectory
+        self.of_workers: list[dict[str, Any]] = []  # one row per evaluation, see `read_workers`
         self.writer = RecordWriter(path, notify)
         self.writer.open_loggers(config)
 
     def start(self, experiment: Experiment, coordinator: Coordinator, engine: Engine) -> None:
-        """Before the first step. A resumed run goes back to its checkpoint here."""
+        """Prepare the output before the first step. A resumed run loads its checkpoint here."""
 
     def add_initial(self, coordinator: Coordinator) -> None:
-        """Make the record of step 0. Only a run directory has a place for it."""
+        """Create and store the record of step 0. Without a run directory, do nothing."""
 
-    def add(self, record: Record, own: dict[str, Any] | None) -> None:
-        """own: the metrics of each worker, if this record has an evaluation."""
-        self.of_workers += [] if own is None else [own]
-        self.writer.add(record, own)
+    def add(self, record: Record, worker_metrics: dict[str, Any] | None) -> None:
+        """Add a record, and the per-worker metrics if the record includes an evaluation."""
+        self.of_workers += [] if worker_metrics is None else [worker_metrics]
+        self.writer.add(record, worker_metrics)
 
     def save_checkpoint(self, coordinator: Coordinator, engine: Engine) -> None:
-        """Begin a checkpoint. The workers go on while it is written."""
+        """Start writing a checkpoint. The workers continue training during the write."""
 
     def complete_checkpoint(self, engine: Engine, wait: bool = True) -> None:
-        """Complete the checkpoint that is being written, if all its files are there, or `wait`."""
+        """Finalize the pending checkpoint. With `wait=False`, do so only if its files are ready."""
 
     @property
     def checkpoint_error(self) -> str | None:
         """Why the newest checkpoint could not be written, or None."""
 
     def describe_checkpoint(self) -> str:
-        """Where the newest checkpoint is, or why there is none."""
+        """Return a message with the location of the newest checkpoint, or why there is none."""
         return "no checkpoint, because the run has no directory"
 
     def save(self, model: Mapping[str, Tensor], timeline: Timeline | None) -> None:
-        """Write the averaged model, and the timeline if the config asks for one."""
+        """Write the averaged model, and the timeline if one was recorded."""
 
 
 class WrittenOutput(Output):
-    """Writes to the run directory `path`.
+    """The output of a run that is written to the run directory `path`.
 
-    Raises UserError if that cannot work, or if a new run would overwrite an old one.
+    Raises:
+        UserError: If the checkpoint storage is not writable, or if a new run would overwrite an
+            existing run.
     """
 
     def __init__(self, config: Config, notify: Callable[[str], None], path: Path, resumes: bool):
         super().__init__(config, notify, path)
         self._checkpoints = Checkpoints.of(config.checkpoint, path, notify)
-        self.resumes, self._notify = resumes, notify
+        self.resumes = resumes
+        self._notify = notify
         if not resumes:
             run_directory.check(path)
         self._checkpoints.check(new=not resumes)
@@ -80,11 +87,11 @@ class WrittenOutput(Output):
         engine.check_storage(self._checkpoints.storage)
         if self.resumes:
             self._checkpoints.restore(coordinator, engine)
-        # A checkpoint may name a file by the path that it had before it was moved.
+        # Keep the earlier hashes, because a checkpoint may refer to a moved file by its old path.
         earlier = run_directory.check_format(self._directory.path) if self.resumes else {}
         self._files = earlier | data_files.contents(experiment.config)
-        own = data_files.of_own_code(experiment.config)
-        self._marks = data_files.marks(own)
+        user_paths = data_files.of_own_code(experiment.config)
+        self._marks = data_files.marks(user_paths)
         self.writer.start(
             experiment.config,
             coordinator.step,
@@ -98,18 +105,18 @@ class WrittenOutput(Output):
         self._directory.save_initial(*coordinator.initial_record())
 
     def save_checkpoint(self, coordinator: Coordinator, engine: Engine) -> None:
-        self._forget_outputs()
+        self._untrack_written_files()
         self._checkpoints.begin(coordinator, engine)
 
-    def _forget_outputs(self) -> None:
-        """What an option names is no data if it changes while the run trains, as logs do."""
+    def _untrack_written_files(self) -> None:
+        """Stop tracking files that change during training, such as logs. They are not inputs."""
         now = data_files.marks(self._marks)
         written = [path for path, mark in self._marks.items() if now.get(path) != mark]
         for path in written:
             self._notify(f"{path} changes during the run, so --resume will not compare it")
             del self._marks[path], self._files[path]
         if written:
-            with suppress(OSError):  # the checkpoint will say what is wrong with the disk
+            with suppress(OSError):  # writing the checkpoint will report the disk error
                 run_directory.write_format(self._directory.path, self._files)
 
     def complete_checkpoint(self, engine: Engine, wait: bool = True) -> None:

@@ -1,4 +1,4 @@
-"""Cuts a run into segments: steps that the workers take without asking the coordinator."""
+"""Divide a run into segments: ranges of steps that workers run without the coordinator."""
 
 import math
 from collections.abc import Collection
@@ -16,20 +16,23 @@ from decentral.training.segment import Batches, Report, Segment
 
 
 class Planner:
-    """Decides which segment comes next in a run.
+    """Plans the segments of a run.
 
-    A segment ends at a global average, a record, an evaluation, diagnostics or a checkpoint, at
-    steps that the schedule or the norm test measures, and before workers leave or join.
+    A segment ends at a global average, a record, an evaluation, diagnostics or a checkpoint. It
+    also ends at steps where the schedule or the norm test needs a measurement, and before workers
+    leave or join.
     """
 
-    pace: tuple[float, ...] | None = None  # of each worker, see training/pace.py
+    pace: tuple[float, ...] | None = None  # per worker; see training/pace.py
 
     def __init__(self, config: Config, algorithm: Algorithm, faults: Faults, initial_lr: float):
-        self._config, self._algorithm, self._faults = config, algorithm, faults
+        self._config = config
+        self._algorithm = algorithm
+        self._faults = faults
         self._schedule = algorithm.schedule
         self._schedule.observe(-1, math.nan, initial_lr)
         self._loss = MeanLoss()  # since the last global average
-        self._drawn = 0  # batches, by each worker
+        self._drawn = 0  # batches drawn so far by each worker
         self._norm_test: NormTest | None = None
         if (test := config.norm_test) is not None:
             batches = config.gradient.accumulate
@@ -43,12 +46,12 @@ class Planner:
         self._pauses = [every for every in periods if every is not None]
 
     def pause_at_records(self) -> None:
-        """Plan no segment beyond a record."""
+        """End every plan at the next record, so that workers never run ahead of a record."""
         self._pauses.append(self._config.record.every)
 
     @property
     def period(self) -> int | None:
-        """The present number of steps between global averages."""
+        """The current number of steps between global averages."""
         return self._schedule.period
 
     @property
@@ -58,15 +61,15 @@ class Planner:
         return self._config.gradient.accumulate
 
     def evaluates(self, step: int) -> bool:
-        """Whether the averaged model is evaluated after `step` steps."""
+        """Return whether the averaged model is evaluated after `step` steps."""
         every = self._config.record.evaluate_every
         return step == self._config.steps or (every is not None and step % every == 0)
 
     def plan(self, start: int, members: Collection[int], ahead: float) -> list[Segment]:
-        """The next segment, and those that the workers may run after it without a pause.
+        """Plan the segments from step `start` that workers can run without pausing.
 
-        Together they have about `ahead` steps. It is one segment if the next depends on its
-        results. They end at a step after which the workers' state is needed.
+        The segments cover about `ahead` steps, and end early at a step where the workers' state is
+        needed. Only one segment is returned if the following segment depends on its results.
         """
         segments = [self._segment(start, members)]
         is_certain = not (
@@ -83,7 +86,10 @@ class Planner:
         return segments
 
     def _segment(self, start: int, members: Collection[int]) -> Segment:
-        config, test, diagnostics = self._config, self._norm_test, self._config.diagnostics
+        """Plan the single segment that begins at step `start`."""
+        config = self._config
+        test = self._norm_test
+        diagnostics = config.diagnostics
         stops = {config.steps}
         stops |= {start - start % every + every for every in (config.record.every, *self._pauses)}
         change = self._faults.next_change(start + 1, members)
@@ -103,12 +109,19 @@ class Planner:
         )
 
     def count(self, steps: int, loss: float) -> None:
-        """The workers took `steps` steps; `loss` is the mean of their sums over these steps."""
+        """Add `steps` finished steps. `loss` is their summed loss, averaged over workers."""
         self._drawn += steps * self.batches_per_step
         self._loss.add(loss, steps)
 
     def learn(self, segment: Segment, report: Report, workers: int, graph: Topology | None) -> None:
-        """Tell schedule and norm test the results of a segment of so many workers over `graph`."""
+        """Pass the results of a segment to the schedule and the norm test.
+
+        Args:
+            segment: The finished segment.
+            report: The workers' report on the segment.
+            workers: The number of workers that ran the segment.
+            graph: Their topology, if any.
+        """
         square = report.gradient_square
         if segment.watch and report.moved is not None:
             assert square is not None, "watched steps have it"
@@ -123,7 +136,7 @@ class Planner:
             self._schedule.observe(segment.stop - 1, self._loss.take(), report.next_lr)
 
     def state(self) -> dict[str, Any]:
-        """What `restore` needs, as plain numbers."""
+        """Return a JSON-serializable state for `restore`."""
         return {
             "schedule": dict(self._schedule.state),
             "batches": self._norm_test.batches if self._norm_test is not None else None,
@@ -141,18 +154,20 @@ class Planner:
 
 @dataclass
 class NormTest:
-    """Every `every` steps: is the gradient of a step, the mean over M batches, mostly noise?
+    """Increases the number of batches M per step when the gradient is dominated by noise.
+
+    Every `every` steps, with gbar the mean of the M batch gradients g_m:
 
         V       = 1/(M-1) sum_m ||g_m - gbar||^2           the variance of one batch's gradient
         M <- ceil(V / (tolerance^2 ||g||^2))   if V / M > tolerance^2 ||g||^2,  at most `largest`
 
-    V and ||gbar||^2 are averaged over the workers. If each worker uses its own gradient, g is gbar.
-    If all n use the mean of their gradients, its noise is V / (n M), and
-    ||g||^2 = ||gbar||^2 - (1 - 1/n) V / M, as if all workers had similar data. If this is not
+    V and ||gbar||^2 are averaged over the workers. If each worker uses its local gradient, g is
+    gbar. If all n workers use the mean of their gradients, its noise is V / (n M), and ||g||^2 =
+    ||gbar||^2 - (1 - 1/n) V / M, assuming that the workers have similar data. If this is not
     positive, M becomes `largest`. M never decreases.
 
-    Bollapragada, Byrd and Nocedal 2018 (arXiv 1710.11258); with AdaGrad and the like Lau, Liu and
-    Kolar 2024 (arXiv 2402.11215).
+    Bollapragada, Byrd and Nocedal 2018 (arXiv 1710.11258). For AdaGrad and similar optimizers, see
+    Lau, Liu and Kolar 2024 (arXiv 2402.11215).
     """
 
     tolerance: float
@@ -162,12 +177,13 @@ class NormTest:
     together: int = 1  # n, the number of workers whose gradients are averaged for a step
 
     def next_watch(self, step: int) -> int:
-        """The first step >= `step` after which to call `watch`."""
+        """Return the first step >= `step` after which `watch` is due."""
         return step + (-(step + 1)) % self.every
 
     def watch(self, variance: np.ndarray, square: np.ndarray) -> None:
-        """Run the test on V and ||gbar||^2 of each worker, [n]."""
-        batches, n = self.batches, self.together
+        """Run the test on each worker's V and ||gbar||^2, both of shape [n], and update M."""
+        batches = self.batches
+        n = self.together
         noise = float(np.mean(variance))
         signal = float(np.mean(square)) - (1 - 1 / n) * noise / batches
         bound = self.tolerance**2 * signal
@@ -178,18 +194,18 @@ class NormTest:
 
 @dataclass
 class MeanLoss:
-    """Mean training loss over workers and steps, since it was last taken."""
+    """Accumulates the mean training loss over workers and steps since the last `take`."""
 
     total: float = 0.0
     steps: int = 0
 
     def add(self, loss: float, steps: int) -> None:
-        """`loss`: the mean of the workers' sums over `steps` steps."""
+        """Add `steps` steps. `loss` is their summed loss, averaged over workers."""
         self.total += loss
         self.steps += steps
 
     def take(self) -> float:
-        """The mean so far, or NaN without a step. Starts a new mean."""
+        """Return the mean loss, or NaN if no steps were added, and reset the accumulator."""
         mean = self.total / self.steps if self.steps else math.nan
         self.total, self.steps = 0.0, 0
         return mean

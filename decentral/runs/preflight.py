@@ -1,4 +1,4 @@
-"""Checks that need the model. They run once, before anything starts."""
+"""Checks that require the model. They run once, before a run starts."""
 
 import math
 import time
@@ -24,10 +24,11 @@ from decentral.training.snapshot import restoring
 
 
 def prepare(config: Config) -> Experiment:
-    """Build the parts of a run, and try the first batch.
+    """Build the experiment for `config`, and verify that it can train on its first batch.
 
-    Raises UserError, naming the key, if a part is wrong, the parts do not fit each other, the run
-    does not fit into memory, or the task fails on its first batch.
+    Raises:
+        UserError: If a component is invalid or incompatible with another, the run does not fit into
+            memory, or the task fails on its first batch.
     """
     experiment = build(config)
     _check_memory(experiment)
@@ -39,8 +40,9 @@ def prepare(config: Config) -> Experiment:
 
 
 def _check_memory(experiment: Experiment) -> None:
-    """Raise UserError if parameters and gradients, or the batches of a step, cannot fit."""
-    config, task = experiment.config, experiment.task
+    """Raise UserError if the parameters and gradients, or the batches of a step, exceed memory."""
+    config = experiment.config
+    task = experiment.task
     replicas = config.workers if config.engine == "sim" else 1
     parameters = sum(p.numel() for p in task.model.parameters())
     sample = sum(torch.as_tensor(part).nbytes for part in task.train[0])
@@ -62,14 +64,15 @@ def _check_memory(experiment: Experiment) -> None:
 
 
 def _try_first_batch(experiment: Experiment) -> None:
+    """Compute one gradient and the metrics, and raise UserError if the task misbehaves."""
     name = experiment.config.task.name
     model = FlatModel(copy_module(experiment.task.model), experiment.dtype)
     autocast = experiment.config.gradient.autocast
     gradient = ModuleGradient(model, experiment.task, experiment.sampler([0]), autocast=autocast)
     started = time.perf_counter()
     try:
-        with warnings.catch_warnings(), _noticing_gradients(experiment.task.model) as reached:
-            # mse_loss and others only warn if they compare each output with each target.
+        with warnings.catch_warnings(), _tracking_gradients(experiment.task.model) as reached:
+            # mse_loss and similar losses only warn when they broadcast outputs against targets.
             warnings.filterwarnings("error", "Using a target size")
             loss = gradient(0)
     except Exception as error:
@@ -93,9 +96,10 @@ def _try_first_batch(experiment: Experiment) -> None:
 
 
 @contextmanager
-def _noticing_gradients(module: torch.nn.Module) -> Iterator[list[str]]:
-    """Afterwards the list has the names of the parameters that got a gradient inside."""
-    named, reached = dict(module.named_parameters()), []
+def _tracking_gradients(module: torch.nn.Module) -> Iterator[list[str]]:
+    """Yield a list that, on exit, names the parameters that got a gradient within the context."""
+    named = dict(module.named_parameters())
+    reached: list[str] = []
     before = {name: parameter.grad for name, parameter in named.items()}
     module.zero_grad()
     try:
@@ -107,8 +111,9 @@ def _noticing_gradients(module: torch.nn.Module) -> Iterator[list[str]]:
 
 
 def _try_metrics(experiment: Experiment, model: FlatModel) -> None:
-    """Raise UserError if accuracy or a metric of the task fails on some test samples."""
-    task, name = experiment.task, experiment.config.task.name
+    """Raise UserError if one of the task's metrics fails on a batch of samples."""
+    task = experiment.task
+    name = experiment.config.task.name
     if task.test is None:
         batch = fetch(task.train, experiment.sampler([0]).indices(0)[0])
     else:
@@ -132,6 +137,7 @@ def _try_metrics(experiment: Experiment, model: FlatModel) -> None:
 
 
 def _try_curvature(experiment: Experiment) -> None:
+    """Raise UserError if torch cannot compute a Hessian-vector product for the task."""
     dtype = accumulation_dtype(experiment.dtype)
     model = FlatModel(copy_module(experiment.task.model), dtype)
     model.module.eval()

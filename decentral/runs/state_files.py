@@ -1,4 +1,4 @@
-"""Write the workers' state to the files of a checkpoint while they train on."""
+"""Write the workers' state to checkpoint files while training continues."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -12,23 +12,23 @@ from decentral.states import copy_to_host, save_state
 
 
 class Writing:
-    """Copies a replica's state at once, and writes the copy to a file in a thread.
+    """Copies a replica's state immediately, and writes the copy to a file in a background thread.
 
-    A state that is not finite is not written, so that it cannot replace an earlier checkpoint.
+    A non-finite state is not written, so that it cannot replace an earlier checkpoint.
     """
 
     def __init__(self, storage: Storage, name: str, state: Any):
-        own = copy_to_host(state)
+        snapshot = copy_to_host(state)
 
         def write() -> Written:
-            if not is_sound(own):
+            if not is_resumable(snapshot):
                 raise StorageError("the model is not finite")
-            return storage.write(name, lambda file: save_state(own, file))
+            return storage.write(name, lambda file: save_state(snapshot, file))
 
         self._future = background(write)
 
     def result(self, wait: bool) -> Written | StorageError | None:
-        """The file, or why it could not be written; None while it is being written."""
+        """Return the written file, the error that prevented it, or None if still in progress."""
         if not wait and not self._future.done():
             return None
         try:
@@ -38,7 +38,11 @@ class Writing:
 
 
 def all_written(parts: Sequence[Written | StorageError | None]) -> list[Written] | None:
-    """All files, or None if one is not finished. Raises StorageError if one failed."""
+    """Combine the results of several writes: return all files, or None if any is unfinished.
+
+    Raises:
+        StorageError: If all writes have ended and one of them failed.
+    """
     if None in parts:
         return None
     for part in parts:
@@ -47,11 +51,11 @@ def all_written(parts: Sequence[Written | StorageError | None]) -> list[Written]
     return [part for part in parts if isinstance(part, Written)]
 
 
-def is_sound(state: dict[str, Any]) -> bool:
-    """Whether training can continue from a replica's state.
+def is_resumable(state: dict[str, Any]) -> bool:
+    """Return whether training can continue from a replica's state.
 
-    Its parameters must be finite, and the state of method and optimizer must have no NaN. Buffers
-    are not checked: a mask may hold infinity.
+    The parameters must be finite, and the method and optimizer state must contain no NaN. Buffers
+    are not checked, because a mask may contain infinity.
     """
     if not torch.stack(state["x"].aminmax()).isfinite().all():
         return False

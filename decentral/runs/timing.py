@@ -14,7 +14,7 @@ REPEATS = 5
 
 
 def step_seconds(experiment: Experiment, gradient: ModuleGradient) -> float:
-    """Median seconds of one local step. Changes `gradient` and its module."""
+    """Measure the median seconds per local step. This modifies `gradient` and its module."""
     evaluations = experiment.algorithm.rule.evaluations
     x = gradient.parameters
     stepper = experiment.make_optimizer([x])

@@ -1,6 +1,6 @@
-"""Sends the records of a run to TensorBoard, Weights & Biases, MLflow or Ray's metrics.
+"""Send the records of a run to TensorBoard, Weights & Biases, MLflow or Ray's metrics.
 
-Each logger has its own thread: training does not wait for it, and continues if it fails.
+Each logger runs in a separate thread, so training neither waits for it nor stops if it fails.
 """
 
 import importlib
@@ -23,36 +23,44 @@ LOGGERS = {  # module and class
     "mlflow": ("decentral.records.loggers.mlflow", "MLflow"),
     "ray": ("decentral.records.loggers.ray", "RayMetrics"),
 }
-CLOSE_S = 60.0  # at the end, a logger may take so long to send the last records
+CLOSE_S = 60.0  # timeout for a logger to send its last records at the end of a run
 
 
 class Logger(Protocol):
-    """Sends records somewhere.
+    """The interface of a logging backend.
 
-    The constructor gets the config, the run directory and the logger's own options. It checks them
-    and starts nothing. An exception in `log` or `close` ends the logger, not the run.
+    The constructor receives the config, the run directory and the logger's options. It validates
+    them but starts nothing. An exception in `log` or `close` disables the logger without ending the
+    run.
     """
 
     def start(self, step: int) -> str:
-        """Get ready for the records after `step`, and log the config. Returns where to look."""
+        """Log the config and prepare for records after `step`. Return where to view the logs."""
         ...
 
     def log(self, record: Record) -> None:
         """Log the numbers of a record at its step."""
 
     def close(self, status: str) -> None:
-        """The run has ended. `status` is done, stopped or failed."""
+        """Finish logging. `status` is `done`, `stopped` or `failed`."""
 
 
 def build(config: Config, directory: Path | None) -> dict[str, Logger]:
-    """The loggers of a run, by name. They are checked, but not started. Raises UserError, naming
-    the key, for an unknown logger, a wrong option or a missing package."""
+    """Create and validate the loggers in `config`, without starting them.
+
+    Returns:
+        The loggers by name.
+
+    Raises:
+        UserError: If a logger is unknown, an option is invalid, or a package is missing.
+    """
     loggers: dict[str, Logger] = {}
     for position, chosen in enumerate(config.loggers):
-        name, key = chosen.name, f"loggers.{position}"
+        name = chosen.name
+        key = f"loggers.{position}"
         module, attribute = choose(LOGGERS, name, f"{key}.name", "logger")
         if name in loggers:
-            raise UserError(f"{name} is there twice; remove one", key)
+            raise UserError(f"{name} is listed twice; remove one", key)
         if directory is None:
             raise UserError(f"{name} needs a run directory; name one with out=", "loggers")
         try:
@@ -69,21 +77,27 @@ def build(config: Config, directory: Path | None) -> dict[str, Logger]:
 
 
 class Loggers:
-    """The loggers of a run. `notify` is told where to look, and which logger fails."""
+    """Runs each logger in a thread. `notify` receives the log locations and logger failures."""
 
     def __init__(self, loggers: Mapping[str, Logger], notify: Callable[[str], None]):
-        self._loggers, self._notify = loggers, notify
+        self._loggers = loggers
+        self._notify = notify
         self._threads: list[_Thread] = []
 
     def start(self, step: int) -> None:
-        """Start all loggers. Raises UserError if one cannot start, before the first step. Call
-        `close` in any case."""
+        """Start all loggers. The caller must call `close` afterwards, even if this raises.
+
+        Raises:
+            UserError: If a logger cannot start.
+        """
         for name, logger in self._loggers.items():
             try:
                 where = logger.start(step)
             except Exception as error:
-                told = f"{name} cannot start: {_first_line(error)}; correct that, or remove {name}"
-                raise UserError(told, "loggers") from error
+                message = (
+                    f"{name} cannot start: {_first_line(error)}; correct that, or remove {name}"
+                )
+                raise UserError(message, "loggers") from error
             self._notify(f"{name}: {where}")
             self._threads.append(_Thread(name, logger, self._notify))
 
@@ -92,7 +106,7 @@ class Loggers:
             thread.put(record)
 
     def close(self, status: str) -> None:
-        """Wait until all records are logged, at most CLOSE_S. May be called twice."""
+        """Wait up to CLOSE_S per logger for pending records. Calling this twice is safe."""
         threads, self._threads = self._threads, []
         for thread in threads:
             thread.put(status)
@@ -106,16 +120,17 @@ class Loggers:
 
 
 class _Thread(threading.Thread):
-    """Logs records one after the other. A status instead of a record ends it."""
+    """Passes queued records to one logger. A status string in the queue ends the thread."""
 
     def __init__(self, name: str, logger: Logger, notify: Callable[[str], None]):
         super().__init__(name=name, daemon=True)
-        self._logger, self._notify = logger, notify
+        self._logger = logger
+        self._notify = notify
         self._items: queue.SimpleQueue[Record | str] = queue.SimpleQueue()
         self.start()
 
     def put(self, item: Record | str) -> None:
-        if self.is_alive():  # it ends if its logger fails
+        if self.is_alive():  # the thread ends if its logger fails
             self._items.put(item)
 
     def run(self) -> None:
@@ -130,12 +145,12 @@ class _Thread(threading.Thread):
 
 
 def scalars(record: Record) -> dict[str, float]:
-    """The numbers of a record without its step, and without those that are null."""
+    """Return the values of a record, except `step` and null values."""
     return {key: value for key, value in record.items() if key != "step" and value is not None}
 
 
 def hyperparameters(config: Config) -> dict[str, bool | int | float | str]:
-    """The config with keys such as "topology.name", without the loggers."""
+    """Flatten the config to dotted keys such as `topology.name`, omitting `loggers`."""
     flat: dict[str, bool | int | float | str] = {}
 
     def add(key: str, value: Any) -> None:
@@ -150,9 +165,10 @@ def hyperparameters(config: Config) -> dict[str, bool | int | float | str]:
 
 
 def read_or_create(path: Path, make: Callable[[], str]) -> str:
-    """The text in a file, which is created by `make` if it is missing. A resumed run finds it.
+    """Return the text of a file, first writing `make()` to it if the file is missing.
 
-    Links are not followed: the text goes to a server, and a link may lead to a secret.
+    A symbolic link is replaced rather than followed, because the text is sent to a server and the
+    link may point to a secret.
     """
     if path.is_symlink() or not path.exists():
         write_atomically(path, (make() + "\n").encode())
@@ -161,6 +177,6 @@ def read_or_create(path: Path, make: Callable[[], str]) -> str:
 
 
 def _first_line(error: Exception) -> str:
-    """Type and first line of an error. Some packages append advice, or a whole traceback."""
+    """Format an error's type and first line, because some packages append a whole traceback."""
     first = (str(error).strip() or "no reason given").splitlines()[0]
     return f"{type(error).__name__}: {first}"

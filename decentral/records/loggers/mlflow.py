@@ -1,4 +1,4 @@
-"""MLflow: a run on a tracking server, or in a local store."""
+"""Log to an MLflow tracking server or local store."""
 
 # If mlflow is not installed, pyright imports this file instead.
 # pyright: reportMissingImports=false, reportCallIssue=false
@@ -19,10 +19,10 @@ STATUS = {"done": "FINISHED", "stopped": "KILLED", "failed": "FAILED"}
 
 @dataclass
 class MLflow:
-    """A Logger. The default of `tracking_uri` is MLFLOW_TRACKING_URI, or MLflow's own default.
+    """A Logger for MLflow. `tracking_uri` defaults to MLFLOW_TRACKING_URI, then MLflow's default.
 
-    The run's id is in the run directory, so a resumed run is the same run there. MLflow does not
-    allow parameters to change, so those that a resumed run has changed become tags.
+    The run id is stored in the run directory, so a resumed run continues the same MLflow run.
+    MLflow's parameters are immutable, so values that changed on resuming are logged as tags.
     """
 
     config: Config
@@ -44,7 +44,8 @@ class MLflow:
         return f"run {self._id} of experiment {self.experiment}, {self._client.tracking_uri}"
 
     def log(self, record: Record) -> None:
-        step, now_ms = int(record["step"] or 0), int(time.time() * 1000)
+        step = int(record["step"] or 0)
+        now_ms = int(time.time() * 1000)
         metrics = [Metric(key, value, now_ms, step) for key, value in scalars(record).items()]
         self._client.log_batch(self._id, metrics=metrics)
 
@@ -54,7 +55,7 @@ class MLflow:
     def _new_run(self) -> str:
         experiment = self._client.get_experiment_by_name(self.experiment)
         if experiment is None:
-            number = self._client.create_experiment(self.experiment)
+            experiment_id = self._client.create_experiment(self.experiment)
         else:
-            number = experiment.experiment_id
-        return self._client.create_run(number, run_name=self.config.name).info.run_id
+            experiment_id = experiment.experiment_id
+        return self._client.create_run(experiment_id, run_name=self.config.name).info.run_id

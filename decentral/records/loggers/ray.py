@@ -1,7 +1,7 @@
-"""Ray's metrics: gauges for its dashboard, Prometheus and Grafana (launch/grafana.json).
+"""Export records as Ray gauges for its dashboard, Prometheus and Grafana (launch/grafana.json).
 
-This process sets `decentral_loss` and so on from the records. Each worker sets its own,
-`decentral_worker_loss` and so on (cluster/worker_gauges.py). Ray puts `ray_` before each name.
+The driver sets gauges such as `decentral_loss` from the records. Each worker sets gauges such as
+`decentral_worker_loss` (see cluster/worker_gauges.py). Ray prefixes each name with `ray_`.
 """
 
 import importlib
@@ -21,10 +21,10 @@ REPEAT_S = 1.0
 
 
 class Gauges:
-    """Gauges with the same tags, which Ray exports until `close`.
+    """A set of gauges with common tags, which Ray exports until `close`.
 
-    Ray drops a gauge that has not been set for twice its report interval, which is 20 s by default.
-    Records may come less often, so a thread sets the last values again.
+    Ray drops a gauge that has not been set for twice its report interval (20 s by default). Records
+    may be less frequent, so a thread keeps setting the latest values.
     """
 
     def __init__(self, tags: Mapping[str, str]):
@@ -33,6 +33,7 @@ class Gauges:
         self._closed = threading.Event()
 
     def set(self, name: str, description: str, value: float) -> None:
+        """Set the gauge `decentral_NAME`, creating it on first use."""
         if not self._set:
             threading.Thread(target=self._repeat, name="decentral-gauges", daemon=True).start()
         if name in self._set:
@@ -52,7 +53,7 @@ class Gauges:
 
 
 class RayMetrics:
-    """A Logger. For a run on Ray alone."""
+    """A Logger that exports Ray metrics. It is not available with `engine=sim`."""
 
     def __init__(self, config: Config, directory: Path):
         if config.engine == "sim":

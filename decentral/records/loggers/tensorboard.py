@@ -1,4 +1,4 @@
-"""TensorBoard: event files in the run directory's folder `tensorboard`."""
+"""Log to TensorBoard event files in the folder `tensorboard` of the run directory."""
 
 from pathlib import Path
 
@@ -15,16 +15,17 @@ COMPARED = ("loss", "consensus_distance", "eval_loss", "eval_accuracy")  # in th
 
 
 class TensorBoard:
-    """A Logger. A resumed run hides what was logged after its checkpoint."""
+    """A Logger for TensorBoard. Resuming a run hides the events after its checkpoint."""
 
     def __init__(self, config: Config, directory: Path):
-        self._config, self._folder = config, directory / "tensorboard"
+        self._config = config
+        self._folder = directory / "tensorboard"
 
     def start(self, step: int) -> str:
         self._writer = SummaryWriter(
             str(self._folder), purge_step=step + 1 if step else None, flush_secs=FLUSH_S
         )
-        # add_hparams would write them as another run, in a folder of its own.
+        # add_hparams would log the hyperparameters as a separate run in a subfolder.
         for summary in hparams(hyperparameters(self._config), dict.fromkeys(COMPARED, 0.0)):
             self._writer._get_file_writer().add_summary(summary)
         self._writer.add_text("config", f"```yaml\n{dump(self._config)}```")

@@ -1,4 +1,4 @@
-"""Weights & Biases: a run there, or its files in the run directory to `wandb sync` later."""
+"""Log to Weights & Biases, either online or to files in the run directory for `wandb sync`."""
 
 # If wandb is not installed, pyright imports this file instead.
 # pyright: reportAttributeAccessIssue=false
@@ -17,9 +17,9 @@ from decentral.records.run_directory import Record
 
 @dataclass
 class WeightsAndBiases:
-    """A Logger. The default of `mode` is the environment variable WANDB_MODE, or online.
+    """A Logger for W&B. `mode` defaults to the environment variable WANDB_MODE, then to online.
 
-    The run's id is in the run directory, so a resumed run is the same run there.
+    The run id is stored in the run directory, so a resumed run continues the same W&B run.
     """
 
     config: Config
@@ -41,10 +41,10 @@ class WeightsAndBiases:
             dir=str(self.directory),
             config=self.config.known(exclude=["loggers"]),
             allow_val_change=True,
-            reinit="create_new",  # another run of this process may have one open
+            reinit="create_new",  # another run in this process may have a W&B run open
             settings=wandb.Settings(console="off", silent=True),
         )
-        # W&B's own step cannot go back to a checkpoint: records would be dropped.
+        # W&B's built-in step cannot decrease, so it would drop records after a resume.
         self._run.define_metric("*", step_metric="step")
         if self._run.offline:
             return f"offline; wandb sync {self._run.dir.removesuffix('/files')}"

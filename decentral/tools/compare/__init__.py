@@ -1,5 +1,6 @@
-"""Compare methods: run one config with many combinations of keys and seeds.
+"""Compare methods by running one config with many combinations of values and seeds.
 
-`driver.compare` is what the command line and `decentral.compare` call. spec.py expands a sweep
-into points, processes.py and on_ray.py run them, and pick.py chooses the best values.
+The entry point is `driver.compare`, also available as `decentral.compare`. `spec.py` expands a
+sweep into points, `processes.py` and `on_ray.py` run the points, and `pick.py` picks the best
+values.
 """

@@ -26,7 +26,7 @@ from decentral.simulator.engine import Simulator
 from decentral.tasks.generators import forked_generators
 from decentral.tools.compare.length import length_keys, with_steps
 
-TOLERANCE = 0.02  # of the budget, for runs whose cost is not known in advance
+TOLERANCE = 0.02  # as a fraction of the budget, for runs whose cost is not known in advance
 MAX_ATTEMPTS = 6
 MIN_PROBE_STEPS = 64
 MAX_PROBE_STEPS = 20_000
@@ -43,19 +43,20 @@ class Estimate(NamedTuple):
 
 
 class _OffBudgetError(Exception):
-    """Ends an attempt before its summary is written, so that it never counts as finished."""
+    """Aborts an attempt before its summary is written, so that it never counts as finished."""
 
 
 def run_within(config: Config, budget: Budget, directory: Path, watcher: Watcher) -> None:
-    """Run as many steps of a config as fit into the budget, with a whole schedule for them.
+    """Run `config` for as many steps as fit into `budget`, stretching its schedule to match.
 
     Raises:
-        UserError: If not even one step fits, or if the run spends nothing.
+        UserError: If not even one step fits, or if the steps cost nothing.
         RunError: If no attempt ends within 2% of the budget.
     """
     probe = prepare(_probe_config(config))
     estimate = estimate_steps(_probe_costs(probe, budget), budget)
-    steps, costs = estimate.steps, {}
+    steps = estimate.steps
+    costs: dict[int, float] = {}
 
     def check(progress: Progress) -> None:
         if progress.step == steps or progress.step <= config.record.every:
@@ -89,12 +90,13 @@ def run_within(config: Config, budget: Budget, directory: Path, watcher: Watcher
 
 
 def estimate_steps(costs: np.ndarray, budget: Budget) -> Estimate:
-    """Extend the cumulative costs of a probe's steps, and find the last step within the budget.
+    """Extrapolate the cumulative `costs` of a probe run to find how many steps fit the budget.
 
     Raises:
         UserError: If not even one step fits, or if the steps cost nothing.
     """
-    limit, key = budget.amount * (1 + ROUNDING), f"compare.budget.{budget.unit}"
+    limit = budget.amount * (1 + ROUNDING)
+    key = f"compare.budget.{budget.unit}"
     if costs[0] > limit:
         raise UserError(f"must cover one step, which costs {costs[0]:.4g}; got {limit:.4g}", key)
     if costs[-1] > limit:
@@ -116,13 +118,13 @@ def estimate_steps(costs: np.ndarray, budget: Budget) -> Estimate:
 
 
 def _probe_config(config: Config) -> Config:
-    """Return the config of a probe, which records every step and evaluates none."""
+    """Return the config of a probe run, which records every step and never evaluates."""
     changes = {"record": {"every": 1}, "diagnostics": None, "checkpoint": None, "loggers": None}
     return load(with_steps(config, MAX_PROBE_STEPS), changes)
 
 
 def _probe_costs(experiment: Experiment, budget: Budget) -> np.ndarray:
-    """Train until the cost of the steps can repeat, and return the cumulative cost after each."""
+    """Train until the step costs can repeat, and return the cumulative cost after each step."""
     config = experiment.config
     min_exchanges = MIN_PROBE_EXCHANGES if config.workers > 1 else 0
     min_steps = max(MIN_PROBE_STEPS, min_exchanges * (experiment.algorithm.schedule.period or 0))
@@ -140,9 +142,9 @@ def _probe_costs(experiment: Experiment, budget: Budget) -> np.ndarray:
 
 
 def _last_cycle(costs: np.ndarray) -> np.ndarray:
-    """Return the shortest cycle that the costs of single steps repeat, or else all of them.
+    """Return the shortest repeating cycle of per-step costs, or all costs if they do not repeat.
 
-    The first quarter is ignored, because it may contain a start-up.
+    The first quarter of the steps is ignored, because it may contain a warm-up phase.
     """
     settled = costs[len(costs) // 4 :]
     for length in range(1, len(settled) // 2 + 1):
@@ -152,7 +154,7 @@ def _last_cycle(costs: np.ndarray) -> np.ndarray:
 
 
 def _next_steps(costs: dict[int, float], amount: float) -> int:
-    """Interpolate the steps that cost `amount` between the nearest attempts on either side."""
+    """Estimate the steps that cost `amount` by interpolating between earlier attempts."""
     below = max([(0, 0.0), *(item for item in costs.items() if item[1] < amount)])
     above = min((item for item in costs.items() if item[1] > amount), default=None)
     if above is None:  # extend the line through the two longest attempts
@@ -164,9 +166,10 @@ def _next_steps(costs: dict[int, float], amount: float) -> int:
 
 
 def _closing_cost(experiment: Experiment, steps: int, budget: Budget) -> float:
-    """Return the cost of averaging the workers' models after `steps`, or 0 if they are equal."""
-    algorithm, workers = experiment.algorithm, experiment.config.workers
-    # A schedule with a state changes its period, so its last average is not known.
+    """Return the cost of a final model average after `steps`, or 0 if the models already agree."""
+    algorithm = experiment.algorithm
+    workers = experiment.config.workers
+    # A stateful schedule changes its period, so the step of its last average is unknown.
     period = None if algorithm.schedule.state else algorithm.schedule.period
     if algorithm.rule.averages_gradients or (period and steps % period == 0):
         return 0.0

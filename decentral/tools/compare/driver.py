@@ -1,9 +1,9 @@
-"""Run a sweep from beginning to end.
+"""Run a sweep and collect its results.
 
-Its directory has compare.yaml (the sweep), points/ (a run directory for each point), table.csv (a
-row for each point), picked.yaml (the values that were chosen), warnings.yaml (for reports, if there
-are any) and report/. A finished point runs again only if the user's own code or files in it have
-changed, so the same command continues a sweep that was stopped, or that has grown.
+The sweep's directory contains compare.yaml (its config), points/ (one run directory per point),
+table.csv (one row per point), picked.yaml (the best values), warnings.yaml (if there are warnings)
+and report/. A finished point runs again only if the user code or files that it uses have changed,
+so repeating the command continues a sweep that was interrupted or extended.
 """
 
 import logging
@@ -40,16 +40,20 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-MAX_CLOSING_SHARE = 0.05  # of the budget
+MAX_CLOSING_SHARE = 0.05  # warn if a final average would cost more than this fraction of the budget
 
 
 @dataclass(frozen=True, repr=False)
 class Comparison:
-    """The result of a sweep. A notebook shows the table that `decentral compare` prints.
+    """The result of a sweep. In a notebook, it displays the table that `decentral compare` prints.
 
-    table   a row for each point: method, values of the grid, seed, status (`done` or `failed`), the
-            last record, error and directory; with `compare.one_machine` also the worth
-    picked  the best values of the keys in `compare.pick`
+    Attributes:
+        sweep: The sweep that was run.
+        directory: The directory of the sweep.
+        table: One row per point with the method, the grid values, the seed, the status (`done` or
+            `failed`), the last record, the error and the run directory. With `compare.one_machine`,
+            it also has the worth.
+        picked: The best values of the keys in `compare.pick`.
     """
 
     sweep: Sweep
@@ -70,18 +74,27 @@ class Comparison:
 
     @property
     def best(self) -> pd.DataFrame:
-        """The rows of the points with the best values; all rows without `compare.pick`."""
+        """The rows of the points with the picked values, or all rows without `compare.pick`."""
         if self.sweep.compare.pick is None:
             return self.table
         chosen = {point.identity for picked in self.picked for point in picked.points}
         return self.table.loc[[point.identity in chosen for point in self.sweep.points]]
 
     def report(self, *, figures: bool = True, say: Callable[[str], None] = print) -> Path:
-        """Write a report on `best` to DIR/report/, as `decentral report` does. Returns its page."""
+        """Write a report on the `best` runs to `directory / "report"`, like `decentral report`.
+
+        Args:
+            figures: Whether to also write PNG and SVG files.
+            say: Called with each warning, and with a message for everything that is left out.
+
+        Returns:
+            The path of `report.html`.
+        """
         from decentral.tools.report import write  # slow to import
 
         done = self.best[self.best.status == "done"]
-        out, budget = self.directory / "report", self.sweep.compare.budget
+        out = self.directory / "report"
+        budget = self.sweep.compare.budget
         x = "step" if budget is None else "bytes" if budget.seconds is None else "time"
         return write(list(done.directory), out, x=x, figures=figures, say=say, runs_code=True)
 
@@ -93,11 +106,20 @@ def compare(
     observer: Observer | None = None,
     **overrides: Any,
 ) -> Comparison:
-    """Run a sweep: a config with a section `compare`, and overrides of its keys.
+    """Run a sweep, skipping the points that have already finished in its directory.
 
-    `out` is the directory of the sweep, by default runs/NAME. Points that are finished there do not
-    run again. Raises UserError before anything starts if the input is wrong. If points fail, this
-    raises nothing: see `Comparison.failed`.
+    Args:
+        config: A config with a `compare` section, such as the path of a YAML file or a mapping.
+        out: The directory of the sweep. Defaults to `runs/NAME`.
+        observer: Receives progress updates. By default, a notebook shows a progress bar and a
+            script shows nothing.
+        **overrides: Config keys to override.
+
+    Returns:
+        The results. A failed point raises no exception and is listed in `Comparison.failed`.
+
+    Raises:
+        UserError: If the input is invalid. This is checked before any point runs.
     """
     sweep = read_sweep(config, overrides)
     directory = Path(out) if out is not None else Path("runs") / sweep.name
@@ -105,9 +127,9 @@ def compare(
 
 
 def conduct(sweep: Sweep, directory: Path, observer: Observer) -> Comparison:
-    """Check all points, run the unfinished ones, and collect the results."""
-    places, outdated = find(sweep, directory)
-    jobs = [Job(point, places[point.identity]) for point in sweep.points]
+    """Validate the points of a sweep, run those that are unfinished, and collect the results."""
+    run_dirs, outdated = find(sweep, directory)
+    jobs = [Job(point, run_dirs[point.identity]) for point in sweep.points]
 
     unfinished = [job.point for job in _unfinished(jobs)]
     _check_one_machine(sweep.points, unfinished)
@@ -121,8 +143,8 @@ def conduct(sweep: Sweep, directory: Path, observer: Observer) -> Comparison:
 
     with locked(directory):
         write_atomically(directory / "compare.yaml", sweep.dump().encode())
-        update(sweep.points, places, notify)
-        jobs = [Job(point, places[point.identity]) for point in sweep.points]
+        update(sweep.points, run_dirs, notify)
+        jobs = [Job(point, run_dirs[point.identity]) for point in sweep.points]
         if outdated:
             paths = [path for job in outdated for path in data_files.paths(job.point.config)]
             files = " or ".join(sorted({Path(path).name for path in paths})) or "a topology file"
@@ -142,8 +164,8 @@ def conduct(sweep: Sweep, directory: Path, observer: Observer) -> Comparison:
                     "warning: a file of this sweep has changed while it ran; the same command runs"
                     " the points with that file again"
                 )
-        remove_outdated(outdated, places)
-        table = results(sweep.points, list(sweep.compare.grid), places)
+        remove_outdated(outdated, run_dirs)
+        table = results(sweep.points, list(sweep.compare.grid), run_dirs)
         picked = pick(sweep.points, sweep.compare, table)
         comparison = Comparison(sweep, directory, table, picked)
         if sweep.compare.one_machine:
@@ -156,7 +178,7 @@ def conduct(sweep: Sweep, directory: Path, observer: Observer) -> Comparison:
                     "method": choice.method,
                     **choice.values,
                     sweep.compare.pick.by: choice.score,
-                    "directories": [places[point.identity].name for point in choice.points],
+                    "directories": [run_dirs[point.identity].name for point in choice.points],
                 }
                 for choice in picked
             ]
@@ -171,7 +193,7 @@ def conduct(sweep: Sweep, directory: Path, observer: Observer) -> Comparison:
 
 
 def _result_warnings(comparison: Comparison) -> Iterator[str]:
-    """Yield what a reader of the report must know: failed runs, and grids that are too small."""
+    """Yield warnings about failed runs, and about best values at the edge of the grid."""
     for method, failed in comparison.failed.groupby("method", sort=False):
         runs = (comparison.table.method == method).sum()
         yield f"{method}: {len(failed)} of {runs} runs failed, and are not in the final results"
@@ -201,42 +223,47 @@ def _budget_warnings(comparison: Comparison) -> Iterator[str]:
 def _unfinished(
     jobs: Sequence[Job], notify: Callable[[str], None] = lambda line: None
 ) -> list[Job]:
-    """The jobs that must run: those without a result, and those whose own code has changed since.
+    """Return the jobs that have no result yet, or whose user code has changed since they ran.
 
-    `notify` hears of the latter, and of results without a copy of their code, which stay.
+    `notify` receives messages about changed code and about runs without a copy of their code. Such
+    runs are not repeated.
     """
     read = cache(own_code.read)
-    waiting, again, unknown, names = [], 0, 0, {}
+    waiting = []
+    num_changed = num_without_code = 0
+    names: dict[str, None] = {}
     for job in jobs:
         if summary_of(job.directory).get("status") != "done":
             waiting.append(job)
         elif functions := tuple(own_code.functions(job.point.config)):
             before, now = read_code(job.directory), read(functions)
             if now and not before:
-                unknown += 1
+                num_without_code += 1
             elif now and (changed := own_code.changed(functions, before, now)):
                 waiting.append(job)
-                again += 1
+                num_changed += 1
                 names |= dict.fromkeys(changed)
-    if again:
-        notify(f"the code of {', '.join(names)} has changed: {again} finished runs start again")
-    if unknown:
+    if num_changed:
         notify(
-            f"warning: {unknown} finished runs have no copy of your code, so it may have changed"
-            " since; to run them again, delete their folders in points/"
+            f"the code of {', '.join(names)} has changed: {num_changed} finished runs start again"
+        )
+    if num_without_code:
+        notify(
+            f"warning: {num_without_code} finished runs have no copy of your code, so it may"
+            " have changed since; to run them again, delete their folders in points/"
         )
     return waiting
 
 
 def _check(points: Iterable[Point], chosen: PickConfig | None) -> None:
-    """Build every point once, whatever its seed. Raises UserError if one is wrong."""
+    """Build each point once, ignoring seeds, and raise UserError if a point is invalid."""
     for point in {repr(p.config.model_copy(update={"seed": 0})): p for p in points}.values():
         try:
             experiment = prepare(point.config)
             by = None if chosen is None else chosen.by
             if by == GAP and not experiment.knows_optimum:
-                told = f"the task does not know its optimum; use {TRAIN_LOSS} or validation_loss"
-                raise UserError(told, "compare.pick.by")
+                message = f"the task does not know its optimum; use {TRAIN_LOSS} or validation_loss"
+                raise UserError(message, "compare.pick.by")
             if by == TRAIN_LOSS and not len(experiment.train_samples):
                 raise UserError(f"a stream has no {TRAIN_LOSS}; use loss", "compare.pick.by")
         except UserError as error:
@@ -244,9 +271,9 @@ def _check(points: Iterable[Point], chosen: PickConfig | None) -> None:
 
 
 def _check_one_machine(points: Sequence[Point], unfinished: Sequence[Point]) -> None:
-    """Raise UserError if one machine would not have the training samples of all workers."""
+    """Raise UserError if a one-machine run would not get the training data of all workers."""
     references = {point.reference for point in unfinished if point.reference}
-    alone = {point.reference: point for point in points if point.length is not None}
+    baselines = {point.reference: point for point in points if point.length is not None}
     compared = {
         (point.reference, point.config.workers): point
         for point in points
@@ -254,7 +281,7 @@ def _check_one_machine(points: Sequence[Point], unfinished: Sequence[Point]) -> 
     }
     for point in compared.values():
         try:
-            reason = _why_not_all_data(alone[point.reference].config, point.config.workers)
+            reason = _why_not_all_data(baselines[point.reference].config, point.config.workers)
         except UserError as error:
             raise UserError(f"{error.message}; at the point {point.label}", error.key) from None
         if reason is not None:
@@ -266,19 +293,21 @@ def _check_one_machine(points: Sequence[Point], unfinished: Sequence[Point]) -> 
 
 
 def _why_not_all_data(config: Config, workers: int) -> str | None:
-    """Return why one machine with this config lacks data that `workers` have, or else None."""
-    name, many = config.task.name, build_task(config.task, workers, config.seed)
-    if isinstance(many.train, Stream):
+    """Explain why one machine would get other data than `workers` workers, or return None."""
+    name = config.task.name
+    task = build_task(config.task, workers, config.seed)
+    if isinstance(task.train, Stream):
         return f"{name} gives each worker its own stream"
-    if many.shards is not None:
+    if task.shards is not None:
         return f"{name} assigns samples to workers itself, by shards or a worker column"
     samples = length(build_task(config.task, 1, config.seed).train)
-    if samples != length(many.train):
-        return f"{name} has {samples} samples for one worker and {length(many.train)} for {workers}"
+    if samples != length(task.train):
+        return f"{name} has {samples} samples for one worker and {length(task.train)} for {workers}"
     return None
 
 
 def _runner(sweep: Sweep) -> "Processes | Cluster":
+    """Create the runner that `compare.on` selects: local processes or a Ray cluster."""
     compare = sweep.compare
     if compare.on == "processes":
         return Processes(compare.processes, compare.threads)

@@ -5,7 +5,7 @@ import time
 import traceback
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import torch
 
@@ -14,18 +14,17 @@ from decentral.records.run_directory import open_file, read, remove, write_atomi
 from decentral.tools.compare.observer import Observer
 from decentral.tools.compare.spec import Point
 
-if TYPE_CHECKING:
-    from decentral.tools.compare.on_ray import Cluster
-    from decentral.tools.compare.processes import Processes
-
-REFRESH_S = 1.0  # how often the remaining time is shown
+REFRESH_S = 1.0  # interval between progress updates
 
 
 class Job(NamedTuple):
     """A point and its run directory.
 
-    watcher  may stop the run, with a checkpoint
-    resumes  whether to continue such a run; otherwise it starts anew
+    Attributes:
+        point: The point to run.
+        directory: The run directory.
+        watcher: Follows the run, and may stop it with a checkpoint.
+        resumes: Whether to resume a stopped run instead of starting from scratch.
     """
 
     point: Point
@@ -35,19 +34,37 @@ class Job(NamedTuple):
 
 
 class Outcome(NamedTuple):
-    """A job that has ended. `error` is None if all went well."""
+    """The result of a job. `error` is None if the job succeeded."""
 
     job: Job
     error: str | None
 
 
+class Runner(Protocol):
+    """Runs jobs concurrently. Implemented by `Processes` and `Cluster`."""
+
+    @property
+    def slots(self) -> int:
+        """The maximum number of concurrent jobs."""
+        ...
+
+    def start(self, job: Job) -> None:
+        """Start a job without waiting for it."""
+        ...
+
+    def wait(self, timeout_s: float) -> list[Outcome]:
+        """Wait up to `timeout_s` for a job to end, and return the outcomes of ended jobs."""
+        ...
+
+
 def run(job: Job, threads: int) -> str | None:
-    """Run a point. Returns the error, if there is one."""
+    """Run a job in this process. Return its error message, or None if it succeeds."""
     from decentral.runner import execute, resume
     from decentral.tools.compare.budget import run_within
 
     torch.set_num_threads(threads)
-    directory, started = job.directory, time.perf_counter()
+    directory = job.directory
+    started = time.perf_counter()
     try:
         if job.resumes:
             resume(directory, watcher=job.watcher)
@@ -67,9 +84,12 @@ def run(job: Job, threads: int) -> str | None:
 
 
 def record_failure(job: Job, error: str, started: float) -> None:
-    """Write the summary of a job that could not write its own. `started`: by the performance
-    counter."""
-    config, directory = job.point.config, job.directory
+    """Write summary.json for a job that failed before it could write the file itself.
+
+    `started` is the job's start time according to `time.perf_counter`.
+    """
+    config = job.point.config
+    directory = job.directory
     directory.mkdir(parents=True, exist_ok=True)
     metrics = directory / "metrics.jsonl"
     rows = read(metrics) if metrics.exists() else []
@@ -86,7 +106,7 @@ def record_failure(job: Job, error: str, started: float) -> None:
 
 
 def summary_of(directory: Path) -> Mapping[str, Any]:
-    """The summary of a run; empty if it has none, because it was killed or has not started."""
+    """Read a run's summary.json. Return an empty dict if the run was killed or has not started."""
     try:
         with open_file(directory / "summary.json") as file:
             summary = json.loads(file.read())
@@ -95,24 +115,27 @@ def summary_of(directory: Path) -> Mapping[str, Any]:
     return summary if isinstance(summary, dict) else {}
 
 
-def run_jobs(
-    runner: "Processes | Cluster", jobs: Sequence[Job], before: int, observer: Observer
-) -> None:
-    """Run all jobs, as many at a time as there are slots. `before`: points finished earlier."""
-    waiting, running, ended, failed = list(jobs), 0, 0, 0
+def run_jobs(runner: Runner, jobs: Sequence[Job], done_before: int, observer: Observer) -> None:
+    """Run all jobs, at most `runner.slots` at a time, and report the progress to `observer`.
+
+    `done_before` is the number of points that had finished before this call.
+    """
+    waiting = list(jobs)
+    running = ended = failed = 0
     first_s = 0.0
     while waiting or running:
         while waiting and running < runner.slots:
             runner.start(waiting.pop(0))
             running += 1
         left_s = None
-        if ended > 1:  # the first one also had to wait for processes to start
+        if ended > 1:  # skip the first job, whose time includes starting the processes
             left_s = (time.perf_counter() - first_s) / (ended - 1) * (len(jobs) - ended)
-        observer.advance(before + ended - failed, running, failed, left_s)
+        observer.advance(done_before + ended - failed, running, failed, left_s)
         for outcome in runner.wait(REFRESH_S):
             first_s = first_s if ended else time.perf_counter()
-            running, ended = running - 1, ended + 1
+            running -= 1
+            ended += 1
             if outcome.error is not None:
                 failed += 1
                 observer.failure(outcome.job.point, outcome.error)
-    observer.advance(before + ended - failed, 0, failed, 0.0)
+    observer.advance(done_before + ended - failed, 0, failed, 0.0)

@@ -8,7 +8,7 @@ from decentral.optim.lr_schedules import stretch_options
 
 
 def with_steps(config: Config, steps: int) -> Config:
-    """Return the config with another number of steps, and its schedule stretched to match."""
+    """Return a copy of `config` with `steps` steps, and its schedules stretched to match."""
     return load(config, length_keys(config, steps))
 
 

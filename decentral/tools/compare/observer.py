@@ -1,19 +1,26 @@
-"""What a sweep tells while it runs."""
+"""The interface through which a sweep reports its progress."""
 
 from decentral.tools.compare.spec import Point
 
 
 class Observer:
-    """Follows a sweep. This base class shows nothing."""
+    """Receives progress updates from a sweep. The methods of this base class do nothing."""
 
     def begin(self, points: int, done: int) -> None:
-        """The sweep has this many points, of which `done` were finished before."""
+        """Handle the start of a sweep of `points` points, of which `done` finished earlier."""
 
     def advance(self, done: int, running: int, failed: int, left_s: float | None) -> None:
-        """The numbers of points now, and about how many seconds are left, if known."""
+        """Handle a progress update.
+
+        Args:
+            done: Number of points that have finished successfully.
+            running: Number of points that are running.
+            failed: Number of points that have failed.
+            left_s: Estimated remaining time in seconds, or None if unknown.
+        """
 
     def failure(self, point: Point, error: str) -> None:
-        """A point has failed. The others go on."""
+        """Handle the failure of one point. The sweep continues with the other points."""
 
     def end(self) -> None:
-        """No more points will run."""
+        """Handle the end of the sweep, after which no more points run."""

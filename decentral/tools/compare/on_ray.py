@@ -1,7 +1,7 @@
-"""Run the points of a sweep as tasks of a Ray cluster.
+"""Run the points of a sweep as tasks on a Ray cluster.
 
-A task runs a point in a temporary directory of its node, and the driver writes the files to the
-directory of the sweep.
+Each task runs its point in a temporary directory on its node and returns the files. The driver
+writes them to the directory of the sweep.
 """
 
 import tempfile
@@ -21,14 +21,15 @@ from decentral.tools.compare.spec import Point
 
 
 class Cluster:
-    """Does the same as Processes, on a Ray cluster."""
+    """Runs jobs as Ray tasks. It has the same interface as `Processes`."""
 
     def __init__(self, config: RayConfig, processes: int | None, threads: int):
-        self._processes, self._threads = processes, threads
+        self._processes = processes
+        self._threads = threads
         self._cluster = connect(config, (processes or 1) * threads)
         self._run = ray.remote(_run).options(num_cpus=threads, max_retries=0)
         self._paths = DriverPaths.of_this_process()
-        self._busy: dict[Any, tuple[Job, float]] = {}  # by the result of the task
+        self._busy: dict[Any, tuple[Job, float]] = {}  # job and start time, by Ray object ref
 
     @property
     def slots(self) -> int:
@@ -44,6 +45,7 @@ class Cluster:
         return [self._outcome(task, *self._busy.pop(task)) for task in done]
 
     def _outcome(self, task: Any, job: Job, started: float) -> Outcome:
+        """Fetch the result of an ended task and write its files to the job's directory."""
         try:
             error, files = ray.get(task)
         except RayError as failure:  # its process or its node died
@@ -51,7 +53,7 @@ class Cluster:
             record_failure(job, error, started)
             return Outcome(job, error)
         remove(job.directory)
-        # The summary comes last, because it says that the other files are complete.
+        # Write the summary last, because its presence marks the other files as complete.
         for name in sorted(files, key=lambda name: name == "summary.json"):
             path = job.directory / name
             path.parent.mkdir(parents=True, exist_ok=True)
@@ -66,7 +68,7 @@ class Cluster:
 
 
 def _run(driver: DriverPaths, point: Point, threads: int) -> tuple[str | None, dict[str, bytes]]:
-    """Run a point. Returns the error, if there is one, and the files of its run directory."""
+    """Run a point. Return its error message or None, and the files of its run directory."""
     driver.use()
     with tempfile.TemporaryDirectory() as scratch:
         directory = Path(scratch) / "point"

@@ -1,8 +1,8 @@
-"""One machine as a method of a sweep, and the worth of the other methods.
+"""Compare the methods of a sweep with training on one machine.
 
-The *worth* of a run is how many times as long one machine must train, with a whole learning-rate
-schedule, to reach the same final loss. It is interpolated between runs of one machine with several
-lengths, and never extrapolated.
+The *worth* of a run is the factor by which one machine must train longer, with a complete
+learning-rate schedule, to reach the same final loss. It is interpolated between one-machine runs of
+several lengths, and never extrapolated.
 """
 
 import itertools
@@ -31,28 +31,29 @@ def method_name(length: float) -> str:
 
 
 def length_of(name: str) -> float | None:
-    """Return the length in a name that `method_name` has made, or None for any other name."""
+    """Parse the length from a name created by `method_name`. Return None for any other name."""
     match = re.fullmatch(rf"{NAME}(?:-x(\d+(?:\.\d+)?(?:e[-+]\d+)?))?", name)
     return None if match is None else float(match[1] or 1)
 
 
 def default_lengths(workers: int) -> list[float]:
-    """Return the powers of two from a quarter to at least the number of workers."""
+    """Return the powers of two from 0.25 up to the first that is at least `workers` and 2."""
     return [2.0**power for power in range(-2, max(1, math.ceil(math.log2(workers))) + 1)]
 
 
 def without_other_workers(raw: Mapping[str, Any]) -> dict[str, Any]:
-    """Turn the keys of a config into those of one machine that has all the data."""
+    """Convert a raw config into the config of a single worker that has all the data."""
     network = {key: value for key, value in raw["network"].items() if key in KEPT_NETWORK_KEYS}
     changes = {"workers": 1, "algorithm": {"name": "parallel_sgd"}, "network": network}
     return override(raw, dict.fromkeys(REMOVED_KEYS) | changes)
 
 
 def length_for(loss: float, losses: Mapping[float, float]) -> float | None:
-    """Return the length of the training that ends at `loss`, given the losses of some lengths.
+    """Return the training length that reaches `loss`, given the final `losses` by length.
 
-    This interpolates in the logarithm of the length, up to the first length that reaches `loss`.
-    It returns None if no length reaches it, or if the shortest one already ends below it.
+    The interpolation is linear in the logarithm of the length, and ends at the first length that
+    reaches `loss`. Returns None if no length reaches `loss`, or if the shortest length is already
+    below it.
     """
     points = sorted(losses.items())
     if points and points[0][1] <= loss:
@@ -86,7 +87,7 @@ def add_worth(
         column: The column with the final loss. `worth_by` records its name.
     """
     losses = np.array(table.reindex(columns=[column])[column].where(table.status == "done"), float)
-    if column == GAP:  # it falls by orders of magnitude
+    if column == GAP:  # the gap falls by orders of magnitude, so interpolate its logarithm
         losses = np.log(losses.clip(min=1e-300))
     rows_of: dict[str, list[int]] = {}
     for row, point in enumerate(points):

@@ -1,4 +1,4 @@
-"""The results of a sweep: a row for each point, and the best values of the keys to pick."""
+"""Collect the results of a sweep in a table, and pick the best values of the tuned keys."""
 
 import json
 from collections.abc import Mapping, Sequence
@@ -13,11 +13,14 @@ from decentral.tools.units import in_words
 
 
 class Picked(NamedTuple):
-    """The best values for one method, and for one choice of the other keys of the grid.
+    """The best values for one method and one combination of the remaining grid keys.
 
-    score    the mean over seeds of the column that decides
-    points   the runs with these values, one for each seed
-    at_edge  keys whose best value is the lowest or highest that was tried
+    Attributes:
+        method: The name of the method.
+        values: The best value of each key in `compare.pick.keys`.
+        score: The mean over seeds of the column `compare.pick.by`.
+        points: The runs with these values, one per seed.
+        at_edge: The keys whose best value is the lowest or highest value tried.
     """
 
     method: str
@@ -30,7 +33,7 @@ class Picked(NamedTuple):
 def results(
     points: Sequence[Point], keys: Sequence[str], directories: Mapping[str, Path]
 ) -> pd.DataFrame:
-    """A row for each point: method, values of the `keys`, seed, status, last record, error."""
+    """Tabulate each point's method, values of `keys`, seed, status, last record and error."""
     rows = []
     for point in points:
         directory = directories[point.identity]
@@ -43,9 +46,9 @@ def results(
 
 
 def pick(points: Sequence[Point], compare: CompareConfig, table: pd.DataFrame) -> list[Picked]:
-    """The best values of the keys to pick, from the `results` of the points.
+    """Pick the best values of `compare.pick.keys` from `table`, the output of `results`.
 
-    Values are skipped if one of their seeds has failed or has no finite score.
+    A combination of values is skipped if any of its seeds has failed or has no finite score.
     """
     chosen = compare.pick
     if chosen is None:
@@ -78,6 +81,7 @@ def pick(points: Sequence[Point], compare: CompareConfig, table: pd.DataFrame) -
 
 
 def _is_at_edge(value: Any, tried: Sequence[Any]) -> bool:
+    """Return whether `value` is the minimum or maximum of several numeric values in `tried`."""
     if not all(isinstance(v, int | float) and not isinstance(v, bool) for v in tried):
         return False
     return min(tried) < max(tried) and value in (min(tried), max(tried))

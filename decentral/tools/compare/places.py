@@ -1,7 +1,7 @@
-"""Where the runs of a sweep are. Its directory, or the files that its runs use, may have moved.
+"""Match the points of a sweep with existing run directories, even after files have moved.
 
-The name of a run directory ends with the identity of its point, which knows files by their content.
-An earlier release knew them by their paths.
+The name of a run directory ends with the identity of its point. The identity hashes the content of
+the files that the point uses; an earlier release hashed their paths instead.
 """
 
 import os
@@ -30,117 +30,139 @@ from decentral.tools.compare.spec import (
 
 
 def find(sweep: Sweep, directory: Path) -> tuple[dict[str, Path], list[Job]]:
-    """The run directory of each point by its identity, and runs that used other content of a file.
+    """Find or choose a run directory for each point.
 
-    Raises UserError if the directory cannot be one of this sweep.
+    Returns:
+        The run directories by point identity, and the existing runs that are outdated because the
+        content of a file has changed.
+
+    Raises:
+        UserError: If `directory` cannot be used for this sweep, for example because it holds runs
+            of a different sweep.
     """
     folder = directory / "points"
-    wrong = None
+    problem = None
     if not directory.is_dir() and directory.exists():
-        wrong = f"{directory} is a file; choose another name"
+        problem = f"{directory} is a file; choose another name"
     elif folder.is_symlink():
-        wrong = f"{folder} is a link; replace it by the folder that it leads to"
+        problem = f"{folder} is a link; replace it by the folder that it leads to"
     elif (directory / "config.yaml").exists():
-        wrong = f"{directory} is the directory of a run; choose another name"
-    if wrong:
-        raise UserError(wrong, "--out")
-    # By identity, because a point may have another name since a method was renamed.
-    there = {path.name.rpartition("-")[2]: path for path in sorted(folder.glob("*-*"))}
-    found = {p.identity: there.pop(p.identity) for p in sweep.points if p.identity in there}
-    for point in sweep.points if there else ():
+        problem = f"{directory} is the directory of a run; choose another name"
+    if problem:
+        raise UserError(problem, "--out")
+    # Match by identity, because renaming a method changes the rest of the directory name.
+    unmatched = {path.name.rpartition("-")[2]: path for path in sorted(folder.glob("*-*"))}
+    matched = {
+        p.identity: unmatched.pop(p.identity) for p in sweep.points if p.identity in unmatched
+    }
+    for point in sweep.points if unmatched else ():
         by_paths = point.identify(str)
-        if point.identity not in found and by_paths in there:
-            found[point.identity] = there.pop(by_paths)
-    outdated = _with_other_files(sweep.points, there, found)
-    outdated += _with_unused_topology(sweep.points, there, found)
-    if there:
+        if point.identity not in matched and by_paths in unmatched:
+            matched[point.identity] = unmatched.pop(by_paths)
+    outdated = _match_changed_files(sweep.points, unmatched, matched)
+    outdated += _match_unused_topology(sweep.points, unmatched, matched)
+    if unmatched:
         raise UserError(
-            f"{directory} holds {len(there)} runs that are not part of this sweep, such as"
-            f" {next(iter(there.values())).name}; a sweep may grow, but a different sweep"
+            f"{directory} holds {len(unmatched)} runs that are not part of this sweep, such as"
+            f" {next(iter(unmatched.values())).name}; a sweep may grow, but a different sweep"
             " needs another directory",
             "--out",
         )
-    return {p.identity: found.get(p.identity, folder / p.name) for p in sweep.points}, outdated
+    return {p.identity: matched.get(p.identity, folder / p.name) for p in sweep.points}, outdated
 
 
-def _with_other_files(
-    points: Sequence[Point], there: dict[str, Path], found: dict[str, Path]
+def _match_changed_files(
+    points: Sequence[Point], unmatched: dict[str, Path], matched: dict[str, Path]
 ) -> list[Job]:
-    """Take those runs from `there` that differ from a point only in their files.
+    """Match the runs in `unmatched` that differ from a point only in their files.
 
-    If nobody knows whether the content is the same, they go to `found`. The others are returned,
-    unless their files are still as they were: then the user has chosen other files.
+    A run moves to `matched` if it is unknown whether the content differs. A run whose own files are
+    unchanged stays in `unmatched`, because the user has then chosen different files. The other runs
+    are removed from `unmatched` and returned as outdated.
     """
-    outdated, by_names, content = [], defaultdict(list), cache(data_files.content)
-    for point in points if there else ():
+    outdated = []
+    by_names = defaultdict(list)
+    content = cache(data_files.content)
+    for point in points if unmatched else ():
         by_names[point.identify(os.path.basename)].append(point)
-    for identity, path in list(there.items()):
+    for identity, path in list(unmatched.items()):
         try:
-            config, rest = _stored(path, points)
+            config, rest = _read_stored_point(path, points)
         except UserError:
             if summary_of(path).get("status") != "done":
-                del there[identity]  # it had no time to begin
+                del unmatched[identity]  # the run was interrupted before it wrote its config
             continue
         by_paths = identify(config, str, *rest)
         if by_paths != identity == identify(config, content, *rest):
             continue
         similar = by_names[identify(config, os.path.basename, *rest)]
-        free = [point for point in similar if point.identity not in found]
-        if similar and identity != by_paths and _is_known((free or similar)[0]):
+        free = [point for point in similar if point.identity not in matched]
+        if similar and identity != by_paths and _has_content_identity((free or similar)[0]):
             outdated.append(Job((free or similar)[0], path))
         elif len(free) == 1:
-            found[free[0].identity] = path
+            matched[free[0].identity] = path
         else:
             continue
-        del there[identity]
+        del unmatched[identity]
     return outdated
 
 
-def _with_unused_topology(
-    points: Sequence[Point], there: dict[str, Path], found: dict[str, Path]
+def _match_unused_topology(
+    points: Sequence[Point], unmatched: dict[str, Path], matched: dict[str, Path]
 ) -> list[Job]:
-    """The same for methods without a topology, whose points have one only if the clock needs it.
+    """Match runs of methods that use no topology and differ from a point only in the topology.
 
-    An earlier release ran them once for each file. And a file may have got latencies, or lost them.
+    The points of such methods keep a topology only if the simulated clock needs it. An earlier
+    release ran them once per graph file, and a file may have gained or lost its latencies since.
+    The arguments and the result are as in `_match_changed_files`.
     """
-    outdated, similar = [], defaultdict(list)
-    content, needs_file = cache(data_files.content), cache(describes_network)
+    outdated = []
+    similar = defaultdict(list)
+    content = cache(data_files.content)
+    needs_file = cache(describes_network)
 
-    def but_for_topology(config: Config, budget: Budget | None, length: float | None) -> str:
+    def identity_without_topology(
+        config: Config, budget: Budget | None, length: float | None
+    ) -> str:
         return identify(config.model_copy(update={"topology": None}), content, budget, length)
 
-    for point in points if there else ():
+    for point in points if unmatched else ():
         if not uses_topology(point.config):
-            similar[but_for_topology(point.config, point.budget, point.length)].append(point)
-    for identity, path in list(there.items()):
+            similar[identity_without_topology(point.config, point.budget, point.length)].append(
+                point
+            )
+    for identity, path in list(unmatched.items()):
         try:
-            config, rest = _stored(path, points)
+            config, rest = _read_stored_point(path, points)
         except UserError:
             continue
-        own = [] if uses_topology(config) else similar[but_for_topology(config, *rest)]
-        if not own:
+        candidates = (
+            [] if uses_topology(config) else similar[identity_without_topology(config, *rest)]
+        )
+        if not candidates:
             continue
         if config.topology is None:
-            is_same = not _is_known(own[0])
+            is_same = not _has_content_identity(candidates[0])
         else:
             is_same = identity in (identify(config, str, *rest), identify(config, content, *rest))
             if is_same and without_unused_topology(config, needs_file) is config:
                 continue  # the user has chosen another topology
         if is_same:
-            for point in own:
-                found.setdefault(point.identity, path)
+            for point in candidates:
+                matched.setdefault(point.identity, path)
         else:
-            outdated.append(Job(own[0], path))
-        del there[identity]
+            outdated.append(Job(candidates[0], path))
+        del unmatched[identity]
     return outdated
 
 
-def _stored(
+def _read_stored_point(
     path: Path, points: Sequence[Point]
 ) -> tuple[Config, tuple[Budget | None, float | None]]:
-    """Return the config of a stored run as its point had it, and the point's budget and length."""
-    config, record = load(path / "config.yaml"), read_budget(path)
-    # Without `compare.one_machine`, a user's own method may have such a name.
+    """Read a stored run and return the config, budget and length of the point that created it."""
+    config = load(path / "config.yaml")
+    record = read_budget(path)
+    # Without `compare.one_machine`, a user-defined method may have a name like One-machine.
     has_one_machine = any(point.length is not None for point in points)
     length = one_machine.length_of(config.name) if has_one_machine else None
     if record is None:
@@ -148,19 +170,24 @@ def _stored(
     return record.planned_config(config), (record.budget, length)
 
 
-def _is_known(point: Point) -> bool:
-    """Whether the identity of a point has the content of its files, which may be missing."""
+def _has_content_identity(point: Point) -> bool:
+    """Return whether a point's identity hashes file content, which requires existing files."""
     return point.identity != point.identify(str)
 
 
 def update(points: Sequence[Point], places: dict[str, Path], notify: Callable[[str], None]) -> None:
-    """Give the runs of an earlier release names with the content of their files, and let configs
-    name the files where they are now."""
+    """Migrate existing run directories to the current identities and file paths.
+
+    Directories of an earlier release are renamed to end with the content-based identity, and
+    `places` is updated. Stored configs are rewritten to point to the current location of their
+    files.
+    """
     renamed = 0
     for point in points:
-        place, paths = places[point.identity], data_files.paths(point.config)
+        place = places[point.identity]
+        paths = data_files.paths(point.config)
         is_new = not place.name.endswith(point.identity)
-        is_missing = bool(paths) and not _is_known(point)
+        is_missing = bool(paths) and not _has_content_identity(point)
         if is_missing or not (is_new or paths) or not (place / "config.yaml").is_file():
             continue
         if is_new:
@@ -175,13 +202,14 @@ def update(points: Sequence[Point], places: dict[str, Path], notify: Callable[[s
             write_atomically(place / "config.yaml", dump(config).encode())
     if renamed:
         notify(
-            f"warning: {renamed} runs of an earlier release do not tell the content of their files,"
-            " which may have changed since; to run them again, delete their folders in points/"
+            f"warning: {renamed} runs of an earlier release did not record the content of their"
+            " files, which may have changed since; to run them again, delete their folders in"
+            " points/"
         )
 
 
 def remove_outdated(outdated: Sequence[Job], places: dict[str, Path]) -> None:
-    """Remove the runs whose points have a new result."""
+    """Delete the outdated runs whose points now have a new result."""
     for job in outdated:
         if summary_of(places[job.point.identity]).get("status") == "done":
             remove(job.directory)

@@ -1,7 +1,7 @@
-"""Run the points of a sweep in processes of this machine.
+"""Run the points of a sweep in processes on this machine.
 
-A process runs one point after another, so that it imports torch only once. If it dies, only its
-point is lost. All processes end when the driver ends, even if it was killed.
+Each process runs many points in turn, so that it imports torch only once. If a process dies, only
+its current point is lost. All processes exit with the driver, even if the driver is killed.
 """
 
 import contextlib
@@ -13,12 +13,12 @@ import threading
 import time
 from multiprocessing.connection import Connection
 
-from decentral.records.progress import deaf_to_interrupts
+from decentral.records.progress import ignoring_interrupts
 from decentral.tools.compare.job import Job, Outcome, record_failure, run
 
 
 class Processes:
-    """Runs up to `slots` jobs at the same time. If one fails or dies, the others go on."""
+    """Runs up to `slots` jobs concurrently. A job that fails or crashes does not affect others."""
 
     def __init__(self, processes: int | None, threads: int):
         self.slots = processes or max(1, (os.cpu_count() or 1) // threads)
@@ -27,14 +27,14 @@ class Processes:
         self._busy: dict[Connection, tuple[_Process, Job, float]] = {}
 
     def start(self, job: Job) -> None:
-        """Start a job and return at once."""
+        """Start a job without waiting for it."""
         process = self._idle.pop() if self._idle else _Process(self._threads)
         self._busy[process.connection] = process, job, time.perf_counter()
-        with contextlib.suppress(OSError):  # it died while idle: `wait` notices
+        with contextlib.suppress(OSError):  # the process died while idle; `wait` reports that
             process.connection.send(job)
 
     def wait(self, timeout_s: float) -> list[Outcome]:
-        """Wait for a job to end. Returns all that have ended since the last call."""
+        """Wait up to `timeout_s` for a job to end. Return all outcomes since the last call."""
         outcomes = []
         for ready in multiprocessing.connection.wait(list(self._busy), timeout_s):
             assert isinstance(ready, Connection)
@@ -56,18 +56,20 @@ class Processes:
 
 
 class _Process:
-    """One process. The connection takes jobs and returns their errors, or None."""
+    """A child process whose connection accepts jobs and returns each job's error, or None."""
 
     def __init__(self, threads: int):
         context = multiprocessing.get_context("spawn")
-        self.connection, theirs = context.Pipe()
-        self._process = context.Process(target=_serve, args=(theirs, threads), daemon=True)
-        with deaf_to_interrupts():
+        self.connection, child_connection = context.Pipe()
+        self._process = context.Process(
+            target=_serve, args=(child_connection, threads), daemon=True
+        )
+        with ignoring_interrupts():
             self._process.start()
-        theirs.close()
+        child_connection.close()
 
     def end(self) -> str:
-        """Wait for a process that has closed its connection. Returns how it ended."""
+        """Join a process that has closed its connection, and describe how it exited."""
         self.connection.close()
         self._process.join()
         code = self._process.exitcode
@@ -95,7 +97,7 @@ def _serve(connection: Connection, threads: int) -> None:
 
 
 def _end_with_driver() -> None:
-    """End this process when the driver dies, because another driver may start the same points."""
+    """Exit when the driver dies, because a new driver may start the same points again."""
     driver = multiprocessing.parent_process()
     assert driver is not None
     multiprocessing.connection.wait([driver.sentinel])

@@ -1,4 +1,4 @@
-"""What `decentral compare` prints: the progress of a sweep, and its results."""
+"""Display the progress and the results of a sweep for `decentral compare`."""
 
 from typing import TYPE_CHECKING, Any
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 COLUMNS = {"eval_loss": "test\nloss", "eval_accuracy": "test\naccuracy", GAP: "optimality\ngap"}
 MAX_ROWS = 60
-# Rows that differ in other sections, such as the network or the task, are in different races.
+# Rows that differ in any other section, such as the network or the task, do not compete.
 METHOD_SECTIONS = ("algorithm", "topology", "optimizer", "lr_schedule")
 
 
@@ -41,13 +41,14 @@ class Terminal(Observer):
         )
 
     def begin(self, points: int, done: int) -> None:
-        self._points, self._next_line = points, done + 1
+        self._points = points
+        self._next_line = done + 1
         print_line(self._console, f"{points} runs, {done} finished before")
         self._bar = self._bars.add_task("", total=points, completed=done)
         self._bars.start()
 
     def advance(self, done: int, running: int, failed: int, left_s: float | None) -> None:
-        line = _line(running, failed, left_s)
+        line = _status_line(running, failed, left_s)
         self._bars.update(self._bar, completed=done + failed, description=line)
         if self._bars.disable and done + failed >= self._next_line:
             print_line(self._console, f"{done}/{self._points} runs done  {line}")
@@ -62,21 +63,22 @@ class Terminal(Observer):
 
 
 class Notebook(Observer):
-    """Shows a bar in a notebook."""
+    """Shows a progress bar in a notebook."""
 
     def begin(self, points: int, done: int) -> None:
-        self._points, self._picture = points, Picture()
+        self._points = points
+        self._picture = Picture()
 
     def advance(self, done: int, running: int, failed: int, left_s: float | None) -> None:
-        line = f"{done + failed}/{self._points} runs done  {_line(running, failed, left_s)}"
+        line = f"{done + failed}/{self._points} runs done  {_status_line(running, failed, left_s)}"
         self._picture.show(bar_of(done + failed, self._points, line), line)
 
     def failure(self, point: Point, error: str) -> None:
         print(f"failed: {point.label}: {error}")
 
 
-def _line(running: int, failed: int, left_s: float | None) -> str:
-    """How the runs are getting on."""
+def _status_line(running: int, failed: int, left_s: float | None) -> str:
+    """Format the numbers of running and failed runs, and the remaining time."""
     line = f"{running} running"
     if failed:
         line += f"  {failed} failed"
@@ -86,8 +88,9 @@ def _line(running: int, failed: int, left_s: float | None) -> str:
 
 
 def results_table(comparison: "Comparison") -> Table:
-    """A row for each method and choice of keys: mean and standard deviation over seeds."""
-    sweep, pick = comparison.sweep, comparison.sweep.compare.pick
+    """Tabulate the mean and standard deviation over seeds for each method and grid combination."""
+    sweep = comparison.sweep
+    pick = sweep.compare.pick
     caption = f"all runs: {comparison.directory}/table.csv"
     if pick is not None:
         caption = f"the best values by {pick.by}; {caption}"
@@ -135,20 +138,22 @@ def results_table(comparison: "Comparison") -> Table:
 
 
 def _deciding_column(comparison: "Comparison") -> str:
-    """Return the column that decides a race: the accuracy if the sweep picks by it, else a loss."""
-    compare, table = comparison.sweep.compare, comparison.table
+    """Return the column that ranks methods: the accuracy if the sweep picks by it, else a loss."""
+    compare = comparison.sweep.compare
+    table = comparison.table
     if compare.pick is not None and compare.pick.by == "validation_accuracy":
         return "eval_accuracy" if "eval_accuracy" in table else compare.pick.by
     return loss_column(compare, table)
 
 
 def _describe_winner(comparison: "Comparison") -> str | None:
-    """Return a line that names the best method, or None unless the sweep is a single race."""
+    """Return a line that names the best method, if all runs share one budget and one setting."""
     compare = comparison.sweep.compare
     picked = compare.pick.keys if compare.pick is not None else []
     varied = [key for key, values in compare.grid.items() if len(values) > 1]
     is_single = all(key in picked or key.split(".")[0] in METHOD_SECTIONS for key in varied)
-    rows, column = comparison.best, _deciding_column(comparison)
+    rows = comparison.best
+    column = _deciding_column(comparison)
     if compare.budget is None or not is_single or column not in rows:
         return None
     if "length" in rows:
@@ -168,7 +173,7 @@ def _describe_winner(comparison: "Comparison") -> str | None:
 
 
 def failures_table(comparison: "Comparison") -> Table:
-    """The runs that failed, and why."""
+    """Tabulate the failed runs with their errors."""
     failed = comparison.failed
     title = f"{len(failed)} runs failed; the same command runs them again"
     table = Table("run", "error", title=title)
@@ -182,6 +187,7 @@ def _text(value: Any) -> str:
 
 
 def _spread(values: pd.Series) -> str:
+    """Format the mean of `values`, with the standard deviation if there are several."""
     mean, deviation = values.mean(skipna=False), values.std()
     if values.name == GAP:
         return (

@@ -1,8 +1,8 @@
-"""A sweep: a config with a section `compare`, which expands to many points.
+"""Read a sweep, which is a config with a `compare` section, and expand it into points.
 
-A point is the config of one run. Its identity is a hash of all keys that change the records, with
-the content of files in place of their paths. So a sweep runs each different config once, also if it
-grows later, or if files move.
+A point is the config of one run. Its identity is a hash of all keys that affect the records, with
+each file path replaced by the file's content. A sweep therefore runs each distinct config only
+once, even if the sweep is extended later or files are moved.
 """
 
 import hashlib
@@ -32,58 +32,60 @@ from decentral.tools.compare import one_machine
 from decentral.tools.compare.length import length_keys, with_steps
 
 MAX_POINTS = 10_000
-PLACEHOLDER_STEPS = 1000  # of a config that has a budget and no `steps`
+PLACEHOLDER_STEPS = 1000  # used for a config that has a budget and no `steps`
 NOT_IN_IDENTITY = {"name", "loggers", "checkpoint", "ray"}
-LONGEST_NAME = 120  # of a point's directory, without the identity
+MAX_NAME_CHARS = 120  # in the name of a point's directory, not counting the identity
 DOTTED = re.compile(r"(compare\.grid|compare\.methods\.[^.]+)\.(.+)")
 
 
 def _first_seeds(seeds: object) -> object:
+    """Expand a number of seeds n to the list 0, ..., n-1. Leave other values unchanged."""
     return list(range(seeds)) if type(seeds) is int and 0 < seeds <= MAX_POINTS else seeds
 
 
 class PickConfig(Keys):
-    """For each method, choose the best values of some keys, such as the learning rate.
+    """Picks the best values of some keys, such as the learning rate, for each method.
 
-    The test set cannot decide, because the report uses it to compare the chosen runs.
+    Test metrics cannot be used for picking, because the report compares the picked runs by them.
     """
 
     keys: Annotated[list[str], Field(min_length=1)]
-    """Keys of `grid` whose best value is chosen."""
+    """The keys of `grid` whose best value is picked."""
     by: Literal[
         "validation_loss", "validation_accuracy", "train_loss_of_mean", "optimality_gap", "loss"
     ] = "validation_loss"
-    """The column of the last record that decides."""
+    """The column whose final value determines the best run."""
 
 
 class CompareConfig(Keys):
     """What a sweep varies, and where it runs."""
 
     grid: dict[str, Annotated[list[Any], Field(min_length=1)]] = Field(default={})
-    """Keys of the config, with dots, each with a list of values to try."""
+    """Dotted config keys, each with a list of values to try."""
     methods: dict[Annotated[str, Field(pattern=r"^[A-Za-z0-9_-]+$")], dict[str, Any]] = Field(
         default={}
     )
-    """Names of methods, each with the keys and values that define it; they override the grid."""
+    """Method names, each with the keys and values that define it. These override the grid."""
     seeds: Annotated[list[Count], Field(min_length=1), BeforeValidator(_first_seeds)] = Field(
         default=[0]
     )
-    """How many seeds to run, or a list of seeds."""
+    """The number of seeds to run, or a list of seeds."""
     budget: Budget | None = None
     """Gives each run the same simulated seconds or bytes, instead of the same steps."""
     one_machine: bool | Annotated[list[Positive], Field(min_length=2)] = False
-    """Adds runs of one machine, which give each method its worth. A list has their lengths, as
-    multiples of the budget or of `steps`; `true` doubles from 0.25 up to the number of workers."""
+    """Adds one-machine runs, against which each method's worth is measured. A list gives their
+    lengths as multiples of the budget or of `steps`; `true` doubles from 0.25 up to the number of
+    workers."""
     baseline: str | None = None
-    """The method that the report compares the others with."""
+    """The method that the report compares all other methods with."""
     pick: PickConfig | None = None
-    """Chooses the best values of some keys for each method."""
+    """Picks the best values of some keys for each method."""
     on: Literal["processes", "ray"] = "processes"
     """Run on `processes` of this machine, or as tasks of a `ray` cluster."""
     processes: PositiveInt | None = None
-    """Runs at the same time; by default as many as there are cores."""
+    """The number of concurrent runs; by default, as many as the cores allow."""
     threads: PositiveInt = 1
-    """Threads of each run."""
+    """The number of threads per run."""
 
 
 @dataclass(frozen=True)
@@ -91,10 +93,14 @@ class Point:
     """One run of a sweep.
 
     Attributes:
-        config: With a budget, its `steps` are only the length that its schedule is written for.
-        values: The values of the grid's keys that the run uses.
-        length: For a run of `compare.one_machine`, its multiple of the budget or the steps.
-        reference: Equal for a run and the runs of one machine that it is compared with.
+        config: The run's config. With a budget, `steps` is only the length that the schedule was
+            written for.
+        method: The name of the run's method.
+        values: The values of the grid keys that the run uses.
+        identity: A hash of everything that affects the records. See `identify`.
+        budget: The run's budget, if any.
+        length: For a run of `compare.one_machine`, its length as a multiple of the budget or steps.
+        reference: A key that a run shares with the one-machine runs that it is compared with.
     """
 
     config: Config
@@ -106,24 +112,24 @@ class Point:
     reference: str = ""
 
     def identify(self, of_file: Callable[[str], str]) -> str:
-        """Compute the identity anew, with `of_file(path)` in place of each path."""
+        """Recompute the identity, with each file path replaced by `of_file(path)`."""
         return identify(self.config, of_file, self.budget, self.length)
 
     @property
     def name(self) -> str:
-        """The name of its directory. The identity at the end makes it unique."""
+        """The name of the run directory. The identity at its end makes it unique."""
         readable = re.sub(r"[^A-Za-z0-9._=+-]", "_", self.label.replace(" ", "-"))
-        return f"{readable[:LONGEST_NAME]}-{self.identity}"
+        return f"{readable[:MAX_NAME_CHARS]}-{self.identity}"
 
     @property
     def label(self) -> str:
-        """For messages."""
+        """The method, grid values and seed as a string for messages."""
         return _label(self.method, {**self.values, "seed": self.config.seed})
 
 
 @dataclass(frozen=True)
 class Sweep:
-    """`base` is the config without its section `compare`."""
+    """An expanded sweep. `base` is the raw config without its `compare` section."""
 
     name: str
     base: Mapping[str, Any]
@@ -131,18 +137,21 @@ class Sweep:
     points: Sequence[Point]
 
     def dump(self) -> str:
-        """As YAML, from which `read_sweep` makes the same sweep."""
+        """Serialize the sweep as YAML that `read_sweep` can read back."""
         section = self.compare.model_dump(exclude_defaults=True)
         return configs.to_yaml({**self.base, "compare": section})
 
 
 def read_sweep(source: configs.Source, overrides: Mapping[str, Any] | None = None) -> Sweep:
-    """Take a sweep from a YAML file, a mapping or a Config, apply dotted overrides, and expand it.
+    """Read a sweep, apply overrides, and expand it into points, without building models or data.
 
-    `compare.grid.optimizer.lr` and `compare.methods.local_sgd.algorithm.period` are overrides too.
+    Args:
+        source: A YAML file, a mapping or a Config.
+        overrides: Values by dotted key. Keys such as `compare.grid.optimizer.lr` and
+            `compare.methods.local_sgd.algorithm.period` are allowed too.
 
-    Raises UserError, which names the wrong key, and the point if only some are wrong. This does not
-    build the models and data of the points.
+    Raises:
+        UserError: If the sweep is invalid. The error names the key, and the point if applicable.
     """
     raw, folder = configs.open_config(source)
     overrides = overrides or {}
@@ -170,17 +179,17 @@ def read_sweep(source: configs.Source, overrides: Mapping[str, Any] | None = Non
 
 
 def _override(raw: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:
-    """Apply the overrides. The keys in the grid and in a method have dots of their own."""
+    """Apply dotted overrides, keeping the dots within the keys of the grid and of each method."""
     dotted = {key: match for key in overrides if (match := DOTTED.fullmatch(key))}
     plain = {key: value for key, value in overrides.items() if key not in dotted}
     changed = configs.override(raw, plain)
     for key, match in dotted.items():
         place, name = match.groups()
         changed = configs.override(changed, {f"{place}.KEY": overrides[key]})
-        section = _at(changed, place)
+        section = _lookup(changed, place)
         section[name] = section.pop("KEY")
     for place in ("compare.grid", "compare.methods"):
-        section = _at(changed, place)
+        section = _lookup(changed, place)
         for name in [name for name in section or () if section[name] is None]:
             del section[name]
     return changed
@@ -243,7 +252,7 @@ def _with_absolute_files(compare: CompareConfig, folder: Path) -> CompareConfig:
     def absolute(key: str, value: Any) -> Any:
         raw = configs.override({}, {key: value})
         configs.find_files(raw, folder)
-        return _at(raw, key)
+        return _lookup(raw, key)
 
     grid = {key: [absolute(key, value) for value in values] for key, values in compare.grid.items()}
     methods = {
@@ -254,25 +263,27 @@ def _with_absolute_files(compare: CompareConfig, folder: Path) -> CompareConfig:
 
 
 def _expand(raw: Mapping[str, Any], compare: CompareConfig) -> list[Point]:
-    """All different points, by method, then by the values of the grid, then by seed."""
+    """Return all distinct points, ordered by method, then by grid values, then by seed."""
     points: dict[str, Point] = {}
-    references: dict[str, Point] = {}  # the runs of one machine
+    references: dict[str, Point] = {}  # the one-machine runs
     cells = product(compare.methods or [None], product(*compare.grid.values()), compare.seeds)
     of_file = cache(data_files.content), cache(describes_network)
     for count, (method, values, seed) in enumerate(cells):
         if count >= MAX_POINTS:
             raise UserError(f"a sweep has at most {MAX_POINTS} points; try fewer", "compare.grid")
-        own = compare.methods[method] if method is not None else {}
-        changes = {k: v for k, v in zip(compare.grid, values, strict=True) if k not in own} | own
+        method_keys = compare.methods[method] if method is not None else {}
+        changes = {
+            k: v for k, v in zip(compare.grid, values, strict=True) if k not in method_keys
+        } | method_keys
         changes["seed"] = seed
         try:
             point = _point(_load(raw, changes, compare), method, compare, *of_file)
             _check_point_budget(point)
             if compare.one_machine:
                 cell = dict(zip(compare.grid, values, strict=True)) | {"seed": seed}
-                alone = _one_machine_points(raw, cell, point.config, compare, *of_file)
-                point = replace(point, reference=alone[0].reference)
-                references |= {other.identity: other for other in alone}
+                reference_points = _one_machine_points(raw, cell, point.config, compare, *of_file)
+                point = replace(point, reference=reference_points[0].reference)
+                references |= {other.identity: other for other in reference_points}
                 if points.get(point.identity, point).reference != point.reference:
                     raise UserError(
                         "this method replaces a key of the grid, so it is unclear which runs of one"
@@ -329,12 +340,12 @@ def _one_machine_points(
     content: Callable[[str], str],
     describes_network: Callable[[str], bool],
 ) -> list[Point]:
-    """Return the runs of one machine for the grid's values in `cell`, one for each length.
+    """Return one one-machine point per length for the grid values in `cell`.
 
-    They take no keys of the method whose config is `compared`.
+    The points inherit no keys from the compared method; `compared` only sets the default lengths.
     """
     keys = configs.override(raw, cell)
-    if _at(keys, "network.compute_ms") is None:
+    if _lookup(keys, "network.compute_ms") is None:
         raise UserError(
             "one machine requires the time of a step; set it outside of compare.methods",
             "network.compute_ms",
@@ -354,7 +365,9 @@ def _one_machine_points(
         lengths = one_machine.default_lengths(compared.workers)
     points = []
     for length in lengths:
-        name, budget, longer = one_machine.method_name(length), compare.budget, config
+        name = one_machine.method_name(length)
+        budget = compare.budget
+        longer = config
         if budget is None:
             longer = with_steps(config, max(1, round(length * config.steps)))
         else:
@@ -373,6 +386,7 @@ def _point(
     content: Callable[[str], str],
     describes_network: Callable[[str], bool],
 ) -> Point:
+    """Check that `config` can run in a sweep, and wrap it in a Point of the method `name`."""
     if config.network.compute_ms is None:
         raise UserError(
             "runs of a sweep share the machine, so they cannot measure the time of a step; set it,"
@@ -396,19 +410,22 @@ def _point(
     method = name or config.algorithm.name
     config = config.model_copy(update={"name": method})
     resolved = config.model_dump()
-    values = {key: value for key in compare.grid if (value := _at(resolved, key)) is not None}
+    values = {key: value for key in compare.grid if (value := _lookup(resolved, key)) is not None}
     return Point(config, method, values, identify(config, content, compare.budget), compare.budget)
 
 
 def uses_topology(config: Config) -> bool:
-    """Whether the method does. The clock may use it too."""
+    """Return whether the config's method, as opposed to the simulated clock, needs a topology."""
     return choose_algorithm(config).needs_topology
 
 
 def without_unused_topology(config: Config, describes_network: Callable[[str], bool]) -> Config:
-    """The config without its topology, if the run is the same on every one.
+    """Remove the topology from `config` if neither the method nor the simulated clock uses it.
 
-    describes_network: whether the simulated clock needs a graph file, unless `network.file` is set.
+    Args:
+        config: The config of a point.
+        describes_network: Returns whether the simulated clock would read a given graph file. It is
+            not consulted if `network.file` is set.
     """
     topology = config.topology
     if topology is None or uses_topology(config):
@@ -425,7 +442,7 @@ def identify(
     budget: Budget | None = None,
     length: float | None = None,
 ) -> str:
-    """A hash of the keys that change the records, with `of_file(path)` in the place of a path."""
+    """Hash the keys that affect the records, with each file path replaced by `of_file(path)`."""
     # Defaults are left out, so that a new option in a later version changes no identity.
     kept = config.model_dump(exclude_defaults=True, exclude=NOT_IN_IDENTITY)
     if budget is not None:
@@ -437,7 +454,7 @@ def identify(
 
 
 def _check_points(points: Sequence[Point], compare: CompareConfig) -> None:
-    """Raise UserError for a key of the grid without effect, a wrong baseline, or a wrong `pick`."""
+    """Raise UserError for a grid key without effect, an unknown baseline, or an invalid `pick`."""
     compared = [point for point in points if point.length is None]
     for key, values in compare.grid.items():
         if len(values) > 1 and len({json.dumps(p.values.get(key)) for p in compared}) == 1:
@@ -468,8 +485,8 @@ def _check_points(points: Sequence[Point], compare: CompareConfig) -> None:
         )
 
 
-def _at(raw: Mapping[str, Any], key: str) -> Any:
-    """The value of a dotted key; None if there is none."""
+def _lookup(raw: Mapping[str, Any], key: str) -> Any:
+    """Look up a dotted key in nested mappings, and return None if it is missing."""
     value: Any = raw
     for part in key.split("."):
         value = value.get(part) if isinstance(value, Mapping) else None
@@ -481,7 +498,7 @@ def _label(method: str, values: Mapping[str, Any]) -> str:
 
 
 def _short(value: Any) -> str:
-    """A value in one word. Of a section only its values, of a path only the file's name."""
+    """Format a value as one word: a section as its values, and a path as the file's stem."""
     if isinstance(value, Mapping):
         value = [item for item in value.values() if item is not None]
     if isinstance(value, list | tuple):

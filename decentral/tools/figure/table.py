@@ -44,7 +44,9 @@ def table(
     """
     for name, given in others.items():
         if given != defaults[name]:
-            raise UserError("is for pictures; remove it", f"--{name.replace('_', '-')}")
+            raise UserError(
+                "applies only to figures, not to tables; remove it", f"--{name.replace('_', '-')}"
+            )
     y = y or default_y(directories)
     selection = choose_runs(directories, only, where, {x, *group}, say)
     keys = parts.keys(selection.groups)

@@ -303,6 +303,6 @@ def choose_baseline(groups: Sequence[Group], wanted: str | None) -> Group:
     matches = exact or [g for g in groups if wanted in g.label]
     if len(matches) != 1:
         labels = "; ".join(g.label for g in (matches or groups)[:20])
-        what = "is part of several labels" if matches else "is no label"
+        what = "is part of several labels" if matches else "is not a label"
         raise UserError(f"{wanted!r} {what}; use one of: {labels}", "--baseline")
     return matches[0]

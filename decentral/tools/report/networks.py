@@ -83,7 +83,7 @@ def network(groups: Sequence[Group], runs_code: bool) -> Network:
     cluster = config.network.file
     assert chosen is not None
     if ":" in (chosen.name or "") and not runs_code:
-        raise UserError("a function has made it, and a report does not run the code of its runs")
+        raise UserError("a function defines it, and a report does not run the code of its runs")
     for file in (chosen.file, cluster):
         if file is not None and not Path(file).is_file():
             raise UserError(f"{Path(file).name} no longer exists")

@@ -83,7 +83,7 @@ def with_style(style: str | Path | None) -> Style:
     except (OSError, ValueError) as error:
         allowed = ", ".join(styles.available)
         raise UserError(
-            f"is no file with a matplotlib style, nor one of {allowed}; {error}", "--style"
+            f"is neither a matplotlib style file nor one of {allowed}; {error}", "--style"
         ) from None
 
 

@@ -97,7 +97,7 @@ def find(directories: Sequence[Path]) -> list[Path]:
     paths: dict[Path, Path] = {}
     for directory in directories:
         if not directory.is_dir():
-            raise UserError(f"{directory} is no directory; name one with runs", "DIR")
+            raise UserError(f"{directory} is not a directory; name one with runs", "DIR")
         before = len(paths)
         for folder, subfolders, _ in os.walk(directory):
             subfolders.sort()
