@@ -88,23 +88,25 @@ validation:
 nav:  # a page's own title is its name here
   - Home: index.md
   - tutorial.md
-  - How to:
+  - Train your model:
       - profile.md
-      - quantized.md
       - plan.md
+      - quantized.md
       - wrapper.md
       - trainers.md
-      - launch.md
-      - launch/README.md
       - sites.md
+  - Run on a cluster:
+      - launch/README.md
+      - launch.md
+      - faults.md
+      - security.md
+  - Run experiments:
       - compare.md
       - tables.md
       - run_directory.md
-      - faults.md
       - own_task.md
       - own_method.md
       - topology.md
-      - security.md
   - Reference:
       - config.md
       - methods.md

@@ -23,6 +23,12 @@ def test_its_links_lead_to_files():
     assert len(links) > 10
 
 
+def test_the_folders_that_it_lists_exist():
+    folders = re.findall(r"^\| `(\w+)/` \|", README.read_text(), flags=re.MULTILINE)
+    assert "decentral" in folders
+    assert [folder for folder in folders if not (ROOT / folder).is_dir()] == []
+
+
 def lines_of(text):
     """The lines that are the same in each run, and their numbers."""
     lines = [line.rstrip() for line in text.splitlines()]
