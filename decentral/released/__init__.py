@@ -1,7 +1,8 @@
-"""What earlier releases offered and stored, where today's code has something else.
+"""Backward compatibility with the interfaces and stored data of earlier releases.
 
-`programs.py` is for programs that were written for an earlier release, and `data.py` for what one
-has stored. The rest of the package calls them at a few points, and knows nothing else of the past.
+`programs.py` keeps programs working that were written for an earlier release, and `data.py` reads
+what earlier releases stored. The rest of the package calls these modules at a few points, and
+contains no other compatibility code for them.
 
-Nothing here warns: a program that runs with `python -W error` must go on working too.
+Nothing here emits a warning, because programs that run with `python -W error` must keep working.
 """

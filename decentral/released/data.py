@@ -1,7 +1,7 @@
-"""Reads what earlier releases stored.
+"""Reads the data that earlier releases stored.
 
-Release 5bfc166 gave its checkpoints no format number, and other names to some of what methods
-remember. da9c37b stored what is stored today, but for the folders of `decentral.save` and of
+Checkpoints of release 5bfc166 have no format number, and use other names for some method state.
+Release da9c37b stored the same data as today, except in the folders of `decentral.save` and
 `decentral launch`.
 """
 
@@ -23,12 +23,12 @@ State = dict[str, Any]
 
 
 def is_launched(path: Path) -> bool:
-    """Whether the folder is that of `launch` in da9c37b, which wrote records but no config."""
+    """Return whether `path` is a `launch` folder of da9c37b, which has records but no config."""
     return not os.path.lexists(path / "config.yaml") and (path / "metrics.jsonl").is_file()
 
 
 def launched_config(name: str, records: Sequence[State]) -> State:
-    """What is known of such a run."""
+    """Reconstruct a partial config from the `records` of a `launch` run of da9c37b."""
     steps = max((record["step"] for record in records), default=1)
     workers = max((record["workers"] for record in records), default=1)
     sections = dict.fromkeys(("task", "optimizer", "algorithm"), "unknown")
@@ -36,15 +36,16 @@ def launched_config(name: str, records: Sequence[State]) -> State:
 
 
 def kept_split(partition: Any) -> dict[str, str]:
-    """Changes of a config, so that a run of 5bfc166 that is resumed keeps the split of its data."""
+    """Return the config changes with which a resumed run of 5bfc166 keeps its data split."""
     same = partition is None or partition.kind != "dirichlet"
     return {} if same else {"task.partition.kind": "dirichlet_5bfc166"}
 
 
 def kept_rounds(stored: Mapping[str, Any]) -> dict[str, int]:
-    """Changes of a config, so that a run through a bucket of a098c8f keeps the rules of its rounds.
+    """Return the config changes with which a bucket run of a098c8f keeps its rules for rounds.
 
-    stored: the config in its checkpoint.
+    Args:
+        stored: The config in the run's checkpoint.
     """
     over = stored.get("over")
     return {"over.format": 1} if isinstance(over, Mapping) and "format" not in over else {}
@@ -54,20 +55,21 @@ def kept_reading(task: Any, version: str) -> dict[str, int]:
     """Return the config changes with which a run of 0.3.0 reads its table as it did then.
 
     Args:
-        task: the `task` section of the run's config.
-        version: the version that wrote the checkpoint.
+        task: The `task` section of the run's config.
+        version: The version that wrote the checkpoint.
     """
     has_file = task.name == "table" and task.options.get("file") is not None
     return {"task.reading": 1} if has_file and version == "0.3.0" else {}
 
 
 def dirichlet(labels: Tensor, workers: int, seed: int, *, alpha: float) -> list[Tensor]:
-    """The split of 5bfc166. The workers that drew last had to take what the others left."""
-    rng, count = np.random.default_rng(seed), len(labels)
+    """Split the samples by label as 5bfc166 did: the last workers to draw get the leftovers."""
+    rng = np.random.default_rng(seed)
+    count = len(labels)
     shuffled = rng.permutation(count)
-    found = labels.cpu().numpy()[shuffled]
-    left = np.unique(found, return_counts=True)[1]
-    classes = np.split(shuffled[np.argsort(found, kind="stable")], np.cumsum(left)[:-1])
+    shuffled_labels = labels.cpu().numpy()[shuffled]
+    left = np.unique(shuffled_labels, return_counts=True)[1]
+    classes = np.split(shuffled[np.argsort(shuffled_labels, kind="stable")], np.cumsum(left)[:-1])
     mixes = rng.dirichlet(alpha * left / left.sum(), size=workers)
     shards = [torch.empty(0)] * workers
     for worker in rng.permutation(workers):
@@ -78,8 +80,8 @@ def dirichlet(labels: Tensor, workers: int, seed: int, *, alpha: float) -> list[
                 mix = (left - taken).astype(np.float64)
             taken = np.minimum(taken + rng.multinomial(missing, mix / mix.sum()), left)
         left -= taken
-        own = [part[n : n + k] for part, n, k in zip(classes, left, taken, strict=True)]
-        shards[worker] = torch.from_numpy(np.sort(np.concatenate(own)))
+        indices = [part[n : n + k] for part, n, k in zip(classes, left, taken, strict=True)]
+        shards[worker] = torch.from_numpy(np.sort(np.concatenate(indices)))
     return shards
 
 
@@ -87,22 +89,24 @@ PARTITIONS: dict[str, Callable[..., list[Tensor]]] = {"dirichlet_5bfc166": diric
 
 
 def coordinator_state(content: State, latest: int) -> State:
-    """The content of a checkpoint's coordinator.json, in the `latest` format if it is of a release.
+    """Upgrade the `content` of a checkpoint's coordinator.json to the format `latest`.
 
-    If 5bfc166 wrote it, its config is empty: the run directory has it.
+    Content that no release wrote is returned unchanged. Content of 5bfc166 gets an empty config,
+    because that release kept the config only in the run directory.
     """
     try:
         content = content if "format" in content else _as_format_3(content)
-    except (AttributeError, KeyError, TypeError, ValueError):  # it is of no release
+    except (AttributeError, KeyError, TypeError, ValueError):  # no release wrote this content
         return content
-    if content["format"] == 3:  # of da9c37b, where only the workers knew the bytes
+    if content["format"] == 3:  # da9c37b, in which only the workers stored the bytes sent
         content = content | {"format": 4, "bytes_sent": 0}
-    if content["format"] == 4:  # of a098c8f and b5c6b3f, which did not count rounds
+    if content["format"] == 4:  # a098c8f and b5c6b3f, which did not count rounds
         return content | {"format": latest, "rounds": [-1, -1]}
     return content
 
 
 def _as_format_3(content: State) -> State:
+    """Convert the coordinator state of 5bfc166 to format 3."""
     queue = content["queue"]
     if queue is not None:  # all workers waited for each other at the end of a segment
         begun, now = queue["begun"], [queue["time_s"]] * len(queue["begun"])
@@ -114,7 +118,7 @@ def _as_format_3(content: State) -> State:
 
 
 def schedule_state(state: Mapping[str, float]) -> dict[str, float]:
-    """What a schedule remembers, with the highest learning rate so far."""
+    """Upgrade the state of an averaging schedule so that it has the key `highest_lr` if needed."""
     state = dict(state)
     if "initial_lr" in state:
         state["highest_lr"] = state.pop("initial_lr")
@@ -127,16 +131,19 @@ def schedule_state(state: Mapping[str, float]) -> dict[str, float]:
 
 
 def under_way(state: State, replica: Any) -> State:
-    """The gradients and exchanges in progress of asynchronous workers; those of 5bfc166 had none
-    in a checkpoint, like a `replica` that is new."""
+    """Return the gradients and exchanges in progress from an asynchronous workers' checkpoint.
+
+    Checkpoints of 5bfc166 have none, so the empty state of the newly built `replica` is used.
+    """
     return (state if "under_way" in state else replica.state_dict())["under_way"]
 
 
 def method_state(saved: Mapping[str, Tensor], x: Tensor, replica: Any) -> dict[str, Tensor]:
-    """What a method remembers of the models `x`, by the names that `replica` has for it."""
-    state, rule = dict(saved), replica.rule
+    """Convert the `saved` method state of the models `x` to the names that `replica` uses."""
+    state = dict(saved)
+    rule = replica.rule
     if "outer_momentum_buffer" in replica.state.keys() - state.keys():
-        if "slow" in state:  # noloco: its momentum was the step that it leads to
+        if "slow" in state:  # noloco stored its momentum scaled to the resulting step
             step = -torch.ones(1)
             rule.outer.step(step, rule.outer.start(torch.zeros(1)), 0.0)
             state["outer_model"] = state.pop("slow")
@@ -152,22 +159,35 @@ def method_state(saved: Mapping[str, Tensor], x: Tensor, replica: Any) -> dict[s
 
 
 def replaced(path: Path) -> Path:
-    """Where `decentral.save` of da9c37b left the older checkpoint, if it was killed while it put
-    another one at `path`."""
+    """Return where `decentral.save` of da9c37b moved the old checkpoint while replacing `path`.
+
+    The old checkpoint is still there if the process was killed during the save.
+    """
     return path.with_name(f".{path.name}.old")
 
 
 def optimizer_state(state: State, groups: Sequence[State], model: Any, replica: Any) -> State:
-    """The state of a wrapped optimizer, where all that the method remembers is with the parameters.
+    """Convert an old state_dict of a wrapped optimizer to the current per-parameter layout.
 
-    groups: those of the optimizer. model: a `UserModel`, which has loaded the weights.
+    Args:
+        state: The state_dict. Without the old key "decentral" it is returned unchanged.
+        groups: The parameter groups of the optimizer.
+        model: The `UserModel`, which must already have loaded its weights.
+        replica: The replica that will load the method state.
     """
     if "decentral" not in state:
         return state
-    own, schedule = state["decentral"], schedule_state(state["decentral"]["schedule"])
-    step, loss = own["averaged"] or (-2, math.nan)
-    numbers = [own["workers"], replica.comm.rank, own["steps"], own["since"], own["bytes_sent"]]
-    numbers += [step, loss, own["loss"], *(schedule[key] for key in sorted(schedule))]
+    saved = state["decentral"]
+    schedule = schedule_state(saved["schedule"])
+    step, loss = saved["averaged"] or (-2, math.nan)
+    numbers = [
+        saved["workers"],
+        replica.comm.rank,
+        saved["steps"],
+        saved["since"],
+        saved["bytes_sent"],
+    ]
+    numbers += [step, loss, saved["loss"], *(schedule[key] for key in sorted(schedule))]
     progress = torch.tensor([float(number) for number in numbers], dtype=torch.float64)
     # The method's tensors were in the order of the groups, and are now in that of the model.
     parameters = list(chain.from_iterable(group["params"] for group in groups))
@@ -178,7 +198,7 @@ def optimizer_state(state: State, groups: Sequence[State], model: Any, replica: 
         name: torch.cat([t[..., order], t[..., len(order) :]], dim=-1)
         if t.shape[-1] >= len(order)
         else t
-        for name, t in own["method"].items()
+        for name, t in saved["method"].items()
     }
     model.gather()
     method = method_state(moved, replica.x, replica)

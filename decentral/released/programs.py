@@ -1,4 +1,4 @@
-"""Lets programs run that were written for an earlier release."""
+"""Keeps programs working that were written for an earlier release."""
 
 import sys
 from argparse import ArgumentParser
@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from decentral.experiment import Experiment
 
-# Where documented names are today.
+# The current module of each documented name that has moved.
 MOVED = {
     "decentral.algorithms.gossip_pga": "decentral.algorithms.with_neighbours",
     "decentral.algorithms.gossip_sgd": "decentral.algorithms.with_neighbours",
@@ -43,22 +43,22 @@ GONE = (
 STORED_MODULES = {
     "decentral.algorithms.rules.adapt_then_combine": "decentral.algorithms.adapt_then_combine",
 }
-# The texts of figures by which `--label` knew them.
+# Former titles in figures, which `--label` still accepts.
 OLD_TITLES = {"workers' loss on their own batches": "training loss"}
 
 
 def add_old_modules() -> None:
-    """Let modules be imported that are gone. They have the names in MOVED, and import nothing."""
+    """Register stubs of the removed modules, which import the names in `MOVED` on first use."""
     for name in GONE:
         module = ModuleType(name, "The names that this module had in earlier releases.")
         vars(module)["__getattr__"] = moved_names(name)
         sys.modules[name] = module
-        parent, _, own = name.rpartition(".")
-        setattr(import_module(parent), own, module)
+        parent, _, child = name.rpartition(".")
+        setattr(import_module(parent), child, module)
 
 
 def moved_names(module: str) -> Callable[[str], Any]:
-    """The `__getattr__` of a module some of whose names have moved."""
+    """Return a `__getattr__` for `module` that imports its moved names from their new modules."""
 
     def find(name: str) -> Any:
         if f"{module}.{name}" in MOVED:
@@ -69,7 +69,7 @@ def moved_names(module: str) -> Callable[[str], Any]:
 
 
 def arguments(given: Sequence[str]) -> list[str]:
-    """The arguments of a command, where `run --engine sim` has become `run engine=sim`."""
+    """Return the command-line arguments with `run --engine sim` rewritten to `run engine=sim`."""
     if given[:1] != ["run"]:
         return [*given]
     parser = ArgumentParser(add_help=False, allow_abbrev=False)
@@ -79,15 +79,18 @@ def arguments(given: Sequence[str]) -> list[str]:
 
 
 def make_step_rule(rule: Any, base: type) -> None:
-    """Let a user's step rule have the class `base` too, which it did not need."""
-    own = type(rule)
+    """Add `base` to the classes of a user's step rule, which earlier releases did not require."""
+    rule_class = type(rule)
     if hasattr(rule, "step") and not isinstance(rule, base):
         texts = {name: "" for name in ("equation", "source", "sends") if not hasattr(rule, name)}
-        object.__setattr__(rule, "__class__", type(own.__name__, (own, base), texts))
+        object.__setattr__(rule, "__class__", type(rule_class.__name__, (rule_class, base), texts))
 
 
 def steps_of(experiment: "Experiment") -> int:
-    """What `begin` of a watcher is given: the steps of the run, once the whole experiment."""
+    """Return the run's number of steps as an int that also has the attributes of `experiment`.
+
+    `Watcher.begin` receives this value; in earlier releases it received the experiment itself.
+    """
 
     class Steps(int):
         pass
@@ -98,5 +101,5 @@ def steps_of(experiment: "Experiment") -> int:
 
 
 def evaluate_of(watcher: Any) -> Callable[[], None]:
-    """The method `evaluate` of a watcher. Older ones have none."""
+    """Return `watcher.evaluate`, or a no-op for older watchers that lack the method."""
     return getattr(watcher, "evaluate", lambda: None)

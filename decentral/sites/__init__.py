@@ -1,20 +1,20 @@
-"""Training at several sites that share nothing but storage, such as an S3 bucket.
+"""Training at several sites that share only storage, such as an S3 bucket.
 
-A site is a machine, or several that train one model together. Sites take outer steps together,
-round by round. They write their pseudo-gradients into the bucket, and read those of the others.
-Nobody needs an address, and nobody waits for one that is gone.
+A site is one machine, or several machines that train one model together. Sites take outer steps
+together in rounds: each uploads its pseudo-gradient to the bucket and downloads those of the other
+sites. No site needs a network address, and no site waits for a site that has died.
 
-    site.py        the state machine of a site: it is given a store and a clock
-    rounds.py      its part that takes one fragment of the model through its rounds
-    closing.py     when a round closes, and who counts
-    heartbeats.py  who is alive
+    site.py        the state machine of a site, driven by a given store and clock
+    rounds.py      takes one fragment of the model through its rounds
+    closing.py     when a round closes, and which contributions count
+    heartbeats.py  which sites are alive
     claims.py      which samples a site trains on
-    fragment.py    the tensors, and the equations; plan.py has the method
+    fragment.py    the tensors and the update equations; plan.py holds the method's settings
     transfers.py   uploads and downloads, piece by piece
-    history.py     the outer model of any round, for sites that join, export and rollback
-    files.py       where the files are; manifests.py says what is in them
-    store.py       the storage; simulated_store.py stands for it in the simulator and in tests
-    threads.py     runs a real site (wrapper/site/site.py); stacked.py runs simulated ones
+    history.py     rebuilds the outer model of any round, for joining, export and rollback
+    files.py       the layout of the bucket; manifests.py defines its JSON files
+    store.py       the storage interface; simulated_store.py implements it in memory
+    threads.py     runs a real site (wrapper/site/site.py); stacked.py runs simulated sites
     format_1/      the buckets and simulated runs of release 0.2
 """
 
@@ -25,7 +25,7 @@ from numbers import Real
 from decentral.errors import UserError
 
 SITE = re.compile(r"[a-z0-9-]{1,64}")
-LEAST = {
+MIN_VALUES = {
     "quorum": 1,
     "grace_s": 0,
     "patience_s": 0,
@@ -38,21 +38,40 @@ LEAST = {
 
 @dataclass(frozen=True)
 class Bucket:
-    """Where sites exchange: `decentral.wrap(..., over=Bucket(...))`. A URL alone has the defaults.
+    """Settings for training through shared storage: `decentral.wrap(..., over=Bucket(...))`.
 
-    url: of a folder in S3, Google Cloud Storage, Azure or a file system, such as s3://bucket/run.
-    quorum: a round can close when so many sites have contributed.
-    grace_s: how long a round then waits for other sites that are alive. None: as long as their
-        measured uploads and downloads need. It closes as soon as all of them have contributed.
-    patience_s: how long a round waits for a site that has begun to send, and how long `close` waits
-        for a bucket that is away.
-    delay: for how many steps a site may train on until the round is closed; None: as long as it
-        takes. With delay=0 and everyone as quorum, all sites stay together, as without a bucket.
-    site: a label for this site; by default that of the host, and some letters.
-    total_steps, total_tokens: the run ends when all sites together have trained so much. The first
-        site sets this for the run.
-    outlier_factor: a pseudo-gradient is left out if its norm is so many times that of recent
-        rounds. None leaves none out.
+    Passing only a URL as `over` uses the defaults.
+
+    Attributes:
+        url: The URL of a folder in S3, Google Cloud Storage, Azure or a file system, such as
+            `s3://bucket/run`.
+        quorum: The number of sites that must contribute before a round can close; at least 1.
+        grace_s: The seconds that a round with a quorum waits for the other live sites. None waits
+            for
+            each site's measured download and upload time. A round closes as soon as all live sites
+            have
+            contributed.
+        patience_s: The seconds that a round waits for a site that has begun to upload, and that
+            `close`
+            waits for an unreachable bucket.
+        delay: The maximum number of steps that a site trains while it waits for a round to close;
+            None
+            for no limit. With `delay=0` and a quorum of all sites, the sites stay synchronized as
+            they
+            would without a bucket.
+        site: A label for this site, of at most 64 characters from a-z, 0-9 and `-`. By default the
+            host
+            name with a random suffix.
+        total_steps: The run ends when the sites together have trained this number of steps. The
+            first
+            site sets the value for the run.
+        total_tokens: Like `total_steps`, in tokens. At most one of the two may be set.
+        outlier_factor: A pseudo-gradient is excluded if its norm exceeds this multiple of the norms
+            in
+            recent rounds; at least 1. None disables the check.
+
+    Raises:
+        UserError: If a value is out of range, or both totals are set.
     """
 
     url: str
@@ -66,17 +85,19 @@ class Bucket:
     outlier_factor: float | None = 10.0
 
     def __post_init__(self) -> None:
-        for name, least in LEAST.items():
+        for name, minimum in MIN_VALUES.items():
             value = getattr(self, name)
-            if value is not None and not (isinstance(value, Real) and float(value) >= least):
-                raise UserError(f"must be at least {least}; got {value!r}", f"over.{name}")
+            if value is not None and not (isinstance(value, Real) and float(value) >= minimum):
+                raise UserError(f"must be at least {minimum}; got {value!r}", f"over.{name}")
         for name in ("total_steps", "total_tokens"):
             if (value := getattr(self, name)) is not None:
                 if not float(value).is_integer():
                     raise UserError(f"must be a whole number; got {value!r}", f"over.{name}")
-                object.__setattr__(self, name, int(value))  # people write 2e9
+                object.__setattr__(self, name, int(value))  # accepts floats such as 2e9
         if self.total_steps is not None and self.total_tokens is not None:
-            raise UserError("a run has one end; remove it, or total_steps", "over.total_tokens")
+            raise UserError(
+                "cannot be set together with total_steps; remove one", "over.total_tokens"
+            )
         if self.site is not None and not SITE.fullmatch(self.site):
             raise UserError(
                 f"must have only a-z, 0-9 and -, at most 64; got {self.site!r}", "over.site"

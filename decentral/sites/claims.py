@@ -1,11 +1,12 @@
-"""Which samples a site trains on.
+"""Decides which samples a site trains on.
 
-All epochs stand in one endless sequence, each in an order of its own. It is cut into blocks, and a
-site trains on a block only if it has created that block's file. So no place in the sequence is
-taken twice, whoever fails or joins. What a site leaves of its last blocks is skipped in that epoch.
+The epochs, each in its own order, form one endless sequence that is cut into blocks. A site trains
+on a block only if it has created that block's file. No position in the sequence is therefore used
+twice, even if sites fail or join. Samples that a site leaves unused in its last blocks are skipped
+in that epoch.
 
     data/50000/order.json   the `Order` of the data sets that have 50,000 samples
-    data/50000/1/000123     who has block 123; a folder has 100 of them
+    data/50000/1/000123     the site that has claimed block 123; a folder holds 100 claims
 """
 
 from collections import deque
@@ -15,21 +16,36 @@ from decentral.sites.files import Damaged, create, last_number, numbers_in, read
 from decentral.sites.manifests import Order
 from decentral.sites.store import Store
 
-AHEAD = 2  # blocks that a site has claimed and not begun, to train on while the bucket is away
-MIN_BLOCKS = 64  # of an epoch, so that few samples are skipped
+BLOCKS_AHEAD = 2  # claimed in advance, so that training continues while the bucket is unreachable
+MIN_BLOCKS = 64  # per epoch, so that few samples are skipped
 COMPARE_EVERY = 16  # claims between two checks for sites with other data
 
 
 def block_size(samples: int | None, in_step: int, period: int) -> int:
-    """Samples of a period, or fewer if an epoch is short. samples: None if there is no end."""
+    """Return the number of samples in a block: those of one period, or fewer for short epochs.
+
+    Args:
+        samples: The size of the data set, or None if it is endless.
+        in_step: The samples that a site uses in one step.
+        period: The steps between two rounds.
+    """
     steps = period if samples is None else min(period, samples // (MIN_BLOCKS * in_step))
     return max(1, steps) * in_step
 
 
 class Claims:
-    """Claims blocks for one site. `order` is this site's own until the first has been claimed.
+    """Claims blocks of samples for one site.
 
-    `warn` is called once for each difference between this site's data and that of the run.
+    Args:
+        store: The bucket.
+        run: The id of the run.
+        site: The id of this site.
+        samples: The size of the data set, or None if batches come from a function.
+        order: This site's proposed order. The first claim replaces it with the run's order.
+        warn: Called once for each difference between this site's data and the run's data.
+
+    Attributes:
+        blocks: The blocks that are claimed but not yet begun.
     """
 
     def __init__(
@@ -41,16 +57,22 @@ class Claims:
         order: Order,
         warn: Callable[[str], None],
     ):
-        self._store, self._site, self.order, self._warn = store, site.encode(), order, warn
-        self._root, self._name = f"{run}/data", str(samples or "numbers")
+        self._store = store
+        self._site = site.encode()
+        self.order = order
+        self._warn = warn
+        self._root = f"{run}/data"
+        self._name = str(samples or "numbers")
         self._folder = f"{self._root}/{self._name}"
-        self._known, self._claimed = {self._name}, 0
+        self._known = {self._name}
+        self._claimed = 0
         self._next: int | None = None
         self.blocks: deque[int] = deque()
 
     @property
     def wants_more(self) -> bool:
-        return len(self.blocks) < AHEAD
+        """Whether the site should claim another block."""
+        return len(self.blocks) < BLOCKS_AHEAD
 
     def advance(self) -> None:
         """Try to claim one block."""
@@ -66,19 +88,22 @@ class Claims:
                     f" began with shuffle={order.seed is not None}, which applies to all sites."
                     " Use the same loader at all sites."
                 )
-            self.order, self._next = order, 0 if last is None else last + 1
+            self.order = order
+            self._next = 0 if last is None else last + 1
         if self._claimed % COMPARE_EVERY == 0:
             self._compare_sizes()
         number = self._next
         hundred = f"{folder}/{number // 100}"
         name = f"{hundred}/{number:06}"
         if store.create(name, self._site) or store.get(name, len(self._site)) == self._site:
-            self._next, self._claimed = number + 1, self._claimed + 1
+            self._next = number + 1
+            self._claimed += 1
             self.blocks.append(number)
         else:
             self._next = max(number, *numbers_in(store, hundred)) + 1
 
     def _compare_sizes(self) -> None:
+        """Warn about each data set of another size that the run has used."""
         for name in self._store.names(self._root):
             if name not in self._known and (name.isdecimal() or name == "numbers"):
                 self._known.add(name)
@@ -91,4 +116,5 @@ class Claims:
 
 
 def _described(folder: str) -> str:
+    """Describe, for a warning, the data set whose claims are in `folder`."""
     return "batches from a function" if folder == "numbers" else f"{int(folder):,} samples"

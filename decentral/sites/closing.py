@@ -1,4 +1,4 @@
-"""When a round closes, and who counts. Each site that has contributed may close it."""
+"""Decides when a round closes and which contributions count. Any contributor may close it."""
 
 import math
 import statistics
@@ -11,12 +11,15 @@ from decentral.sites.fragment import Fragment
 from decentral.sites.manifests import Closed, Contribution, Head, Heartbeat
 from decentral.sites.transfers import fits
 
-RECENT = 10  # rounds with which a pseudo-gradient is compared
-MIN_WAIT_S = 10.0  # for a site that is alive, beside what it has measured
+RECENT_ROUNDS = 10  # rounds against whose norms a pseudo-gradient is compared
+MIN_WAIT_S = 10.0  # wait for a live site, in addition to its measured transfer time
 
 
 def wait_s(over: Bucket, heartbeat: Heartbeat, has_begun: bool) -> float:
-    """How long a round with a quorum waits for a living site, which may have begun to upload."""
+    """Return the seconds that a round with a quorum waits for a live site.
+
+    `has_begun` is whether that site has begun to upload.
+    """
     if has_begun:
         return max(over.patience_s, over.grace_s or 0)
     if over.grace_s is not None:
@@ -25,9 +28,16 @@ def wait_s(over: Bucket, heartbeat: Heartbeat, has_begun: bool) -> float:
 
 
 def merges(sites: int, message: int, mean: int) -> bool:
-    """Whether one site writes the mean for the others, who then wait for one more transfer.
+    """Return whether one site should upload the mean so that the other sites download only that.
 
-    It does if that saves a third of the bytes that all read: from four sites on, without a codec.
+    Merging delays the round by one transfer, so it must save a third of all downloaded bytes.
+    Without a
+    codec, that is the case from four sites on.
+
+    Args:
+        sites: The number of counted contributions.
+        message: The bytes of one encoded pseudo-gradient.
+        mean: The bytes of the mean.
     """
     return sites * (sites - 1) * message > 1.5 * ((sites - 1) * message + sites * mean)
 
@@ -39,15 +49,24 @@ def closed_round(
     fragment: Fragment,
     outlier_factor: float | None,
 ) -> Closed:
-    """The round after `head`, with these contributions."""
-    sound = [each for each in contributions if each.after == head.closer and fits(each, fragment)]
-    sound.sort(key=lambda each: (each.site, each.id))
-    usual = [each for each in sound if not _is_outlier(each, sound, head, outlier_factor)]
-    counted = _clipped(usual, fragment)
-    recent, ids = head.recent, {each.id for each in counted}
+    """Build the manifest that closes the round at `head`, excluding invalid contributions.
+
+    Args:
+        head: The position of the fragment before the round.
+        closer: The id of the site that closes the round.
+        contributions: The contributions that have been uploaded.
+        fragment: The fragment that the round updates.
+        outlier_factor: See `Bucket`.
+    """
+    valid = [each for each in contributions if each.after == head.closer and fits(each, fragment)]
+    valid.sort(key=lambda each: (each.site, each.id))
+    accepted = [each for each in valid if not _is_outlier(each, valid, head, outlier_factor)]
+    counted = _clipped(accepted, fragment)
+    recent = head.recent
+    ids = {each.id for each in counted}
     if counted:
         middle = sorted(counted, key=lambda each: each.norm or 0.0)[(len(counted) - 1) // 2]
-        recent = [*recent, (middle.norm or 0.0, middle.steps)][-RECENT:]
+        recent = [*recent, (middle.norm or 0.0, middle.steps)][-RECENT_ROUNDS:]
     mergers = []
     if merges(len(counted), sum(fragment.message_sizes), fragment.phi.nbytes):
         mergers = [each.id for each in sorted(counted, key=lambda each: each.needs_s)]
@@ -58,43 +77,50 @@ def closed_round(
         tokens=head.tokens + sum(each.tokens for each in counted),
         recent=recent,
     )
-    left_out = [each for each in sound if each.id not in ids]
+    left_out = [each for each in valid if each.id not in ids]
     return Closed(after=head.closer, head=new, counted=counted, left_out=left_out, mergers=mergers)
 
 
-def usual_norm(each: Contribution, of_round: Sequence[Contribution], head: Head) -> float:
-    """The largest norm that is usual for so many steps; 0 if nothing is known.
+def usual_norm(contribution: Contribution, in_round: Sequence[Contribution], head: Head) -> float:
+    """Return the reference norm for testing whether `contribution` is an outlier; 0 if unknown.
 
-    That is the largest of recent rounds, or the median of this one: if most sites make larger steps
-    than before, they are right. A site whose own schedule has raised its learning rate is too.
+    The reference is the largest norm of recent rounds or the median of this round, whichever is
+    larger,
+    scaled up for a contribution with more steps. Larger updates are thus accepted if most sites
+    make
+    them, or if the site's schedule has raised its learning rate.
     """
 
     def for_steps(norm: float, steps: int) -> float:
-        return norm * max(1.0, each.steps / steps)
+        return norm * max(1.0, contribution.steps / steps)
 
     before = max((for_steps(*pair) for pair in head.recent), default=0.0)
-    now = [for_steps(other.norm, other.steps) for other in of_round if other.norm]
+    now = [for_steps(other.norm, other.steps) for other in in_round if other.norm]
     median = statistics.median_low(now) if len(now) > 1 else 0.0
-    return max(before * max(1.0, each.lr_growth), median)
+    return max(before * max(1.0, contribution.lr_growth), median)
 
 
 def _is_outlier(
-    each: Contribution, of_round: Sequence[Contribution], head: Head, factor: float | None
+    contribution: Contribution, in_round: Sequence[Contribution], head: Head, factor: float | None
 ) -> bool:
-    if each.norm is None:
+    """Return whether the norm of `contribution` is not finite or exceeds `factor` x the usual."""
+    if contribution.norm is None:
         return True
-    return factor is not None and 0 < factor * usual_norm(each, of_round, head) < each.norm
+    return (
+        factor is not None
+        and 0 < factor * usual_norm(contribution, in_round, head) < contribution.norm
+    )
 
 
 def _clipped(contributions: list[Contribution], fragment: Fragment) -> list[Contribution]:
-    """With the factor of each tensor in place of its norm, and without those that are broken."""
+    """Replace tensor norms by clipping factors; drop contributions with a non-finite factor."""
     clips = fragment.plan.clips
     if clips is None or not contributions:
         return contributions
     norms = torch.tensor([each.tensors for each in contributions], dtype=torch.float64)
     factors = clips.factors(norms, norms).tolist()
     return [
-        each.model_copy(update={"tensors": own})
-        for each, own in zip(contributions, factors, strict=True)
-        if all(map(math.isfinite, own))
+        each.model_copy(update={"tensors": row})
+        for each, row in zip(contributions, factors, strict=True)
+        if all(map(math.isfinite, row))
     ]

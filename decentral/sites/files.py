@@ -1,21 +1,21 @@
-"""Where the files of a run are in a bucket:
+"""The layout of a run's files in a bucket.
 
-    run.json                               `Run`; its id names the folder that has all else
+    run.json                               `Run`; its id names the folder with all other files
     buffers.json                           `Buffers`; absent if only sites before 0.4 have joined
     sites/ID.json                          the `Heartbeat` of a process
     data/                                  see claims.py
-    part-0/rounds/0/000012/ready           round 12 of fragment 0 has its quorum; a folder has 100
-    part-0/rounds/0/000012/closed.json     `Closed`: who counts
+    part-0/rounds/0/000012/ready           round 12 of fragment 0 has its quorum; 100 per folder
+    part-0/rounds/0/000012/closed.json     `Closed`: the contributions that count
     part-0/work/000012/sent/ID.comes       a site has begun to upload
     part-0/work/000012/sent/ID.json        its `Contribution`
     part-0/work/000012/ID/gradient-7       a piece of its pseudo-gradient; `mean-7`: of the mean
-    part-0/work/000012/mean.json           the mean is `Saved`
-    part-0/models/000010.json              the outer model before round 10 is `Saved`
-    part-0/states/000010-ID/outer_model-7  a piece of it
+    part-0/work/000012/mean.json           `Saved`: the mean
+    part-0/models/000010.json              `Saved`: the outer model before round 10
+    part-0/states/000010-ID/outer_model-7  a piece of that model
 
-All but heartbeats are created only if they are absent, and are never changed. So there is one
-answer to the question who counts, without a server and without a vote. A manifest is written after
-its pieces, and has their checksums. Pieces are bare numbers: nothing is unpickled.
+All files except heartbeats are created only if absent, and are never modified. All sites therefore
+agree on which contributions count, without a server or a vote. A manifest is written after its
+pieces and holds their checksums. Pieces are raw numbers: nothing is unpickled.
 """
 
 import json
@@ -33,14 +33,15 @@ from decentral.sites.manifests import Closed, Contribution, Heartbeat, Manifest,
 from decentral.sites.store import Store
 
 M = TypeVar("M", bound=Manifest)
-RUN, UPGRADE = "run.json", "upgrade.json"  # the second has the `Run` in a bucket of format 1
-MAX_JSON = 2**24  # bytes
-OF_SITE = re.compile(r"([0-9a-f]{12})\.(json|comes)")
+RUN = "run.json"
+UPGRADE = "upgrade.json"  # holds the `Run` in an upgraded bucket of format 1
+MAX_JSON_BYTES = 2**24
+SITE_FILE = re.compile(r"([0-9a-f]{12})\.(json|comes)")
 NUMBERED = re.compile(r"(\d{1,15})(\.json)?")
 
 
 class Damaged(StorageError):
-    """The storage works, but a file is missing or is not what was written."""
+    """Raised when the storage works, but a file is missing or corrupt."""
 
 
 def buffers_file(run: str) -> str:
@@ -49,8 +50,8 @@ def buffers_file(run: str) -> str:
 
 
 def read(store: Store, name: str, kind: type[M]) -> M | None:
-    """The manifest in a file, or None if there is no file. Raises Damaged if it has no such one."""
-    content = store.get(name, MAX_JSON)
+    """Read the manifest in file `name`. Return None if it is absent; raise Damaged if invalid."""
+    content = store.get(name, MAX_JSON_BYTES)
     try:
         return None if content is None else _parsed(content, kind)
     except ValidationError:
@@ -63,26 +64,26 @@ def _parsed(content: bytes, kind: type[M]) -> Any:
 
 
 def create(store: Store, name: str, manifest: Manifest) -> bool:
-    """Write a manifest, unless there is one. Returns whether there was none."""
+    """Write `manifest` unless the file exists. Return whether this call created the file."""
     return store.create(name, manifest.model_dump_json().encode())
 
 
 def read_json(store: Store, name: str) -> Any:
-    """The content of a JSON file, or None if there is no file."""
-    content = store.get(name, MAX_JSON)
+    """Read the JSON file `name`. Return None if it is absent; raise Damaged if it is invalid."""
+    content = store.get(name, MAX_JSON_BYTES)
     try:
         return None if content is None else json.loads(content)
     except (ValueError, RecursionError):
-        raise Damaged(f"{name} is no JSON") from None
+        raise Damaged(f"{name} is not valid JSON") from None
 
 
 def numbers_in(store: Store, folder: str) -> list[int]:
-    """The numbers that files or folders have as names, rising."""
-    return sorted(int(found[1]) for found in map(NUMBERED.fullmatch, store.names(folder)) if found)
+    """List the numbers that name files or subfolders of `folder`, in ascending order."""
+    return sorted(int(match[1]) for match in map(NUMBERED.fullmatch, store.names(folder)) if match)
 
 
 def last_number(store: Store, folder: str) -> int | None:
-    """The highest number in a folder that has a folder for each hundred."""
+    """Return the highest number in `folder`, whose entries are in subfolders of 100, or None."""
     for hundred in reversed(numbers_in(store, folder)):
         if numbers := numbers_in(store, f"{folder}/{hundred}"):
             return numbers[-1]
@@ -92,12 +93,12 @@ def last_number(store: Store, folder: str) -> int | None:
 def write_piece(store: Store, name: str, piece: Tensor) -> int:
     """Write the bytes of a tensor, and return their checksum."""
     content = piece.view(torch.uint8).numpy().tobytes()
-    store.create(name, content)  # if it is there, an answer to this same request was lost
+    store.create(name, content)  # if it exists, this is a retry whose first response was lost
     return zlib.crc32(content)
 
 
 def read_piece(store: Store, name: str, size: int, checksum: int) -> Tensor:
-    """So many bytes, uint8 [size]. Raises Damaged if they are missing or others."""
+    """Read a piece as uint8 [size]. Raise Damaged if it is missing or fails its checksum."""
     content = store.get(name, size)
     if content is None:
         raise Damaged(f"{name} is missing")
@@ -107,16 +108,19 @@ def read_piece(store: Store, name: str, size: int, checksum: int) -> Tensor:
 
 
 class Heartbeats:
-    """The heartbeats of a run's sites."""
+    """The heartbeat files of a run's sites."""
 
     def __init__(self, store: Store, run: str):
-        self.store, self._folder = store, f"{run}/sites"
+        self.store = store
+        self._folder = f"{run}/sites"
 
     def ids(self) -> list[str]:
+        """List the ids of the sites that have a heartbeat file."""
         names = self.store.names(self._folder)
-        return [found[1] for found in map(OF_SITE.fullmatch, names) if found]
+        return [match[1] for match in map(SITE_FILE.fullmatch, names) if match]
 
     def read(self, site: str) -> Heartbeat | None:
+        """Read the heartbeat of `site`. Return None if it is missing or damaged."""
         try:
             return read(self.store, f"{self._folder}/{site}.json", Heartbeat)
         except Damaged:
@@ -130,81 +134,95 @@ class Heartbeats:
 
 
 class FragmentFiles:
-    """The rounds and the saved models of one fragment."""
+    """The files of one fragment: its rounds and its saved models."""
 
     def __init__(self, store: Store, run: str, fragment: int):
-        self.store, self.folder = store, f"{run}/part-{fragment}"
+        self.store = store
+        self.folder = f"{run}/part-{fragment}"
 
     def round(self, number: int) -> str:
-        """If this folder is empty, s3fs also lists the one above. So that must stay small."""
+        """Return the folder with the status files of round `number`.
+
+        Rounds are grouped by hundreds, because s3fs also lists the parent of an empty folder.
+        """
         return f"{self.folder}/rounds/{number // 100}/{number:06}"
 
     def work(self, number: int) -> str:
+        """Return the folder with the contributions to round `number` and their mean."""
         return f"{self.folder}/work/{number:06}"
 
     def state(self, name: str) -> str:
-        """The folder with the pieces of a saved model."""
+        """Return the folder with the pieces of the saved model `name`."""
         return f"{self.folder}/states/{name}"
 
     def model_file(self, number: int) -> str:
+        """Return the path of the manifest of the model saved before round `number`."""
         return f"{self.folder}/models/{number:06}.json"
 
     def is_ready(self, number: int) -> bool:
+        """Return whether round `number` is marked as having its quorum."""
         return self.store.get(f"{self.round(number)}/ready", 1) is not None
 
     def make_ready(self, number: int) -> None:
+        """Mark round `number` as having its quorum."""
         self.store.create(f"{self.round(number)}/ready", b"1")
 
     def closed(self, number: int) -> Closed | None:
+        """Read the result of round `number`. Return None if the round is not closed."""
         name = f"{self.round(number)}/closed.json"
         closed = read(self.store, name, Closed)
         if closed is not None and closed.head.number != number + 1:
-            raise Damaged(f"{name} is that of another round")
+            raise Damaged(f"{name} belongs to another round")
         return closed
 
     def close(self, number: int, closed: Closed) -> Closed | None:
-        """Close a round, unless another site has. Returns what holds."""
+        """Close round `number` with `closed`, unless another site was first; return the winner."""
         if create(self.store, f"{self.round(number)}/closed.json", closed):
             return closed
         return self.closed(number)
 
     def open_round(self) -> int | None:
-        """The number of the round after the last closed one; None if no round has begun."""
+        """Return the number of the first round that is not closed, or None if none has begun."""
         last = last_number(self.store, f"{self.folder}/rounds")
         if last is None:
             return None
         return last + (self.store.get(f"{self.round(last)}/closed.json", 1) is not None)
 
     def announce(self, number: int, site: str) -> None:
+        """Record that `site` has begun to upload its contribution to round `number`."""
         self.store.create(f"{self.work(number)}/sent/{site}.comes", b"1")
 
     def submit(self, number: int, contribution: Contribution) -> None:
+        """Write the manifest that completes a contribution to round `number`."""
         create(self.store, f"{self.work(number)}/sent/{contribution.id}.json", contribution)
 
     def senders(self, number: int) -> tuple[list[str], list[str]]:
-        """The sites that have contributed to a round, and those that have begun to."""
+        """List the sites that have finished, and that have begun, uploading to round `number`."""
         names = self.store.names(f"{self.work(number)}/sent")
-        found = [each for each in map(OF_SITE.fullmatch, names) if each]
-        return [f[1] for f in found if f[2] == "json"], [f[1] for f in found if f[2] == "comes"]
+        files = [match for match in map(SITE_FILE.fullmatch, names) if match]
+        return [f[1] for f in files if f[2] == "json"], [f[1] for f in files if f[2] == "comes"]
 
     def contributions(self, number: int, sites: list[str]) -> list[Contribution]:
-        """Those of some `senders`, without damaged ones."""
+        """Read the contributions of `sites` to round `number`, skipping damaged manifests."""
 
-        def sound(site: str) -> Contribution | None:
+        folder = f"{self.work(number)}/sent"
+
+        def read_valid(site: str) -> Contribution | None:
             try:
-                found = read(self.store, f"{self.work(number)}/sent/{site}.json", Contribution)
+                manifest = read(self.store, f"{folder}/{site}.json", Contribution)
             except Damaged:
                 return None
-            return found if found is not None and found.id == site else None
+            return manifest if manifest is not None and manifest.id == site else None
 
-        return [each for each in self.store.each([partial(sound, s) for s in sites]) if each]
+        return [each for each in self.store.each([partial(read_valid, s) for s in sites]) if each]
 
     def models(self) -> list[int]:
-        """The rounds before which the outer model is saved, rising."""
+        """List the rounds before which the outer model is saved, in ascending order."""
         return numbers_in(self.store, f"{self.folder}/models")
 
     def model(self, number: int) -> Saved:
+        """Read the manifest of the model saved before round `number`; raise Damaged if absent."""
         saved = read(self.store, self.model_file(number), Saved)
         if saved is None or saved.head.number != number:
-            raise Damaged(f"{self.model_file(number)} is missing, or that of another round")
+            raise Damaged(f"{self.model_file(number)} is missing, or belongs to another round")
         return saved

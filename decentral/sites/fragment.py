@@ -1,26 +1,28 @@
-"""What a site has of one fragment of the model, and how a round changes it.
+"""A site's tensors for one fragment of the model, and the update that a round applies to them.
 
-theta is the model that trains at a site, and phi the outer model, which is the same at all sites.
-s is theta as it was sent, e the error feedback, and Q a codec:
+theta is the local model of a site, and phi the outer model, which is the same at all sites. s is
+theta at the time it was sent, e the error feedback, and Q a codec:
 
-    d     <- phi - s + e,  e <- d - Q(d)         when the fragment is due, or the others are ready
+    d     <- phi - s + e,  e <- d - Q(d)         when the fragment is due, or the round has a quorum
     dbar  <- sum_j w_j Q(d_j) / sum_j w_j        when the round closes
     phi'  <- outer step along dbar
     theta <- phi' + (theta - s) + k (s - S)      with S = phi - dbar, the mean of what was sent
 
-So what a site has trained since it sent is kept. But while a round is open for a period, each site
-learns again what sets it apart, and with k = 0 the sites would never come closer. So k rises with
-the steps since s, from 0 to 1/2 after as many as s had. If the pseudo-gradient came too late to
-count, theta <- theta + phi' - phi: nothing is lost, and the next round gets it.
+A site thus keeps the progress that it has made since it sent s. But while a round stays open for a
+period, each site relearns its difference from the other sites, so with k = 0 the sites would never
+converge to each other. k therefore rises with the steps since s, from 0 to 1/2 when they equal the
+steps in s. If the pseudo-gradient arrived too late to count, theta <- theta + phi' - phi: the work
+is kept and enters the next round.
 
-The weights w_j are tokens^2 / steps, or the steps if a site does not tell its tokens. They and the
-quorum are those of Decoupled DiLoCo (2026, arXiv 2604.21428). If everyone counts and waits, this is
-DiLoCo.
+The weights w_j are tokens^2 / steps, or the steps if a site does not report its tokens. The weights
+and the quorum are those of Decoupled DiLoCo (2026, arXiv 2604.21428). If all sites count and wait
+for each round, the method is DiLoCo.
 
-A round is short if no site has trained for a whole period, as when a run ends. Then phi' = S: a
-full step along the momentum would go too far, and no later round might correct it.
+A round is *short* if no site has trained for a whole period, as at the end of a run. Then phi' = S,
+because a full step along the momentum would overshoot, and no later round might correct it.
 
-All is computed piece by piece, so that only phi, the outer optimizer's state, s and dbar are whole.
+Everything is computed piece by piece, so that only phi, the outer optimizer's state, s and dbar are
+held at full size.
 """
 
 from collections.abc import Sequence
@@ -39,11 +41,11 @@ from decentral.algorithms.fragments import (
 from decentral.network.comm import accumulation_dtype, all_finite
 from decentral.sites.plan import Plan
 
-BLOCK = 2**18  # numbers of an outer step at a time, which stay in the processor's cache
+BLOCK = 2**18  # elements that an outer step processes at a time, so that they stay in the CPU cache
 
 
 class Weights(Protocol):
-    """theta, as one flat tensor."""
+    """Access to the local model theta, as one flat tensor."""
 
     def read(self, place: slice, into: Tensor) -> None: ...
 
@@ -51,6 +53,8 @@ class Weights(Protocol):
 
 
 class Amount(Protocol):
+    """The amount of training in a contribution."""
+
     @property
     def steps(self) -> int: ...
     @property
@@ -58,9 +62,9 @@ class Amount(Protocol):
 
 
 def weights_of(contributions: Sequence[Amount]) -> list[float]:
-    """How much each contribution counts: more for more data, and for larger batches.
+    """Return the weight of each contribution, which grows with its data and its batch size.
 
-    The largest is 1, so that sums do not overflow.
+    The largest weight is 1, so that sums do not overflow.
     """
     by_tokens = all(each.tokens for each in contributions)
     weights = [c.tokens**2 / c.steps if by_tokens else c.steps for c in contributions]
@@ -69,26 +73,42 @@ def weights_of(contributions: Sequence[Amount]) -> list[float]:
 
 
 def is_short(plan: Plan, number: int, contributions: Sequence[Amount]) -> bool:
-    """Whether a round only averages. In round 0 fragments are early, but there is no momentum."""
+    """Return whether round `number` only averages, because no site trained for a whole period.
+
+    Round 0 is never short: fragments are sent early in it, but there is no momentum yet.
+    """
     return number > 0 and max(each.steps for each in contributions) < plan.period
 
 
-def cut(size: int, most: int) -> list[slice]:
-    return [slice(start, min(start + most, size)) for start in range(0, size, most)]
+def cut(size: int, max_length: int) -> list[slice]:
+    """Cut `size` elements into consecutive slices of at most `max_length` elements."""
+    return [slice(start, min(start + max_length, size)) for start in range(0, size, max_length)]
 
 
 class Fragment:
-    """The tensors of a fragment, flat and on the CPU. `place` is in the flat model.
+    """The tensors of one fragment of the model, flat and on the CPU.
 
-    state: of the outer optimizer, with phi. It is empty until a model is loaded.
-    sent: s, while the site's contribution is on its way. messages: what a codec has made of it.
-    pieces: the places in the fragment that each have a file, of at most `piece` numbers.
+    Args:
+        plan: The method's settings.
+        place: The fragment's slice of the flat model.
+        dtype: The dtype of the tensors.
+        piece: The maximum number of elements in a file.
+
+    Attributes:
+        state: The state of the outer optimizer, including phi. Empty until a model is loaded.
+        sent: s, while the site's contribution is in flight.
+        error: The error feedback e, or None if there is none yet.
+        messages: The codec's encoding of each piece of that contribution.
+        pieces: The slices of the fragment that each have a file.
+        message_sizes: The bytes of the message of each piece.
     """
 
     remembers = "state", "sent", "error", "messages"
 
     def __init__(self, plan: Plan, place: slice, dtype: torch.dtype, piece: int):
-        self.plan, self.place, self.dtype = plan, place, dtype
+        self.plan = plan
+        self.place = place
+        self.dtype = dtype
         self.size = place.stop - place.start
         self.pieces = cut(self.size, piece)
         self.state: dict[str, Tensor] = {}
@@ -96,30 +116,33 @@ class Fragment:
         self.error: Tensor | None = None
         self.messages: dict[int, Tensor] = {}
         lengths = [each.stop - each.start for each in self.pieces]
-        of_length = {n: plan.message_size(torch.zeros(n, dtype=dtype)) for n in {*lengths}}
-        self.message_sizes = [of_length[length] for length in lengths]
+        size_by_length = {n: plan.message_size(torch.zeros(n, dtype=dtype)) for n in {*lengths}}
+        self.message_sizes = [size_by_length[length] for length in lengths]
 
     @property
     def phi(self) -> Tensor:
+        """The outer model of this fragment."""
         return self.state["outer_model"]
 
     def empty(self) -> Tensor:
+        """Return an uninitialized tensor of the fragment's size and dtype."""
         return torch.empty(self.size, dtype=self.dtype)
 
     def empty_state(self) -> dict[str, Tensor]:
-        """Tensors to read a saved model into."""
+        """Return uninitialized tensors into which a saved outer state can be read."""
         return {
             name: torch.empty(self.size if name in self.plan.outer.remembers else 1, dtype=t.dtype)
             for name, t in self.plan.outer.start(torch.zeros(1, dtype=self.dtype)).items()
         }
 
     def empty_sum(self) -> Tensor:
+        """Return zeros of the fragment's size, in the dtype for accumulating pseudo-gradients."""
         return torch.zeros(self.size, dtype=accumulation_dtype(self.dtype))
 
-    # The site's own contribution.
+    # This site's contribution.
 
     def send(self, weights: Weights) -> bool:
-        """Remember theta as s. Returns False, and remembers nothing, if it is not finite."""
+        """Copy the local model into `sent`, unless it is not finite; then return False."""
         sent = self.empty()
         for block in cut(self.size, BLOCK):
             weights.read(self._in_model(block), sent[block])
@@ -129,7 +152,7 @@ class Fragment:
         return True
 
     def message(self, number: int, key: Tensor) -> Tensor:
-        """Q(d) of a piece, as bytes. key: random bits for the codec."""
+        """Return the encoded pseudo-gradient of piece `number` as uint8; `key` seeds the codec."""
         if self.plan.wire is None:
             return self._gradient(number).view(torch.uint8)
         if number not in self.messages:
@@ -137,16 +160,17 @@ class Fragment:
         return self.messages[number]
 
     def decoded(self, number: int, message: Tensor) -> Tensor | None:
-        """The numbers of a piece's message, or None if it is no such message."""
+        """Decode the `message` of piece `number`. Return None if the message is invalid."""
         if self.plan.wire is None:
             return message.view(self.dtype)
         try:
             return self.plan.wire.decode(message, self.phi[self.pieces[number]])
-        except (IndexError, RuntimeError):  # it names a place that the model does not have
+        except (IndexError, RuntimeError):  # the message has an index outside the piece
             return None
 
     def _gradient(self, number: int) -> Tensor:
-        assert self.sent is not None, "the site contributes"
+        """Return the pseudo-gradient d of piece `number`, including the error feedback."""
+        assert self.sent is not None, "`send` comes first"
         piece = self.pieces[number]
         gradient = pseudo_gradient(self.phi[piece], self.sent[piece])
         if self.error is not None:
@@ -154,20 +178,31 @@ class Fragment:
         return gradient
 
     def forget_sent(self) -> None:
-        self.sent, self.messages = None, {}
+        """Free the sent model and its encoded messages."""
+        self.sent = None
+        self.messages = {}
 
-    # A closed round.
+    # Applying a closed round.
 
     def step(
         self, mean: Tensor, short: bool, weights: Weights | None = None, k: float | None = None
     ) -> bool:
-        """Take the outer step along dbar. Returns whether theta is finite.
+        """Take the outer step of a closed round, and update the local model.
 
-        weights: theta, which follows. k: None if the site's contribution does not count.
+        Args:
+            mean: The mean pseudo-gradient dbar.
+            short: Whether the round only averages; see `is_short`.
+            weights: The local model theta, or None to update only the outer model.
+            k: The factor k of the module's equations, or None if this site's contribution did not
+                count.
+
+        Returns:
+            Whether the local model is finite.
         """
-        outer, is_finite = self.plan.outer, True
+        outer = self.plan.outer
+        is_finite = True
         if k is not None and self.plan.wire is not None:
-            self._keep_error()
+            self._update_error()
         counts = {name: self.state[name].clone() for name in outer.counts}
         for block in cut(self.size, self.size if outer.needs_matrices else BLOCK):
             state = {name: self.state[name][block] for name in outer.remembers}
@@ -179,37 +214,45 @@ class Fragment:
             else:
                 outer_step(outer, state, mean[block], lr=1.0)
             if weights is not None:
-                is_finite &= self._follow(weights, block, old, mean[block], k)
+                is_finite &= self._update_local(weights, block, old, mean[block], k)
         return is_finite
 
-    def _follow(
+    def _update_local(
         self, weights: Weights, block: slice, old: Tensor, mean: Tensor, k: float | None
     ) -> bool:
-        theta, phi, keep = torch.empty_like(old), self.phi[block], self.plan.keep
+        """Update a block of theta after phi has moved from `old`. Return whether it is finite."""
+        theta = torch.empty_like(old)
+        phi = self.phi[block]
+        keep = self.plan.keep
         weights.read(self._in_model(block), theta)
         if k is None:
             theta = with_progress(theta, phi, old, 0.0)
         else:
-            assert self.sent is not None, "it counts"
+            assert self.sent is not None, "a counted contribution was sent"
             theta = with_progress(theta, phi, self.sent[block], keep)
-            if k > keep:  # what theta keeps has that share of s - S already
+            if k > keep:  # `with_progress` has already added keep (s - S)
                 theta.add_(torch.sub(self.sent[block], old).add_(mean), alpha=k - keep)
         weights.write(self._in_model(block), theta)
         return all_finite(theta)
 
-    def _keep_error(self) -> None:
+    def _update_error(self) -> None:
+        """Store the codec's error on the counted contribution as the next error feedback."""
         error = self.empty() if self.error is None else self.error
         for number, piece in enumerate(self.pieces):
             decoded = self.decoded(number, self.messages[number])
-            assert decoded is not None, "its own"
+            assert decoded is not None, "this site's messages are valid"
             torch.sub(self._gradient(number), decoded, out=error[piece])
         self.error = error
 
     def restart(self, weights: Weights) -> None:
-        """Let theta be s if that is on its way. If not, let it be phi, without error feedback."""
+        """Reset the local model to the sent model, if a contribution is in flight.
+
+        Otherwise reset it to the outer model, and clear the error feedback.
+        """
         sent = self.sent
         weights.write(self.place, self.phi if sent is None else sent)
         self.error = None if sent is None else self.error
 
     def _in_model(self, block: slice) -> slice:
+        """Convert a slice of the fragment to a slice of the flat model."""
         return slice(self.place.start + block.start, self.place.start + block.stop)

@@ -1,6 +1,7 @@
-"""The outer model of a fragment before any round: a saved model, and the rounds since then.
+"""Saves the outer model of a fragment, and rebuilds it for any round.
 
-Sites that join, `decentral export` and `decentral rollback` read it here.
+A model is rebuilt from a saved model and the rounds after it. Joining sites, `decentral export` and
+`decentral rollback` use this module.
 """
 
 import logging
@@ -23,59 +24,67 @@ STATE = re.compile(r"(\d{1,15})-[0-9a-f]{12}")
 
 
 def model_download(files: FragmentFiles, fragment: Fragment, saved: Saved) -> Copying:
+    """Return a transfer that downloads the `saved` outer state into new tensors."""
     state, folder = fragment.empty_state(), files.state(saved.folder)
     return Copying(state, folder, fragment.pieces[0].stop, saved.checksums)
 
 
 def mean_download(files: FragmentFiles, fragment: Fragment, closed: Closed) -> Copying | None:
-    """The download of a round's mean, if a site has written that."""
+    """Return a transfer that downloads a round's mean, or None if no site has uploaded it."""
     work = files.work(closed.head.number - 1)
     saved = read(files.store, f"{work}/mean.json", Saved)
     if saved is None:
         return None
     if saved.head != closed.head:
-        raise Damaged(f"{work}/mean.json is that of another round")
+        raise Damaged(f"{work}/mean.json belongs to another round")
     mean = {"mean": fragment.empty()}
     return Copying(mean, f"{work}/{saved.folder}", fragment.pieces[0].stop, saved.checksums)
 
 
 def model_upload(files: FragmentFiles, fragment: Fragment, folder: str) -> Copying:
+    """Return a transfer that uploads the fragment's outer state to `folder`."""
     return Copying(fragment.state, files.state(folder), fragment.pieces[0].stop)
 
 
 def state_folder(head: Head, writer: str) -> str:
+    """Return the name of the folder in which the site `writer` saves the model at `head`."""
     return f"{head.number:06}-{writer}"
 
 
-def saved_by(upload: Copying, head: Head) -> Saved:
-    """The manifest of a complete upload."""
+def manifest_of(upload: Copying, head: Head) -> Saved:
+    """Return the manifest of a completed upload."""
     return Saved(folder=upload.folder.rpartition("/")[2], head=head, checksums=upload.checksums)
 
 
-def name_model(files: FragmentFiles, saved: Saved) -> None:
-    """Write the manifest of a model, or remove its pieces if another site was faster."""
+def commit_model(files: FragmentFiles, saved: Saved) -> None:
+    """Write the manifest of an uploaded model, or remove its pieces if another site was first."""
     number = saved.head.number
     if not create(files.store, files.model_file(number), saved) and files.model(number) != saved:
-        with suppress(StorageError):  # the keys may not delete
+        with suppress(StorageError):  # the credentials may not permit deletion
             files.store.remove(files.state(saved.folder))
 
 
 def save(files: FragmentFiles, fragment: Fragment, head: Head, writer: str) -> None:
-    """Save the fragment's outer model, unless another site is faster."""
-    name_model(files, _upload(files, fragment, head, state_folder(head, writer)))
+    """Save the fragment's outer model at `head`, unless another site saves it first."""
+    commit_model(files, _upload(files, fragment, head, state_folder(head, writer)))
 
 
 def _upload(files: FragmentFiles, fragment: Fragment, head: Head, folder: str) -> Saved:
+    """Upload the fragment's complete outer state to `folder`, and return its manifest."""
     copying = model_upload(files, fragment, folder)
     while not copying.upload(files.store):
         pass
-    return saved_by(copying, head)
+    return manifest_of(copying, head)
 
 
 def restore(files: FragmentFiles, fragment: Fragment, number: int | None = None) -> Head:
-    """Give `fragment` the outer model before the round `number`; by default the newest.
+    """Load the outer model before round `number` (default: the newest model) into `fragment`.
 
-    Raises Damaged if the bucket lacks what that needs.
+    Returns:
+        The position of the loaded model in the run.
+
+    Raises:
+        Damaged: If a required file is missing or damaged.
     """
     models = files.models()
     if number is None:
@@ -99,7 +108,8 @@ def restore(files: FragmentFiles, fragment: Fragment, number: int | None = None)
 
 
 def _load(files: FragmentFiles, fragment: Fragment, saved: Saved) -> Head:
-    fragment.state = {}  # or there would be two in memory
+    """Download the `saved` outer state into `fragment`, and return its position."""
+    fragment.state = {}  # frees the old state before the new state is allocated
     copying = model_download(files, fragment, saved)
     while not copying.download(files.store):
         pass
@@ -108,6 +118,7 @@ def _load(files: FragmentFiles, fragment: Fragment, saved: Saved) -> Head:
 
 
 def _replay(files: FragmentFiles, fragment: Fragment, head: Head) -> Head:
+    """Apply the round at `head` to the fragment's outer model, and return the next position."""
     closed = files.closed(head.number)
     if closed is not None and closed.model is not None:
         return _load(files, fragment, closed.model)
@@ -120,7 +131,8 @@ def _replay(files: FragmentFiles, fragment: Fragment, head: Head) -> Head:
 
 
 def _mean(files: FragmentFiles, fragment: Fragment, closed: Closed) -> Tensor:
-    with suppress(Damaged):  # the pseudo-gradients give the same
+    """Download the mean pseudo-gradient of a closed round, or compute it from the contributions."""
+    with suppress(Damaged):  # the mean can be computed from the pseudo-gradients instead
         if closed.mergers and (copying := mean_download(files, fragment, closed)) is not None:
             while not copying.download(files.store):
                 pass
@@ -132,9 +144,9 @@ def _mean(files: FragmentFiles, fragment: Fragment, closed: Closed) -> Tensor:
 
 
 def kept_models(models: Sequence[int]) -> list[int]:
-    """Those of the saved models that stay: the newest two, and fewer the older they are.
+    """Return the saved models to keep: the newest two, and older ones at growing intervals.
 
-    The oldest one stays in each span of rounds, and spans double with their age.
+    The oldest model in each span of rounds is kept, and the spans double in length with their age.
     """
     kept: list[int] = []
     for number in sorted(models):
@@ -147,18 +159,22 @@ def kept_models(models: Sequence[int]) -> list[int]:
 
 
 def remove_old(files: FragmentFiles) -> None:
-    """Remove most old models, and the pseudo-gradients from before the second newest."""
+    """Remove the models that `kept_models` omits, and pseudo-gradients that are no longer needed.
+
+    Pseudo-gradients are kept back to the newest model that is `SAVE_EVERY` rounds older than the
+    last.
+    """
     store, models = files.store, files.models()
     kept = kept_models(models)
     for number in sorted({*models} - {*kept}):
         with suppress(Damaged):
             store.remove(files.state(files.model(number).folder))
         store.remove(files.model_file(number))
-    # A site that leaves saves a model too, so the second newest may be very new.
+    # A leaving site also saves a model, so the second newest model may be very recent.
     oldest = max((n for n in kept if n <= kept[-1] - SAVE_EVERY), default=0)
-    for name in store.names(f"{files.folder}/states"):  # of sites that were killed while they saved
-        found = STATE.fullmatch(name)
-        if found and int(found[1]) < oldest and int(found[1]) not in kept:
+    for name in store.names(f"{files.folder}/states"):  # left by sites killed while saving
+        match = STATE.fullmatch(name)
+        if match and int(match[1]) < oldest and int(match[1]) not in kept:
             store.remove(files.state(name))
     for number in numbers_in(store, f"{files.folder}/work"):
         if number < oldest:
@@ -166,9 +182,18 @@ def remove_old(files: FragmentFiles) -> None:
 
 
 def roll_back(files: FragmentFiles, fragment: Fragment, old: Head, writer: str) -> int:
-    """Close the open round with the outer model that `fragment` has, which was that at `old`.
+    """Roll the run back by closing the open round with an earlier outer model.
 
-    Sites take it like any other round. Returns the number of the next one.
+    Sites apply that round like any other round.
+
+    Args:
+        files: The fragment's files.
+        fragment: Holds the earlier outer model.
+        old: The position of that model in the run.
+        writer: The id under which the round is closed.
+
+    Returns:
+        The number of the next round.
     """
     saved = _upload(files, fragment, old, f"back-{writer}")
     number = max(files.open_round() or 0, *files.models(), 0)

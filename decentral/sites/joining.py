@@ -1,4 +1,4 @@
-"""How a site begins a run or joins it, and how tools open one."""
+"""Starts or joins a run in a bucket, and opens a run for the command-line tools."""
 
 import math
 import re
@@ -21,18 +21,21 @@ from decentral.sites.plan import Plan, plan_of
 from decentral.sites.store import Store
 from decentral.training.flat_model import Layout
 
-WRAPPERS = re.compile(r"^module\.")  # DDP's, which a site with one GPU does not have
+WRAPPERS = re.compile(r"^module\.")  # DDP's prefix, which a site with one GPU does not have
 MAX_PIECES = 2**20
 
 
 class Gone(StorageError):
-    """The run is no longer in its bucket."""
+    """Raised when the run is no longer in its bucket."""
 
 
 def open_run(store: Store, key: str = "over") -> Run:
-    """The run in a bucket. Its `format` is 1 if only sites of release 0.2 have trained in it.
+    """Read the manifest of the run in a bucket.
 
-    Raises UserError, with `key`, if there is none that this version reads.
+    Its `format` is 1 if only sites of release 0.2 have trained in the run.
+
+    Raises:
+        UserError: If the bucket has no run that this version can read. The error names `key`.
     """
     try:
         run = _read_run(store, key)
@@ -45,63 +48,66 @@ def open_run(store: Store, key: str = "over") -> Run:
 
 
 def _read_run(store: Store, key: str) -> Run | None:
-    found = read_json(store, RUN)
-    if found is None:
+    """Read and validate the run's manifest in either format. Return None if there is none."""
+    content = read_json(store, RUN)
+    if content is None:
         return None
     no_run = UserError(f"{store.url} has no run of sites; use another place", key)
-    if not isinstance(found, dict) or not isinstance(found.get("format"), int):
+    if not isinstance(content, dict) or not isinstance(content.get("format"), int):
         raise no_run
-    if found["format"] == 1:
-        found = read_json(store, UPGRADE) or upgrade.described(found)
-    elif found["format"] != FORMAT:
+    if content["format"] == 1:
+        content = read_json(store, UPGRADE) or upgrade.described(content)
+    elif content["format"] != FORMAT:
         raise UserError(
-            f"{store.url} has format {found['format']}, but this version reads {FORMAT} at most;"
+            f"{store.url} has format {content['format']}, but this version reads {FORMAT} at most;"
             " use the same version of decentral at all sites",
             key,
         )
     try:
-        return Run.model_validate(found)
+        return Run.model_validate(content)
     except ValidationError:
         raise no_run from None
 
 
 def check_same_run(store: Store, run: Run) -> None:
-    """Raise Gone if the bucket has no run, and RunError if it has another one."""
+    """Raise Gone if the bucket has no run, and RunError if it has a run other than `run`."""
     try:
-        found = _read_run(store, "over")
+        stored = _read_run(store, "over")
     except UserError as error:
         raise Damaged(error.message) from None
-    if found is None:
+    if stored is None:
         raise Gone(f"{store.url} has been emptied, or is not mounted: it has no {RUN}")
-    if found.id != run.id:
+    if stored.id != run.id:
         raise RunError(f"{store.url} has been emptied, and another run has begun there")
 
 
-def begin_or_join(store: Store, own: Run) -> Run:
-    """Begin the run that `own` describes, or return the one that is there.
+def begin_or_join(store: Store, proposed: Run) -> Run:
+    """Create the run `proposed` if the bucket has no run, and return the bucket's run.
 
-    Raises UserError if that differs in what must be the same.
+    Raises:
+        UserError: If the existing run has another model, method or total.
     """
-    create(store, RUN, own)
+    create(store, RUN, proposed)
     run = open_run(store)
-    found, wanted = _compared(run), _compared(own)
+    stored, wanted = _shared_settings(run), _shared_settings(proposed)
     if run.format == FORMAT:
         for total in ("total_steps", "total_tokens"):
-            if getattr(own, total) is not None:
-                found[total], wanted[total] = getattr(run, total), getattr(own, total)
-    for key in differing(wanted, found):
+            if getattr(proposed, total) is not None:
+                stored[total], wanted[total] = getattr(run, total), getattr(proposed, total)
+    for key in differing(wanted, stored):
         raise UserError(
-            f"there is a run at this place already, and {key} is {found.get(key)} there but"
+            f"there is a run at this place already, and {key} is {stored.get(key)} there but"
             f" {wanted.get(key)} here; use the same arguments and model, or another place",
             "over",
         )
     if run.format == 1:
-        create(store, UPGRADE, upgrade.continued(own))
+        create(store, UPGRADE, upgrade.continued(proposed))
         run = open_run(store)
     return run
 
 
-def _compared(run: Run) -> dict[str, Any]:
+def _shared_settings(run: Run) -> dict[str, Any]:
+    """Return the values that must be equal at all sites, keyed by their names in messages."""
     parameters = {
         f"parameter {number}": f"{WRAPPERS.sub('', p.name)} {p.dtype} {p.shape}"
         for number, p in enumerate(run.parameters)
@@ -110,22 +116,26 @@ def _compared(run: Run) -> dict[str, Any]:
 
 
 def layout_of(run: Run) -> Layout:
+    """Return the flat layout of the run's model."""
     shapes = {each.name: torch.empty(each.shape, device="meta") for each in run.parameters}
     return Layout(shapes)
 
 
 def dtypes_of(run: Run) -> Mapping[str, torch.dtype]:
-    """That of each parameter. Raises UserError if one is none of torch."""
-    found = {p.name: getattr(torch, p.dtype.removeprefix("torch."), None) for p in run.parameters}
-    dtypes = {name: dtype for name, dtype in found.items() if isinstance(dtype, torch.dtype)}
-    if not dtypes or len(dtypes) < len(found):
-        raise UserError("the run has no model of torch; use another place")
+    """Return the dtype of each parameter. Raise UserError if one is not a torch dtype."""
+    resolved = {
+        p.name: getattr(torch, p.dtype.removeprefix("torch."), None) for p in run.parameters
+    }
+    dtypes = {name: dtype for name, dtype in resolved.items() if isinstance(dtype, torch.dtype)}
+    if not dtypes or len(dtypes) < len(resolved):
+        raise UserError("the run has no parameters with torch dtypes; use another place")
     return dtypes
 
 
 def plan_for(run: Run, algorithm: Algorithm) -> Plan:
-    """The method, for the run's model."""
-    matrices, start = [], 0
+    """Return the `Plan` of `algorithm` for the run's model."""
+    matrices = []
+    start = 0
     for each in run.parameters:
         stop = start + math.prod(each.shape)
         if each.is_matrix:
@@ -135,9 +145,9 @@ def plan_for(run: Run, algorithm: Algorithm) -> Plan:
 
 
 def fragments_of(run: Run, plan: Plan) -> list[Fragment]:
-    """The fragments of the run's model, which have no numbers yet."""
+    """Create the fragments of the run's model, without loading their tensors."""
     if plan.places[-1].stop > MAX_PIECES * run.piece:
-        raise UserError("the run has too many pieces to be one of sites; use another place")
+        raise UserError("the model of the run has too many pieces; use another place")
     dtype, *others = {*dtypes_of(run).values()}
     for other in others:
         dtype = torch.promote_types(dtype, other)
@@ -147,9 +157,22 @@ def fragments_of(run: Run, plan: Plan) -> list[Fragment]:
 def take_model(
     store: Store, run: Run, number: int, fragment: Fragment, weights: Weights, site: str
 ) -> Head:
-    """Give a fragment the newest outer model. If the run has none, `weights` become its first.
+    """Load the newest outer model into a fragment, or save `weights` as the run's first model.
 
-    Raises StorageError if that fails, and Damaged if the bucket lacks what it needs.
+    Args:
+        store: The bucket.
+        run: The run's manifest.
+        number: The index of the fragment.
+        fragment: Receives the outer model.
+        weights: The local model, used only if the run has no model yet.
+        site: The id of this site.
+
+    Returns:
+        The position of the model in the run.
+
+    Raises:
+        StorageError: If a request fails.
+        Damaged: If a required file is missing or damaged.
     """
     files = FragmentFiles(store, run.id, number)
     if not files.models() and files.open_round() is None:
@@ -168,5 +191,5 @@ def take_model(
         try:
             return history.restore(files, fragment)
         except Damaged:
-            if files.models()[-1:] == newest:  # or the others have removed old files meanwhile
+            if files.models()[-1:] == newest:  # otherwise a site has just removed old files: retry
                 raise

@@ -1,4 +1,4 @@
-"""What the JSON files of a bucket say. Others have written them, so each field is checked."""
+"""The schemas of a bucket's JSON files. Other sites write them, so every field is validated."""
 
 from typing import Annotated, Any
 
@@ -9,8 +9,8 @@ from decentral.sites import SITE
 
 FORMAT = 2
 NOBODY = "0" * 12
-PIECE = 2**20  # numbers of the model in one file
-Id = Annotated[str, Field(pattern=r"^[0-9a-f]{12}$")]  # random: of a run, or a process of a site
+PIECE = 2**20  # model elements per file
+Id = Annotated[str, Field(pattern=r"^[0-9a-f]{12}$")]  # random id of a run or a site's process
 Label = Annotated[str, Field(pattern=f"^{SITE.pattern}$")]
 Total = Annotated[int, Field(ge=0, lt=10**20)]
 
@@ -20,7 +20,7 @@ class Manifest(BaseModel):
 
 
 class Parameter(Manifest):
-    """is_matrix: whether it is a hidden matrix, which IsoLoCo treats as one."""
+    """A parameter of the model. `is_matrix` marks the hidden matrices, which IsoLoCo requires."""
 
     name: str
     shape: list[Count]
@@ -29,12 +29,13 @@ class Parameter(Manifest):
 
 
 class Run(Manifest):
-    """What the first site has set for the run.
+    """The settings of a run, written by its first site.
 
-    same: what must be the same at all sites, by its name in an error.
-    piece: how many numbers of the model a file has at most.
-    spread: k in fragment.py, for a round that is open for a whole period.
-    is_upgraded: whether its first rounds have format 1.
+    Attributes:
+        same: The values that must be equal at all sites, keyed by their names in error messages.
+        piece: The maximum number of model elements in a file.
+        spread: The value of k in fragment.py for a round that stays open for a whole period.
+        is_upgraded: Whether the first rounds of the run have format 1.
     """
 
     format: int = FORMAT
@@ -49,7 +50,7 @@ class Run(Manifest):
     total_tokens: PositiveInt | None = None
 
     def share(self, steps: float, tokens: float) -> float:
-        """How much of the run so many steps and tokens are; 0 if it has no end."""
+        """Return the fraction of the run that `steps` and `tokens` make up; 0 if it is endless."""
         if self.total_tokens is not None:
             return tokens / self.total_tokens
         return 0.0 if self.total_steps is None else steps / self.total_steps
@@ -62,11 +63,14 @@ class Buffers(Manifest):
 
 
 class Head(Manifest):
-    """Where a fragment stands before the round `number`.
+    """The position of a fragment in the run, before round `number`.
 
-    closer: of the round before. It tells two histories apart, if files were deleted.
-    steps, tokens: that count, of all sites.
-    recent: the norm and the steps of a usual pseudo-gradient in each of the last rounds.
+    Attributes:
+        closer: The site that closed the previous round. It distinguishes histories that diverged
+            because files were deleted.
+        steps: The counted steps of all sites.
+        tokens: The counted tokens of all sites.
+        recent: The norm and the steps of the median pseudo-gradient of each recent round.
     """
 
     number: Count = 0
@@ -77,15 +81,22 @@ class Head(Manifest):
 
 
 class Contribution(Manifest):
-    """A site's pseudo-gradient for a round. It is written after the pieces.
+    """Describes a site's pseudo-gradient for a round. It is written after the pieces.
 
-    after: the `closer` of the round that it builds on.
-    tokens: 0 if the loop does not tell them. loss: the mean over the steps, if it is known.
-    seconds: in which the steps were taken. needs_s: see `Heartbeat`.
-    norm: None if it is not finite. lr_growth: since the site's last contribution that counted.
-    tensors: for `clip_changes`, the norm of each tensor; in a closed round, its factor.
-    sketch, first_batch: some sums, and a checksum, which are equal if sites have the same data.
-    checksums: CRC-32 of each piece. size: bytes of all pieces.
+    Attributes:
+        after: The `closer` of the round that the contribution builds on.
+        tokens: The number of tokens, or 0 if the training loop does not report them.
+        loss: The mean loss over the steps, if known.
+        seconds: The duration of the steps.
+        needs_s: See `Heartbeat`.
+        norm: The norm of the pseudo-gradient, or None if it is not finite.
+        lr_growth: The learning rate divided by that of the site's last counted contribution.
+        tensors: With `clip_changes`, the norm of each tensor; in a closed round, its clipping
+            factor.
+        sketch: Signed sums of the elements. Nearly equal sketches reveal sites with the same data.
+        first_batch: The checksum of the site's first batch, for the same purpose.
+        checksums: The CRC-32 of each piece.
+        size: The total bytes of all pieces.
     """
 
     id: Id
@@ -106,7 +117,7 @@ class Contribution(Manifest):
 
 
 class Saved(Manifest):
-    """Flat tensors of a fragment: the folder with their pieces, and the checksums of these."""
+    """Describes stored flat tensors of a fragment: the folder and checksums of their pieces."""
 
     folder: Annotated[str, Field(pattern=r"^[a-z0-9-]{1,64}$")]
     head: Head
@@ -114,12 +125,17 @@ class Saved(Manifest):
 
 
 class Closed(Manifest):
-    """A round that is over. `head` is where the fragment stands after it.
+    """A closed round.
 
-    counted: in the order in which they are added up. left_out: outliers.
-    mergers: the sites that write the mean for all, each if those before it are gone. If there are
-        none, each site reads all pseudo-gradients.
-    back_to, model: if the round is a rollback, to which round, and its outer model.
+    Attributes:
+        after: The `closer` of the previous round.
+        head: The position of the fragment after this round.
+        counted: The contributions in the mean, in the order of summation.
+        left_out: The contributions that were excluded as outliers.
+        mergers: The sites that upload the mean for all sites; each steps in if those before it have
+            died. If the list is empty, each site downloads all pseudo-gradients.
+        back_to: For a rollback, the round to which the run returns.
+        model: For a rollback, the outer model of that round.
     """
 
     after: Id
@@ -132,11 +148,12 @@ class Closed(Manifest):
 
 
 class Heartbeat(Manifest):
-    """A site writes this again every `every_s` seconds.
+    """A site's sign of life, which it rewrites every `every_s` seconds.
 
-    date: seconds since 1970, by the site's own clock.
-    needs_s: how long it needs from a closed round to its next contribution, if it trains one step.
-    trouble: why its work does not count, if it does not.
+    Attributes:
+        date: Seconds since 1970, by the site's clock.
+        needs_s: The seconds that the site needs to download a round, take one step, and upload.
+        trouble: The reason why the site's work does not count, or None.
     """
 
     site: Label
@@ -149,7 +166,7 @@ class Heartbeat(Manifest):
 
 
 class Order(Manifest):
-    """How sites share the samples of a data set: see claims.py."""
+    """The order in which sites share the samples of a data set: see claims.py."""
 
-    seed: Annotated[int, Field(ge=0, lt=2**63)] | None  # None: they are not shuffled
+    seed: Annotated[int, Field(ge=0, lt=2**63)] | None  # None disables shuffling
     block: Annotated[int, Field(gt=0, le=2**31)]

@@ -1,4 +1,4 @@
-"""A flat model as a safetensors file, with the names of its parameters."""
+"""Writes a flat model as a safetensors file with the names of its parameters."""
 
 import os
 from collections.abc import Mapping
@@ -13,13 +13,18 @@ from decentral.sites.manifests import Run
 
 
 def state_dict_key(name: str) -> str:
-    """Remove what activation checkpointing adds to the name of a tensor, but not to its key."""
+    """Return the state_dict key of a parameter, without activation checkpointing's prefix."""
     return name.replace("_checkpoint_wrapped_module.", "")
 
 
 def write_model(path: Path, run: Run, flat: Tensor, about: Mapping[str, str] | None = None) -> None:
-    """The file appears whole or not at all. Raises OSError if it cannot be written."""
-    dtypes, new = dtypes_of(run), path.with_name(f".{path.name}.new")
+    """Write the model `flat` to `path` atomically, with `about` as metadata.
+
+    Raises:
+        OSError: If the file cannot be written.
+    """
+    dtypes = dtypes_of(run)
+    new = path.with_name(f".{path.name}.new")
     tensors = {
         state_dict_key(WRAPPERS.sub("", name) if run.format == 1 else name): view.to(dtypes[name])
         for name, view in layout_of(run).views(flat).items()
@@ -27,7 +32,7 @@ def write_model(path: Path, run: Run, flat: Tensor, about: Mapping[str, str] | N
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         new.touch()
-        mode = new.stat().st_mode  # safetensors writes files for their owner alone
+        mode = new.stat().st_mode  # safetensors would make the file readable only by its owner
         save_file(tensors, new, {"format": "pt", **(about or {})})
         new.chmod(mode)
         os.replace(new, path)

@@ -1,4 +1,4 @@
-"""What a bucket says of its rounds and sites, in either format, for `watch` and `report`."""
+"""Summarizes the rounds and sites of a bucket of either format, for `watch` and `report`."""
 
 import math
 import time
@@ -20,26 +20,36 @@ MAX_ROUNDS = 10**6
 
 
 class Overview:
-    """Reads the run at a URL, and never writes. Raises UserError, with `key`, if there is none.
+    """A read-only view of the run in a bucket.
 
-    rounds: the closed ones of each fragment, as far as `update` has read them. One whose file is
-        missing or damaged is None.
+    Args:
+        url: The URL of the bucket.
+        key: The name of the option that holds the URL, for error messages.
+
+    Attributes:
+        rounds: The closed rounds of each fragment that `update` has read. A round whose file is
+            missing
+            or damaged is None.
+
+    Raises:
+        UserError: If there is no run at `url`.
     """
 
     def __init__(self, url: str, key: str = "DIR"):
-        self.store, self._key = Patient(BucketStore(url, key)), key
+        self.store = Patient(BucketStore(url, key))
+        self._key = key
         self.run = open_run(self.store, key)
         self.rounds: list[list[Closed | None]] = []
         self._is_listed: set[int] = set()  # fragments whose rounds were listed once
 
     def update(self, fragments: int | None = None) -> None:
-        """Read the rounds that were closed since the last call; by default of all fragments."""
+        """Read the newly closed rounds of the first `fragments` fragments (default: all)."""
         if self.run.format != FORMAT:
             self.run = open_run(self.store, self._key)
         for fragment in count() if fragments is None else range(fragments):
             rounds = self.rounds[fragment] if fragment < len(self.rounds) else []
             if self.run.is_upgraded and fragment not in self._is_listed:
-                rounds += self._of_format_1(fragment, rounds[-1] if rounds else None)
+                rounds += self._format_1_rounds(fragment, rounds[-1] if rounds else None)
             if self.run.format == FORMAT:
                 self._read(fragment, rounds)
             if not rounds:
@@ -47,6 +57,7 @@ class Overview:
             self.rounds[fragment : fragment + 1] = [rounds]
 
     def _read(self, fragment: int, rounds: list[Closed | None]) -> None:
+        """Append the newly closed rounds of `fragment` to `rounds`."""
         files = FragmentFiles(self.store, self.run.id, fragment)
 
         def closed(number: int) -> Closed | None:
@@ -61,10 +72,11 @@ class Overview:
                 raise Damaged(f"{files.folder} names more than {MAX_ROUNDS:,} rounds")
             rounds += self.store.each([partial(closed, number) for number in numbers])
             self._is_listed.add(fragment)
-        while (found := closed(len(rounds))) is not None:
-            rounds.append(found)
+        while (newest := closed(len(rounds))) is not None:
+            rounds.append(newest)
 
-    def _of_format_1(self, fragment: int, last: Closed | None) -> Iterator[Closed]:
+    def _format_1_rounds(self, fragment: int, last: Closed | None) -> Iterator[Closed]:
+        """Yield the format-1 rounds of `fragment` after `last`, converted to the current format."""
         head = Head() if last is None else last.head
         for old in upgrade.closed_rounds(Files(self.store, fragment), head.number):
             counted = [upgrade.as_contribution(each) for each in old]
@@ -75,52 +87,63 @@ class Overview:
             yield Closed(after=NOBODY, head=head, counted=counted)
 
     def progress(self) -> str | None:
-        """How much of its steps or tokens the run has, if it has an end."""
+        """Describe the progress towards the run's total, or return None if it has no total."""
         known = [each for each in (self.rounds or [[]])[0] if each is not None]
-        head, run = known[-1].head if known else Head(), self.run
+        head = known[-1].head if known else Head()
+        run = self.run
         done, total, unit = head.steps, run.total_steps, "steps"
         if run.total_tokens is not None:
             done, total, unit = head.tokens, run.total_tokens, "tokens"
         return None if total is None else f"{done:,} of {total:,} {unit} ({done / total:.0%})"
 
     def sites(self) -> list["SiteFigures"]:
-        """Each site that has contributed, or has a heartbeat. Processes with one label are one."""
-        found: dict[str, SiteFigures] = {}
+        """Return statistics for each site that has contributed or has a heartbeat.
+
+        Processes with the same label count as one site.
+        """
+        by_label: dict[str, SiteFigures] = {}
         first = [each for each in (self.rounds or [[]])[0] if each and each.back_to is None]
         for number, closed in enumerate(first):
             for each in [*closed.counted, *closed.left_out]:
-                found.setdefault(each.site, SiteFigures(each.site, len(first) - number))
+                by_label.setdefault(each.site, SiteFigures(each.site, len(first) - number))
             for label in {each.site for each in closed.counted}:
-                own = [each for each in closed.counted if each.site == label]
-                found[label].add(own, len(first) - 1 - number)
+                contributions = [each for each in closed.counted if each.site == label]
+                by_label[label].add(contributions, len(first) - 1 - number)
         for closed in (each for rounds in self.rounds for each in rounds if each):
             for each in closed.counted:
-                found.setdefault(each.site, SiteFigures(each.site, 0)).bytes_sent += each.size
+                by_label.setdefault(each.site, SiteFigures(each.site, 0)).bytes_sent += each.size
         for heartbeat in self._heartbeats():
-            found.setdefault(heartbeat.site, SiteFigures(heartbeat.site, 0)).heartbeat = heartbeat
-        return [found[label] for label in sorted(found)]
+            by_label.setdefault(
+                heartbeat.site, SiteFigures(heartbeat.site, 0)
+            ).heartbeat = heartbeat
+        return [by_label[label] for label in sorted(by_label)]
 
     def _heartbeats(self) -> list[Heartbeat]:
-        """Those of living sites come last."""
-        files, date = Heartbeats(self.store, self.run.id), time.time()
+        """Read all heartbeats, sorted so that those of live sites come last."""
+        files = Heartbeats(self.store, self.run.id)
+        date = time.time()
         ids = files.ids() if self.run.format == FORMAT else []
-        found = filter(None, self.store.each([partial(files.read, site) for site in ids]))
-        return sorted(found, key=lambda each: (is_recent(each, date), each.date))
+        heartbeats = filter(None, self.store.each([partial(files.read, site) for site in ids]))
+        return sorted(heartbeats, key=lambda each: (is_recent(each, date), each.date))
 
 
 def mean_loss(contributions: Sequence[Contribution]) -> float:
-    """Over the steps of those that tell their loss; NaN if none does."""
-    told = [(each.loss, each.steps) for each in contributions if each.loss is not None]
-    total = sum(steps for _, steps in told)
-    return math.fsum(loss * (steps / total) for loss, steps in told) if told else math.nan
+    """Return the step-weighted mean of the reported losses, or NaN if none is reported."""
+    losses = [(each.loss, each.steps) for each in contributions if each.loss is not None]
+    total = sum(steps for _, steps in losses)
+    return math.fsum(loss * (steps / total) for loss, steps in losses) if losses else math.nan
 
 
 @dataclass
 class SiteFigures:
-    """What is known of one site.
+    """Statistics of one site.
 
-    rounds: closed since its first contribution. counted: those of them that have it.
-    absent: closed since the last that has it. loss, steps_per_s: in that one.
+    Attributes:
+        rounds: The number of rounds closed since the site's first contribution.
+        counted: The number of those rounds that counted the site.
+        absent: The number of rounds closed since the site last counted.
+        loss: The mean loss in the last round that counted the site.
+        steps_per_s: The training speed in that round.
     """
 
     label: str
@@ -134,12 +157,16 @@ class SiteFigures:
     heartbeat: Heartbeat | None = None
 
     def add(self, contributions: Sequence[Contribution], rounds_after: int) -> None:
+        """Add the site's `contributions` to a round that `rounds_after` closed rounds follow."""
         steps, seconds = sum(c.steps for c in contributions), sum(c.seconds for c in contributions)
-        self.counted, self.absent, self.steps = self.counted + 1, rounds_after, self.steps + steps
+        self.counted += 1
+        self.absent = rounds_after
+        self.steps += steps
         self.loss = mean_loss(contributions)
         self.steps_per_s = steps / seconds if seconds else math.nan
 
     def state(self, date: float) -> "State":
+        """Return the status of the site at `date`, in seconds since 1970."""
         heartbeat = self.heartbeat
         if heartbeat is None:
             return State("")
@@ -155,7 +182,7 @@ class SiteFigures:
 
 
 class State(NamedTuple):
-    """What a site does, and what it says about its trouble."""
+    """The status of a site in words, and the problem that the site reports, if any."""
 
     words: str
     trouble: str | None = None

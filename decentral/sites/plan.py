@@ -1,4 +1,4 @@
-"""A method with outer steps, as sites take them."""
+"""The settings of a method with outer steps, in the form that sites use."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -17,10 +17,16 @@ from decentral.training.interfaces import Compressor, Outer
 
 
 class Plan(NamedTuple):
-    """The method, for one model.
+    """The settings of a method for one specific model.
 
-    places: where each fragment is in the flat model.
-    keep: the share of theta that stays in an outer step. decay: of the error feedback.
+    Attributes:
+        outer: The outer optimizer.
+        period: The local steps between two rounds of a fragment.
+        places: The slice of the flat model for each fragment.
+        keep: The fraction of the local model that is kept in an outer step.
+        wire: The codec for pseudo-gradients, or None.
+        decay: The decay factor of the error feedback.
+        clips: The clipping of pseudo-gradients, or None.
     """
 
     outer: Outer
@@ -32,24 +38,26 @@ class Plan(NamedTuple):
     clips: Clipping | None = None
 
     def turns(self) -> list["Turn"]:
-        """The turn of each fragment at the start of a run."""
+        """Return the initial `Turn` of each fragment, staggered evenly over the period."""
         every = self.period // len(self.places)
         return [Turn(self.period - (n + 1) * every) for n in range(len(self.places))]
 
     def message_size(self, like: Tensor) -> int:
-        """Bytes of the message for a pseudo-gradient like this."""
+        """Return the bytes of the message for a pseudo-gradient shaped as `like`."""
         return like.nbytes if self.wire is None else self.wire.size(like)
 
 
 def plan_of(
     algorithm: Algorithm, layout: Layout, matrices: Sequence[tuple[slice, torch.Size]]
 ) -> Plan:
-    """The plan for a model with this flat layout and these hidden matrices. The method has passed
-    `site_errors`."""
+    """Return the `Plan` of `algorithm` for a model with this `layout` and these hidden `matrices`.
+
+    The algorithm must have passed `site_errors`.
+    """
     rule, limit = algorithm.rule, algorithm.clip_changes
     clips = None if limit is None else Clipping(limit, layout)
     period = rule.period or algorithm.schedule.period
-    assert period is not None, "checked before"
+    assert period is not None, "`site_errors` requires a period"
     sizes = layout.sizes(0, layout.size)
     if isinstance(rule, OuterSteps):
         places = cut_between_tensors(sizes, rule.fragments)
@@ -60,16 +68,20 @@ def plan_of(
 
 @dataclass
 class Turn:
-    """When a site sends a fragment of the model, and when it waits for the round.
+    """Tracks when a site sends a fragment of the model, and when it must wait for the round.
 
-    steps: since it was last sent.
+    Attributes:
+        steps: The local steps since the fragment was last sent.
+        is_sent: Whether the fragment has been sent and its round has not yet arrived.
     """
 
     steps: int
     is_sent: bool = False
 
     def is_due(self, period: int, others_are_ready: bool) -> bool:
+        """Return whether to send the fragment: after `period` steps, or once other sites wait."""
         return not self.is_sent and (self.steps >= period or others_are_ready)
 
     def must_wait(self, delay: int | None) -> bool:
+        """Return whether the site has trained `delay` steps since sending and must now wait."""
         return self.is_sent and delay is not None and self.steps >= delay

@@ -1,11 +1,13 @@
-"""Takes one fragment of a site's model through its rounds, as far as that needs the bucket.
+"""The storage requests that take one fragment of a site's model through its rounds.
 
-    look -> fetch -> merge -> publish -> hand over -> (the site takes it) -> look
+The phases of a round:
+
+    look -> fetch -> merge -> publish -> hand over -> (the site applies the round) -> look
                |---> read_mean --------------^
                '---> jump -------------------'
 
-Each call of `advance` makes a few requests and returns. If one fails, the same call is made again
-later. The training loop only sets `offer`, and takes `arrived`.
+Each call of `advance` makes a few requests and returns. If a request fails, the call is repeated
+later. The training loop only sets `Round.offer` and reads `Round.arrived`.
 """
 
 import math
@@ -23,15 +25,20 @@ from decentral.sites.heartbeats import Clock, Roster
 from decentral.sites.manifests import Closed, Head
 from decentral.sites.transfers import Copying, Merging, Sending
 
-BEHIND = 5  # rounds, from which on a site takes a saved model in place of the rounds
-MAX_PAUSE_S, MAX_LISTING_S = 2.0, 15.0  # between two requests for a file, and two listings
+MIN_JUMP_ROUNDS = 5  # a site this far behind downloads a saved model instead of each round
+MAX_PAUSE_S = 2.0  # between two polls for a file
+MAX_LISTING_S = 15.0  # between two listings of the contributions
 
 
 @dataclass
 class Arrived:
-    """What the site is to take: a closed round with its mean, or a whole outer model.
+    """A downloaded result for the site to apply: a round's mean, or a complete outer model.
 
-    head: after it. mean: None if nobody counts. state: of the outer optimizer, with phi.
+    Attributes:
+        closed: The closed round.
+        head: The position of the fragment once the result is applied.
+        mean: The mean pseudo-gradient, or None if no contribution counted.
+        state: The state of the outer optimizer including phi, if a saved model was downloaded.
     """
 
     closed: Closed
@@ -42,34 +49,41 @@ class Arrived:
 
 @dataclass
 class Round:
-    """What a site knows of the round that a fragment is in. Times are those of its clock."""
+    """A site's state for the current round of a fragment. Times are on the site's clock.
+
+    Checkpoints of the simulator store the fields by name (stacked.py).
+    """
 
     head: Head
-    event_s: float  # when something last happened
+    event_s: float  # when the round last made progress
     phase: str = "look"
-    offer: Sending | None = None  # the site's own contribution
+    offer: Sending | None = None  # this site's contribution
     offered_s: float | None = None  # when its upload began
-    has_written: bool = False
-    is_ready: bool = False  # whether the quorum is there, so that all should contribute
-    lacks: int = 0  # contributions, for the quorum
-    has_company: bool = True  # whether another site lives, while it lacks some
-    quorum_s: float | None = None
-    looked_s: float = -math.inf
-    list_s: float = 0.0  # when to look next whether it can be closed
+    has_written: bool = False  # whether its upload is complete
+    is_ready: bool = False  # whether the quorum is reached, so that all sites should contribute
+    lacks: int = 0  # the number of contributions missing from the quorum
+    has_company: bool = True  # whether another site is alive while contributions are missing
+    quorum_s: float | None = None  # when this site saw the quorum
+    looked_s: float = -math.inf  # when the bucket was last polled
+    list_s: float = 0.0  # when to check next whether the round can be closed
     closed: Closed | None = None
-    closed_s: float = 0.0
+    closed_s: float = 0.0  # when this site saw that the round is closed
     merging: Merging | None = None
     copying: Copying | None = None
-    coming: Arrived | None = None
-    arrived: Arrived | None = None
+    coming: Arrived | None = None  # the result, while transfers are in progress
+    arrived: Arrived | None = None  # the result, once the site can apply it
 
 
 class Rounds:
-    """The rounds of one fragment at the site `id`.
+    """Runs the rounds of one fragment at the site `id`.
 
-    is_leaving: whether the site trains no more until this round is closed.
-    may_remove: whether it removes old files.
-    upload_s, download_s: how long the last ones took.
+    Attributes:
+        now: The current round.
+        saving: The upload of the outer model for joining sites, while it is in progress.
+        is_leaving: Whether the site has stopped training until the current round closes.
+        may_remove: Whether the site removes old files.
+        upload_s: The duration of the last upload.
+        download_s: The duration of the last download.
     """
 
     remembers = "now", "saving", "upload_s", "download_s"
@@ -84,15 +98,20 @@ class Rounds:
         roster: Roster,
         clock: Clock,
     ):
-        self.files, self.fragment, self._id, self._over = files, fragment, id, over
-        self._roster, self._time = roster, clock.now
+        self.files = files
+        self.fragment = fragment
+        self._id = id
+        self._over = over
+        self._roster = roster
+        self._time = clock.now
         self.now = Round(head, clock.now())
-        self.saving: Copying | None = None  # the outer model, for sites that join
-        self.is_leaving, self.may_remove = False, True
+        self.saving: Copying | None = None
+        self.is_leaving = False
+        self.may_remove = True
         self.upload_s = self.download_s = 0.0
 
     def begin(self, arrived: Arrived) -> None:
-        """Go on to the next round. The site has taken this one."""
+        """Begin the next round after the site has applied `arrived`; save the model if due."""
         closed, head = arrived.closed, arrived.head
         saver = min(closed.counted, key=lambda each: each.needs_s).id if closed.counted else None
         is_due = arrived.state is None and head.number % history.SAVE_EVERY == 0
@@ -101,22 +120,25 @@ class Rounds:
             self.saving = history.model_upload(self.files, self.fragment, folder)
         self.now = Round(head, self._time())
 
-    def due_s(self, rarely: int = 1) -> float:
-        """When `advance` has something to do. rarely: look so many times as seldom while idle."""
+    def due_s(self, idle_backoff: int = 1) -> float:
+        """Return the time at which `advance` next has work.
+
+        `idle_backoff` multiplies the polling interval while the round has no quorum.
+        """
         now = self.now
         if now.arrived is not None:
             return math.inf
-        if self.saving is not None or self._uploads or now.phase not in ("look", "fetch"):
+        if self.saving is not None or self._is_uploading or now.phase not in ("look", "fetch"):
             return -math.inf
         pause = min(max((now.looked_s - now.event_s) / 10, 0.01), MAX_PAUSE_S)
         if now.has_written and now.phase == "look":
             return min(now.looked_s + pause, now.list_s)
         if self._over.grace_s:
             pause = min(pause, max(self._over.grace_s / 4, 0.25))
-        return now.looked_s + pause * (1 if now.is_ready else rarely)
+        return now.looked_s + pause * (1 if now.is_ready else idle_backoff)
 
     def advance(self) -> None:
-        """Take the next step. Raises StorageError if a request fails, or if files are damaged."""
+        """Make the next few requests. Raise StorageError if one fails or a file is damaged."""
         phases: dict[str, Callable[[], None]] = {
             "look": self._look,
             "fetch": self._fetch,
@@ -127,75 +149,87 @@ class Rounds:
             "hand over": self._hand_over,
         }
         is_stale = self._time() >= self.now.looked_s + MAX_PAUSE_S
-        if self.saving is not None and not (self._uploads or (self._looks and is_stale)):
+        if self.saving is not None and not (self._is_uploading or (self._is_polling and is_stale)):
             self.save()
         else:
             phases[self.now.phase]()
 
     @property
-    def _looks(self) -> bool:
+    def _is_polling(self) -> bool:
         return self.now.phase == "look"
 
     @property
-    def _uploads(self) -> bool:
-        return self._looks and self.now.offer is not None and not self.now.has_written
+    def _is_uploading(self) -> bool:
+        return self._is_polling and self.now.offer is not None and not self.now.has_written
 
     def _look(self) -> None:
-        """See whether the round is closed. If not, contribute to it, or try to close it."""
+        """Poll whether the round is closed. If it is open, upload to it or try to close it."""
         now, files, number = self.now, self.files, self.now.head.number
         if not (now.is_ready or now.offer is not None) and files.is_ready(number):
-            now.is_ready, now.event_s = True, self._time()
+            now.is_ready = True
+            now.event_s = self._time()
         closed = files.closed(number) if now.is_ready or now.offer is not None else None
-        if closed is None and self._uploads:
+        if closed is None and self._is_uploading:
             self._upload()
         elif closed is None and now.has_written and self._time() >= now.list_s:
             closed = self._try_to_close()
         now.looked_s = self._time()
         if closed is not None:
-            now.closed, now.closed_s, now.event_s = closed, now.looked_s, now.looked_s
-            now.phase, now.looked_s, now.lacks = "fetch", -math.inf, 0
+            now.closed = closed
+            now.closed_s = now.event_s = now.looked_s
+            now.phase = "fetch"
+            now.looked_s = -math.inf
+            now.lacks = 0
 
     def _upload(self) -> None:
+        """Upload the next pieces of this site's contribution, and finally its manifest."""
         now, files, number, offer = self.now, self.files, self.now.head.number, self.now.offer
-        assert offer is not None, "it uploads"
+        assert offer is not None, "called only while a contribution is pending"
         if now.offered_s is None:
             began = self._time()
             files.announce(number, self._id)
             if self._over.quorum == 1:
-                self._make_ready()
+                self._mark_ready()
             now.offered_s = began
         if not offer.is_done(self.fragment):
             offer.step(files.store, self.fragment)
             return
         files.submit(number, offer.manifest(self.fragment))
-        now.has_written, now.event_s, now.list_s = True, self._time(), self._time()
+        now.has_written = True
+        now.event_s, now.list_s = self._time(), self._time()
         self.upload_s = now.event_s - now.offered_s
 
-    def _make_ready(self) -> None:
+    def _mark_ready(self) -> None:
+        """Record in the bucket that the round has its quorum."""
         if not self.now.is_ready:
             self.files.make_ready(self.now.head.number)
             self.now.is_ready = True
 
     def _try_to_close(self) -> Closed | None:
+        """Close and return the round if it has its quorum and awaits no site; else return None."""
         now, files, number = self.now, self.files, self.now.head.number
         written, begun = files.senders(number)
         time = self._time()
         now.list_s = time + min(max((time - now.event_s) / 2, 0.25), MAX_LISTING_S)
-        now.lacks = self._lacks(written)
+        now.lacks = self._missing_contributions(written)
         if now.lacks:
             return None
-        self._make_ready()
+        self._mark_ready()
         now.quorum_s = time if now.quorum_s is None else now.quorum_s
         until = self._awaited_until(written, begun)
         if until is not None:
             now.list_s = min(now.list_s, until)
             return None
-        contributions, factor = files.contributions(number, written), self._over.outlier_factor
+        contributions = files.contributions(number, written)
+        factor = self._over.outlier_factor
         closed = closing.closed_round(now.head, self._id, contributions, self.fragment, factor)
         return files.close(number, closed)
 
-    def _lacks(self, written: list[str]) -> int:
-        """Contributions for the quorum. For a site's last steps, those count that have ended."""
+    def _missing_contributions(self, written: list[str]) -> int:
+        """Return the number of contributions that are missing from the quorum.
+
+        If this site is leaving and no other site is alive, sites that have ended count as present.
+        """
         lacks = self._over.quorum - len(written)
         if lacks > 0 and self.is_leaving:
             others = [site for site in self._roster.files.ids() if site not in written]
@@ -206,9 +240,10 @@ class Rounds:
         return max(0, lacks)
 
     def _awaited_until(self, written: list[str], begun: list[str]) -> float | None:
-        """Until when the round waits for a site that is alive; None if it waits for none."""
-        since, over = self.now.quorum_s, self._over
-        assert since is not None, "it has its quorum"
+        """Return the deadline of a live site that the round still waits for, or None."""
+        since = self.now.quorum_s
+        over = self._over
+        assert since is not None, "called only once the round has its quorum"
         is_over = over.grace_s is not None and self._time() >= since + over.grace_s
         for site in begun if is_over else sorted({*self._roster.files.ids(), *begun}):
             if site in written:
@@ -222,7 +257,7 @@ class Rounds:
         return None
 
     def _fetch(self) -> None:
-        """Choose how to get the result of the closed round."""
+        """Choose how to download the result of the closed round, and enter that phase."""
         now, files, closed = self.now, self.files, self._closed
         number = now.head.number
         counts = any(each.id == self._id for each in closed.counted)
@@ -232,8 +267,14 @@ class Rounds:
             now.copying = history.model_download(files, self.fragment, closed.model)
             now.coming, now.phase = Arrived(closed, closed.head), "jump"
         elif closed.after != now.head.closer:
-            self._give_up(Damaged(f"{files.round(number)} does not follow the round before"))
-        elif not counts and files.is_ready(number + BEHIND) and self._begin_jump(number + BEHIND):
+            self._skip_damaged_round(
+                Damaged(f"{files.round(number)} does not follow the round before")
+            )
+        elif (
+            not counts
+            and files.is_ready(number + MIN_JUMP_ROUNDS)
+            and self._begin_jump(number + MIN_JUMP_ROUNDS)
+        ):
             return
         elif not closed.counted:
             now.coming, now.phase = Arrived(closed, closed.head), "hand over"
@@ -242,7 +283,7 @@ class Rounds:
         now.looked_s = self._time()
 
     def _awaits_mean(self) -> bool:
-        """Whether another site has written the mean, or still may."""
+        """Return whether a merger has uploaded the mean or still may; if it has, start reading."""
         now, mergers = self.now, self._closed.mergers
         try:
             now.copying = history.mean_download(self.files, self.fragment, self._closed)
@@ -256,54 +297,62 @@ class Rounds:
         return waited_s < self._over.patience_s and any(map(self._roster.living, before))
 
     def _begin_merging(self) -> None:
+        """Enter the phase in which this site computes the mean from all pseudo-gradients."""
         now = self.now
         now.copying = None
-        now.merging, now.phase = Merging(self._closed, self.fragment.empty_sum(), self._id), "merge"
+        now.merging = Merging(self._closed, self.fragment.empty_sum(), self._id)
+        now.phase = "merge"
 
     def _merge(self) -> None:
+        """Download the next pieces of the pseudo-gradients, and add them to the mean."""
         now, closed = self.now, self._closed
-        assert now.merging is not None, "it merges"
+        assert now.merging is not None, "set when the phase began"
         try:
             mean = now.merging.step(self.files, self.fragment)
         except Damaged as error:
-            self._give_up(error)
+            self._skip_damaged_round(error)
             return
         if mean is None:
             return
-        now.merging, now.coming, now.phase = None, Arrived(closed, closed.head, mean), "hand over"
+        now.merging = None
+        now.coming = Arrived(closed, closed.head, mean)
+        now.phase = "hand over"
         if self._id in closed.mergers:
             folder = f"{self.files.work(now.head.number)}/{self._id}"
             now.copying = Copying({"mean": mean}, folder, self.fragment.pieces[0].stop)
             now.phase = "publish"
 
     def _publish(self) -> None:
+        """Upload the next pieces of the mean for the other sites, and finally its manifest."""
         now, store = self.now, self.files.store
-        assert now.copying is not None, "it publishes"
+        assert now.copying is not None, "set when the phase began"
         if now.copying.upload(store):
-            saved = history.saved_by(now.copying, self._closed.head)
+            saved = history.manifest_of(now.copying, self._closed.head)
             create(store, f"{self.files.work(now.head.number)}/mean.json", saved)
             now.phase = "hand over"
 
     def _read_mean(self) -> None:
+        """Download the next pieces of the mean that another site has uploaded."""
         now, closed = self.now, self._closed
-        assert now.copying is not None, "it reads"
+        assert now.copying is not None, "set when the phase began"
         try:
             if now.copying.download(self.files.store):
                 now.coming = Arrived(closed, closed.head, now.copying.tensors["mean"])
                 now.phase = "hand over"
-        except Damaged:  # the pseudo-gradients give the same
+        except Damaged:  # the mean can be computed from the pseudo-gradients instead
             self._begin_merging()
 
-    def _give_up(self, error: Damaged) -> None:
-        """This round cannot be taken. Take a newer model, or raise `error` if there is none."""
-        self.now.merging, self.now.copying, self.now.phase = None, None, "fetch"
+    def _skip_damaged_round(self, error: Damaged) -> None:
+        """Download a newer saved model instead of this round; raise `error` if there is none."""
+        self.now.merging = self.now.copying = None
+        self.now.phase = "fetch"
         if not self._begin_jump(self.now.head.number + 1):
             raise error
 
-    def _begin_jump(self, least: int) -> bool:
-        """Begin to download the newest saved model, if it is of the round `least` or later."""
+    def _begin_jump(self, min_round: int) -> bool:
+        """Start downloading the newest saved model. Return False if it precedes `min_round`."""
         now, newest = self.now, max(self.files.models(), default=-1)
-        if newest < least:
+        if newest < min_round:
             return False
         saved = self.files.model(newest)
         now.copying = history.model_download(self.files, self.fragment, saved)
@@ -311,28 +360,34 @@ class Rounds:
         return True
 
     def _jump(self) -> None:
+        """Download the next pieces of a saved model, or switch to a newer one if it is damaged."""
         now = self.now
-        assert now.copying is not None and now.coming is not None, "it jumps"  # noqa: PT018
+        assert now.copying is not None, "set when the phase began"
+        assert now.coming is not None, "set when the phase began"
         try:
             if now.copying.download(self.files.store):
                 now.coming.state, now.phase = now.copying.tensors, "hand over"
         except Damaged as error:
-            number, now.copying, now.phase = now.coming.head.number, None, "fetch"
+            number = now.coming.head.number
+            now.copying = None
+            now.phase = "fetch"
             if not self._begin_jump(number + 1):
                 raise error
 
     def _hand_over(self) -> None:
+        """Make the downloaded result available to the training loop."""
         now = self.now
-        self.download_s, now.copying = self._time() - now.closed_s, None
+        self.download_s = self._time() - now.closed_s
+        now.copying = None
         now.arrived, now.coming = now.coming, None
 
     def save(self) -> None:
-        """Write some more of the outer model. After the last piece, remove old files."""
-        assert self.saving is not None, "it saves"
+        """Upload the next pieces of the outer model. After the last piece, remove old files."""
+        assert self.saving is not None, "called only while a model is being saved"
         if self.saving.upload(self.files.store):
-            history.name_model(self.files, history.saved_by(self.saving, self.now.head))
+            history.commit_model(self.files, history.manifest_of(self.saving, self.now.head))
             self.saving = None
-            with suppress(StorageError):  # the next site that saves does it
+            with suppress(StorageError):  # the next site that saves will remove them
                 if self.may_remove:
                     history.remove_old(self.files)
                     self._roster.remove_forgotten()

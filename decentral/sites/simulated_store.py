@@ -1,30 +1,39 @@
-"""A `Store` in memory, whose requests take simulated time."""
+"""An in-memory `Store` whose requests take simulated time."""
 
 from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 
-from decentral.sites.store import AT_ONCE
+from decentral.sites.store import MAX_CONCURRENT
 
 T = TypeVar("T")
 Folders = dict[str, dict[str, bytes | None]]
-"""What is in each folder: the content of a file, or None for a folder."""
+"""The entries of each folder: the content of a file, or None for a subfolder."""
 
 
 class SimulatedStore:
-    """One site's link to the files of all. A request has its effect at once, and adds to `now`.
+    """One site's link to a simulated bucket. A request takes effect at once and advances `now`.
 
-    link_s(bytes): the seconds of a request that carries so many.
-    requests: how many of each kind. bytes_read: in all of them.
+    Args:
+        folders: The bucket's files, shared by all sites.
+        link_s: Returns the duration of a request with a payload of the given number of bytes.
+
+    Attributes:
+        now: The simulated time of this site, in seconds.
+        requests: The number of requests of each kind.
+        bytes_read: The total bytes downloaded.
     """
 
     url = "the simulated bucket"
 
     def __init__(self, folders: Folders, link_s: Callable[[int], float] = lambda size: 0.0):
-        self.folders, self.link_s = folders, link_s
-        self.now, self.requests, self.bytes_read = 0.0, Counter[str](), 0
+        self.folders = folders
+        self.link_s = link_s
+        self.now = 0.0
+        self.requests = Counter[str]()
+        self.bytes_read = 0
 
-    def get(self, name: str, most: int) -> bytes | None:
+    def get(self, name: str, max_bytes: int) -> bytes | None:
         folder, _, file = name.rpartition("/")
         content = self.folders.get(folder, {}).get(file)
         self._count("get", len(content or b""))
@@ -52,16 +61,18 @@ class SimulatedStore:
         remove(self.folders, name)
 
     def each(self, calls: Sequence[Callable[[], T]]) -> list[T]:
-        """Calls at the same time share the link, and wait for one round trip together."""
+        """Run `calls` as if concurrently: they share the bandwidth, and overlap their latency."""
         results = [call() for call in calls]
-        self.now -= (len(calls) + len(calls) // -AT_ONCE) * self.link_s(0)
+        self.now -= (len(calls) + len(calls) // -MAX_CONCURRENT) * self.link_s(0)
         return results
 
     def _count(self, kind: str, size: int) -> None:
+        """Count a request with a payload of `size` bytes, and advance the time by its duration."""
         self.requests[kind] += 1
         self.now += self.link_s(size)
 
     def _add(self, name: str, content: bytes | None) -> None:
+        """Add a file, or a folder if `content` is None, and create its parent folders."""
         folder, _, file = name.rpartition("/")
         if folder and folder not in self.folders:
             self._add(folder, None)

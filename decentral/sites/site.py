@@ -1,8 +1,8 @@
-"""The state machine of a site, for real and simulated ones. It is given a store and a clock.
+"""The state machine of a real or simulated site, driven by a given store and clock.
 
-Three callers drive it, in threads or by events. The training loop calls `count_step` and
-`exchange`, which compute and never wait. `advance` makes the requests of rounds, and `beat` writes
-a heartbeat; both return the seconds until they want to be called again.
+Three callers drive it, from threads or from simulated events. The training loop calls `count_step`
+and `exchange`, which compute but never block. `advance` makes the storage requests of the rounds,
+and `beat` writes a heartbeat; both return the seconds until their next call is due.
 """
 
 import math
@@ -28,14 +28,15 @@ from decentral.sites.standing import Standing
 from decentral.sites.store import Store
 from decentral.sites.transfers import Sending
 
-AGAIN_S = 0.2, 10.0  # the least and the most seconds until a failed request is made again
-SILENT_S = 30.0  # for the few bytes of a heartbeat, after which the storage counts as away
-COUNTING_BEATS = 3  # at which a new site counts the living ones
+MIN_RETRY_S = 0.2  # delay before a failed request is retried
+MAX_RETRY_S = 10.0
+SILENT_S = 30.0  # if writing a heartbeat takes longer, the storage counts as unreachable
+COUNTING_BEATS = 3  # a new site counts the live sites during this number of initial heartbeats
 
 
 @dataclass
 class Work:
-    """Steps of a site that are not in the outer model. loss and lr are sums over them."""
+    """Totals over local steps that are not yet in the outer model; `loss` and `lr` are sums."""
 
     steps: int = 0
     tokens: int = 0
@@ -45,20 +46,34 @@ class Work:
 
     def __add__(self, other: "Work") -> "Work":
         pairs = zip(vars(self).values(), vars(other).values(), strict=True)
-        return Work(*(own + added for own, added in pairs))
+        return Work(*(value + added for value, added in pairs))
 
 
 class Site:
-    """One process of a site in a run. `id` is random, and `label` is for people.
+    """The state of one site in a run.
 
-    fragments, heads: the outer model that it starts from, which `weights` have too.
-    warn: tells the user. joined_s: how long it took to get that model, as a first guess of its
-        link.
+    Args:
+        store: The bucket.
+        run: The run's manifest.
+        plan: The method's settings.
+        over: This site's settings for rounds.
+        weights: The local model, which must equal the outer model in `fragments`.
+        fragments: The outer model that the site starts from.
+        heads: The position of each fragment in the run.
+        id: A random id of this process.
+        label: The name of the site in messages and reports.
+        clock: The site's clock.
+        warn: Receives warnings for the user.
+        joined_s: The time that downloading the model took, as a first estimate of the link's speed.
 
-    `sites` is how many times its own steps and tokens all sites train, as far as it knows, and
-    `peers` is the number of other sites behind that ratio.
+    Attributes:
+        unsent: For each fragment, the work that has not been contributed yet.
+        offered: For each fragment, the work in the contribution to the open round.
+        sites: The estimated progress of all sites divided by this site's, in steps and in tokens.
+        peers: The number of other sites behind that estimate.
     """
 
+    # Checkpoints of the simulator store these attributes by name (stacked.py).
     remembers = (
         *("turns", "unsent", "offered", "steps", "beats", "sites", "peers"),
         *("_carried", "_counted_lr", "_stepped_s", "_step_s", "_again_s"),
@@ -81,10 +96,17 @@ class Site:
         joined_s: float = 0.0,
     ):
         over = over if run.leaves_out_outliers else replace(over, outlier_factor=None)
-        self.store, self.run, self.plan, self.over, self._weights = store, run, plan, over, weights
-        self.id, self.label, self.clock = id, label, clock
+        self.store = store
+        self.run = run
+        self.plan = plan
+        self.over = over
+        self._weights = weights
+        self.id = id
+        self.label = label
+        self.clock = clock
         self._heartbeats = Heartbeats(store, run.id)
-        self.roster, self.standing = Roster(self._heartbeats, clock), Standing(over, clock, warn)
+        self.roster = Roster(self._heartbeats, clock)
+        self.standing = Standing(over, clock, warn)
         self.rounds = [
             Rounds(FragmentFiles(store, run.id, n), fragment, head, id, over, self.roster, clock)
             for n, (fragment, head) in enumerate(zip(fragments, heads, strict=True))
@@ -92,25 +114,30 @@ class Site:
         for rounds in self.rounds:
             rounds.upload_s = rounds.download_s = joined_s / len(heads) / 2
         self.turns = plan.turns()
-        self.unsent, self.offered = [Work() for _ in heads], [Work() for _ in heads]
+        self.unsent = [Work() for _ in heads]
+        self.offered = [Work() for _ in heads]
         self.steps = self.beats = 0
         self.sites: tuple[float, float] = 1.0, 1.0
         self.peers = self.bytes_sent = 0
-        self.first_batch: int | None = None  # a checksum of it, if it is known
+        self.first_batch: int | None = None  # the checksum of the first batch, if known
         self.claims: Claims | None = None
         self.has_ended = False
-        self._beating_s: float | None = None  # since when a heartbeat is being written
-        self._carried = [Work() for _ in heads]  # of `unsent`, what earlier rounds should have had
+        self._beating_s: float | None = None  # when the heartbeat in progress began
+        self._carried = [Work() for _ in heads]  # the part of `unsent` that missed earlier rounds
+        # The mean learning rate of the last counted contribution of each fragment.
         self._counted_lr: list[float | None] = [None for _ in heads]
-        self._stepped_s, self._step_s = clock.now(), 0.0
-        self._again_s, self._has_claimed = -math.inf, False
+        self._stepped_s = clock.now()  # when the current step began
+        self._step_s = 0.0  # the duration of the last step
+        self._again_s = -math.inf  # when to retry after a failed request
+        self._has_claimed = False  # whether the last job was a claim
 
-    # For the training loop.
+    # Methods for the training loop.
 
     def count_step(self, tokens: int, loss: float | Tensor, lr: float) -> None:
-        """The loop has taken a local step. loss: NaN if it is not known."""
+        """Record a local step. Pass NaN as `loss` if the loss is unknown."""
         now = self.clock.now()
-        self._step_s, self._stepped_s = now - self._stepped_s, now
+        self._step_s = now - self._stepped_s
+        self._stepped_s = now
         self.steps += 1
         for number, turn in enumerate(self.turns):
             turn.steps += 1
@@ -118,7 +145,7 @@ class Site:
 
     @property
     def has_news(self) -> bool:
-        """Whether `exchange` has something to do."""
+        """Whether a round has arrived or a contribution is due, so that `exchange` has work."""
         return any(r.now.arrived or self._is_due(n) for n, r in enumerate(self.rounds))
 
     @property
@@ -127,34 +154,37 @@ class Site:
         return any(turn.must_wait(self.over.delay) for turn in self.turns)
 
     def exchange(self) -> bool:
-        """Take the rounds that have arrived, and contribute to those that are due.
+        """Apply the rounds that have arrived, and prepare the contributions that are due.
 
-        Returns False if the model was not finite, and has become the outer model.
+        Returns:
+            False if the local model was not finite and has been reset to the outer model.
         """
         is_finite = True
         for number, rounds in enumerate(self.rounds):
             if (arrived := rounds.now.arrived) is not None:
-                is_finite &= self._take(number, arrived)
+                is_finite &= self._apply_round(number, arrived)
             if self._is_due(number):
-                is_finite &= self._offer(number)
+                is_finite &= self._contribute(number)
         self._stepped_s = self.clock.now()
         return is_finite
 
     def _is_due(self, number: int) -> bool:
+        """Return whether fragment `number` should contribute to its open round now."""
         rounds = self.rounds[number]
         if not self.unsent[number].steps or rounds.now.closed or self._is_at_end(rounds.now.head):
             return False
         return self.turns[number].is_due(self.plan.period, rounds.now.is_ready or rounds.is_leaving)
 
-    def _offer(self, number: int) -> bool:
+    def _contribute(self, number: int) -> bool:
+        """Queue the contribution of fragment `number`. Return False if the model is not finite."""
         rounds, work, turn = self.rounds[number], self.unsent[number], self.turns[number]
         if not rounds.fragment.send(self._weights):
             self._restart_all()
             turn.steps = 0
             self.standing.not_finite(number, self.steps, rounds.now.head.number)
             return False
-        loss, lr, before = float(work.loss) / work.steps, work.lr / work.steps, self._counted_lr
-        counted_lr = before[number]
+        loss, lr = float(work.loss) / work.steps, work.lr / work.steps
+        counted_lr = self._counted_lr[number]
         contribution = Contribution(
             id=self.id,
             site=self.label,
@@ -169,34 +199,44 @@ class Site:
         )
         key = int(hash64(torch.tensor(self.steps), number, int(self.id, 16)))
         self.unsent[number], self.offered[number] = Work(), work
-        turn.steps, turn.is_sent = 0, True
+        turn.steps = 0
+        turn.is_sent = True
         self.bytes_sent += sum(rounds.fragment.message_sizes)
         folder = f"{rounds.files.work(rounds.now.head.number)}/{self.id}"
         rounds.now.offer = Sending(contribution, folder, key)
         return True
 
-    def _take(self, number: int, arrived: Arrived) -> bool:
-        rounds, closed, offered = self.rounds[number], arrived.closed, self.offered[number]
-        fragment, is_finite = rounds.fragment, True
-        own = next((each for each in closed.counted if each.id == self.id), None)
+    def _apply_round(self, number: int, arrived: Arrived) -> bool:
+        """Apply a closed round to fragment `number`. Return whether the local model is finite."""
+        rounds = self.rounds[number]
+        fragment = rounds.fragment
+        closed = arrived.closed
+        offered = self.offered[number]
+        is_finite = True
+        contribution = next((each for each in closed.counted if each.id == self.id), None)
         outlier = next((each for each in closed.left_out if each.id == self.id), None)
-        if own is None:
+        if contribution is None:
             self.unsent[number] = offered + self.unsent[number]
-        self.offered[number], self.turns[number].is_sent = Work(), False
+        self.offered[number] = Work()
+        self.turns[number].is_sent = False
         unsent = self.unsent[number]
-        self._carried[number] = unsent if own is None else Work()
+        self._carried[number] = unsent if contribution is None else Work()
         if arrived.state is not None:
             fragment.state = arrived.state
         elif arrived.mean is not None:
-            k = None if own is None else self.run.spread * min(1.0, unsent.steps / own.steps)
+            k = (
+                None
+                if contribution is None
+                else self.run.spread * min(1.0, unsent.steps / contribution.steps)
+            )
             short = is_short(self.plan, rounds.now.head.number, closed.counted)
             is_finite = fragment.step(arrived.mean, short, self._weights, k)
         fragment.forget_sent()
 
-        if own is not None:
+        if contribution is not None:
             self._counted_lr[number] = offered.lr / offered.steps
-            self._count_sites(own, closed)
-            self.standing.counted(number, own, closed)
+            self._update_progress_ratio(contribution, closed)
+            self.standing.counted(number, contribution, closed)
         if closed.back_to is not None:
             self.standing.rolled_back(closed.back_to, unsent.steps)
             for turn, first in zip(self.turns, self.plan.turns(), strict=True):
@@ -211,25 +251,31 @@ class Site:
         elif not is_finite:
             self.standing.not_finite(number, self.steps, arrived.head.number)
             self._restart_all()
-        elif own is None and unsent.steps:
+        elif contribution is None and unsent.steps:
             self.standing.missed(number, self.needs_s)
-        self.standing.saw(closed, self.id)
+        self.standing.log_round(closed, self.id)
         rounds.begin(arrived)
         return is_finite
 
-    def _count_sites(self, own: Contribution, closed: Closed) -> None:
-        steps = sum(each.steps for each in closed.counted) / own.steps
-        tokens = sum(each.tokens for each in closed.counted) / own.tokens if own.tokens else steps
-        self.sites, self.peers = (steps, tokens), len(closed.counted) - 1
+    def _update_progress_ratio(self, contribution: Contribution, closed: Closed) -> None:
+        """Update `sites` and `peers` from a round that counted this site's contribution."""
+        steps = sum(each.steps for each in closed.counted) / contribution.steps
+        tokens = (
+            sum(each.tokens for each in closed.counted) / contribution.tokens
+            if contribution.tokens
+            else steps
+        )
+        self.sites = (steps, tokens)
+        self.peers = len(closed.counted) - 1
 
     def _restart(self, number: int, keeps_model: bool = False) -> None:
-        """Give up what was trained of a fragment, and go on from the outer model."""
+        """Discard the unsent work of a fragment, and reset its weights unless `keeps_model`."""
         if not keeps_model:
             self.rounds[number].fragment.restart(self._weights)
         self.unsent[number] = self._carried[number] = Work()
 
     def _restart_all(self) -> None:
-        """The same for all fragments, because they have trained with one that was wrong."""
+        """Restart all fragments, because each has trained together with the invalid fragment."""
         for number in range(len(self.rounds)):
             self._restart(number)
 
@@ -242,7 +288,8 @@ class Site:
         of the last round relative to this site. A pause makes that ratio arbitrarily large, so
         each of them counts with at most one period more than this site.
         """
-        steps, tokens, is_finished = 0.0, 0.0, self.is_finished
+        steps = tokens = 0.0
+        is_finished = self.is_finished
         for number, rounds in enumerate(self.rounds):
             head, carried = rounds.now.head, self._carried[number]
             if self._is_at_end(head) and not is_finished:
@@ -260,44 +307,47 @@ class Site:
         return steps, tokens
 
     def assume_equal_pace(self, peers: int) -> None:
-        """Assume that `peers` other sites train as fast as this one, until a round shows more."""
-        self.sites, self.peers = (peers + 1.0, peers + 1.0), peers
+        """Assume that `peers` other sites train as fast as this site, until a round measures it."""
+        self.sites = (peers + 1.0, peers + 1.0)
+        self.peers = peers
 
     @property
     def is_finished(self) -> bool:
-        """Whether the outer model has all the steps or tokens that the run is to train."""
+        """Whether the outer model has reached the run's total of steps or tokens."""
         return all(self._is_at_end(rounds.now.head) for rounds in self.rounds)
 
     def _is_at_end(self, head: Head) -> bool:
+        """Return whether the fragment at `head` has reached the run's total."""
         return self.run.share(head.steps, head.tokens) >= 1
 
     def set_leaving(self, is_leaving: bool) -> None:
-        """While it is leaving, a site takes no step and contributes all that it has."""
+        """Enter or exit the leaving mode, in which the site stops and contributes all its work."""
         for rounds in self.rounds:
-            rounds.is_leaving, rounds.now.list_s = is_leaving, 0.0
+            rounds.is_leaving = is_leaving
+            rounds.now.list_s = 0.0
         self.standing.leaving_s = self.clock.now() if is_leaving else None
 
     @property
     def open_steps(self) -> int:
-        """Steps of this site that the outer model still is to get."""
+        """The number of this site's steps that have yet to enter the outer model."""
         return max(
             0 if self._is_at_end(rounds.now.head) else unsent.steps + offered.steps
             for rounds, unsent, offered in zip(self.rounds, self.unsent, self.offered, strict=True)
         )
 
     def hopeless(self) -> str | None:
-        """Why the work of a site that is leaving will not be in the outer model, if it will not."""
-        return self.standing.hopeless([each.now for each in self.rounds], self.open_steps > 0)
+        """Return why a leaving site's work cannot enter the outer model, or None if it can."""
+        return self.standing.leave_failure([each.now for each in self.rounds], self.open_steps > 0)
 
-    # For the bucket.
+    # Methods that access the bucket.
 
     @property
     def needs_s(self) -> float:
-        """Seconds from a closed round to this site's next contribution, if it trains one step."""
+        """The seconds that this site needs to download a round, take one step, and upload."""
         return self._step_s + sum(each.upload_s + each.download_s for each in self.rounds)
 
     def advance(self) -> float:
-        """Make the requests that are most urgent. Returns the seconds until more are due."""
+        """Make the most urgent storage requests. Return the seconds until more are due."""
         due_s, job = self._next_job()
         if due_s <= self.clock.now():
             self._has_claimed = job is self.claims
@@ -306,30 +356,37 @@ class Site:
                 self.standing.reached(self._name_of(job))
             except StorageError as error:
                 lasted_s = self.standing.failed(self._name_of(job), error)
-                self._again_s = self.clock.now() + min(max(lasted_s / 2, AGAIN_S[0]), AGAIN_S[1])
+                delay_s = min(max(lasted_s / 2, MIN_RETRY_S), MAX_RETRY_S)
+                self._again_s = self.clock.now() + delay_s
             self.watch()
             due_s, _ = self._next_job()
         return max(0.0, due_s - self.clock.now())
 
     def _next_job(self) -> tuple[float, Rounds | Claims]:
-        # Fragments take turns, so of all others than the next there is seldom news.
+        """Return the time at which the next job is due, and the job."""
+        # Fragments take turns, so all but the next fragment can be polled less often.
         following = max(range(len(self.turns)), key=lambda number: self.turns[number].steps)
         jobs = [
             (rounds.due_s(1 if number == following else len(self.rounds)), number)
             for number, rounds in enumerate(self.rounds)
         ]
         due_s, number = min(jobs)
-        # Claims take turns with rounds, or a loop that is faster than them would stop all rounds.
+        # Claims alternate with rounds; otherwise a loop that outruns its claims would starve
+        # rounds.
         has_turn = not self._has_claimed or due_s > self.clock.now()
         if self.claims is not None and self.claims.wants_more and has_turn:
             return self._again_s, self.claims
         return max(due_s, self._again_s), self.rounds[number]
 
     def _name_of(self, job: Rounds | Claims) -> str:
+        """Return the key under which `Standing` tracks failed requests of `job`."""
         return job.files.folder if isinstance(job, Rounds) else "data"
 
     def watch(self) -> None:
-        """Warn if no work counts. The loop calls this too: a request may hang, with its thread."""
+        """Warn if this site's work does not reach the outer model.
+
+        The training loop calls this method too, because the other threads may hang in a request.
+        """
         since_s = self._beating_s
         if since_s is not None and self.clock.now() - since_s > SILENT_S:
             self.standing.failed("run", StorageError(f"{self.store.url} does not answer"))
@@ -337,7 +394,11 @@ class Site:
         self.standing.watch([each.now for each in self.rounds], periods)
 
     def beat(self) -> float:
-        """Write a heartbeat, and check that the run is still there. Raises RunError if not."""
+        """Write a heartbeat, and return the seconds until the next heartbeat.
+
+        Raises:
+            RunError: If another run has replaced this run in the bucket.
+        """
         every_s = min(EVERY_S, max(self.over.patience_s / 4, 0.1))
         self._beating_s = self.clock.now()
         try:
@@ -354,7 +415,7 @@ class Site:
             )
             self._heartbeats.write(self.id, heartbeat)
             if self.beats <= COUNTING_BEATS and self._counted_lr[0] is None:
-                self.assume_equal_pace(len(self._others()))
+                self.assume_equal_pace(len(self._live_peers()))
             self.standing.reached("run")
         except StorageError as error:
             self.standing.failed("run", error)
@@ -363,15 +424,17 @@ class Site:
         self.watch()
         return every_s
 
-    def _others(self) -> list[str]:
-        """The other sites that seem to be alive."""
+    def _live_peers(self) -> list[str]:
+        """Return the ids of the other sites that appear to be alive."""
         roster = Roster(self._heartbeats, self.clock)
         return [site for site in roster.files.ids() if site != self.id and roster.living(site)]
 
     def end(self) -> None:
-        """Tell the others that this site has ended. The last one saves the outer model.
+        """Announce that this site has ended. The last site to end saves the outer model.
 
-        Raises RunError if the run is no longer in the bucket, and StorageError if that is away.
+        Raises:
+            RunError: If the run is no longer in the bucket.
+            StorageError: If the bucket is unreachable.
         """
         self.has_ended = True
         self.beat()
@@ -380,7 +443,7 @@ class Site:
         for rounds in self.rounds:
             while rounds.saving is not None:
                 rounds.save()
-        if not self._others():
+        if not self._live_peers():
             for rounds in self.rounds:
                 if rounds.now.head.number > max(rounds.files.models(), default=-1):
                     history.save(rounds.files, rounds.fragment, rounds.now.head, self.id)

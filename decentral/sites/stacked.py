@@ -1,4 +1,4 @@
-"""Workers of the simulator that exchange through a bucket. Each is a `Site`, as real ones are."""
+"""Simulated workers that exchange through a bucket. Each runs the same `Site` as a real site."""
 
 import dataclasses
 import logging
@@ -40,7 +40,7 @@ FIELDS_OF_0_3 = {
 
 
 class Alone(AsynchronousRule):
-    """Each worker trains alone. `method`: the one whose outer steps they take together."""
+    """A step rule for purely local steps. The sites take the outer steps of `method` in rounds."""
 
     exchanges = 0.0
 
@@ -52,12 +52,12 @@ class Alone(AsynchronousRule):
 
 
 def through_bucket(method: Algorithm) -> Algorithm:
-    """The method, with workers that have no common steps."""
+    """Wrap `method` as an asynchronous algorithm whose workers exchange only through a bucket."""
     return Algorithm(Alone(method), Averaging.NOBODY, Never(), name=method.name)
 
 
 class FlatWeights:
-    """The model of a site, which is one flat tensor."""
+    """The `Weights` of a site whose model is one flat tensor."""
 
     def __init__(self, x: Tensor):
         self.x = x
@@ -70,7 +70,7 @@ class FlatWeights:
 
 
 class SiteReplicas(StackedReplicas):
-    """The sites and their bucket. `SiteQueue` in clock/ says when each does what."""
+    """The simulated sites and their bucket. `SiteQueue` in clock/ schedules their events."""
 
     def __init__(self, *args: Any, plan: Plan, over: Bucket, **options: Any):
         super().__init__(*args, **options)
@@ -83,13 +83,15 @@ class SiteReplicas(StackedReplicas):
         create(first.store, RUN, self._run)
         for rounds in first.rounds:
             history.save(rounds.files, rounds.fragment, Head(), first.id)
-        for site in self.sites:  # all begin together, so they know how many they are
+        for site in self.sites:  # all sites start together, so they need not count each other
             site.beats = COUNTING_BEATS
             site.assume_equal_pace(len(self.sites) - 1)
             site.beat()
 
     def _site(self, worker: int, plan: Plan, over: Bucket) -> Site:
-        x, store = self._own[worker].x, self.stores[worker]
+        """Create the `Site` of `worker`, whose initial outer model is the worker's model."""
+        x = self._own[worker].x
+        store = self.stores[worker]
         fragments = [Fragment(plan, place, x.dtype, self._run.piece) for place in plan.places]
         for fragment in fragments:
             fragment.state = plan.outer.start(x[fragment.place].cpu())
@@ -106,18 +108,19 @@ class SiteReplicas(StackedReplicas):
 
     @property
     def common(self) -> Tensor:
-        """The newest outer model that a site has, [D]."""
+        """The newest outer model at any site, [D]."""
         newest = [
-            max(of_all, key=lambda rounds: rounds.now.head.number).fragment.phi
-            for of_all in zip(*(site.rounds for site in self.sites), strict=True)
+            max(per_site, key=lambda rounds: rounds.now.head.number).fragment.phi
+            for per_site in zip(*(site.rounds for site in self.sites), strict=True)
         ]
         return torch.cat(newest).to(self.x.device)
 
     def lr_at(self, step: int) -> float:
+        """Return the scheduled learning rate at `step`."""
         return self._settings.lr(step)
 
     def exchange(self, event: AsyncEvent) -> None:
-        """Let a site take its rounds, and contribute to the next ones."""
+        """Apply the arrived rounds and prepare the due contributions of the site `event.worker`."""
         site = self.sites[event.worker]
         before = site.bytes_sent
         if not site.exchange():
@@ -126,10 +129,10 @@ class SiteReplicas(StackedReplicas):
                     value.nan_to_num_(0.0, 0.0, 0.0)
         self.comm.count_sent(site.bytes_sent - before)
         if event.worker == 0:
-            self._remove_taken()
+            self._remove_applied_rounds()
 
-    def _remove_taken(self) -> None:
-        """Free the memory of rounds that all sites have taken."""
+    def _remove_applied_rounds(self) -> None:
+        """Free the pseudo-gradients of rounds that all sites have applied."""
         store = SimulatedStore(self._folders)
         for fragment in range(len(self.sites[0].rounds)):
             files = FragmentFiles(store, self._run.id, fragment)
@@ -142,10 +145,10 @@ class SiteReplicas(StackedReplicas):
         """Return the objects that have state, by their names in a checkpoint."""
         parts: dict[str, Any] = {}
         for worker, site in enumerate(self.sites):
-            own = {"site": site, "roster": site.roster, "standing": site.standing}
-            own |= {f"rounds/{n}": rounds for n, rounds in enumerate(site.rounds)}
-            own |= {f"fragment/{n}": rounds.fragment for n, rounds in enumerate(site.rounds)}
-            parts |= {f"{worker}/{name}": part for name, part in own.items()}
+            named = {"site": site, "roster": site.roster, "standing": site.standing}
+            named |= {f"rounds/{n}": rounds for n, rounds in enumerate(site.rounds)}
+            named |= {f"fragment/{n}": rounds.fragment for n, rounds in enumerate(site.rounds)}
+            parts |= {f"{worker}/{name}": part for name, part in named.items()}
         return parts
 
     def state_dict(self) -> dict[str, Any]:
@@ -153,20 +156,22 @@ class SiteReplicas(StackedReplicas):
             key: {name.lstrip("_"): getattr(part, name) for name in part.remembers}
             for key, part in self._parts().items()
         }
-        return super().state_dict() | {"sites": _plain({"parts": parts, "folders": self._folders})}
+        return super().state_dict() | {
+            "sites": _serialize({"parts": parts, "folders": self._folders})
+        }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         super().load_state_dict(state)
-        saved = _revived(state["sites"])
+        saved = _deserialize(state["sites"])
         if isinstance(saved, list):
-            saved = self._named(*saved)
+            saved = self._convert_0_3(*saved)
         self._folders.clear()
         self._folders.update(saved["folders"])
         for key, part in self._parts().items():
             for name in part.remembers:
                 setattr(part, name, saved["parts"][key][name.lstrip("_")])
 
-    def _named(self, lists: list[list[Any]], folders: Folders) -> dict[str, Any]:
+    def _convert_0_3(self, lists: list[list[Any]], folders: Folders) -> dict[str, Any]:
         """Convert the state in a checkpoint of release 0.3 to named fields."""
         parts = {
             key: dict(zip(FIELDS_OF_0_3[key.split("/")[1]], values, strict=True))
@@ -177,31 +182,32 @@ class SiteReplicas(StackedReplicas):
         return {"parts": parts, "folders": folders}
 
 
-def _plain(value: Any) -> Any:
-    """As a checkpoint can hold it: all but numbers, texts and tensors is a pair with its kind."""
+def _serialize(value: Any) -> Any:
+    """Convert `value` for a checkpoint: containers and objects become (type name, content)."""
     if isinstance(value, manifests.Manifest):
         return type(value).__name__, value.model_dump_json()
     if dataclasses.is_dataclass(value):
-        return type(value).__name__, _plain(vars(value))
+        return type(value).__name__, _serialize(vars(value))
     if isinstance(value, dict):
-        return "dict", {key: _plain(item) for key, item in value.items()}
+        return "dict", {key: _serialize(item) for key, item in value.items()}
     if isinstance(value, list | tuple | set):
-        return type(value).__name__, [_plain(item) for item in value]
+        return type(value).__name__, [_serialize(item) for item in value]
     if isinstance(value, bytes):
         return "bytes", torch.frombuffer(bytearray(value), dtype=torch.uint8)
     return value
 
 
-def _revived(value: Any) -> Any:
+def _deserialize(value: Any) -> Any:
+    """Rebuild the value that `_serialize` has converted."""
     if not isinstance(value, tuple | list):
         return value.clone() if isinstance(value, Tensor) else value
     kind, content = value
     if kind in MANIFESTS:
         return MANIFESTS[kind].model_validate_json(content)
     if kind in KINDS:
-        return KINDS[kind](**_revived(content))
+        return KINDS[kind](**_deserialize(content))
     if kind == "dict":
-        return {key: _revived(item) for key, item in content.items()}
+        return {key: _deserialize(item) for key, item in content.items()}
     if kind == "bytes":
         return content.numpy().tobytes()
-    return {"list": list, "tuple": tuple, "set": set}[kind](map(_revived, content))
+    return {"list": list, "tuple": tuple, "set": set}[kind](map(_deserialize, content))

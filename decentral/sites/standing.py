@@ -1,4 +1,4 @@
-"""Whether a site's work counts. If not, the site says why and what to do, and repeats that."""
+"""Tracks whether a site's work counts, and warns with the reason and a remedy if it does not."""
 
 import logging
 import math
@@ -15,10 +15,10 @@ from decentral.sites.rounds import Round
 
 log = logging.getLogger(__name__)
 
-ROUNDS = 3  # without this site, after which it warns
-REPEAT_S = 60.0  # between two such warnings
-NEAR = 0.01  # two pseudo-gradients are the same if their sketches differ by this share
-SAME = (
+MISSES_TO_WARN = 3  # consecutive rounds without this site after which it warns
+REPEAT_S = 60.0  # minimum time between two such warnings
+SKETCH_TOLERANCE = 0.01  # relative distance below which two sketches indicate the same data
+SAME_DATA = (
     "The sites {} and {} seem to train on the same batches, which wastes one of them. Loop over"
     " optimizer.batches(loader) with Bucket(..., total_steps=...), or give each site its own data"
     " or seed"
@@ -26,51 +26,66 @@ SAME = (
 
 
 class Standing:
-    """Follows what becomes of a site's contributions.
+    """Tracks the outcome of a site's contributions and storage requests.
 
-    trouble: why the site does not count at present, if that has lasted.
-    gone: says so if the run has been removed from the bucket.
-    leaving_s: since when the site waits for its last round.
+    Attributes:
+        trouble: The reason why the site's work persistently does not count, or None.
+        gone: The error message if the run has been removed from the bucket.
+        leaving_s: The time at which the site began to wait for its last round.
     """
 
+    # Checkpoints of the simulator store these attributes by name (stacked.py).
     remembers = "trouble", "_lost", "_late", "_misses", "_said", "_warned_s"
 
     def __init__(self, over: Bucket, clock: Clock, warn: Callable[[str], None]):
-        self._over, self._now, self._warn = over, clock.now, warn
+        self._over = over
+        self._now = clock.now
+        self._warn = warn
         self.trouble: str | None = None
         self.gone: str | None = None
         self.leaving_s: float | None = None
-        self._lost: dict[int, str] = {}  # why work was given up, until that fragment counts again
+        self._lost: dict[
+            int, str
+        ] = {}  # why a fragment's work was discarded, until it counts again
         self._late: str | None = None  # the reason of the last miss
         self._misses: dict[int, int] = {}  # rounds in a row without this site, by fragment
-        self._failures: dict[str, tuple[float, str]] = {}  # since when and why, by what failed
-        self._said: set[str] = set()  # warnings that come once
+        self._failures: dict[str, tuple[float, str]] = {}  # start time and reason, by job
+        self._said: set[str] = set()  # the keys of one-time warnings that have been issued
         self._warned_s = -math.inf
 
-    # What closed rounds say.
+    # Outcomes of closed rounds.
 
-    def counted(self, fragment: int, own: Contribution, closed: Closed) -> None:
+    def counted(self, fragment: int, contribution: Contribution, closed: Closed) -> None:
+        """Record that this site's `contribution` counted; warn if another site has its data."""
         self._lost.pop(fragment, None)
-        self._misses[fragment], self.trouble = 0, None
+        self._misses[fragment] = 0
+        self.trouble = None
         for other in closed.counted:
-            if other.id != own.id and _have_same_data(own, other):
-                self._once("same", SAME.format(own.site, other.site))
+            if other.id != contribution.id and _have_same_data(contribution, other):
+                self._warn_once("same", SAME_DATA.format(contribution.site, other.site))
 
     def missed(self, fragment: int, needs_s: float) -> None:
-        """A round was closed before this site's contribution was there."""
+        """Record that a round closed before this site's contribution arrived."""
         self._misses[fragment] = misses = self._misses.get(fragment, 0) + 1
         self._late = (
             f"its contributions come too late. It needs {needs_s:.1f} s to download a round, take a"
             " step and upload. Remove grace_s at all sites, so that rounds wait for it, or use a"
             " longer period or a codec"
         )
-        if misses >= ROUNDS:
-            self._complain(f"This site has not counted in {misses} rounds: {self._late}.")
+        if misses >= MISSES_TO_WARN:
+            self._warn_repeatedly(f"This site has not counted in {misses} rounds: {self._late}.")
 
-    def left_out(self, fragment: int, own: Contribution, closed: Closed, head: Head) -> None:
-        usual = usual_norm(own, [*closed.counted, *closed.left_out], head)
-        size = "is not finite" if own.norm is None else f"has the norm {own.norm:.3g}"
-        self._lose(
+    def left_out(
+        self, fragment: int, contribution: Contribution, closed: Closed, head: Head
+    ) -> None:
+        """Record and warn that this site's `contribution` was excluded as an outlier."""
+        usual = usual_norm(contribution, [*closed.counted, *closed.left_out], head)
+        size = (
+            "is not finite"
+            if contribution.norm is None
+            else f"has the norm {contribution.norm:.3g}"
+        )
+        self._record_discard(
             fragment,
             f"its pseudo-gradient of round {closed.head.number} {size}, and {usual:.3g} is usual,"
             " so it was left out. Look at this site's learning rate, data and GPU. If such steps"
@@ -79,16 +94,17 @@ class Standing:
         )
 
     def not_finite(self, fragment: int, steps: int, number: int) -> None:
-        self._lose(
+        """Record and warn that the local model was not finite after `steps`, in round `number`."""
+        self._record_discard(
             fragment,
             f"the model is not finite after {steps} steps. Look at its data, GPU and learning rate",
             f"not finite {number}",
         )
 
     def jumped(self, fragment: int, number: int, steps: int) -> None:
-        """The site has taken the saved model before the round `number`, and given up its steps."""
+        """Record that the site discarded `steps` steps to load the model of round `number`."""
         if steps:
-            self._lose(
+            self._record_discard(
                 fragment,
                 f"it was far behind, or files were missing, so it has taken the model of round"
                 f" {number} and given up {steps} steps. If that happens often, use a longer period"
@@ -97,67 +113,80 @@ class Standing:
             )
 
     def rolled_back(self, number: int, steps: int) -> None:
-        self._misses, self._lost, self.trouble = {}, {}, None
+        """Warn that the run was rolled back to round `number`, which discards `steps` steps."""
+        self._misses, self._lost = {}, {}
+        self.trouble = None
         self._warn(f"The run has gone back to round {number}. This site gives up {steps} steps.")
 
-    def saw(self, closed: Closed, own: str) -> None:
+    def log_round(self, closed: Closed, site_id: str) -> None:
+        """Log a closed round, and warn about excluded sites other than `site_id`."""
         names = ", ".join(each.site for each in closed.counted)
         log.info("Round %d: %s", closed.head.number, names)
         for each in closed.left_out:
-            if each.id != own:
-                told = (
+            if each.id != site_id:
+                self._warn_once(
+                    each.id,
                     f"Round {closed.head.number} leaves out {each.site}, whose pseudo-gradient is"
+                    " far larger than usual. Look at that site.",
                 )
-                self._once(each.id, f"{told} far larger than usual. Look at that site.")
 
-    def _lose(self, fragment: int, why: str, key: str) -> None:
-        self._lost[fragment] = self.trouble = why
-        self._once(key, f"This site goes on from the common model: {why}.")
+    def _record_discard(self, fragment: int, reason: str, key: str) -> None:
+        """Record why the work of `fragment` was discarded, and warn once per `key`."""
+        self._lost[fragment] = self.trouble = reason
+        self._warn_once(key, f"This site goes on from the common model: {reason}.")
 
-    # What requests say.
+    # Outcomes of storage requests.
 
-    def reached(self, what: str) -> None:
-        self._failures.pop(what, None)
-        self.gone = None if what == "run" else self.gone
+    def reached(self, job: str) -> None:
+        """Record that a storage request of `job` has succeeded."""
+        self._failures.pop(job, None)
+        self.gone = None if job == "run" else self.gone
 
-    def failed(self, what: str, error: StorageError) -> float:
-        """A request has failed. Returns for how many seconds such ones have."""
-        why = f"{error}. Check the connection and the keys; new keys are read at each attempt"
+    def failed(self, job: str, error: StorageError) -> float:
+        """Record a failed storage request of `job`. Return for how many seconds it has failed."""
+        reason = f"{error}. Check the connection and the keys; new keys are read at each attempt"
         if isinstance(error, Gone):
-            why = self.gone = str(error)
+            reason = self.gone = str(error)
         elif isinstance(error, Damaged):
-            why = f"{error}. Put the file back, or go back to an earlier round: decentral rollback"
+            reason = (
+                f"{error}. Put the file back, or go back to an earlier round: decentral rollback"
+            )
         if not self._failures:
-            self._warn(f"{why}. This site trains on, and tries again.")
-        since_s, _ = self._failures.get(what, (self._now(), ""))
-        self._failures[what] = since_s, why
+            self._warn(f"{reason}. This site trains on, and tries again.")
+        since_s, _ = self._failures.get(job, (self._now(), ""))
+        self._failures[job] = since_s, reason
         return self._now() - since_s
 
     def watch(self, rounds: Sequence[Round], periods: int) -> None:
-        """Warn if no round can close. periods: that the site has trained since it last counted."""
-        if (stuck := self._stuck(rounds)) is not None:
-            since_s, why = stuck
-            lasted_s = self._now() - since_s
-            if lasted_s >= REPEAT_S or (periods >= ROUNDS and lasted_s >= MIN_WAIT_S):
-                self._complain(f"No work of this site has counted for {lasted_s:.0f} s: {why}.")
+        """Warn if the rounds have been unable to close for a long time.
 
-    def hopeless(self, rounds: Sequence[Round], has_open_steps: bool) -> str | None:
-        """Why the work of a leaving site is not in the outer model, unless it still may get in."""
-        assert self.leaving_s is not None, "it is leaving"
+        `periods` is the number of periods that the site has trained since its work last counted.
+        """
+        if (stuck := self._blockage(rounds)) is not None:
+            since_s, reason = stuck
+            lasted_s = self._now() - since_s
+            if lasted_s >= REPEAT_S or (periods >= MISSES_TO_WARN and lasted_s >= MIN_WAIT_S):
+                self._warn_repeatedly(
+                    f"No work of this site has counted for {lasted_s:.0f} s: {reason}."
+                )
+
+    def leave_failure(self, rounds: Sequence[Round], has_open_steps: bool) -> str | None:
+        """Return why a leaving site's work cannot enter the outer model, or None if it can."""
+        assert self.leaving_s is not None, "called only while the site is leaving"
         misses = max(self._misses.values(), default=0)
         if not has_open_steps:
-            return next(iter(self._lost.values()), self._late if misses >= ROUNDS else None)
-        if (stuck := self._stuck(rounds)) is not None:
-            since_s, why = stuck
+            return next(iter(self._lost.values()), self._late if misses >= MISSES_TO_WARN else None)
+        if (stuck := self._blockage(rounds)) is not None:
+            since_s, reason = stuck
             wait_s = self._over.patience_s
             if not self._failures and not any(each.has_company for each in rounds if each.lacks):
                 wait_s = MIN_WAIT_S if self._over.grace_s is None else self._over.grace_s
-            return why if self._now() > max(since_s, self.leaving_s) + wait_s else None
+            return reason if self._now() > max(since_s, self.leaving_s) + wait_s else None
         has_tried = self._now() > self.leaving_s + self._over.patience_s
-        return self._late if misses >= ROUNDS and has_tried else None
+        return self._late if misses >= MISSES_TO_WARN and has_tried else None
 
-    def _stuck(self, rounds: Sequence[Round]) -> tuple[float, str] | None:
-        """Since when and why this site's rounds cannot close."""
+    def _blockage(self, rounds: Sequence[Round]) -> tuple[float, str] | None:
+        """Return since when and why this site's rounds cannot close, or None if they can."""
         if failures := [*self._failures.values()]:
             return min(failures)
         for each in rounds:
@@ -168,21 +197,25 @@ class Standing:
                 )
         return None
 
-    def _complain(self, text: str) -> None:
+    def _warn_repeatedly(self, text: str) -> None:
+        """Set `trouble` to `text`, and warn at most once every `REPEAT_S`."""
         self.trouble = text
         if self._now() >= self._warned_s + REPEAT_S:
             self._warned_s = self._now()
             self._warn(text)
 
-    def _once(self, key: str, text: str) -> None:
+    def _warn_once(self, key: str, text: str) -> None:
         if key not in self._said:
             self._said.add(key)
             self._warn(text)
 
 
-def _have_same_data(own: Contribution, other: Contribution) -> bool:
-    if own.first_batch is not None and own.first_batch == other.first_batch:
+def _have_same_data(contribution: Contribution, other: Contribution) -> bool:
+    """Return whether two contributions appear to come from the same training batches."""
+    if contribution.first_batch is not None and contribution.first_batch == other.first_batch:
         return True
-    if len(own.sketch) != len(other.sketch):
+    if len(contribution.sketch) != len(other.sketch):
         return False
-    return math.dist(own.sketch, other.sketch) < NEAR * math.hypot(*own.sketch)
+    return math.dist(contribution.sketch, other.sketch) < SKETCH_TOLERANCE * math.hypot(
+        *contribution.sketch
+    )

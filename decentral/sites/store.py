@@ -1,4 +1,4 @@
-"""What sites need of a storage, and how they get it from fsspec."""
+"""The storage interface that sites require, and its implementation with fsspec."""
 
 import os
 import re
@@ -19,31 +19,31 @@ from decentral.errors import UserError
 from decentral.records.storage import Storage, StorageError, background, reason_of
 
 T = TypeVar("T")
-AT_ONCE = 4  # requests that a site has under way
+MAX_CONCURRENT = 4  # concurrent requests of a site
 CREDENTIALS = re.compile(r"://[^/@]*:[^@]*@|://.*\?")  # a password, or a query with a signature
 ATOMIC = "use Amazon S3, Google Cloud Storage, Azure, or a folder on a file system with hard links"
-_in_memory = threading.Lock()  # fsspec's memory:// looks first and writes then
+_in_memory = threading.Lock()  # fsspec's memory:// does not create files atomically
 
 
 class Store(Protocol):
-    """Files in folders. Each call raises StorageError if it fails, and may have had its effect."""
+    """Storage of files in folders. A failed call raises StorageError but may have taken effect."""
 
     url: str
 
-    def get(self, name: str, most: int) -> bytes | None:
-        """The content of a file, of which `most` + 1 bytes suffice; None if there is none."""
+    def get(self, name: str, max_bytes: int) -> bytes | None:
+        """Read file `name`, or return None if absent. May stop after `max_bytes` + 1 bytes."""
         ...
 
     def create(self, name: str, content: bytes) -> bool:
-        """Write a whole file unless it exists. Of several who try, one gets True."""
+        """Write a file atomically unless it exists. Return True to the one caller that wrote it."""
         ...
 
     def put(self, name: str, content: bytes) -> None:
-        """Write or replace a whole file that nobody else writes."""
+        """Write or replace a file atomically. The file must have only one writer."""
         ...
 
     def names(self, folder: str) -> list[str]:
-        """What is in a folder; nothing if there is none."""
+        """List the entries of `folder`; a missing folder has none."""
         ...
 
     def remove(self, name: str) -> None:
@@ -51,27 +51,29 @@ class Store(Protocol):
         ...
 
     def each(self, calls: Sequence[Callable[[], T]]) -> list[T]:
-        """The results of several calls, of which AT_ONCE may run at the same time."""
+        """Run `calls`, up to `MAX_CONCURRENT` at a time, and return their results in order."""
         ...
 
 
 class Patient:
-    """A store that makes each request a few times, for those who have nothing else to do."""
+    """A `Store` that retries failed requests, sleeping for each of `pauses_s` in turn."""
 
     def __init__(self, store: Store, pauses_s: Sequence[float] = (0.2, 1.0, 4.0)):
-        self._store, self._pauses_s, self.url = store, pauses_s, store.url
+        self._store = store
+        self._pauses_s = pauses_s
+        self.url = store.url
 
-    def get(self, name: str, most: int) -> bytes | None:
-        return self._tried(self._store.get, name, most)
+    def get(self, name: str, max_bytes: int) -> bytes | None:
+        return self._with_retries(self._store.get, name, max_bytes)
 
     def create(self, name: str, content: bytes) -> bool:
-        return self._tried(self._store.create, name, content)
+        return self._with_retries(self._store.create, name, content)
 
     def put(self, name: str, content: bytes) -> None:
-        self._tried(self._store.put, name, content)
+        self._with_retries(self._store.put, name, content)
 
     def names(self, folder: str) -> list[str]:
-        return self._tried(self._store.names, folder)
+        return self._with_retries(self._store.names, folder)
 
     def remove(self, name: str) -> None:
         self._store.remove(name)
@@ -79,7 +81,7 @@ class Patient:
     def each(self, calls: Sequence[Callable[[], T]]) -> list[T]:
         return self._store.each(calls)
 
-    def _tried(self, request: Callable[..., T], *arguments: object) -> T:
+    def _with_retries(self, request: Callable[..., T], *arguments: object) -> T:
         for pause_s in self._pauses_s:
             with suppress(StorageError):
                 return request(*arguments)
@@ -88,7 +90,7 @@ class Patient:
 
 
 class BucketStore(Storage):
-    """A `Store` at a path or URL. `key` names the option that has the URL, for a UserError."""
+    """A `Store` at a path or URL. `key` is the option that holds the URL, for error messages."""
 
     def __init__(self, url: str, key: str = "over"):
         if CREDENTIALS.search(url):  # messages and reports show the URL
@@ -100,14 +102,14 @@ class BucketStore(Storage):
         super().__init__(url, key, skip_instance_cache=True)
         self._has_failed = False
 
-    def get(self, name: str, most: int) -> bytes | None:
-        with self._trying("read", name), suppress(FileNotFoundError):
+    def get(self, name: str, max_bytes: int) -> bytes | None:
+        with self._translating_errors("read", name), suppress(FileNotFoundError):
             if self._is_local:
                 os.lstat(f"{self._root}/{name}")
                 with self._open(name) as file:
-                    return file.read(most + 1)
+                    return file.read(max_bytes + 1)
             try:  # one GET, which costs a twelfth of a listing
-                return self._fs.cat_file(f"{self._root}/{name}", start=0, end=most + 1)
+                return self._fs.cat_file(f"{self._root}/{name}", start=0, end=max_bytes + 1)
             except Exception as error:  # each file system has exceptions of its own
                 if re.search("InvalidRange|range is not satisfiable", str(error), re.IGNORECASE):
                     return b""
@@ -115,10 +117,10 @@ class BucketStore(Storage):
         return None
 
     def create(self, name: str, content: bytes) -> bool:
-        with self._trying("write", name):
+        with self._translating_errors("write", name):
             try:
                 if self._is_local:
-                    self._write_here(name, content, os.link)
+                    self._write_local(name, content, os.link)
                 else:
                     with _in_memory if isinstance(self._fs, MemoryFileSystem) else nullcontext():
                         self._fs.pipe_file(f"{self._root}/{name}", content, mode="create")
@@ -129,39 +131,44 @@ class BucketStore(Storage):
         return True
 
     def put(self, name: str, content: bytes) -> None:
-        with self._trying("write", name):
+        with self._translating_errors("write", name):
             if self._is_local:
-                self._write_here(name, content, os.replace)
+                self._write_local(name, content, os.replace)
             else:
                 self._fs.pipe_file(f"{self._root}/{name}", content)
 
     def names(self, folder: str) -> list[str]:
-        with self._trying("read", folder):
+        with self._translating_errors("read", folder):
             return sorted(self.files(folder))
 
     def each(self, calls: Sequence[Callable[[], T]]) -> list[T]:
         results: list[T] = []
-        for start in range(0, len(calls), AT_ONCE):
-            first, *others = calls[start : start + AT_ONCE]
+        for start in range(0, len(calls), MAX_CONCURRENT):
+            first, *others = calls[start : start + MAX_CONCURRENT]
             running = [background(call) for call in others]
             try:
                 results.append(first())
-            finally:  # so that none is still under way when it is tried again
+            finally:  # no request may still be running when the caller retries
                 for each in running:
                     each.exception()
             results += [each.result() for each in running]
         return results
 
     def check(self) -> bool:
-        """Raise UserError if sites could not agree here. Returns whether they may delete files."""
-        kind, name = type(self._fs), f"probe-{secrets.token_hex(8)}"
+        """Verify that the storage creates files atomically, and return whether deletion is allowed.
+
+        Raises:
+            UserError: If the storage is not writable, or has no atomic conditional writes.
+        """
+        kind = type(self._fs)
+        name = f"probe-{secrets.token_hex(8)}"
         base = AsyncFileSystem if kind.async_impl else fsspec.AbstractFileSystem
         call = "_pipe_file" if kind.async_impl else "pipe_file"
         if not self._is_local and getattr(kind, call) is getattr(base, call):
             raise self._not_atomic("looks for a file first and writes it then")
         try:
             self.put(name, b"1")
-            with self._without_conditions():
+            with self._testing_conditional_writes():
                 overwrites = self.create(name, b"2") or self.get(name, 1) != b"1"
                 self.create(f"{name}-new", b"1")
             self.names("")
@@ -178,23 +185,23 @@ class BucketStore(Storage):
         return True
 
     @contextmanager
-    def _without_conditions(self) -> Iterator[None]:
-        """Inside, a request that fails although a plain write has worked lacks its condition."""
+    def _testing_conditional_writes(self) -> Iterator[None]:
+        """Report a StorageError as a lack of conditional writes; a plain write has just worked."""
         try:
             yield
         except StorageError as error:
             raise self._not_atomic(f"has no conditional writes ({error})") from None
 
-    def _not_atomic(self, what: str) -> UserError:
+    def _not_atomic(self, defect: str) -> UserError:
+        """Return the error for a storage whose `defect` prevents creating files atomically."""
         return UserError(
-            f"sites agree by files that only one of them can create, but {self.url} {what};"
-            f" {ATOMIC}",
+            f"sites need to create files atomically, but {self.url} {defect}; {ATOMIC}",
             self._key,
         )
 
     @contextmanager
-    def _trying(self, verb: str, name: str) -> Iterator[None]:
-        """Inside, each error is a StorageError. After one, the next request reads the keys anew."""
+    def _translating_errors(self, verb: str, name: str) -> Iterator[None]:
+        """Convert all errors to StorageError, and reload the credentials after a failure."""
         try:
             if self._has_failed and not self._is_local:
                 self._has_failed = False
@@ -206,8 +213,13 @@ class BucketStore(Storage):
                 raise
             raise StorageError(f"cannot {verb} {self.at(name)}: {reason_of(error)}") from error
 
-    def _write_here(self, name: str, content: bytes, place: Callable[[Path, Path], None]) -> None:
-        """Write a local file that appears whole or not at all, with the rights of the umask."""
+    def _write_local(
+        self, name: str, content: bytes, publish: Callable[[Path, Path], None]
+    ) -> None:
+        """Write a local file atomically, with the permissions of the umask.
+
+        `publish` links or moves the temporary file to its final path.
+        """
         if self._is_linked(name):
             raise StorageError(f"{self.at(name)} is a link, or in a folder that is one; remove it")
         path = Path(self._root, name)
@@ -218,6 +230,6 @@ class BucketStore(Storage):
                 file.write(content)
                 file.flush()
                 os.fsync(file.fileno())
-            place(new, path)
+            publish(new, path)
         finally:
             new.unlink(missing_ok=True)

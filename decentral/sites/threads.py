@@ -1,6 +1,6 @@
-"""Runs a real site: one thread makes the requests of its rounds, and one writes its heartbeats.
+"""Runs a real site: one thread makes the requests of its rounds, another writes heartbeats.
 
-They never keep a process from ending, whatever the storage does.
+Both are daemon threads, so that hanging storage never keeps the process from exiting.
 """
 
 import threading
@@ -9,31 +9,38 @@ from collections.abc import Callable
 from decentral.records.storage import StorageError
 from decentral.sites.site import Site
 
-LONGEST_S = 5.0  # between two calls
+MAX_SLEEP_S = 5.0  # between two calls of `Site.advance`
 
 
 class Threads:
-    """`error` is what has ended one of them. The training loop raises it."""
+    """The two background threads of a site.
+
+    Attributes:
+        error: The exception that ended one of the threads. The training loop raises it.
+    """
 
     def __init__(self, site: Site):
         self.error: BaseException | None = None
-        self._site, self._stops, self._saves = site, threading.Event(), False
-        self._has_work, self._pause_s = threading.Event(), 0.0
+        self._site = site
+        self._stops = threading.Event()
+        self._saves = False
+        self._has_work = threading.Event()
+        self._pause_s = 0.0
         self._beats = threading.Thread(target=self._guarded, args=(self._beat,), daemon=True)
         self._rounds = threading.Thread(target=self._guarded, args=(self._advance,), daemon=True)
 
     def start(self) -> None:
-        """Write the first heartbeat, so that others wait for this site, and go on in threads."""
+        """Write the first heartbeat, so that other sites wait for this site; start the threads."""
         self._pause_s = self._site.beat()
         self._beats.start()
         self._rounds.start()
 
     def wake(self) -> None:
-        """The training loop has left something to do."""
+        """Wake the rounds thread, because the training loop has queued work for it."""
         self._has_work.set()
 
     def stop(self, saves: bool = False) -> None:
-        """Let the threads end. saves: whether the site ends in good order; see `Site.end`."""
+        """Ask the threads to exit. With `saves`, the site first calls `Site.end`."""
         if not self._stops.is_set():
             self._saves = saves
             self._stops.set()
@@ -44,24 +51,31 @@ class Threads:
         return self._stops.is_set()
 
     def have_ended(self, wait_s: float = 0.0) -> bool:
-        if threading.current_thread() not in (self._rounds, self._beats):  # which collect garbage
+        """Return whether the threads have exited, waiting up to `wait_s` for them."""
+        # Garbage collection may call this method from one of the threads, which must not join.
+        if threading.current_thread() not in (self._rounds, self._beats):
             self._rounds.join(wait_s)
         return not self._rounds.is_alive()
 
     def _guarded(self, work: Callable[[], None]) -> None:
+        """Run `work`, and store its exception in `error`."""
         try:
             work()
         except BaseException as error:  # the training loop raises it
             self.error = error
 
     def _beat(self) -> None:
+        """Write heartbeats until the site stops."""
         while not self._stops.wait(self._pause_s):
             self._pause_s = self._site.beat()
 
     def _advance(self) -> None:
+        """Advance the rounds until the site stops, and then announce its end."""
         while not self._stops.is_set():
             self._has_work.clear()
-            self._has_work.wait(0 if self._stops.is_set() else min(self._site.advance(), LONGEST_S))
+            self._has_work.wait(
+                0 if self._stops.is_set() else min(self._site.advance(), MAX_SLEEP_S)
+            )
         self._beats.join()
         if not self._saves:
             self._site.has_ended = True
@@ -69,5 +83,5 @@ class Threads:
             return
         try:
             self._site.end()
-        except StorageError:  # the rounds have all that the saved model would
+        except StorageError:  # the model can be rebuilt from the rounds
             return

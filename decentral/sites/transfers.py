@@ -1,7 +1,7 @@
-"""Uploads and downloads of a fragment's tensors. Each `step` moves a few pieces at once.
+"""Uploads and downloads of a fragment's tensors. Each step transfers a few pieces concurrently.
 
-A step that raises StorageError has changed nothing, and may be taken again. What a transfer
-remembers is in its fields, so that the simulator can save it.
+A step that raises StorageError has changed no state and can be retried. All state of a transfer is
+in its dataclass fields, which checkpoints of the simulator store by name.
 """
 
 import math
@@ -15,17 +15,24 @@ from decentral.network.comm import all_finite
 from decentral.sites.files import Damaged, FragmentFiles, read_piece, write_piece
 from decentral.sites.fragment import Fragment, cut, weights_of
 from decentral.sites.manifests import Closed, Contribution
-from decentral.sites.store import AT_ONCE, Store
+from decentral.sites.store import MAX_CONCURRENT, Store
 
-SKETCH = 32  # signed sums of the numbers of a pseudo-gradient, by which two are compared
+SKETCH = 32  # the number of signed sums by which two pseudo-gradients are compared
 NO_KEY = torch.zeros((), dtype=torch.int64)
 
 
 @dataclass
 class Sending:
-    """Uploads a site's pseudo-gradient into `folder`, and measures it on the way.
+    """Uploads a site's pseudo-gradient, and computes its norm and sketch along the way.
 
-    contribution: its manifest, without what is measured. key: random bits for the codec.
+    Attributes:
+        contribution: The manifest, without the computed fields.
+        folder: The destination of the pieces.
+        key: Random bits for the codec.
+        checksums: The checksums of the pieces uploaded so far.
+        square: The squared norm of those pieces.
+        squares: The squared norm of each tensor of the model, if clipping is enabled.
+        sketch: Signed sums of the elements of those pieces.
     """
 
     contribution: Contribution
@@ -33,14 +40,16 @@ class Sending:
     key: int
     checksums: list[int] = field(default_factory=list)
     square: float = 0.0
-    squares: Tensor | None = None  # of each tensor of the model, if they may be clipped
+    squares: Tensor | None = None
     sketch: Tensor = field(default_factory=lambda: torch.zeros(SKETCH, dtype=torch.float64))
 
     def is_done(self, fragment: Fragment) -> bool:
+        """Return whether all pieces have been uploaded."""
         return len(self.checksums) == len(fragment.pieces)
 
     def step(self, store: Store, fragment: Fragment) -> None:
-        numbers = range(len(fragment.pieces))[len(self.checksums) :][:AT_ONCE]
+        """Encode and upload the next pieces."""
+        numbers = range(len(fragment.pieces))[len(self.checksums) :][:MAX_CONCURRENT]
         messages = {n: fragment.message(n, torch.tensor(self.key ^ n)) for n in numbers}
         write = partial(write_piece, store)
         calls = [partial(write, f"{self.folder}/gradient-{n}", m) for n, m in messages.items()]
@@ -49,7 +58,9 @@ class Sending:
             self.measure(fragment, number, message)
 
     def measure(self, fragment: Fragment, number: int, message: Tensor) -> None:
-        value, clips = fragment.decoded(number, message), fragment.plan.clips
+        """Add the decoded `message` of piece `number` to the norms and the sketch."""
+        value = fragment.decoded(number, message)
+        clips = fragment.plan.clips
         if value is None:
             self.square = math.nan
             return
@@ -62,6 +73,7 @@ class Sending:
         self.sketch = self.sketch + added - subtracted
 
     def manifest(self, fragment: Fragment) -> Contribution:
+        """Return the contribution's manifest, completed with the checksums, norms and sketch."""
         measured: dict[str, object] = {
             "checksums": self.checksums,
             "size": sum(fragment.message_sizes),
@@ -75,9 +87,13 @@ class Sending:
 
 @dataclass
 class Merging:
-    """Downloads the pseudo-gradients of a closed round, and adds them up as they arrive.
+    """Downloads the pseudo-gradients of a closed round and accumulates their weighted mean.
 
-    own: the site that does so. It need not download its own.
+    Attributes:
+        closed: The round.
+        total: The weighted sum so far.
+        own: The id of the merging site, which need not download its own pseudo-gradient.
+        done: The number of pieces added so far.
     """
 
     closed: Closed
@@ -86,10 +102,14 @@ class Merging:
     done: int = 0
 
     def step(self, files: FragmentFiles, fragment: Fragment) -> Tensor | None:
-        """Returns the mean after the last step. Raises Damaged if a piece is."""
+        """Add the next pieces. Return the mean after the last piece, and None before.
+
+        Raises:
+            Damaged: If a piece is missing or corrupt.
+        """
         counted, weights = self.closed.counted, weights_of(self.closed.counted)
         count = len(fragment.pieces) * len(counted)
-        pairs = [divmod(each, len(counted)) for each in range(count)[self.done :][:AT_ONCE]]
+        pairs = [divmod(each, len(counted)) for each in range(count)[self.done :][:MAX_CONCURRENT]]
         calls = {
             pair: partial(self._value, files, fragment, pair[0], counted[pair[1]]) for pair in pairs
         }
@@ -102,27 +122,29 @@ class Merging:
         return self.total.div_(sum(weights)).to(fragment.dtype) if self.done == count else None
 
     def _value(
-        self, files: FragmentFiles, fragment: Fragment, piece: int, each: Contribution
+        self, files: FragmentFiles, fragment: Fragment, piece: int, contribution: Contribution
     ) -> Tensor:
-        name = f"{files.work(self.closed.head.number - 1)}/{each.id}/gradient-{piece}"
-        if not fits(each, fragment):
-            raise Damaged(f"{name} is of another model")
-        if each.id == self.own:
-            message = fragment.message(piece, NO_KEY)  # a codec has made it already
+        """Return one piece of the pseudo-gradient of `contribution`, decoded and clipped."""
+        name = f"{files.work(self.closed.head.number - 1)}/{contribution.id}/gradient-{piece}"
+        if not fits(contribution, fragment):
+            raise Damaged(f"{name} belongs to another model")
+        if contribution.id == self.own:
+            message = fragment.message(piece, NO_KEY)  # already encoded, so the key is unused
         else:
             size = fragment.message_sizes[piece]
-            message = read_piece(files.store, name, size, each.checksums[piece])
-        value, clips = fragment.decoded(piece, message), fragment.plan.clips
+            message = read_piece(files.store, name, size, contribution.checksums[piece])
+        value = fragment.decoded(piece, message)
+        clips = fragment.plan.clips
         if value is None or not all_finite(value):
-            raise Damaged(f"{name} has no finite numbers of this model")
+            raise Damaged(f"{name} does not decode to finite numbers for this model")
         if clips is not None:
             start = fragment.place.start + fragment.pieces[piece].start
-            value = clips.scaled(value, start, each.tensors)
+            value = clips.scaled(value, start, contribution.tensors)
         return value
 
 
 def fits(contribution: Contribution, fragment: Fragment) -> bool:
-    """Whether it can be a pseudo-gradient of this fragment."""
+    """Return whether `contribution` has the number of pieces and norms that `fragment` requires."""
     clips = fragment.plan.clips
     has_norms = clips is None or len(contribution.tensors) == clips.tensors
     return len(contribution.checksums) == len(fragment.pieces) and (
@@ -132,9 +154,14 @@ def fits(contribution: Contribution, fragment: Fragment) -> bool:
 
 @dataclass
 class Copying:
-    """Uploads or downloads flat tensors, each in pieces of so many numbers, in `folder`.
+    """Uploads or downloads flat tensors in pieces.
 
-    checksums: of each piece. An upload fills them.
+    Attributes:
+        tensors: The tensors to upload or to download into, by name.
+        folder: The folder of the pieces.
+        piece: The maximum number of elements in a piece.
+        checksums: The checksums of each tensor's pieces. An upload fills them in.
+        done: The number of pieces transferred so far.
     """
 
     tensors: dict[str, Tensor]
@@ -144,7 +171,7 @@ class Copying:
     done: int = 0
 
     def upload(self, store: Store) -> bool:
-        """Take a step. Returns whether all is written."""
+        """Upload the next pieces. Return whether the upload is complete."""
         pieces, is_last = self._next()
         calls = [partial(write_piece, store, f"{self.folder}/{n}-{i}", t) for n, i, t in pieces]
         for (name, _, _), checksum in zip(pieces, store.each(calls), strict=True):
@@ -153,14 +180,16 @@ class Copying:
         return is_last
 
     def download(self, store: Store) -> bool:
-        """Take a step. Returns whether all is read. Raises Damaged if a piece is."""
+        """Download the next pieces. Return True when complete; raise Damaged for a bad piece."""
         pieces, is_last = self._next()
         store.each([partial(self._read, store, *piece) for piece in pieces])
         self.done += len(pieces)
         return is_last
 
     def _read(self, store: Store, name: str, number: int, into: Tensor) -> None:
-        file, checksums = f"{self.folder}/{name}-{number}", self.checksums.get(name, [])
+        """Download piece `number` of tensor `name` into `into`, and verify it."""
+        file = f"{self.folder}/{name}-{number}"
+        checksums = self.checksums.get(name, [])
         if number >= len(checksums):
             raise Damaged(f"{self.folder} holds other tensors than this model has")
         into.copy_(read_piece(store, file, into.nbytes, checksums[number]).view(into.dtype))
@@ -168,11 +197,11 @@ class Copying:
             raise Damaged(f"{file} has numbers that are not finite")
 
     def _next(self) -> tuple[list[tuple[str, int, Tensor]], bool]:
-        """The name, number and view of the next pieces, and whether they are the last."""
+        """Return the next pieces as (tensor name, index, view), and whether they are the last."""
         pieces = [
             (name, number, place)
             for name, tensor in sorted(self.tensors.items())
             for number, place in enumerate(cut(len(tensor), self.piece))
         ][self.done :]
-        views = [(name, n, self.tensors[name][place]) for name, n, place in pieces[:AT_ONCE]]
-        return views, len(pieces) <= AT_ONCE
+        views = [(name, n, self.tensors[name][place]) for name, n, place in pieces[:MAX_CONCURRENT]]
+        return views, len(pieces) <= MAX_CONCURRENT

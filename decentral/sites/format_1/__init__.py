@@ -1,5 +1,5 @@
-"""The buckets and the simulated runs of release 0.2, which have format 1.
+"""Support for the buckets and simulated runs of release 0.2, which have format 1.
 
-`files.py` reads such a bucket, and `upgrade.py` lets sites of this version train on in it.
-`outer.py`, `stacked.py` and clock/site_queue_1.py let a simulated run go on by its own rules.
+`files.py` reads such a bucket, and `upgrade.py` lets current sites continue training in it.
+`outer.py`, `stacked.py` and clock/site_queue_1.py resume a simulated run under its original rules.
 """

@@ -1,4 +1,4 @@
-"""The outer steps of format 1: those of sites/fragment.py with k = 0, on whole fragments."""
+"""The outer steps of format 1: the equations of sites/fragment.py with k = 0, without pieces."""
 
 from collections.abc import Iterator, Sequence
 
@@ -19,13 +19,15 @@ from decentral.sites.plan import Plan
 
 
 class OuterModel:
-    """A fragment of the outer model, the same at all sites. All tensors are flat, [M], on the CPU.
+    """One fragment of the outer model, which all sites share. Tensors are flat, [M], on the CPU.
 
-    message_size: the bytes of an encoded pseudo-gradient.
+    Attributes:
+        message_size: The bytes of an encoded pseudo-gradient.
     """
 
     def __init__(self, plan: Plan, place: slice, x: Tensor):
-        self._plan, self._start = plan, place.start
+        self._plan = plan
+        self._start = place.start
         self.state = plan.outer.start(x[place])
         self.message_size = plan.message_size(self.phi)
 
@@ -36,10 +38,10 @@ class OuterModel:
     def step(
         self, number: int, contributions: Sequence[Contribution], messages: Sequence[Tensor]
     ) -> None:
-        """Take the outer step of the round `number`. Pseudo-gradients that are not finite or have
-        a wrong size do not count."""
-        total, weight = torch.zeros_like(self.phi), 0.0
-        for each, value in self._sound(contributions, messages):
+        """Take the outer step of round `number`, skipping malformed or non-finite messages."""
+        total = torch.zeros_like(self.phi)
+        weight = 0.0
+        for each, value in self._valid_gradients(contributions, messages):
             total.add_(value, alpha=each)
             weight += each
         if not weight:
@@ -50,38 +52,39 @@ class OuterModel:
         else:
             outer_step(self._plan.outer, self.state, mean, lr=1.0)
 
-    def _sound(
+    def _valid_gradients(
         self, contributions: Sequence[Contribution], messages: Sequence[Tensor]
     ) -> Iterator[tuple[float, Tensor]]:
-        """The weights and values of the pseudo-gradients that count."""
-        clips, values = self._plan.clips, map(self._decoded, messages)
-        found = (
+        """Yield the weight and the clipped value of each valid pseudo-gradient."""
+        clips = self._plan.clips
+        values = map(self._decoded, messages)
+        valid = (
             (weight, value)
             for weight, value in zip(weights_of(contributions), values, strict=True)
             if value is not None and is_finite(value)
         )
         if clips is None:
-            yield from found
+            yield from valid
             return
-        together = [(weight, value.clone()) for weight, value in found]
+        together = [(weight, value.clone()) for weight, value in valid]
         if together:
             clips.together([value for _, value in together], self._start)
         yield from ((weight, value) for weight, value in together if is_finite(value))
 
     def _decoded(self, message: Tensor) -> Tensor | None:
-        """The pseudo-gradient in a message, or None if it is no such message."""
+        """Decode the pseudo-gradient in `message`. Return None if the message is invalid."""
         if len(message) != self.message_size:
             return None
         if self._plan.wire is None:
             return message.view(self.phi.dtype)
         try:
             return self._plan.wire.decode(message, self.phi)
-        except (IndexError, RuntimeError):  # it names a place that the model does not have
+        except (IndexError, RuntimeError):  # the message has an index outside the fragment
             return None
 
 
-class OwnFragment:
-    """What a site remembers of a fragment: theta as it was sent, and the error feedback."""
+class LocalFragment:
+    """A site's local state for a fragment: the model as it was sent, and the error feedback."""
 
     def __init__(self, plan: Plan, phi: Tensor):
         self._plan = plan
@@ -89,11 +92,12 @@ class OwnFragment:
         self.sent: tuple[Tensor, Tensor | None] | None = None  # theta, and `error` after it
 
     def encode(self, theta: Tensor, phi: Tensor, key: Tensor) -> Tensor | None:
-        """The message, uint8 [B], with the pseudo-gradient of theta; None if that is not finite.
+        """Encode the pseudo-gradient of `theta` as uint8 [B]. Return None if it is not finite.
 
-        key: random bits for the codec.
+        `phi` is the outer model, and `key` holds random bits for the codec.
         """
-        plan, gradient = self._plan, pseudo_gradient(phi, theta)
+        plan = self._plan
+        gradient = pseudo_gradient(phi, theta)
         if not is_finite(gradient):
             return None
         if plan.wire is None or self.error is None:
@@ -105,11 +109,12 @@ class OwnFragment:
         return encoded.message
 
     def follow(self, theta: Tensor, old: Tensor, new: Tensor, counts: bool) -> Tensor:
-        """What becomes of theta when a round has turned the outer model `old` into `new`.
+        """Return the local model `theta` updated for a round that moved phi from `old` to `new`.
 
-        counts: whether this site's pseudo-gradient is in it.
+        `counts` is whether the round included this site's pseudo-gradient.
         """
-        reference, sent, self.sent = old, self.sent, None
+        reference = old
+        sent, self.sent = self.sent, None
         if counts and sent is not None:
             reference, error = sent
             self.error = error if error is not None else self.error

@@ -7,17 +7,17 @@ from torch import Tensor
 
 from decentral.counter_random import hash64
 from decentral.sites.format_1.files import Contribution
-from decentral.sites.format_1.outer import OuterModel, OwnFragment
+from decentral.sites.format_1.outer import LocalFragment, OuterModel
 from decentral.sites.plan import Plan
 from decentral.training.asynchronous import StackedReplicas
 from decentral.training.segment import AsyncEvent
 
 
 class SiteReplicas1(StackedReplicas):
-    """Carries out the steps and rounds that `SiteQueue1` has ordered.
+    """Executes the steps and rounds that `SiteQueue1` schedules.
 
-    All workers have the same outer model after the same round. So it is computed once, by the first
-    worker that takes the round, and kept until the last one has taken it.
+    All workers have the same outer model after a round. It is therefore computed once, by the first
+    worker that applies the round, and kept until the last worker has applied it.
     """
 
     def __init__(self, *args: Any, plan: Plan, **options: Any):
@@ -26,15 +26,15 @@ class SiteReplicas1(StackedReplicas):
         start = self.x[0].cpu()
         self._outer = [OuterModel(plan, place, start) for place in plan.places]
         self._fragments = [
-            [OwnFragment(plan, fragment.phi) for fragment in self._outer] for _ in self._own
+            [LocalFragment(plan, fragment.phi) for fragment in self._outer] for _ in self._own
         ]
-        # By fragment and round: the outer model before it, and what workers have sent.
+        # By fragment and round: the outer model before the round, and the workers' messages.
         self._models = [{0: fragment.phi.clone()} for fragment in self._outer]
         self._sent: list[dict[int, dict[int, tuple[Contribution, Tensor]]]] = [
             {} for _ in self._outer
         ]
         self._counted: list[dict[int, list[int]]] = [{} for _ in self._outer]
-        self._taken: list[dict[int, int]] = [{} for _ in self._outer]  # by how many workers
+        self._taken: list[dict[int, int]] = [{} for _ in self._outer]  # workers that applied it
         self._trained = torch.zeros(len(self._own), len(self._outer), dtype=torch.int64)
 
     @property
@@ -43,21 +43,24 @@ class SiteReplicas1(StackedReplicas):
         return torch.cat([fragment.phi for fragment in self._outer]).to(self.x.device)
 
     def exchange(self, event: AsyncEvent) -> None:
+        """Execute an event: a worker sends a fragment, counts in a round, or applies a round."""
         kind, worker, fragment, _, number = event
         if kind == "send":
             self._send(worker, fragment, number)
         elif kind == "count":
             self._counted[fragment].setdefault(number, []).append(worker)
         else:
-            self._take(worker, fragment, number)
+            self._apply_round(worker, fragment, number)
 
     def _send(self, worker: int, fragment: int, number: int) -> None:
-        x, own = self._own[worker].x[self._plan.places[fragment]], self._fragments[worker][fragment]
+        """Encode and store the contribution of `worker` to round `number` of `fragment`."""
+        x = self._own[worker].x[self._plan.places[fragment]]
+        local = self._fragments[worker][fragment]
         steps = int(self._finished[worker]) - int(self._trained[worker, fragment])
         self._trained[worker, fragment] += steps
         phi = self._models[fragment][number]
         key = hash64(torch.tensor(int(self._finished[worker])), fragment, worker)
-        message = own.encode(x.cpu(), phi, key)
+        message = local.encode(x.cpu(), phi, key)
         if message is None:
             x.copy_(phi)
             return
@@ -65,19 +68,21 @@ class SiteReplicas1(StackedReplicas):
         self._sent[fragment].setdefault(number, {})[worker] = contribution, message
         self.comm.count_sent(len(message))
 
-    def _take(self, worker: int, fragment: int, number: int) -> None:
+    def _apply_round(self, worker: int, fragment: int, number: int) -> None:
+        """Apply round `number` of `fragment` to the model of `worker`."""
         outer, models, sent = self._outer[fragment], self._models[fragment], self._sent[fragment]
-        of_round = sent.get(number, {})
-        counted = [i for i in self._counted[fragment][number] if i in of_round]
+        in_round = sent.get(number, {})
+        counted = [i for i in self._counted[fragment][number] if i in in_round]
         if number + 1 not in models:
-            contributions = [of_round[i][0] for i in counted]
-            outer.step(number, contributions, [of_round[i][1] for i in counted])
+            contributions = [in_round[i][0] for i in counted]
+            outer.step(number, contributions, [in_round[i][1] for i in counted])
             models[number + 1] = outer.phi.clone()
-        x, own = self._own[worker].x[self._plan.places[fragment]], self._fragments[worker][fragment]
+        x = self._own[worker].x[self._plan.places[fragment]]
+        local = self._fragments[worker][fragment]
         counts = worker in counted
-        x.copy_(own.follow(x.cpu(), models[number], models[number + 1], counts))
-        if worker in of_round and not counts:  # it comes too late, so its steps count again
-            self._trained[worker, fragment] -= of_round[worker][0].steps
+        x.copy_(local.follow(x.cpu(), models[number], models[number + 1], counts))
+        if worker in in_round and not counts:  # too late: the steps enter the next contribution
+            self._trained[worker, fragment] -= in_round[worker][0].steps
         taken = self._taken[fragment]
         taken[number] = taken.get(number, 0) + 1
         if taken[number] == len(self._own):
@@ -85,20 +90,20 @@ class SiteReplicas1(StackedReplicas):
                 by_round.pop(number, None)
 
     def state_dict(self) -> dict[str, Any]:
-        own = [
+        local = [
             [(fragment.sent, fragment.error) for fragment in fragments]
             for fragments in self._fragments
         ]
         sent = [
             {
-                number: {i: (tuple(c), m) for i, (c, m) in of.items()}
-                for number, of in fragment.items()
+                number: {i: (tuple(c), m) for i, (c, m) in by_worker.items()}
+                for number, by_worker in fragment.items()
             }
             for fragment in self._sent
         ]
         bucket = {
             "outer": [fragment.state for fragment in self._outer],
-            "own": own,
+            "own": local,
             "models": self._models,
             "sent": sent,
             "counted": self._counted,
@@ -119,8 +124,8 @@ class SiteReplicas1(StackedReplicas):
         self._taken, self._trained = bucket["taken"], bucket["trained"]
         self._sent = [
             {
-                number: {i: (Contribution(*c), m) for i, (c, m) in of.items()}
-                for number, of in fragment.items()
+                number: {i: (Contribution(*c), m) for i, (c, m) in by_worker.items()}
+                for number, by_worker in fragment.items()
             }
             for fragment in bucket["sent"]
         ]

@@ -1,8 +1,8 @@
-"""Lets sites train on in a bucket of format 1. No old file is changed or removed.
+"""Lets sites continue training in a bucket of format 1, without changing or removing old files.
 
-The first site of this version closes each open round for older ones, saves the outer model in the
-present format, and enters again what was contributed to the open round. The run keeps its rules:
-k = 0 in fragment.py, no outliers, and codecs that take a fragment as a whole.
+The first current site closes each open round so that older sites cannot continue, saves the outer
+model in the current format, and resubmits the contributions to the open round. The run keeps its
+rules: k = 0 in fragment.py, no exclusion of outliers, and codecs that encode whole fragments.
 """
 
 import hashlib
@@ -30,17 +30,18 @@ log = logging.getLogger(__name__)
 
 PARAMETER = re.compile(r"(\S+) (torch\.\w+) (\[[\d, ]*\])")
 EMBEDDING = re.compile(r"emb|wte|wpe", re.IGNORECASE)
-FENCE = "needs-a-newer-decentral"  # the name of a site whose contribution older ones cannot find
+FENCE = "needs-a-newer-decentral"  # a fictitious contributor whose missing file blocks older sites
 RULES = {"piece": 2**62, "spread": 0.0, "leaves_out_outliers": False, "is_upgraded": True}
 
 
 def described(about: Mapping[str, Any]) -> dict[str, Any]:
-    """The fields of a `Run` for the content of an old run.json.
+    """Convert the content of a format-1 run.json to the fields of a `Run`.
 
-    That does not say which parameters are hidden matrices, so they are guessed from their names.
+    Format 1 does not record which parameters are hidden matrices, so they are guessed from their
+    names.
     """
-    found = [PARAMETER.fullmatch(str(v)) for k, v in about.items() if k.startswith("parameter ")]
-    named = [(each[1], each[2], json.loads(each[3])) for each in found if each]
+    matches = [PARAMETER.fullmatch(str(v)) for k, v in about.items() if k.startswith("parameter ")]
+    named = [(each[1], each[2], json.loads(each[3])) for each in matches if each]
     last = named[-1][0].rpartition(".")[0] if named else ""
     parameters = [
         {
@@ -57,13 +58,13 @@ def described(about: Mapping[str, Any]) -> dict[str, Any]:
     return {"format": 1, "id": NOBODY, "same": same, "parameters": parameters, **RULES}
 
 
-def continued(own: Run) -> Run:
-    """The run that goes on from an old one, where `own` is what a site would begin."""
-    return own.model_copy(update=RULES)
+def continued(proposed: Run) -> Run:
+    """Return the run that a site `proposed`, changed to follow the rules of format 1."""
+    return proposed.model_copy(update=RULES)
 
 
 def closed_rounds(files: Files, first: int = 0) -> Iterator[list[OldContribution]]:
-    """Who counts in each closed round, from the round `first` on."""
+    """Yield the counted contributions of each closed round, starting at round `first`."""
     for number in count(first):
         contributions = files.closed(number)
         if contributions is None or any(each.site == FENCE for each in contributions):
@@ -72,17 +73,23 @@ def closed_rounds(files: Files, first: int = 0) -> Iterator[list[OldContribution
 
 
 def as_contribution(old: OldContribution) -> Contribution:
+    """Convert a format-1 contribution to the current format, with an id derived from its name."""
     id = hashlib.sha256(old.name.encode()).hexdigest()[:12]
     loss = None if math.isnan(old.loss) else old.loss
     return Contribution.model_validate(old._asdict() | {"id": id, "loss": loss})
 
 
 def restore(files: Files, fragment: Fragment, number: int | None = None) -> Head:
-    """Give `fragment` the outer model before the round `number`; by default the newest.
+    """Load the outer model before round `number` (default: the newest model) into `fragment`.
 
-    Raises Damaged if the bucket lacks what that needs.
+    Returns:
+        The position of the loaded model in the run.
+
+    Raises:
+        Damaged: If a required file is missing or damaged.
     """
-    plan, rounds = fragment.plan, [*closed_rounds(files)]
+    plan = fragment.plan
+    rounds = [*closed_rounds(files)]
     number = len(rounds) if number is None else number
     if number > len(rounds) or max(files.models(), default=0) > len(rounds):
         raise Damaged(f"round {len(rounds) + 1} of part {files.fragment} is missing")
@@ -94,8 +101,8 @@ def restore(files: Files, fragment: Fragment, number: int | None = None) -> Head
     else:
         outer = OuterModel(plan, fragment.place, files.started({"model": like})["model"])
     for each in range(first, number):
-        sound = [c for c in rounds[each] if c.size == outer.message_size]
-        outer.step(each, sound, [files.read(each, contribution) for contribution in sound])
+        valid = [c for c in rounds[each] if c.size == outer.message_size]
+        outer.step(each, valid, [files.read(each, contribution) for contribution in valid])
     fragment.state = outer.state
     counted = [contribution for of_round in rounds[:number] for contribution in of_round]
     steps, tokens = sum(c.steps for c in counted), sum(c.tokens for c in counted)
@@ -105,17 +112,18 @@ def restore(files: Files, fragment: Fragment, number: int | None = None) -> Head
 def carry_over(
     store: Store, number: int, new: FragmentFiles, fragment: Fragment, site: str
 ) -> None:
-    """Save the newest outer model of the fragment `number` in the present format."""
-    old, size = Files(store, number), fragment.message_sizes[0]
+    """Migrate fragment `number`: block older sites, and save its model in the current format."""
+    old = Files(store, number)
+    size = fragment.message_sizes[0]
     open_round = len([*closed_rounds(old)])
     while not old.close(open_round, OldContribution(FENCE, 1, 0, math.nan, size)):
         if not (more := len([*closed_rounds(old, open_round)])):
-            break  # another site has done the same
+            break  # another site has already written the fence
         open_round += more
     head = restore(old, fragment)
     for each in old.contributions(head.number):
         if each.size == size:
-            _enter_again(old, new, fragment, head.number, each)
+            _resubmit(old, new, fragment, head.number, each)
     history.save(new, fragment, head, site)
     if number == 0:
         log.warning(
@@ -125,11 +133,13 @@ def carry_over(
         )
 
 
-def _enter_again(
-    old: Files, new: FragmentFiles, fragment: Fragment, number: int, each: OldContribution
+def _resubmit(
+    old: Files, new: FragmentFiles, fragment: Fragment, number: int, contribution: OldContribution
 ) -> None:
-    told, message = as_contribution(each), old.read(number, each)
-    sending = Sending(told, f"{new.work(number)}/{told.id}", 0)
+    """Copy the format-1 `contribution` to the open round `number` in the current format."""
+    converted = as_contribution(contribution)
+    message = old.read(number, contribution)
+    sending = Sending(converted, f"{new.work(number)}/{converted.id}", 0)
     sending.checksums.append(write_piece(new.store, f"{sending.folder}/gradient-0", message))
     sending.measure(fragment, 0, message)
     new.submit(number, sending.manifest(fragment))
