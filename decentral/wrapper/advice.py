@@ -1,6 +1,6 @@
-"""Warnings about arguments of `wrap` that work, but cost loss or save no traffic.
+"""Warnings about arguments of `wrap` that are valid, but worsen the loss or save no traffic.
 
-The first process of the first worker logs each of them, once.
+Each warning is logged once, by the first process of the first worker.
 """
 
 import logging
@@ -25,7 +25,8 @@ from decentral.wrapper.site.site import SiteStrategy
 
 log = logging.getLogger(__name__)
 
-WHOLE_MODELS = re.compile(r"(?:(\d+) )?D(?: \+ 1)? to each neighbour")  # as `Rule.sends` says it
+# Matches the `Rule.sends` text of rules that send whole models.
+WHOLE_MODELS = re.compile(r"(?:(\d+) )?D(?: \+ 1)? to each neighbour")
 
 
 def warn_of_outer_defaults(
@@ -34,13 +35,16 @@ def warn_of_outer_defaults(
     options: Mapping[str, Any],
     steps: float,
 ) -> None:
-    """Warn if the default outer settings suit a training of this length badly.
+    """Warn if the outer optimizer's default settings are a poor fit for the run's length.
 
-    A trainer calls this on every rank, after the `wrap` that has returned `optimizer`. A site's own
-    steps do not tell the length of its run: see `warn_of_short_job`.
+    Trainer integrations call this on every rank after `wrap`. Sites are skipped, because a site's
+    own step count does not determine the length of the run (see `warn_of_short_job`).
 
-    algorithm, options: as `wrap` got them; `options` may have its other arguments too.
-    steps: of this worker's optimizer in the whole training. Not above 0, or infinite: not known.
+    Args:
+        optimizer: The optimizer that `wrap` returned.
+        algorithm: The method, as passed to `wrap`.
+        options: The method's options as passed to `wrap`. Other arguments of `wrap` are allowed.
+        steps: This worker's total number of optimizer steps. Infinite or at most 0 if unknown.
     """
     if optimizer.site is None:
         named = algorithm if isinstance(algorithm, Mapping) else {"name": algorithm}
@@ -50,24 +54,25 @@ def warn_of_outer_defaults(
 def warn_of_short_training(
     method: Mapping[str, Any], steps: float, replica_groups: ReplicaGroups
 ) -> None:
-    """The same for a method's name and options, as a config has them."""
-    if found := against_defaults(method, steps, len(replica_groups.workers)):
-        _warn(replica_groups, f"In this run, {found.reason}. Add {found.arguments}")
+    """Warn like `warn_of_outer_defaults`, given the method's name and options as in a config."""
+    if advice := against_defaults(method, steps, len(replica_groups.workers)):
+        _warn(replica_groups, f"In this run, {advice.reason}. Add {advice.arguments}")
 
 
 def warn_of_short_job(site: SiteStrategy, choices: Choices, over: Bucket) -> None:
-    """The same for a run with `total_steps`, as long as nothing is lost by beginning it again.
+    """Warn like `warn_of_outer_defaults` for sites with `total_steps`, before any training.
 
-    Nobody knows yet how many sites will share these steps. The fewest give the most rounds.
+    The number of sites that will share the steps is not known yet. This assumes the minimum, which
+    gives the most rounds.
     """
     if site.total_steps is None or site.machine is None or site.machine.trained()[0] > 0:
         return
     sites = max(2, over.quorum)
-    if found := against_defaults(choices.algorithm.model_dump(), site.total_steps / sites, sites):
+    if advice := against_defaults(choices.algorithm.model_dump(), site.total_steps / sites, sites):
         _warn(
             site.replica_groups,
-            f"With {sites} sites, {found.reason}. Add {found.arguments} at all sites, and begin in"
-            " an empty folder: a run keeps its settings",
+            f"With {sites} sites, {advice.reason}. Add {advice.arguments} at all sites, and begin"
+            " in an empty folder: a run keeps its settings",
         )
 
 
@@ -77,31 +82,34 @@ def warn_of_traffic(
     dtype: torch.dtype,
     replica_groups: ReplicaGroups,
 ) -> None:
-    """Warn if gossip on this topology sends no less than DDP. dtype: of the parameters."""
+    """Warn if gossip on `topology` sends at least as much as DDP, for parameters of `dtype`."""
     if topology is None or (sent := models_sent(algorithm, topology, dtype)) is None:
         return
-    by_ddp = all_reduce_bytes(1, topology.n) / topology.n
-    if sent >= by_ddp > 0:
+    ddp_sent = all_reduce_bytes(1, topology.n) / topology.n
+    if sent >= ddp_sent > 0:
         _warn(
             replica_groups,
             f"{algorithm.name} on {topology.name} sends no less than DDP: with {topology.n}"
-            f" workers, one sends {sent:.0%} of its model's size in a step, and {by_ddp:.0%} with"
+            f" workers, one sends {sent:.0%} of its model's size in a step, and {ddp_sent:.0%} with"
             ' DDP. If bandwidth limits your training, use "diloco" or "local_sgd" with a period;'
             " decentral plan compares their times",
         )
 
 
 def models_sent(algorithm: Algorithm, topology: Topology, dtype: torch.dtype) -> float | None:
-    """How many times its model the busiest worker sends in a step, on average, without global
-    averages. None if the method does not send whole models, or if it is the user's own."""
-    whole = WHOLE_MODELS.fullmatch(algorithm.rule.sends)
-    if whole is None or not algorithm.needs_topology or algorithm.name not in PRESETS:
+    """Return the busiest worker's mean traffic per step, in multiples of the model size.
+
+    Global averages are not counted. The result is None if the method does not send whole models or
+    is user-defined.
+    """
+    match = WHOLE_MODELS.fullmatch(algorithm.rule.sends)
+    if match is None or not algorithm.needs_topology or algorithm.name not in PRESETS:
         return None
     receivers = [W.astype(bool).sum(axis=0) - (W.diagonal() != 0) for W in topology.matrices]
-    numbers = torch.zeros(1024, dtype=dtype)  # a whole number of a codec's blocks
-    share = 1 if algorithm.wire is None else algorithm.wire.size(numbers) / numbers.nbytes
-    messages = int(whole[1] or 1) * float(np.mean(receivers, axis=0).max())
-    return messages * share / algorithm.gossip_period
+    sample = torch.zeros(1024, dtype=dtype)  # a multiple of the codec's block size
+    size_ratio = 1 if algorithm.wire is None else algorithm.wire.size(sample) / sample.nbytes
+    messages = int(match[1] or 1) * float(np.mean(receivers, axis=0).max())
+    return messages * size_ratio / algorithm.gossip_period
 
 
 def _warn(replica_groups: ReplicaGroups, text: str) -> None:

@@ -1,4 +1,4 @@
-"""Checks the arguments of `wrap`, on each process and between processes."""
+"""Validates the arguments of `wrap`, on each process and across processes."""
 
 import hashlib
 import importlib.metadata
@@ -42,20 +42,27 @@ from decentral.wrapper.core.user_optimizers import innermost, is_schedule_free, 
 from decentral.wrapper.elastic import Launched
 from decentral.wrapper.optimizer import AveragingOptimizer
 
-SET_DEVICE = (
+SET_DEVICE_ADVICE = (
     'add torch.cuda.set_device(int(os.environ["LOCAL_RANK"])) before you create the model, or use'
     " gloo if processes share a GPU"
 )
-POSITIONAL = {"model", "optimizers", "algorithm", "options"}  # what `wrap` takes without a name
+POSITIONAL = {"model", "optimizers", "algorithm", "options"}  # not keyword options of `wrap`
 
 
 class Checked(NamedTuple):
-    """What the arguments of `wrap` stand for.
+    """The validated and resolved arguments of `wrap`.
 
-    topology_of: see `topology_of_members`.
-    parameters: that train, by name.
-    same: what must be the same on all workers, by its name in an error.
-    resumes: whether the optimizers have loaded the state of a wrapped one already.
+    Attributes:
+        algorithm: The method.
+        topology: The communication graph, or None if the method needs none.
+        choices: The user's settings, as config sections.
+        topology_of: Returns the topology for a set of workers. See `topology_of_members`.
+        parameters: The trainable parameters, by name.
+        replica_groups: The position of this process among the workers.
+        same: Values that must be equal on all workers, keyed by their names in error messages.
+        ddp: The DDP modules that span several workers.
+        collectives: Detects collectives that the user's optimizers run.
+        resumes: Whether the optimizers have already loaded the state of a wrapped optimizer.
     """
 
     algorithm: Algorithm
@@ -84,23 +91,24 @@ def check(
     pace: str,
     is_site: bool = False,
 ) -> Checked:
-    """Check the arguments here, and that they are the same on all processes.
+    """Validate the arguments of `wrap`, and check that they are equal on all processes.
 
-    Raises UserError on every process if one of them refuses its arguments, if they differ, or if a
-    process does not call within `timeout_s`.
+    `is_site` is True if workers exchange through a bucket. See `wrap` for the other arguments.
 
-    is_site: whether workers exchange through a bucket.
+    Raises:
+        UserError: On every process, if any process has invalid arguments, if the arguments differ,
+            or if a process does not make this call within `timeout_s`.
     """
     if not dist.is_available() or not dist.is_initialized():
         raise UserError(
             "wrap needs the group of workers; call torch.distributed.init_process_group first,"
-            " under torchrun or what else starts the processes"
+            " under torchrun or another launcher"
         )
     if not timeout_s > 0:
         raise UserError(f"must be above 0 seconds; got {timeout_s!r}", "timeout_s")
     launched = Launched.current
     if is_site and launched is not None:
-        raise UserError("workers of decentral.launch have connections; remove it", "over")
+        raise UserError("decentral.launch connects the workers directly; remove it", "over")
     if is_site:
         replica_groups = replica_group_of_site()
     elif launched is None:
@@ -116,16 +124,16 @@ def check(
             raise UserError('stay at each site if sites have a bucket; set "local"', "buffers")
         for optimizer in optimizers:
             _check_optimizer(optimizer)
-        bare = [innermost(optimizer) for optimizer in optimizers]
+        inner_optimizers = [innermost(optimizer) for optimizer in optimizers]
         groups = [group for optimizer in optimizers for group in optimizer.param_groups]
         parameters = trained_parameters(model, groups)
         _check_sharding(model, replica_groups)
         ddp = DataParallel(model, replica_groups)
         device = local(next(iter(parameters.values()))).device
         _check_device(device)
-        # A method that needs plain SGD needs it for all parameters.
-        others = [each for each in bare if not isinstance(each, torch.optim.SGD)]
-        kind = type((others or bare)[0]).__name__.lower()
+        # If a method requires SGD, all optimizers must be SGD, so validate one that is not.
+        not_sgd = [each for each in inner_optimizers if not isinstance(each, torch.optim.SGD)]
+        kind = type((not_sgd or inner_optimizers)[0]).__name__.lower()
         momentum = max((group.get("momentum", 0) for group in groups), default=0)
         named = algorithm if isinstance(algorithm, Mapping) else {"name": algorithm}
         choices = choices_of(
@@ -140,9 +148,11 @@ def check(
             check_unset(choices, {**named, **options}, topology)
             chosen = choose_algorithm(choices)
             refuse(method_errors(choices, chosen, in_wrap=True))
-            is_free = any(map(is_schedule_free, bare))
-            refuse(wrap_errors(choices, chosen, len(replica_groups.own), outer_device, is_free))
-            if is_site and is_free:
+            schedule_free = any(map(is_schedule_free, inner_optimizers))
+            refuse(
+                wrap_errors(choices, chosen, len(replica_groups.own), outer_device, schedule_free)
+            )
+            if is_site and schedule_free:
                 raise UserError(
                     "a schedule-free optimizer has a second model, which sites do not exchange; use"
                     " another optimizer",
@@ -154,29 +164,29 @@ def check(
             graph = choose_topology(choices, chosen)
         except UnknownOption as error:
             raise _unknown_argument(error, options) from None
-        one_model = (
+        same_model_ranks = (
             range(dist.get_world_size()) if chosen.rule.averages_gradients else replica_groups.own
         )
-        collectives = Collectives(one_model, device)
-        for optimizer in bare:
+        collectives = Collectives(same_model_ranks, device)
+        for optimizer in inner_optimizers:
             collectives.check(optimizer)
         common = (
             {"buffers": buffers, "pace": pace}
-            | _by_name(choices, graph)
+            | _common_settings(choices, graph)
             | _shapes(model, parameters, replica_groups)
         )
-        loaded = None if is_site else loaded_progress(bare)
+        loaded = None if is_site else loaded_progress(inner_optimizers)
         if loaded is not None:
             if launched is not None:
                 raise UserError(
-                    "under decentral.launch the run has the state of the method, but the optimizer"
-                    " has loaded that of another run; continue with resume, or load only the model"
+                    "decentral.launch manages the method's state, but the optimizer has loaded the"
+                    " state of another run; continue with resume, or load only the model"
                 )
             common["the step of the optimizer's state"] = steps_of(loaded)
         if chosen.needs_one_lr or chosen.schedule.uses_lr:
             common["the learning rate"] = float(groups[0]["lr"])
     except Exception as error:
-        # Tell the other processes, which would wait for this one otherwise.
+        # Report the error to the other processes, which would otherwise wait for this one.
         find_disagreement(str(error) if isinstance(error, UserError) else repr(error), timeout_s)
         raise
     difference = find_disagreement(common, timeout_s)
@@ -188,7 +198,8 @@ def check(
     tensors = {name: shape for name, shape in common.items() if name.startswith("tensor ")}
     same = {name: value for name, value in common.items() if name not in tensors}
     same["the model"] = hashlib.sha256(repr(tensors).encode()).hexdigest()[:8]
-    topology_of, resumes = topology_of_members(choices, graph, chosen), loaded is not None
+    topology_of = topology_of_members(choices, graph, chosen)
+    resumes = loaded is not None
     return Checked(
         chosen,
         graph,
@@ -204,35 +215,35 @@ def check(
 
 
 def _unknown_argument(error: UnknownOption, options: Mapping[str, Any]) -> UserError:
-    """The same error for a call in Python, where an option may be a misspelt argument of `wrap`."""
+    """Reword an unknown-option error, since the option may be a misspelt argument of `wrap`."""
     if error.option not in options or error.key != f"algorithm.{error.option}":
         return UserError(error.rule, error.key)
-    of_wrap = inspect.signature(check).parameters.keys() - POSITIONAL
-    known = [*(option for option in error.known if option != "name"), *sorted(of_wrap)]
+    keywords = inspect.signature(check).parameters.keys() - POSITIONAL
+    known = [*(option for option in error.known if option != "name"), *sorted(keywords)]
     return UserError(
         f"neither wrap nor {error.name} takes this argument; {allowed(error.option, known)}",
         error.option,
     )
 
 
-def _by_name(choices: Choices, topology: Topology | None) -> dict[str, Any]:
-    """What the user chose, which must be the same on all processes, by its name in an error."""
-    found: dict[str, Any] = {
+def _common_settings(choices: Choices, topology: Topology | None) -> dict[str, Any]:
+    """Return the settings that must be equal on all processes, keyed by their names in errors."""
+    settings: dict[str, Any] = {
         "decentral's version": importlib.metadata.version("decentral"),
         "seed": choices.seed,
     }
     for section in ("algorithm", "topology"):
         options = choices.model_dump(include={section})[section] or {}
-        found |= {f"{section}.{key}": value for key, value in options.items() if key != "file"}
+        settings |= {f"{section}.{key}": value for key, value in options.items() if key != "file"}
     if topology is not None:  # compare the graphs, not the names of their files
-        found["the graph"] = _fingerprint(topology)
-    return found
+        settings["the graph"] = _fingerprint(topology)
+    return settings
 
 
 def _shapes(
     model: nn.Module, parameters: Mapping[str, nn.Parameter], replica_groups: ReplicaGroups
 ) -> dict[str, Any]:
-    """Name, dtype and shape of the model's tensors, in the order in which they are sent."""
+    """Describe the name, dtype and shape of each model tensor, in the order they are sent."""
     frozen = [(name, p) for name, p in model.named_parameters() if not p.requires_grad]
     tensors = [*parameters.items(), *model.named_buffers(), *frozen]
     return {
@@ -242,6 +253,7 @@ def _shapes(
 
 
 def _shape(tensor: Tensor, replica_groups: ReplicaGroups) -> str:
+    """Describe a tensor's shape, and as much of its sharding as must match across workers."""
     sharding = ""
     if isinstance(tensor, DTensor) and min(replica_groups.sizes, default=2) > 1:
         sharding = f" as {[*tensor.placements]}"
@@ -251,7 +263,7 @@ def _shape(tensor: Tensor, replica_groups: ReplicaGroups) -> str:
 
 
 def _fingerprint(topology: Topology) -> str:
-    """Digest of the links and of three digits of their weights: processors round differently."""
+    """Hash the links and their weights, rounded to float16 because CPUs round differently."""
     digest = hashlib.sha256()
     for W in topology.matrices:
         for part in (W.indptr.astype(np.int64), W.indices.astype(np.int64), W.data.astype("f2")):
@@ -260,39 +272,40 @@ def _fingerprint(topology: Topology) -> str:
 
 
 def _check_sharding(model: nn.Module, replica_groups: ReplicaGroups) -> None:
-    """Check that what torch shards stays within a replica group."""
+    """Check that each parameter is sharded within one replica group, in a supported way."""
     remedy = "give it the processes of one worker alone"
     for name, parameter in model.named_parameters():
         if isinstance(parameter, DTensor):
-            sharding, ranks = [*parameter.placements], parameter.device_mesh.mesh.flatten().tolist()
+            sharding = [*parameter.placements]
+            ranks = parameter.device_mesh.mesh.flatten().tolist()
             if not {*ranks} <= {*replica_groups.own}:
-                alone = len(ranks) == dist.get_world_size()
+                spans_all_ranks = len(ranks) == dist.get_world_size()
                 raise UserError(
                     f"{name} is sharded over the ranks {ranks}, which are several workers; {remedy}"
-                    + ', or if all are one worker, wrap(..., mesh=mesh["worker"])' * alone
+                    + ', or if all are one worker, wrap(..., mesh=mesh["worker"])' * spans_all_ranks
                 )
             if replica_groups.sizes and (
                 ranks != sorted(replica_groups.own) or sharding != [Shard(0)]
             ):
                 raise UserError(
                     f"the workers have {replica_groups.processes} processes. If the numbers differ,"
-                    f" each must share its model by rows, but {name} is sharded as {sharding} over"
+                    f" each must shard its model by rows, but {name} is sharded as {sharding} over"
                     f" the ranks {ranks}. Use fully_shard alone, with a mesh of one dimension and"
-                    " ranks that rise, or give all workers the same number of processes"
+                    " ascending ranks, or give all workers the same number of processes"
                 )
 
 
 def _check_device(device: torch.device) -> None:
-    """Check that this process computes on the GPU that has its model."""
+    """Check that the current CUDA device is the one that holds the model."""
     if device.type == "cuda" and device.index != torch.cuda.current_device():
         raise UserError(
             f"the model is on {device}, but the process would also take memory of"
-            f" cuda:{torch.cuda.current_device()}; {SET_DEVICE}"
+            f" cuda:{torch.cuda.current_device()}; {SET_DEVICE_ADVICE}"
         )
 
 
 def _check_gpus(device: torch.device, timeout_s: float) -> None:
-    """Check that each process has a GPU of its own if NCCL connects them. All must call this."""
+    """Check that no two NCCL processes share a GPU. All processes must call this function."""
     gpu = None
     if device.type == "cuda" and "nccl" in dist.get_backend_config():
         gpu = str(torch.cuda.get_device_properties(device).uuid)
@@ -301,7 +314,7 @@ def _check_gpus(device: torch.device, timeout_s: float) -> None:
         if other is not None and ranks.setdefault(other, rank) != rank:
             raise UserError(
                 f"the ranks {ranks[other]} and {rank} use the same GPU, which NCCL does not"
-                f" support; {SET_DEVICE}"
+                f" support; {SET_DEVICE_ADVICE}"
             )
 
 

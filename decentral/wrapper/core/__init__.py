@@ -1,1 +1,1 @@
-"""What all strategies of `wrap` share: the user's model and optimizers, replica groups, checks."""
+"""Code shared by all strategies of `wrap`: the model, optimizers, replica groups and checks."""

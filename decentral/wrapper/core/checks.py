@@ -1,4 +1,4 @@
-"""What `wrap` checks while a loop runs: mistakes that would train wrongly without an error."""
+"""Checks that `wrap` runs during training, for mistakes that would silently give wrong results."""
 
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -29,60 +29,63 @@ def check_not_replaced(model: UserModel) -> None:
 
 
 def check_first_step(model: UserModel, comm: PeerComm) -> None:
-    """Check that each worker trains its own model, on its own data, from the same weights.
+    """Check that the workers start from equal weights and compute different gradients.
 
-    All workers must call it, with the gradients of their first step.
+    All workers must call this function, with the gradients of their first step.
     """
     check_not_replaced(model)
     parameters = [*model.named.values()]
-    of_gradients = model.whole_fingerprints([parameter.grad for parameter in parameters])
-    both = torch.stack([of_gradients, model.whole_fingerprints(parameters)])
-    same_gradients, same_weights = same_on_all(both, comm).all(dim=1).tolist()
-    if comm.failure is not None:  # it has compared nothing
+    gradient_fingerprints = model.whole_fingerprints([parameter.grad for parameter in parameters])
+    stacked = torch.stack([gradient_fingerprints, model.whole_fingerprints(parameters)])
+    same_gradients, same_weights = same_on_all(stacked, comm).all(dim=1).tolist()
+    if comm.failure is not None:  # the comparison did not complete
         return
     gradients = model.gradients()
-    # An infinity, at which a GradScaler skips the step, is the same on all workers.
+    # Infinite gradients, for which a GradScaler skips the step, can be equal on all workers.
     is_finite = all(g.sum().isfinite() for g in gradients)
     if comm.n > 1 and same_gradients and is_finite and any(g.any() for g in gradients):
         raise UserError(
-            "all workers have the same gradient. Either something averages gradients already, such"
-            " as DistributedDataParallel in a trainer: see docs/wrapper.md for how to turn that"
-            " off. Or all workers train on the same batches: give each its own"
+            "all workers have the same gradient. Either gradients are already averaged, for example"
+            " by DistributedDataParallel in a trainer (docs/wrapper.md shows how to turn that off),"
+            " or all workers train on the same batches (give each worker its own data)"
         )
     if not same_weights:
         raise UserError(
-            "the workers start from different weights; load the same on all of them, or load them"
-            " before wrap, which gives all workers the weights of the first"
+            "the workers start from different weights; load the same weights on all workers, or"
+            " load them before wrap, which broadcasts the first worker's weights"
         )
 
 
 def trains_apart(model: UserModel, replica_groups: ReplicaGroups) -> bool:
-    """Whether the processes of this worker have the same whole model, but share no gradient.
+    """Return whether this worker's processes hold equal weights but do not average gradients.
 
-    All of them must call it. Sharded models are not compared: their processes train together.
+    All processes of the worker must call this function. The result is False for a sharded model,
+    whose processes always train together.
     """
     parameters, device = [*model.module.parameters()], model.parameters.device
     if len(replica_groups.own) == 1 or any(isinstance(p, DTensor) for p in parameters):
         return False
     gradients = [p.grad if p.grad is None or p.grad.to_dense().any() else None for p in parameters]
-    own = torch.stack([fingerprints(parameters, device), fingerprints(gradients, device)])
-    least = torch.stack([own, ~own])
-    dist.all_reduce(least, dist.ReduceOp.MIN, group=replica_groups.own_group)
-    same_weights, same_gradients = least[0] == ~least[1]
-    shares = (same_gradients & (own[1] != 0)).any()  # zeros are the same without an average
-    return bool(same_weights.all() and not same_gradients.all() and not shares)
+    hashes = torch.stack([fingerprints(parameters, device), fingerprints(gradients, device)])
+    minima = torch.stack([hashes, ~hashes])
+    dist.all_reduce(minima, dist.ReduceOp.MIN, group=replica_groups.own_group)
+    same_weights, same_gradients = minima[0] == ~minima[1]
+    # Zero gradients are equal even without averaging, so they do not count.
+    is_averaged = (same_gradients & (hashes[1] != 0)).any()
+    return bool(same_weights.all() and not same_gradients.all() and not is_averaged)
 
 
 def check_no_master_weights(states: Mapping[Tensor, Mapping[str, Any]]) -> None:
-    """Raise UserError if an optimizer has a more precise copy of a parameter after a step.
+    """Raise UserError if the optimizer state holds a higher-precision copy of a parameter.
 
-    It would write that copy over the average in its next step.
+    The optimizer's next step would overwrite the averaged parameter with that copy.
     """
     for parameter, state in states.items():
-        own = local(parameter)
-        for name, kept in state.items():
-            is_finer = isinstance(kept, Tensor) and kept.itemsize > own.itemsize
-            if is_finer and local(kept).to(own).equal(own) and own.count_nonzero() > 1:
+        shard = local(parameter)
+        for name, value in state.items():
+            is_more_precise = isinstance(value, Tensor) and value.itemsize > shard.itemsize
+            is_copy = is_more_precise and local(value).to(shard).equal(shard)
+            if is_copy and shard.count_nonzero() > 1:
                 raise UserError(
                     f"the optimizer keeps master weights, as {name}, and would write them over each"
                     " average; keep the parameters in float32 with a plain optimizer, and compute"
@@ -91,18 +94,22 @@ def check_no_master_weights(states: Mapping[Tensor, Mapping[str, Any]]) -> None:
 
 
 def check_scale(module: nn.Module) -> None:
-    """Check that no GradScaler has scaled the gradient of a step that no GradScaler calls."""
+    """Raise UserError if a GradScaler scales the module's gradients.
+
+    Call this function for steps that no GradScaler has invoked, where nothing would unscale them.
+    """
     if scaler_of(module) is not None:
         raise UserError(
-            "Lightning Fabric has scaled this gradient, and only its own optimizers undo that; give"
-            " what wrap returns to fabric.setup_optimizers, and use the optimizer that you get"
+            "Lightning Fabric has scaled this gradient, and only its own optimizers unscale it;"
+            " pass the result of wrap to fabric.setup_optimizers, and use what that returns"
         )
 
 
 def only_creates_state(model: UserModel, groups: Sequence[dict[str, Any]]) -> bool:
-    """Whether torch.distributed.checkpoint calls `step`, to create the optimizer's state.
+    """Return whether torch.distributed.checkpoint is calling `step` only to create optimizer state.
 
-    It does so before it saves or loads a new optimizer, with a learning rate and gradients of zero.
+    It makes such a call, with zero learning rate and zero gradients, before it saves or loads an
+    optimizer that has no state yet.
     """
     return all(float(group.get("lr", 1)) == 0 for group in groups) and not any(
         gradient.any() for gradient in model.gradients()
@@ -115,7 +122,7 @@ def check_arguments(
     """Check that a step has the loss and the learning rates that the method needs."""
     if algorithm.schedule.needs_loss and loss is None:
         raise UserError(
-            "the period of this method follows the loss, and there is none; call"
+            "this method adapts its period to the loss, but step received no loss; call"
             " optimizer.step(loss=loss)",
             "loss",
         )
@@ -129,15 +136,19 @@ def check_arguments(
 
 
 def same_on_all(values: Tensor, comm: PeerComm, step: int = 0) -> Tensor:
-    """For each integer in `values`, whether all workers have the same. All must call this."""
-    least = comm.minimum(values, step, counted=False)
-    return least == ~comm.minimum(~values, step, counted=False)  # the most: ~x is -x - 1
+    """Return a mask of the integers in `values` that are equal on all workers.
+
+    All workers must call this function.
+    """
+    minimum = comm.minimum(values, step, counted=False)
+    maximum = ~comm.minimum(~values, step, counted=False)  # ~x is -x - 1, which reverses the order
+    return minimum == maximum
 
 
 def find_different(
     tensors: Sequence[Tensor], comm: PeerComm, model: UserModel, step: int
 ) -> list[Tensor]:
-    """The tensors that are not the same on all workers. All must call this."""
+    """Return the tensors that differ between workers. All workers must call this function."""
     if not tensors:
         return []
     same = same_on_all(model.whole_fingerprints(tensors), comm, step).tolist()
@@ -151,9 +162,10 @@ def replace_different(
     model: UserModel,
     step: int = 0,
 ) -> None:
-    """Replace the tensors that are not the same on all workers. All must call this.
+    """Overwrite the tensors that differ between workers with the result of `exchange`.
 
-    exchange: gets what this process exchanges of a tensor, and returns the new values.
+    All workers must call this function. `exchange` receives this process's flat shard of one tensor
+    and returns its new values.
     """
     for tensor in find_different(tensors, comm, model, step):
         shards = model.replica_groups.shards([tensor])
@@ -161,40 +173,43 @@ def replace_different(
 
 
 class LoadedWeights:
-    """Notices when weights are loaded into a model, after which a method may remember old ones."""
+    """Detects weights loaded into the model, which make the method's state stale."""
 
     def __init__(self, model: UserModel):
         self._model = model
-        self._before: Tensor | None = None  # fingerprints, before somebody loaded weights
+        self._before: Tensor | None = None  # fingerprints of the weights before the first load
         self._is_expected = False
-        model.module.register_load_state_dict_pre_hook(_Hook(self._look))
+        model.module.register_load_state_dict_pre_hook(_Hook(self._record_fingerprints))
 
-    def _look(self) -> None:
+    def _record_fingerprints(self) -> None:
         if self._before is None:
             self._before = self._model.fingerprints()
 
     def forget(self) -> None:
-        """The method knows the present weights."""
+        """Discard any recorded load, because the method's state matches the current weights."""
         self._before = None
 
     def expect(self) -> None:
-        """The weights that belong to the method's state may still come, until the next `check`."""
+        """Accept loads until the next `check`: they bring the weights for a loaded method state."""
         self._is_expected = True
 
     def check(self) -> None:
-        """Raise UserError if there are other weights than before. The old ones may be back."""
+        """Raise UserError if a load changed the weights, unless they have been restored since."""
         if self._is_expected:
             self._before, self._is_expected = None, False
         if self._before is not None and not torch.equal(self._before, self._model.fingerprints()):
             raise UserError(
-                "other weights were loaded into the model, but the method still remembers the old"
-                " ones; load the optimizer's state too, or call optimizer.restart()"
+                "other weights were loaded into the model, but the method's state belongs to the"
+                " old ones; load the optimizer's state too, or call optimizer.restart()"
             )
         self._before = None
 
 
 class _Hook:
-    """Calls `function` when weights are loaded into a model, but not into a copy of that model."""
+    """A `load_state_dict` hook that calls `function`, and does nothing in copies of the model.
+
+    Pickled models refer to this class by its module and name.
+    """
 
     def __init__(self, function: Callable[[], None] = lambda: None):
         self._function = function
@@ -202,5 +217,5 @@ class _Hook:
     def __call__(self, *_: Any) -> None:
         self._function()
 
-    def __reduce__(self) -> tuple[Any, ...]:  # what copies and saves a model calls this
+    def __reduce__(self) -> tuple[Any, ...]:  # called when the model is deep-copied or pickled
         return _Hook, ()

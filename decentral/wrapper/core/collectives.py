@@ -1,7 +1,7 @@
-"""Notices when a user's optimizer communicates by itself, as ZeroRedundancyOptimizer does.
+"""Detects user optimizers that run their own collectives, such as ZeroRedundancyOptimizer.
 
-Such an optimizer assumes that its processes train one model. That holds inside a worker, and for
-all workers if they average gradients. Otherwise it would mix the workers beside the method.
+Such an optimizer assumes that its processes train one model. That holds within a worker, and across
+workers if they average gradients. Otherwise the optimizer would mix different workers' models.
 """
 
 from collections.abc import Sequence
@@ -15,22 +15,26 @@ from decentral.errors import UserError
 
 
 class Collectives:
-    """Takes the steps of optimizers, and watches the process groups meanwhile.
+    """Steps optimizers and detects the collectives that they run.
 
-    ranks: of the processes that train the same model as this one.
-    device: of the model.
+    Args:
+        ranks: The ranks of the processes that train the same model as this process.
+        device: The device of the model.
 
-    `has_seen` says whether an optimizer has communicated with these processes.
+    Attributes:
+        has_seen: Whether an optimizer has run a collective among `ranks`.
     """
 
     def __init__(self, ranks: Sequence[int], device: torch.device):
-        self._ranks, self._device = {*ranks}, device
+        self._ranks = {*ranks}
+        self._device = device
         self.has_seen = False
 
     def check(self, optimizer: torch.optim.Optimizer) -> None:
-        """Raise UserError if the optimizer, or a part of it, holds a group of several workers.
+        """Raise UserError if the optimizer holds a process group that spans several workers.
 
-        `step` would notice that too, but an optimizer may begin to communicate late in a run.
+        The optimizer's attributes and their attributes are searched. `step` detects such a group
+        only once it is used, which may be late in a run.
         """
         parts = [*vars(optimizer).values()]
         parts += [inner for part in parts for inner in getattr(part, "__dict__", {}).values()]
@@ -39,7 +43,7 @@ class Collectives:
                 self._check_group(part, optimizer)
 
     def step(self, optimizer: torch.optim.Optimizer) -> None:
-        """Take a step. Raises UserError if the optimizer has communicated with other workers."""
+        """Step the optimizer, and raise UserError if it communicated with other workers."""
         before = self._counts()
         optimizer.step()
         for group, count in self._counts().items():
@@ -48,12 +52,14 @@ class Collectives:
                 self.has_seen = True
 
     def between_workers(self) -> int:
-        """How many collectives this process has begun with processes that train another model."""
+        """Count the collectives that this process has started with other workers' processes."""
         counts = self._counts().items()
-        return sum(n for of, n in counts if not {*dist.get_process_group_ranks(of)} <= self._ranks)
+        return sum(
+            n for group, n in counts if not {*dist.get_process_group_ranks(group)} <= self._ranks
+        )
 
     def _counts(self) -> dict[dist.ProcessGroup, int]:
-        """How many collectives each group of this process has begun with tensors like the model."""
+        """Return the number of collectives started in each process group on the model's device."""
         counts: dict[dist.ProcessGroup, int] = {}
         for group in dist.distributed_c10d._world.pg_map:
             if group.size() > 1 and torch.device(self._device.type) in group._device_types:

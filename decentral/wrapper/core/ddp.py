@@ -1,7 +1,7 @@
-"""Keeps DistributedDataParallel (DDP) inside a worker: between workers, the method averages.
+"""Restricts DistributedDataParallel (DDP) to one worker, because the method averages across them.
 
-A DDP over several workers is turned off if each worker is one process. If a worker has several
-processes, it averages over these alone. A DDP that is inside one worker already stays as it is.
+A DDP module that spans several workers is turned off if each worker is one process. Otherwise it is
+restricted to the processes of its worker. A DDP module within one worker is left unchanged.
 """
 
 import gc
@@ -19,49 +19,53 @@ from decentral.wrapper.core.replica_groups import ReplicaGroups
 
 
 class DataParallel:
-    """Each DDP that averages the gradients of `model` over several workers.
+    """The DDP modules that average the gradients of `model` over several workers.
 
-    It may be the model, be inside it or around it, or come from `replicate`. Raises UserError if
-    one cannot be kept inside a worker. Nothing changes before `confine`.
+    A DDP module may be the model itself, a submodule, a wrapper around the model, or the result of
+    `replicate`. Nothing is modified until `confine` is called.
+
+    Raises:
+        UserError: If a DDP or FSDP module cannot be restricted to one worker.
     """
 
     def __init__(self, model: nn.Module, replica_groups: ReplicaGroups):
-        self._model, self._replica_groups = model, replica_groups
-        self._found: list[DistributedDataParallel] = []
+        self._model = model
+        self._replica_groups = replica_groups
+        self._ddp_modules: list[DistributedDataParallel] = []
         if len(replica_groups.own) == dist.get_world_size():
             return
         for module in model.modules():
-            if isinstance(module, FullyShardedDataParallel) and self._spans(module):
+            if isinstance(module, FullyShardedDataParallel) and self._spans_workers(module):
                 raise UserError(
                     f"FullyShardedDataParallel shards the model over the ranks {_ranks(module)},"
                     " which are several workers; use fully_shard, with the processes of one worker"
                 )
-        self._found = [ddp for ddp in _all_of(model) if self._spans(ddp)]
+        self._ddp_modules = [ddp for ddp in _find_ddp_modules(model) if self._spans_workers(ddp)]
         self.check()
 
     def confine(self) -> None:
-        """Let no DDP average between workers from now on. All processes must call this."""
+        """Stop all DDP modules from averaging across workers. All processes must call this."""
         for module in self._model.modules():
             if isinstance(module, Replicated):
                 state: Any = replicate.state(module)
-                if not state.has_initialized:  # it would make its DDP in the first forward pass
+                if not state.has_initialized:  # `replicate` creates its DDP on the first forward
                     state.lazy_init()
-                    self._found += [state._ddp] if self._spans(state._ddp) else []
+                    self._ddp_modules += [state._ddp] if self._spans_workers(state._ddp) else []
         self.check()
-        for ddp in self._found:
+        for ddp in self._ddp_modules:
             if self._replica_groups.own_group is None or len(self._replica_groups.own) == 1:
                 turn_off(ddp)
             else:
                 ddp._update_process_group(self._replica_groups.own_group)
 
     def check(self) -> None:
-        """Raise UserError if a DDP has what would be lost, or would still connect workers.
+        """Raise UserError if a DDP module uses a feature that cannot be restricted to one worker.
 
-        A loop can add such things after `wrap`, so each step calls this.
+        A training loop can enable such features after `wrap`, so every step calls this method.
         """
-        own = self._replica_groups.own
-        for ddp in self._found:
-            if not {*own} <= {*_ranks(ddp)}:
+        worker_ranks = self._replica_groups.own
+        for ddp in self._ddp_modules:
+            if not {*worker_ranks} <= {*_ranks(ddp)}:
                 raise UserError(
                     f"DistributedDataParallel averages over the ranks {_ranks(ddp)}, which are"
                     " several workers; give it the processes of one worker alone"
@@ -73,7 +77,7 @@ class DataParallel:
                 )
             if hook := ddp._get_ddp_logging_data().get("comm_hook"):  # built-in ones too
                 remedy = "remove it. To send fewer bits, use a method with bits or a wire format"
-                if len(own) > 1:
+                if len(worker_ranks) > 1:
                     remedy = "remove it, or give DDP and the hook the processes of one worker"
                 raise UserError(
                     "workers do not average gradients by DistributedDataParallel, so it can have no"
@@ -85,15 +89,16 @@ class DataParallel:
                     " use `with optimizer.join():` in its place"
                 )
 
-    def _spans(self, module: DistributedDataParallel | FullyShardedDataParallel) -> bool:
+    def _spans_workers(self, module: DistributedDataParallel | FullyShardedDataParallel) -> bool:
         return not {*_ranks(module)} <= {*self._replica_groups.own}
 
 
 def turn_off(model: DistributedDataParallel) -> None:
-    """Let each process keep its own gradients and buffers, whatever sets DDP's flags later.
+    """Permanently stop a DDP module from synchronizing gradients and buffers.
 
-    Loops and trainers do set them. So this removes the hooks by which `backward` starts DDP's
-    all-reduce. The object keeps its class, for code that asks for `type(model)`.
+    Training loops and trainers reset DDP's flags, so this also removes the hooks through which
+    `backward` starts the all-reduce. The module keeps its class, for code that checks
+    `type(model)`.
     """
     set_existing(model, require_backward_grad_sync=False, require_forward_param_sync=False)
     set_existing(model, modules_buffers=[])  # the buffers that a forward pass would broadcast
@@ -104,10 +109,13 @@ def turn_off(model: DistributedDataParallel) -> None:
         set_existing(model, _static_graph_delay_allreduce_enqueued=True)
 
 
-def _all_of(model: nn.Module) -> list[DistributedDataParallel]:
-    """Each DDP that has parameters of the model. A model does not know what is around it."""
+def _find_ddp_modules(model: nn.Module) -> list[DistributedDataParallel]:
+    """Find all DDP modules that hold parameters of the model.
+
+    A module has no reference to its wrapper, so this searches the garbage collector's objects.
+    """
     parameters = {id(parameter) for parameter in model.parameters()}
-    # By `type`, because isinstance fails for a weak reference to what is gone.
+    # Use `type`, because isinstance raises for a proxy of a dead weak reference.
     alive = [each for each in gc.get_objects() if issubclass(type(each), DistributedDataParallel)]
     # gc.freeze() hides objects from that list.
     inside = [each for each in model.modules() if isinstance(each, DistributedDataParallel)]

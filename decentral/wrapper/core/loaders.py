@@ -1,4 +1,4 @@
-"""The user's DataLoader with samples that decentral deals out: for `launch`, and for sites."""
+"""Rebuilds the user's DataLoader with samples that decentral assigns, for `launch` and sites."""
 
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
@@ -11,15 +11,15 @@ from decentral.counter_random import hash64
 from decentral.errors import UserError
 
 Source = DataLoader[Any] | Callable[[int], Any]
-IDLE = 10_000  # batches without a step, after which nobody seems to call optimizer.step()
+IDLE = 10_000  # batches without a step before concluding that optimizer.step() is never called
 
 
 def order_of_epoch(samples: int, seed: int | None, epoch: int) -> Tensor:
-    """The samples in the order of an epoch; without a seed they are not shuffled."""
+    """Return the order of the sample indices in `epoch`, unshuffled if `seed` is None."""
     if seed is None:
         return torch.arange(samples)
-    shuffled = torch.Generator().manual_seed(int(hash64(seed, epoch)))
-    return torch.randperm(samples, generator=shuffled)
+    generator = torch.Generator().manual_seed(int(hash64(seed, epoch)))
+    return torch.randperm(samples, generator=generator)
 
 
 def check_plain_iteration(loader: DataLoader[Any], caller: str) -> None:
@@ -32,13 +32,14 @@ def check_plain_iteration(loader: DataLoader[Any], caller: str) -> None:
         )
 
 
-def _sampled(sampler: Any, caller: str) -> tuple[int, bool]:
+def _inspect_sampler(sampler: Any, caller: str) -> tuple[int, bool]:
     """Return how many leading samples of the dataset the sampler yields, and whether it shuffles.
 
     Raises:
         UserError: If an epoch of the sampler is anything but each of these samples once.
     """
-    iterate, got = getattr(type(sampler), "__iter__", None), type(sampler).__name__
+    iterate = getattr(type(sampler), "__iter__", None)
+    got = type(sampler).__name__
     if iterate is SequentialSampler.__iter__:
         return len(sampler.data_source), False
     if iterate is RandomSampler.__iter__:
@@ -53,9 +54,13 @@ def _sampled(sampler: Any, caller: str) -> tuple[int, bool]:
 
 
 class Data(NamedTuple):
-    """Where batches come from.
+    """A source of batches: a DataLoader, or a function that maps a batch index to a batch.
 
-    samples: None for a function, which has no end. Each of its numbers counts as a batch of 1.
+    Attributes:
+        source: The DataLoader or the function.
+        samples: Number of samples per epoch. None for a function, which is unbounded.
+        batch_size: Number of samples per batch. For a function, each index counts as one sample.
+        shuffles: Whether the DataLoader shuffles.
     """
 
     source: Source
@@ -65,22 +70,26 @@ class Data(NamedTuple):
 
     @classmethod
     def of(cls, source: Source, caller: str) -> "Data":
-        """Raises UserError, which names the `caller`, if `source` cannot be cut into parts."""
+        """Validate `source` and describe it.
+
+        Raises:
+            UserError: If `source` cannot be partitioned among workers. The message names `caller`.
+        """
         if not isinstance(source, DataLoader):
             if callable(source):
                 return cls(source)
             raise UserError(
-                f"{caller} needs a torch DataLoader, or a function that makes the batch of a"
-                f" number; got {type(source).__name__}"
+                f"{caller} needs a torch DataLoader, or a function that maps a batch index to a"
+                f" batch; got {type(source).__name__}"
             )
         if isinstance(source.dataset, IterableDataset) or source.batch_size is None:
             raise UserError(
                 f"{caller} deals out the samples itself, so the DataLoader needs a dataset with"
-                " indices, a batch_size, and no sampler of its own; or give a function that makes"
-                " the batch of a number"
+                " indices, a batch_size, and no sampler of its own; or pass a function that maps a"
+                " batch index to a batch"
             )
         check_plain_iteration(source, caller)
-        samples, shuffles = _sampled(source.sampler, caller)
+        samples, shuffles = _inspect_sampler(source.sampler, caller)
         if samples > (available := len(source.dataset)):  # pyright: ignore
             raise UserError(
                 f"the sampler draws from {samples} samples, but the dataset has {available}; build"
@@ -91,7 +100,7 @@ class Data(NamedTuple):
         return cls(source, samples, source.batch_size, shuffles)
 
     def batches(self, samples: Iterable[list[int]]) -> Iterator[Any]:
-        """The batches that have these samples."""
+        """Return an iterator with one batch for each list of indices in `samples`."""
         source = self.source
         if not isinstance(source, DataLoader):
             return (source(number) for (number,) in samples)

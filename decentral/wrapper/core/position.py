@@ -1,4 +1,4 @@
-"""Where a run with `wrap` is."""
+"""Tracks the progress of a run with `wrap`: the step count and the averaging schedule's state."""
 
 import math
 from collections.abc import Callable
@@ -9,61 +9,72 @@ from torch import Tensor
 from decentral.algorithms.schedules import Schedule
 from decentral.errors import UserError
 
-BEFORE_SCHEDULE = 8  # numbers in a `Position.tensor`
+HEADER_LENGTH = 8  # entries of a `Position.tensor` that precede the schedule's state
 
 
 class Position:
-    """The steps of a run, and what its schedule is to be told of them.
+    """Counts the steps of a run and reports each global average to the averaging schedule.
 
-    steps: finished. Those that a GradScaler lets all workers skip do not count.
+    Attributes:
+        steps: Number of completed steps, excluding those that a GradScaler skips on all workers.
     """
 
     def __init__(self, schedule: Schedule, device: torch.device):
         self.steps = 0
         self._schedule = schedule
-        self._loss = torch.zeros((), dtype=torch.float64, device=device)  # a sum over `_since`
-        self._since = 0  # steps since the last global average
-        # Step and loss of a global average. The schedule is told when the next step begins: it
-        # needs the learning rate of that step.
-        self._averaged: tuple[int, float] | None = (-1, math.nan)
+        # The number of steps trained since the last global average, and the sum of their losses.
+        self._steps_since_average = 0
+        self._loss = torch.zeros((), dtype=torch.float64, device=device)
+        # Step and mean loss of a global average that is not yet reported. The schedule observes it
+        # when the next step begins, because it needs that step's learning rate.
+        self._pending_average: tuple[int, float] | None = (-1, math.nan)
 
     @property
     def has_news(self) -> bool:
-        """Whether the schedule is still to be told of a global average."""
-        return self._averaged is not None
+        """Whether a global average has not yet been reported to the schedule."""
+        return self._pending_average is not None
 
     def add_loss(self, loss: float | Tensor) -> None:
         self._loss += loss.detach() if isinstance(loss, Tensor) else loss
 
     def tell_schedule(self, lr: float) -> None:
-        """Call this when a step begins, with its learning rate."""
-        if self._averaged is not None:
-            self._schedule.observe(*self._averaged, lr)
-            self._averaged = None
+        """Report a pending global average to the schedule when a step with rate `lr` begins."""
+        if self._pending_average is not None:
+            self._schedule.observe(*self._pending_average, lr)
+            self._pending_average = None
 
     def end_step(
         self, trained: bool, global_average: bool, mean_of_all: Callable[[Tensor], Tensor]
     ) -> None:
-        """Count a step.
+        """Count a completed step, and record the mean loss if it ended with a global average.
 
-        trained: False if the worker skipped the step.
-        mean_of_all: returns the mean of a number over all processes.
+        Args:
+            trained: False if this worker skipped the step.
+            global_average: Whether the step ended with a global average.
+            mean_of_all: Returns the mean of a tensor over all processes.
         """
-        self.steps, self._since = self.steps + 1, self._since + trained
+        self.steps += 1
+        self._steps_since_average += trained
         if global_average:
             loss = math.nan
             if self._schedule.needs_loss:  # some workers may have trained in fewer steps
-                since = torch.full_like(self._loss, self._since)
+                since = torch.full_like(self._loss, self._steps_since_average)
                 total, steps = mean_of_all(torch.stack([self._loss, since])).tolist()
                 loss = total / steps
-            self._averaged = self.steps - 1, loss
+            self._pending_average = self.steps - 1, loss
             self._loss.zero_()
-            self._since = 0
+            self._steps_since_average = 0
 
     def tensor(self, workers: int, number: int, bytes_sent: int) -> Tensor:
-        """All in one tensor, as torch.distributed.checkpoint needs it."""
-        step, loss = self._averaged or (-2, math.nan)
-        numbers = [workers, number, self.steps, self._since, bytes_sent]
+        """Pack the position into one float64 tensor, as torch.distributed.checkpoint requires.
+
+        Args:
+            workers: Number of workers.
+            number: Index of this worker.
+            bytes_sent: Bytes that this worker has sent.
+        """
+        step, loss = self._pending_average or (-2, math.nan)
+        numbers = [workers, number, self.steps, self._steps_since_average, bytes_sent]
         state = self._schedule.state
         return torch.tensor(
             [*numbers, step, loss, float(self._loss), *(state[key] for key in sorted(state))],
@@ -71,37 +82,37 @@ class Position:
         )
 
     def load(self, saved: Tensor) -> tuple[int, int, int]:
-        """Go on from a `tensor`. Returns the arguments that it was made with."""
-        if len(saved) != BEFORE_SCHEDULE + len(self._schedule.state):
+        """Restore the position from a packed `tensor`, and return (workers, number, bytes_sent)."""
+        if len(saved) != HEADER_LENGTH + len(self._schedule.state):
             raise UserError(
                 "the optimizer's state is that of another averaging schedule; call wrap as in the"
                 " run that saved it, or load only the model"
             )
-        workers, number, self.steps, self._since, sent = map(int, saved[:5].tolist())
+        workers, number, self.steps, self._steps_since_average, sent = map(int, saved[:5].tolist())
         self._loss.fill_(float(saved[7]))
         self.load_schedule(saved)
         return workers, number, sent
 
     def load_schedule(self, saved: Tensor, with_average: bool = True) -> None:
-        """Take over the schedule from a `tensor`, and what it is still to be told."""
+        """Restore the schedule's state, and the pending global average if `with_average` is set."""
         step, loss, _, *schedule = saved.tolist()[5:]
         if with_average:
-            self._averaged = None if step == -2 else (int(step), loss)
+            self._pending_average = None if step == -2 else (int(step), loss)
         state = self._schedule.state
         state.update(zip(sorted(state), schedule, strict=True))
 
 
 def has_begun(saved: Tensor) -> bool:
-    """Whether a `Position.tensor` is that of a run with steps."""
+    """Return whether a `Position.tensor` records at least one completed step."""
     return steps_of(saved) > 0
 
 
 def steps_of(saved: Tensor) -> int:
-    """The finished steps in a `Position.tensor`."""
+    """Return the number of completed steps in a `Position.tensor`."""
     return int(saved[2].clamp(max=torch.finfo(saved.dtype).max))  # float16 may have overflowed
 
 
 def survives_rounding(saved: Tensor) -> bool:
-    """Whether a `Position.tensor` in less than float64 still has all that the steps depend on."""
-    has_schedule = len(saved) > BEFORE_SCHEDULE
+    """Return whether a `Position.tensor` cast below float64 is exact enough to resume from."""
+    has_schedule = len(saved) > HEADER_LENGTH
     return saved.dtype == torch.float32 and steps_of(saved) < 2**24 and not has_schedule

@@ -1,9 +1,9 @@
-"""Which processes average with each other, and which train one model together.
+"""Determines which processes average with each other, and which train one model together.
 
 By default each process is a worker. A worker can also be a replica group: several processes that
 share its model by FSDP, tensor parallelism or DDP. Process r of a replica group averages its shard
-of the model with process r of the other replica groups. If some replica groups have more processes,
-see resharding.py.
+of the model with process r of the other replica groups. See resharding.py for replica groups of
+different sizes.
 """
 
 import logging
@@ -28,56 +28,66 @@ from decentral.network.peer import PeerComm
 from decentral.network.tcp.distance import is_far
 from decentral.network.tcp.gloo_sockets import OwnSockets
 from decentral.network.tcp.groups import for_distance, sends_from_host
-from decentral.network.tcp.groups import open_group as open_apart
+from decentral.network.tcp.groups import open_group as open_standalone_group
 from decentral.network.transport import Transport
 from decentral.wrapper.core.resharding import Shards
 
 log = logging.getLogger(__name__)
-CONNECT_S = 30.0  # how long the workers may need to connect a group of their own
-TRIES = 3  # of the time that an answer takes
+CONNECT_TIMEOUT_S = 30.0  # for connecting the gloo group of `open_header_group`
+LATENCY_PROBES = 3  # number of all-reduces that are timed to estimate the latency
 
 
 class ReplicaGroups(NamedTuple):
-    """The place of this process among the replica groups: the processes of each worker.
+    """The position of this process among the workers, each of which is a replica group.
 
-    workers: the ranks with the same shard of the model, one of each replica group, in the order of
-        workers.
-    own: the ranks of this process's replica group. Its first one counts what all have.
-    number: of this worker, its place in `workers`.
-    sizes: of the replica groups, if they differ.
+    Attributes:
+        workers: The ranks that hold the same shard as this process, one per worker, in order.
+        own: The ranks of this process's replica group. Sums count replicated tensors on the first.
+        number: The index of this worker in `workers`.
+        group: The process group of `workers`, or None for the default group.
+        own_group: The process group of this replica group, or None if it is a single process.
+        sizes: The size of each replica group. Empty if all sizes are equal.
+        leaders: The ranks that exchange with other workers, if the sizes differ or at a site.
     """
 
     workers: list[int]
     own: list[int]
     number: int
-    group: dist.ProcessGroup | None  # of `workers`; None: the default group
-    own_group: dist.ProcessGroup | None  # of `own`; None if the process is alone
+    group: dist.ProcessGroup | None
+    own_group: dist.ProcessGroup | None
     sizes: tuple[int, ...] = ()
-    leaders: LeaderRanks | None = None  # if the sizes differ
+    leaders: LeaderRanks | None = None
 
     def sum(self, values: Tensor) -> Tensor:
-        """The sum over the processes of the replica group, in place."""
+        """Sum `values` in place over the processes of this replica group."""
         if self.own_group is not None:
             dist.all_reduce(values, group=self.own_group)
         return values
 
     def mean(self, values: Tensor) -> Tensor:
+        """Average `values` in place over the processes of this replica group."""
         return self.sum(values).div_(len(self.own))
 
     def share(self, values: Tensor) -> Tensor:
-        """Let the processes that exchange nothing with other replica groups have the `values` that
-        the others have got, in place."""
+        """Broadcast `values` in place from the first process, if this worker has idle processes.
+
+        Idle processes do not exchange with other workers, so they get the results this way.
+        """
         return values if self.leaders is None else self.leaders.share(values)
 
-    def mean_of_all(self, value: Tensor, of_workers: Callable[[Tensor], Tensor]) -> Tensor:
-        """The mean over all processes, the same on each. of_workers: takes that over workers."""
+    def mean_of_all(self, value: Tensor, mean_over_workers: Callable[[Tensor], Tensor]) -> Tensor:
+        """Return the mean of `value` over all processes, bitwise identical on each.
+
+        `mean_over_workers` must return the mean of a tensor across workers.
+        """
         if self.leaders is None:
-            return self.mean(of_workers(value))
-        return self.share(of_workers(self.mean(value)))  # in this order all get the same bits
+            return self.mean(mean_over_workers(value))
+        # Averaging within the worker first gives all processes the same bits.
+        return self.share(mean_over_workers(self.mean(value)))
 
     @property
     def processes(self) -> int | list[int]:
-        """Of each replica group; a number for each if they differ."""
+        """The number of processes per worker, or a list of these numbers if they differ."""
         return [*self.sizes] or len(self.own)
 
     @property
@@ -87,36 +97,39 @@ class ReplicaGroups(NamedTuple):
 
     @property
     def have_same_shards(self) -> bool:
-        """Whether all replica groups are known to cut the model in the same way."""
+        """Whether all replica groups are known to shard the model in the same way."""
         return self.leaders is None
 
     @property
     def reshards(self) -> bool:
-        """Whether the processes of this replica group move shards between them to exchange."""
+        """Whether this worker's processes move shards among themselves for each exchange."""
         return self.leaders is not None and self.leaders.has_idle
 
     def shards(self, tensors: Sequence[Tensor]) -> Shards:
-        """What this process exchanges of the tensors."""
+        """Return the flat layout of the shards of `tensors` that this process exchanges."""
         return Shards(tensors, self.leaders)
 
 
 def find_replica_groups(
     mesh: DeviceMesh | dist.ProcessGroup | None, model: nn.Module, timeout_s: float
 ) -> ReplicaGroups:
-    """The replica groups that `mesh` connects, or else those whose processes share a sharded
-    `model`. All processes of the default group must call it.
+    """Derive the replica groups from `mesh`, or without a mesh from the sharding of `model`.
 
-    Raises UserError on all of them if the meshes do not fit together.
+    All processes of the default group must call this function.
+
+    Raises:
+        UserError: On all processes, if their meshes are inconsistent.
     """
-    rank, world = dist.get_rank(), list(range(dist.get_world_size()))
+    rank = dist.get_rank()
+    world = list(range(dist.get_world_size()))
     try:
-        group = _group(mesh)
+        group = _process_group(mesh)
     except UserError as error:
         gather(str(error), timeout_s)
         raise
     meshes = gather(None if group is None else dist.get_process_group_ranks(group), timeout_s)
     if group is None and not any(meshes):
-        return _sharing(model, timeout_s)
+        return _groups_from_sharding(model, timeout_s)
     groups: list[tuple[int, ...]] = sorted({tuple(ranks or ()) for ranks in meshes})
     if sorted(r for ranks in groups for r in ranks) != world or len({*map(len, groups)}) > 1:
         raise UserError(
@@ -127,36 +140,46 @@ def find_replica_groups(
         )
     workers = meshes[rank]
     number = workers.index(rank)
-    own = [ranks[number] for ranks in groups]
-    return ReplicaGroups(workers, own, number, group, open_group(own) if len(own) > 1 else None)
+    local_ranks = [ranks[number] for ranks in groups]
+    return ReplicaGroups(
+        workers,
+        local_ranks,
+        number,
+        group,
+        open_group(local_ranks) if len(local_ranks) > 1 else None,
+    )
 
 
-def _sharing(model: nn.Module, timeout_s: float) -> ReplicaGroups:
-    """The replica groups whose processes share a model, as its sharded parameters say."""
-    rank, world = dist.get_rank(), list(range(dist.get_world_size()))
+def _groups_from_sharding(model: nn.Module, timeout_s: float) -> ReplicaGroups:
+    """Derive the replica groups from the device meshes of the model's sharded parameters."""
+    rank = dist.get_rank()
+    world = list(range(dist.get_world_size()))
     sharded = [p for p in model.parameters() if isinstance(p, DTensor)]
     meshes = [parameter.device_mesh.mesh.flatten().tolist() for parameter in sharded]
-    found = gather(max(meshes, key=len, default=[rank]), timeout_s)
-    replica_groups = sorted({tuple(ranks) for ranks in found})
+    mesh_ranks = gather(max(meshes, key=len, default=[rank]), timeout_s)
+    replica_groups = sorted({tuple(ranks) for ranks in mesh_ranks})
     if (
         len(replica_groups) in (1, len(world))
-        or sorted(r for own in replica_groups for r in own) != world
+        or sorted(r for ranks in replica_groups for r in ranks) != world
     ):
-        return ReplicaGroups(
-            world, [rank], rank, None, None
-        )  # `wrap` refuses a model that others share
-    # torch names a group after how many its members have opened, which may differ between workers.
+        # One worker per process. `wrap` later rejects a model that is sharded across workers.
+        return ReplicaGroups(world, [rank], rank, None, None)
+    # torch names a new group after the number of groups that a process has created. That number
+    # may differ between workers, so equalize it first.
     opened = len(dist.distributed_c10d._world.pg_names)
     for _ in range(opened, max(gather(opened, timeout_s))):
         open_group([rank])
-    own, sizes = found[rank], tuple(map(len, replica_groups))
-    number, count = replica_groups.index(tuple(own)), min(sizes)
-    workers = [ranks[own.index(rank) % count] for ranks in replica_groups]
-    group, own_group = open_group(workers), open_group(own)
+    local_ranks = mesh_ranks[rank]
+    sizes = tuple(map(len, replica_groups))
+    number = replica_groups.index(tuple(local_ranks))
+    count = min(sizes)
+    workers = [ranks[local_ranks.index(rank) % count] for ranks in replica_groups]
+    group = open_group(workers)
+    own_group = open_group(local_ranks)
     if len({*sizes}) == 1:
-        return ReplicaGroups(workers, own, number, group, own_group)
-    leaders = LeaderRanks(count, own, number, own_group)
-    return ReplicaGroups(workers, own, number, group, own_group, sizes, leaders)
+        return ReplicaGroups(workers, local_ranks, number, group, own_group)
+    leaders = LeaderRanks(count, local_ranks, number, own_group)
+    return ReplicaGroups(workers, local_ranks, number, group, own_group, sizes, leaders)
 
 
 def comm_of(
@@ -168,35 +191,44 @@ def comm_of(
     carries_on: bool = False,
     advice: str = "",
 ) -> PeerComm:
-    """What connects this process to those with the same shard of the model on other workers."""
-    leaders, make = replica_groups.leaders, PeerComm
+    """Create the communicator between this process and its counterparts on the other workers."""
+    leaders = replica_groups.leaders
+    make = PeerComm
     if leaders is not None and leaders.has_idle:
         make = partial(ReshardingComm, leaders, len(replica_groups.workers), replica_groups.number)
     return make(mixing, transport, own_group, carries_on=carries_on, advice=advice)
 
 
 def replica_group_of_site() -> ReplicaGroups:
-    """Of a site, whose processes all train one model. The first one exchanges all of it."""
-    own = list(range(dist.get_world_size()))
-    if len(own) == 1:
-        return ReplicaGroups([0], own, 0, None, None)
+    """Return the replica group of a site: all processes train one model, which rank 0 sends."""
+    local_ranks = list(range(dist.get_world_size()))
+    if len(local_ranks) == 1:
+        return ReplicaGroups([0], local_ranks, 0, None, None)
     group = dist.group.WORLD
-    return ReplicaGroups([0], own, 0, None, group, leaders=LeaderRanks(1, own, 0, group))
+    return ReplicaGroups(
+        [0], local_ranks, 0, None, group, leaders=LeaderRanks(1, local_ranks, 0, group)
+    )
 
 
 def launched_replica_groups(worker: int, processes: Sequence[int]) -> ReplicaGroups:
-    """Under `decentral.launch`, where the default group has the processes of one worker."""
-    own, workers = list(range(dist.get_world_size())), [*range(len(processes))]
+    """Return the replica groups under `decentral.launch`, where the default group is one worker.
+
+    Args:
+        worker: The index of this worker.
+        processes: The number of processes of each worker.
+    """
+    local_ranks = list(range(dist.get_world_size()))
+    workers = [*range(len(processes))]
     replica_groups = ReplicaGroups(
-        workers, own, worker, None, dist.group.WORLD if own[1:] else None
+        workers, local_ranks, worker, None, dist.group.WORLD if local_ranks[1:] else None
     )
     if len({*processes}) == 1:
         return replica_groups
-    leaders = LeaderRanks(min(processes), own, worker, replica_groups.own_group)
+    leaders = LeaderRanks(min(processes), local_ranks, worker, replica_groups.own_group)
     return replica_groups._replace(sizes=tuple(processes), leaders=leaders)
 
 
-def _group(mesh: DeviceMesh | dist.ProcessGroup | None) -> dist.ProcessGroup | None:
+def _process_group(mesh: DeviceMesh | dist.ProcessGroup | None) -> dist.ProcessGroup | None:
     if isinstance(mesh, DeviceMesh):
         if mesh.ndim != 1:
             raise UserError(
@@ -211,8 +243,11 @@ def _group(mesh: DeviceMesh | dist.ProcessGroup | None) -> dist.ProcessGroup | N
 
 
 def open_group(ranks: list[int]) -> dist.ProcessGroup:
-    """A process group that only its members open. Others get a group of their own, so that all have
-    opened as many."""
+    """Create a process group of `ranks`, synchronizing only its members.
+
+    A caller outside `ranks` gets a group of itself alone, so that all processes have created the
+    same number of groups.
+    """
     rank = dist.get_rank()
     group = dist.new_group(ranks if rank in ranks else [rank], use_local_synchronization=True)
     assert isinstance(group, dist.ProcessGroup)
@@ -222,10 +257,10 @@ def open_group(ranks: list[int]) -> dist.ProcessGroup:
 def open_exchange_group(
     replica_groups: ReplicaGroups, device: torch.device, timeout_s: float
 ) -> dist.ProcessGroup | None:
-    """The group in which workers exchange tensors of `device`: one of their own if they are far
-    from each other.
+    """Return the process group in which workers exchange tensors on `device`.
 
-    None: the default group. All processes of that must call this.
+    If the workers use gloo and the latency between them is high, this opens a dedicated group. None
+    stands for the default group, all of whose processes must call this function.
     """
     group = replica_groups.group or dist.group.WORLD
     assert group is not None, "torch.distributed is initialised"
@@ -234,30 +269,35 @@ def open_exchange_group(
     )
     if not uses_gloo or len(replica_groups.workers) == 1:
         return replica_groups.group
-    # An all-reduce takes longer than a round trip. If it is short, the workers are near.
-    taken_s = math.inf
-    for _ in range(TRIES):
-        began = time.perf_counter()
+    # An all-reduce takes at least one round trip, so a fast one shows that the workers are near.
+    all_reduce_s = math.inf
+    for _ in range(LATENCY_PROBES):
+        start = time.perf_counter()
         dist.all_reduce(torch.zeros(1), group=group)
-        taken_s = min(taken_s, time.perf_counter() - began)
-    if not is_far(max(gather(taken_s, timeout_s))) or not replica_groups.exchanges:
+        all_reduce_s = min(all_reduce_s, time.perf_counter() - start)
+    if not is_far(max(gather(all_reduce_s, timeout_s))) or not replica_groups.exchanges:
         return replica_groups.group
-    # Counted in the store: a process may have opened groups under an earlier default group.
+    # Count in the store, because a process may have opened groups under an earlier default group.
     number = default_store().add(f"decentral/exchange_groups/{dist.get_rank()}", 1)
     name = f"decentral/exchanges/{number}/{replica_groups.workers[0]}"
-    place, timeout = dist.PrefixStore(name, default_store()), timedelta(seconds=timeout_s)
+    store = dist.PrefixStore(name, default_store())
+    timeout = timedelta(seconds=timeout_s)
     sockets = OwnSockets()
     with sockets:
-        near = open_apart(place, replica_groups.number, group.size(), timeout)
+        near = open_standalone_group(store, replica_groups.number, group.size(), timeout)
     round_trips_s = sockets.round_trips_s()
     sockets.forget()
-    return for_distance(near, round_trips_s, place, timeout)
+    return for_distance(near, round_trips_s, store, timeout)
 
 
 def open_header_group(replica_groups: ReplicaGroups, timeout_s: float) -> dist.ProcessGroup | None:
-    """A gloo group of the workers, if theirs sends nothing from host memory: see `Transport`.
+    """Open a gloo group for the headers of `Transport`, if the workers' group needs one.
 
-    All processes of the default group must call it. Where gloo cannot connect, they train without.
+    All processes of the default group must call this function.
+
+    Returns:
+        The new group. None if the workers' group can send CPU tensors itself, or if gloo cannot
+        connect, in which case training continues without headers.
     """
     group = replica_groups.group or dist.group.WORLD
     assert group is not None, "torch.distributed is initialised"
@@ -265,15 +305,15 @@ def open_header_group(replica_groups: ReplicaGroups, timeout_s: float) -> dist.P
         return None
     opened = None
     try:
-        limit = timedelta(seconds=min(timeout_s, CONNECT_S))
+        limit = timedelta(seconds=min(timeout_s, CONNECT_TIMEOUT_S))
         ranks = replica_groups.workers if replica_groups.exchanges else [dist.get_rank()]
         opened = dist.new_group(ranks, limit, "gloo", use_local_synchronization=True)
     except RuntimeError as error:
         log.warning("gloo cannot connect the workers: %s", error)
     if not all(gather(opened is not None, timeout_s)):
         log.warning(
-            "Workers cannot tell each other what they average, so nobody notices if they do not"
-            " average the same. GLOO_SOCKET_IFNAME names the network interface that gloo uses."
+            "Workers cannot compare what they average, so a mismatch between them would go"
+            " undetected. GLOO_SOCKET_IFNAME names the network interface that gloo uses."
         )
         return None
     assert isinstance(opened, dist.ProcessGroup)

@@ -1,9 +1,10 @@
-"""Where an optimizer keeps what a method remembers: with each parameter, like the moments of Adam.
+"""Stores a method's state in the optimizer's per-parameter state, like the moments of Adam.
 
-So it is saved, sharded and loaded with them.
+The method's state is therefore saved, sharded and loaded together with the optimizer's.
 
-An optimizer of torch that loads a state casts each tensor to the dtype of its parameter, and leaves
-plain numbers alone. So the first parameter also has numbers, from which `restored` undoes that.
+`Optimizer.load_state_dict` casts each tensor to the dtype of its parameter, but leaves Python
+numbers unchanged. The first parameter therefore also stores numbers, which `restored` uses to undo
+the cast.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -21,12 +22,13 @@ from decentral.wrapper.core.position import has_begun, survives_rounding
 
 PREFIX = "decentral_"
 PROGRESS = "progress"
-WHOLE = "all_"  # of tensors that have no shard for each parameter
-NUMBER = "number_"  # of plain numbers
+UNSPLIT_PREFIX = "all_"  # key prefix of tensors that are not split by parameter
+NUMBER_PREFIX = "number_"  # key prefix of Python numbers
 ANCHOR = "clipping_anchor"  # the model from which `clip_changes` measures changes
-DTYPES = (torch.uint8, torch.bfloat16, torch.float16, torch.float32, torch.float64)  # by a number
-ROUNDED = (
-    "the optimizer has loaded a state before wrap, and torch has rounded what the method remembers"
+# A dtype is stored as its index in this tuple.
+DTYPES = (torch.uint8, torch.bfloat16, torch.float16, torch.float32, torch.float64)
+ROUNDED_MESSAGE = (
+    "the optimizer has loaded a state before wrap, and torch has rounded the method's state"
     " to {}; load the state after wrap, into the optimizer that wrap returns"
 )
 
@@ -34,16 +36,17 @@ State = dict[str, Any]
 
 
 def by_parameter(
-    remembered: Mapping[str, Tensor], progress: Tensor, model: UserModel
+    method_state: Mapping[str, Tensor], progress: Tensor, model: UserModel
 ) -> dict[Tensor, State]:
-    """The tensors that a method remembers, flat like the model, as shards for each parameter.
+    """Split the method's flat state tensors into one state dictionary per parameter.
 
-    The first parameter also gets those of other shapes.
+    Every parameter also stores `progress`. Tensors that are not shaped like the flat model are
+    stored unsplit with the first parameter.
     """
     states: dict[Tensor, State] = {p: {PREFIX + PROGRESS: progress} for p in model.named.values()}
-    for name, tensor in sorted(remembered.items()):
+    for name, tensor in sorted(method_state.items()):
         if tensor.shape != model.parameters.shape:
-            next(iter(states.values()))[PREFIX + WHOLE + name] = tensor
+            next(iter(states.values()))[PREFIX + UNSPLIT_PREFIX + name] = tensor
             continue
         for (parameter, state), shard in zip(states.items(), model.shards(tensor), strict=True):
             state[PREFIX + name] = shaped_like(parameter, shard)
@@ -51,55 +54,72 @@ def by_parameter(
 
 
 def exact_numbers(
-    remembered: Mapping[str, Tensor], progress: Tensor, others: Mapping[str, float]
+    method_state: Mapping[str, Tensor], progress: Tensor, others: Mapping[str, float]
 ) -> State:
-    """The plain numbers for the first parameter: the progress, the dtypes, and `others`."""
-    numbers = {f"{PROGRESS}_{place}": number for place, number in enumerate(progress.tolist())}
-    for name, tensor in remembered.items():
+    """Return `progress`, the state's dtypes and `others` as numbers, which loading preserves."""
+    numbers = {f"{PROGRESS}_{index}": number for index, number in enumerate(progress.tolist())}
+    for name, tensor in method_state.items():
         if tensor.dtype in DTYPES:
             numbers[f"dtype_{name}"] = DTYPES.index(tensor.dtype)
-    return {PREFIX + NUMBER + name: number for name, number in (numbers | {**others}).items()}
+    return {
+        PREFIX + NUMBER_PREFIX + name: number for name, number in (numbers | {**others}).items()
+    }
 
 
 def restored(states: Sequence[State]) -> tuple[Tensor | None, dict[str, float], list[State]]:
-    """The progress, the plain numbers, and the tensors with the dtypes that they were saved with.
+    """Undo the casts that an optimizer applied to the method's state when loading it.
 
-    states: of the method, for each parameter that trained, without the prefix.
+    Args:
+        states: The method's state for each trained parameter, with `PREFIX` removed from the keys.
 
-    Raises UserError if an optimizer has rounded them.
+    Returns:
+        The progress tensor (None if there is none), the Python numbers by name, and each
+        parameter's tensors in the dtypes in which they were saved.
+
+    Raises:
+        UserError: If a cast has lost precision.
     """
-    found = [(name, value) for state in states for name, value in state.items()]
-    numbers = {n.removeprefix(NUMBER): value for n, value in found if n.startswith(NUMBER)}
-    progress = next((value for name, value in found if name == PROGRESS), None)
+    entries = [(name, value) for state in states for name, value in state.items()]
+    numbers = {
+        n.removeprefix(NUMBER_PREFIX): value for n, value in entries if n.startswith(NUMBER_PREFIX)
+    }
+    progress = next((value for name, value in entries if name == PROGRESS), None)
     if progress is not None and numbers:
-        exact = [numbers[f"{PROGRESS}_{place}"] for place in range(len(progress))]
+        exact = [numbers[f"{PROGRESS}_{index}"] for index in range(len(progress))]
         progress = torch.tensor(exact, dtype=torch.float64)
     elif progress is not None and progress.dtype != torch.float64:  # stored by release 0.2
-        has_whole = any(name.startswith(WHOLE) for name, _ in found)
-        if has_begun(progress) and (has_whole or not survives_rounding(progress)):
-            raise UserError(ROUNDED.format(progress.dtype))
+        has_unsplit = any(name.startswith(UNSPLIT_PREFIX) for name, _ in entries)
+        if has_begun(progress) and (has_unsplit or not survives_rounding(progress)):
+            raise UserError(ROUNDED_MESSAGE.format(progress.dtype))
 
     def as_saved(name: str, tensor: Tensor) -> Tensor:
-        number = numbers.get(f"dtype_{name.removeprefix(WHOLE)}")
+        number = numbers.get(f"dtype_{name.removeprefix(UNSPLIT_PREFIX)}")
         dtype = tensor.dtype if number is None else DTYPES[int(number)]
         if torch.promote_types(dtype, tensor.dtype) != tensor.dtype:
-            raise UserError(ROUNDED.format(tensor.dtype))
+            raise UserError(ROUNDED_MESSAGE.format(tensor.dtype))
         return tensor.to(dtype)
 
     tensors = [
-        {n: as_saved(n, t) for n, t in state.items() if n != PROGRESS and not n.startswith(NUMBER)}
+        {
+            n: as_saved(n, t)
+            for n, t in state.items()
+            if n != PROGRESS and not n.startswith(NUMBER_PREFIX)
+        }
         for state in states
     ]
     return progress, numbers, tensors
 
 
 def loaded_progress(optimizers: Sequence[torch.optim.Optimizer]) -> Tensor | None:
-    """The progress of a run with steps, if the user's optimizers have loaded its state.
+    """Return the progress tensor that the user's optimizers loaded before `wrap`.
 
-    Raises UserError if that has rounded it.
+    The result is None if they loaded none, or if it records no completed step.
+
+    Raises:
+        UserError: If loading has rounded the method's state.
     """
     states = [
-        {key.removeprefix(PREFIX): value for key, value in state.items() if _is_of_method(key)}
+        {key.removeprefix(PREFIX): value for key, value in state.items() if _is_method_key(key)}
         for optimizer in optimizers
         for state in optimizer.state.values()
     ]
@@ -108,63 +128,71 @@ def loaded_progress(optimizers: Sequence[torch.optim.Optimizer]) -> Tensor | Non
 
 
 def forget_method(optimizer: torch.optim.Optimizer) -> None:
-    """Remove what a method remembers from an optimizer that is not wrapped."""
+    """Remove the method's state from an unwrapped optimizer."""
     for state in optimizer.state.values():
-        for key in [key for key in state if _is_of_method(key)]:
+        for key in [key for key in state if _is_method_key(key)]:
             del state[key]
         _remove_step_zero(state)
 
 
 def add_step_zero(states: Collection[State]) -> None:
-    """Give a count of steps to parameters that have had no gradient yet, if the others have one.
+    """Add `step = 0` to states that hold only method state, if any other state has a `step`.
 
-    Adam and its like expect it in each state that is not empty, when they load one before `wrap`.
+    Such states belong to parameters that have had no gradient yet. Adam and similar optimizers
+    require `step` in every non-empty state that they load before `wrap`.
     """
     if any("step" in state for state in states):
         for state in states:
-            if state and all(map(_is_of_method, state)):
+            if state and all(map(_is_method_key, state)):
                 state["step"] = torch.tensor(0.0)
 
 
 def _remove_step_zero(state: State) -> None:
-    """Undo `add_step_zero`, in a state without what the method remembers."""
+    """Undo `add_step_zero` in a state from which the method's entries have been removed."""
     if state.keys() == {"step"} and state["step"] == 0:
         state.clear()
 
 
-def _is_of_method(key: Any) -> bool:
+def _is_method_key(key: Any) -> bool:
     return isinstance(key, str) and key.startswith(PREFIX)
 
 
 def split(state_dict: State, groups: Sequence[State]) -> tuple[State, dict[Tensor, State]]:
-    """A state dict without what the method remembers, and that by parameter, without the prefix."""
+    """Separate the method's state from an optimizer's state dict.
+
+    Returns:
+        The state dict without the method's entries, and those entries by parameter, with `PREFIX`
+        removed from the keys.
+    """
     saved = list(chain.from_iterable(group["params"] for group in state_dict["param_groups"]))
     parameters = list(chain.from_iterable(group["params"] for group in groups))
     if len(saved) != len(parameters):
         raise UserError(f"the state has {len(saved)} parameters, the optimizer {len(parameters)}")
     states: State = {number: {} for number in saved}
-    of_method: dict[Tensor, State] = {parameter: {} for parameter in parameters}
+    method_states: dict[Tensor, State] = {parameter: {} for parameter in parameters}
     for number, parameter in zip(saved, parameters, strict=True):
         for key, value in state_dict["state"].get(number, {}).items():
-            if _is_of_method(key):
-                of_method[parameter][key.removeprefix(PREFIX)] = value
+            if _is_method_key(key):
+                method_states[parameter][key.removeprefix(PREFIX)] = value
             else:
                 states[number][key] = value
         _remove_step_zero(states[number])
-    return state_dict | {"state": states}, of_method
+    return state_dict | {"state": states}, method_states
 
 
 def load(states: Sequence[State], replica: SynchronousReplica, model: UserModel) -> None:
-    """Let a replica remember `states`, one for each parameter.
+    """Load the method's per-parameter `states` into `replica`.
 
-    Raises UserError if they are those of another method.
+    Raises:
+        UserError: If the states were saved by another method or outer optimizer.
     """
     replica.reset_state()
-    x, needed = replica.x, dict(replica.state)
+    x = replica.x
+    needed = dict(replica.state)
     replica.state.clear()
     for name, tensor in sorted(chain.from_iterable(map(dict.items, states)), key=itemgetter(0)):
-        if name.startswith(WHOLE):
-            replica.state[name.removeprefix(WHOLE)] = tensor.to(x.device, copy=True)
+        if name.startswith(UNSPLIT_PREFIX):
+            replica.state[name.removeprefix(UNSPLIT_PREFIX)] = tensor.to(x.device, copy=True)
         elif name not in replica.state:
             device = needed[name].device if name in needed else x.device
             replica.state[name] = model.flatten([state[name] for state in states], device)

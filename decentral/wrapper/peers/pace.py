@@ -1,4 +1,4 @@
-"""How long steps take, and how often this worker trains, so that the others do not wait for it."""
+"""Measures step times, and lets slow workers skip steps so that the others need not wait."""
 
 import logging
 import math
@@ -16,20 +16,22 @@ log = logging.getLogger(__name__)
 
 
 class StepTimer:
-    """Times the steps of the user's loop, with all that the loop does between them.
+    """Times the steps of the user's loop, including everything that the loop does between them.
 
-    Says once if the worker waits, although it may train on for `delay` steps while an exchange is
-    in flight.
+    Warns once if the worker waits for an exchange that was meant to overlap with `delay` steps.
     """
 
     def __init__(self, delay: int, clock: WallClock = REAL_TIME):
-        self._delay, self._has_warned = delay, False
-        self._clock, self._ended = clock, clock.now()
+        self._delay = delay
+        self._has_warned = False
+        self._clock = clock
+        self._ended = clock.now()
 
     def end_step(self, waited_s: float) -> float:
-        """Seconds since the step before, without those that the worker `waited_s` for others."""
+        """Return the seconds since the previous step ended, minus the waiting time `waited_s`."""
         now = self._clock.now()
-        step_s, self._ended = now - self._ended - waited_s, now
+        step_s = now - self._ended - waited_s
+        self._ended = now
         if self._delay and not self._has_warned and waited_s > 0.25 * step_s:
             self._has_warned = True
             log.warning(
@@ -43,64 +45,77 @@ class StepTimer:
 
 
 class MeasuredPace:
-    """The share of steps in which this worker trains: see training/pace.py.
+    """Determines the fraction of steps in which this worker trains. See training/pace.py.
 
-    own: 1 until all workers have told each other how long their steps take.
+    Attributes:
+        fraction: That fraction. It is 1 until the workers have exchanged their step times.
     """
 
     def __init__(self, comm: PeerComm, replica_groups: ReplicaGroups, device: torch.device):
         self.own = 1.0
-        self._comm, self._replica_groups = comm, replica_groups
-        self._seconds, self._steps = 0.0, 0  # since the workers last told each other
+        self._comm = comm
+        self._replica_groups = replica_groups
+        # Total duration and number of the steps since the last call of `share`.
+        self._seconds = 0.0
+        self._steps = 0
         self._step_s = torch.zeros(1, device=device)
-        self._times: PendingMean | None = None  # of all workers, in flight
-        self._has_told = False  # whether the others have got `_step_s`
+        self._times: PendingMean | None = None  # the exchange of step times that is in flight
+        self._has_sent = False  # whether `_step_s` has been sent to the other workers
 
     def add(self, seconds: float) -> None:
-        """This worker needed so long for a step, without waiting for others."""
-        self._seconds, self._steps = self._seconds + seconds, self._steps + 1
+        """Record the duration of one step, excluding time spent waiting for other workers."""
+        self._seconds += seconds
+        self._steps += 1
 
     def share(self, step: int) -> None:
-        """Tell the others this worker's time, and take over what they told last time.
+        """Update the pace from the previous exchange of step times, and start a new exchange.
 
-        So nobody waits for an answer. All workers must call this after the same step.
+        Using the previous result avoids waiting. All workers must call this after the same step.
         """
-        if self._times is None and self._has_told:  # lost with a checkpoint
-            self._tell(step)
+        if self._times is None and self._has_sent:  # checkpoints omit the exchange in flight
+            self._start_exchange(step)
         if self._times is not None:
             times = self._replica_groups.share(self._times()).cpu().numpy() * self._comm.n
             self.own = pace_of(times)[self._comm.rank]
         if self._steps:  # a very slow worker may have skipped all steps
             self._step_s.fill_(self._seconds / self._steps)
             self._replica_groups.mean(self._step_s)
-        self._tell(step)
+        self._start_exchange(step)
         self._seconds, self._steps = 0.0, 0
 
-    def _tell(self, step: int) -> None:
+    def _start_exchange(self, step: int) -> None:
         times = self._step_s.new_zeros(self._comm.n)
         times[self._comm.rank] = self._step_s[0]
         self._times = self._comm.start_mean(times, step, counted=False)
-        self._has_told = True
+        self._has_sent = True
 
     def numbers(self) -> dict[str, float]:
-        """All that a checkpoint needs."""
+        """Return the state to store in a checkpoint."""
         return {
             "pace": self.own,
             "pace_seconds": self._seconds,
             "pace_steps": self._steps,
             "pace_step_s": float(self._step_s),
-            "pace_has_told": int(self._has_told),
+            "pace_has_told": int(self._has_sent),
         }
 
     def load(self, numbers: Mapping[str, float], is_own: bool) -> None:
-        """Go on from `numbers`, if they have a pace. is_own: whether this worker has saved them."""
+        """Restore the state from `numbers`, if they include a pace.
+
+        Args:
+            numbers: A checkpoint's numbers, which may include the result of `self.numbers()`.
+            is_own: Whether this worker saved them. If not, its pace restarts at 1.
+        """
         if "pace" not in numbers:
             return
         if self._times is not None:
             self._times()
-        self._times, self._has_told = None, bool(numbers["pace_has_told"])
+        self._times = None
+        self._has_sent = bool(numbers["pace_has_told"])
         self._step_s.fill_(numbers["pace_step_s"])
-        self.own, self._seconds, self._steps = 1.0, 0.0, 0
+        self.own = 1.0
+        self._seconds, self._steps = 0.0, 0
         if is_own:
-            self.own, self._seconds = numbers["pace"], numbers["pace_seconds"]
+            self.own = numbers["pace"]
+            self._seconds = numbers["pace_seconds"]
             self._steps = int(numbers["pace_steps"])

@@ -1,1 +1,1 @@
-"""The files behind `decentral.save` and `decentral.load`."""
+"""The checkpoint files that `decentral.save` writes and `decentral.load` reads."""

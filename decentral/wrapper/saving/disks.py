@@ -1,8 +1,8 @@
-"""Checkpoints on machines that have disks of their own.
+"""Checkpoints on machines that do not share a file system.
 
-Before `save` writes, the processes find out who sees the same folder. Before `load` reads, they
-agree on one checkpoint, and send each other the parts that they lack: a machine may have come back
-with another rank.
+Before `save` writes, the processes detect which of them see the same folder. Before `load` reads,
+they agree on one checkpoint and send each other the parts that they lack, because a machine may
+have restarted with a different rank.
 """
 
 import logging
@@ -24,43 +24,56 @@ from decentral.wrapper.saving.folder import FORMAT, Disks, find, parts_of, place
 
 log = logging.getLogger(__name__)
 
-PIECE_BYTES = 2**24  # of a file, in one message
-Place = tuple[int, int]  # of a part: the worker, and its process that has written it
+PIECE_BYTES = 2**24  # maximum size of one message when a file is transferred
+Place = tuple[int, int]  # identifies a part by the worker and the process that wrote it
 
 
 def find_disks(path: Path, place: Place, timeout_s: float) -> tuple[str, Disks]:
-    """The id of a new checkpoint at `path`, and where its parts go. All processes must call this.
+    """Return the id of a new checkpoint at `path`, and which processes share a disk.
 
-    Each makes an empty folder there, and looks whose it can see. Where a file system shows one
-    late, two processes keep the same disk, which does no harm.
+    Each process creates an empty marker folder in `path` and checks which other markers it can see.
+    If a file system shows a marker late, its disk gets two keepers, which is harmless. All
+    processes must call this function.
+
+    Args:
+        path: The checkpoint's folder.
+        place: The index of this worker, and the index of this process within it.
+        timeout_s: Maximum time to wait for the other processes.
     """
-    rank, mark, number = dist.get_rank(), secrets.token_hex(4), 0
-    with suppress(OSError, ValueError):  # the thread that writes says what is wrong
+    rank = dist.get_rank()
+    mark = secrets.token_hex(4)
+    number = 0
+    with suppress(OSError, ValueError):  # the writer thread reports these errors later
         (path / f"parts-{mark}").mkdir(parents=True)
-        number = _about(path).get("number", 0)
+        number = _read_metadata(path).get("number", 0)
     try:
         marks, numbers, places = zip(*gather([mark, number, place], timeout_s), strict=True)
         first = next((r for r in range(rank) if (path / f"parts-{marks[r]}").exists()), rank)
         keepers = gather(first, timeout_s)
     finally:
-        if rank:  # the folder of rank 0 takes the parts
+        if rank:  # rank 0's marker folder becomes the folder of the parts
             with suppress(OSError):
                 (path / f"parts-{mark}").rmdir()
     if not any(keepers):
         return marks[0], Disks(number=max(numbers) + 1)
-    here = [(w, p) for (w, p), keeper in zip(places, keepers, strict=True) if keeper == rank]
+    local_parts = [(w, p) for (w, p), keeper in zip(places, keepers, strict=True) if keeper == rank]
     common_in = sorted({places[keeper][0] for keeper in keepers})
-    disks = Disks(sorted({*keepers}), here, common_in, max(numbers) + 1, rank, default_store())
+    disks = Disks(
+        sorted({*keepers}), local_parts, common_in, max(numbers) + 1, rank, default_store()
+    )
     return marks[0], disks
 
 
 class Source(NamedTuple):
-    """What this process loads of the checkpoint at `path`. Its disk has that.
+    """The parts of a checkpoint that this process loads. They are present on its disk.
 
-    folder: has the workers' folders. about: what is in checkpoint.json.
-    worker: whose state it loads: another one's, if this worker is new.
-    common_in: the worker that has written what all have alike.
-    lost: the workers whose parts no machine has.
+    Attributes:
+        path: The checkpoint's folder.
+        folder: The folder that contains one subfolder per worker.
+        about: The contents of checkpoint.json.
+        worker: The worker whose state to load. A new worker loads another worker's state.
+        common_in: The worker that wrote the tensors that are identical on all workers.
+        lost: The workers whose parts are on no machine.
     """
 
     path: Path
@@ -72,102 +85,125 @@ class Source(NamedTuple):
 
 
 def find_source(path: Path, peers: Peers, needs_all: bool = False) -> Source | None:
-    """None if no machine has a checkpoint at `path`. All processes must call this.
+    """Agree on the checkpoint at `path` to load, and fetch missing parts from other machines.
 
-    needs_all: None also if the parts of a worker are missing.
+    All processes must call this function.
+
+    Returns:
+        What this process loads. None if no machine has a checkpoint, or if `needs_all` is set and
+        the parts of a worker are missing.
     """
     found = find(path)
-    about = {} if found is None else found[1]
+    metadata = {} if found is None else found[1]
     if peers.has_one_group:
         peers.meet("load", 0)
-        about = _newest(path, gather(about, peers.timeout_s))
-    if not about:
+        metadata = _newest(path, gather(metadata, peers.timeout_s))
+    if not metadata:
         return None
-    if about["format"] > FORMAT:
+    if metadata["format"] > FORMAT:
         raise UserError(
-            f"{path} has format {about['format']}, but this version reads {FORMAT} at most; use a"
-            " newer one"
+            f"{path} has format {metadata['format']}, but this version reads {FORMAT} at most;"
+            " upgrade decentral"
         )
-    folder = found[0] if found is not None and found[1] == about else parts_of(path, about)
-    workers, number, here = range(about["workers"]), peers.replica_groups.number, places_in(folder)
+    folder = found[0] if found is not None and found[1] == metadata else parts_of(path, metadata)
+    workers = range(metadata["workers"])
+    number = peers.replica_groups.number
+    local_parts = places_in(folder)
 
-    def choose(whole: Collection[int]) -> tuple[int, int]:
-        """The worker to load, and the one with the common tensors; if it can, from this disk."""
-        near = sorted(whole, key=lambda worker: not _of(about, worker) <= here)
-        own = number % len(workers) if number % len(workers) in whole else next(iter(near), None)
-        common = next((w for w in near if w in (about.get("common_in", [0]) or [own])), None)
-        if own is None or common is None:
+    def choose(complete: Collection[int]) -> tuple[int, int]:
+        """Pick the workers to load the state and the common tensors from, preferring this disk."""
+        local_first = sorted(complete, key=lambda w: not _places_of(metadata, w) <= local_parts)
+        preferred = number % len(workers)
+        worker = preferred if preferred in complete else next(iter(local_first), None)
+        common_in = metadata.get("common_in", [0]) or [worker]
+        common = next((w for w in local_first if w in common_in), None)
+        if worker is None or common is None:
             raise UserError(
-                f"{path} has the parts of the workers {sorted(whole)} only, of {len(workers)}, and"
-                " needs others; bring back the machines that have saved it, or copy their folders"
+                f"{path} has the parts of the workers {sorted(complete)} only, of {len(workers)},"
+                " and needs more; bring back the machines that saved it, or copy their folders"
             )
-        return own, common
+        return worker, common
 
-    chosen, lost = choose(workers), []
-    if peers.has_one_group and not all(gather(_of(about, *chosen) <= here, peers.timeout_s)):
-        anywhere = {place for places in _gather(here, peers) for place in places}
-        whole = [worker for worker in workers if _of(about, worker) <= anywhere]
-        if needs_all and len(whole) < len(workers):
+    chosen = choose(workers)
+    lost = []
+    if peers.has_one_group and not all(
+        gather(_places_of(metadata, *chosen) <= local_parts, peers.timeout_s)
+    ):
+        anywhere = {place for places in _gather(local_parts, peers) for place in places}
+        complete = [worker for worker in workers if _places_of(metadata, worker) <= anywhere]
+        if needs_all and len(complete) < len(workers):
             return None
         present = range(len(peers.replica_groups.workers))
-        chosen, lost = choose(whole), [w for w in workers if w in present and w not in whole]
+        chosen = choose(complete)
+        lost = [w for w in workers if w in present and w not in complete]
         if len(lost) == min(len(workers), len(present)):
             raise UserError(
                 f"no machine has the parts of the workers {lost} of {path}; resume with at least"
-                f" {whole[0] + 1} workers, or copy the folders of the machines that have saved it"
+                f" {complete[0] + 1} workers, or copy the folders of the machines that saved it"
             )
-        _fetch(folder, _of(about, *chosen), peers)
-    return Source(path, folder, about, *chosen, lost)
+        _fetch(folder, _places_of(metadata, *chosen), peers)
+    return Source(path, folder, metadata, *chosen, lost)
 
 
-def _about(path: Path) -> dict[str, Any]:
+def _read_metadata(path: Path) -> dict[str, Any]:
+    """Return the contents of checkpoint.json at `path`, or {} if there is no checkpoint."""
     return (find(path) or (path, {}))[1]
 
 
-def _newest(path: Path, abouts: list[dict[str, Any]]) -> dict[str, Any]:
-    """Of what each rank sees. A disk is one behind if its machine has ended during a save."""
-    number = max((about.get("number", 0) for about in abouts if about), default=0)
-    newest = {r: a for r, a in enumerate(abouts) if a and a.get("number", 0) == number}
+def _newest(path: Path, by_rank: list[dict[str, Any]]) -> dict[str, Any]:
+    """Return the newest of the checkpoint.json contents that the ranks see, or {} if all are empty.
+
+    A disk is one checkpoint behind if its machine stopped during a save.
+    """
+    number = max((metadata.get("number", 0) for metadata in by_rank if metadata), default=0)
+    newest = {r: a for r, a in enumerate(by_rank) if a and a.get("number", 0) == number}
     first = next(iter(newest), None)
-    for rank, about in newest.items():
-        if first is not None and about != newest[first]:
+    for rank, metadata in newest.items():
+        if first is not None and metadata != newest[first]:
             raise UserError(
                 f"all processes must load the same checkpoint, but rank {first} has one of step"
                 f" {newest[first].get('steps', 'unknown')}, and rank {rank} another, of step"
-                f" {about.get('steps', 'unknown')}; in place of {path}, give a folder that one call"
-                " of save has written on all machines"
+                f" {metadata.get('steps', 'unknown')}; instead of {path}, give a folder that one"
+                " call of save has written on all machines"
             )
     return {} if first is None else newest[first]
 
 
-def _of(about: Mapping[str, Any], *workers: int) -> set[Place]:
-    """The places of all parts of these workers."""
-    each = about["processes"]
-    return {(w, p) for w in workers for p in range(each if isinstance(each, int) else each[w])}
+def _places_of(metadata: Mapping[str, Any], *workers: int) -> set[Place]:
+    """Return the (worker, process) pairs of all parts of `workers`."""
+    processes = metadata["processes"]
+    return {
+        (w, p)
+        for w in workers
+        for p in range(processes if isinstance(processes, int) else processes[w])
+    }
 
 
 def _gather(places: set[Place], peers: Peers) -> list[list[Place]]:
-    return [[(w, p) for w, p in of] for of in gather(sorted(places), peers.timeout_s)]
+    """All-gather the `places` of each rank."""
+    return [[(w, p) for w, p in of_rank] for of_rank in gather(sorted(places), peers.timeout_s)]
 
 
 def _fetch(folder: Path, needed: set[Place], peers: Peers) -> None:
-    """Let `folder` have the `needed` parts. All processes must call this.
+    """Copy the `needed` parts into `folder` from other ranks. All processes must call this.
 
-    In a round, a part goes to the first process that lacks it. Others on its disk then have it too.
+    Each round sends a part to the first rank that lacks it, and thereby to all ranks on that disk.
     """
-    rank, world = dist.get_rank(), dist.group.WORLD
+    rank = dist.get_rank()
+    world = dist.group.WORLD
     assert world is not None, "torch.distributed is initialised"
     device = torch.device("cpu") if sends_from_host(world) else peers.model.parameters.device
     while True:
-        having = _gather(places_in(folder), peers)  # all have received what they get in a round
+        having = _gather(places_in(folder), peers)  # also waits for the last round's transfers
         lacking = _gather(needed - places_in(folder), peers)
         if not any(lacking):
             return
         for place in sorted({place for places in lacking for place in places}):
             sender = next(r for r, places in enumerate(having) if place in places)
             receiver = next(r for r, places in enumerate(lacking) if place in places)
-            own = folder / f"worker-{place[0]}"
-            for file in (own / f"part-{place[1]}.safetensors", own / f"process-{place[1]}.pt"):
+            worker = folder / f"worker-{place[0]}"
+            files = worker / f"part-{place[1]}.safetensors", worker / f"process-{place[1]}.pt"
+            for file in files:
                 if rank == sender:
                     _send(file, receiver, device)
                 elif rank == receiver:
@@ -175,7 +211,10 @@ def _fetch(folder: Path, needed: set[Place], peers: Peers) -> None:
 
 
 def _send(path: Path, rank: int, device: torch.device) -> None:
-    """A process that has no tensors of its own has no file of them: its size is 0."""
+    """Send the size of a file and then its contents to `rank`.
+
+    A missing file is sent as size 0: a process with no tensors to save writes no tensor file.
+    """
     size = path.stat().st_size if path.exists() else 0
     dist.send(torch.tensor([size], device=device), rank)
     if size:
@@ -185,13 +224,14 @@ def _send(path: Path, rank: int, device: torch.device) -> None:
 
 
 def _receive(path: Path, rank: int, device: torch.device) -> None:
-    told = torch.tensor([0], device=device)
-    dist.recv(told, rank)
-    if size := int(told):
+    """Receive a file from `_send` on `rank`, and write it atomically."""
+    header = torch.tensor([0], device=device)
+    dist.recv(header, rank)
+    if size := int(header):
         log.info("Rank %d sends %s, %.0f MB.", rank, path, size / 1e6)
         path.parent.mkdir(parents=True, exist_ok=True)
         with atomic(path) as file:
             for start in range(0, size, PIECE_BYTES):
-                piece = told.new_empty(min(PIECE_BYTES, size - start), dtype=torch.uint8)
+                piece = header.new_empty(min(PIECE_BYTES, size - start), dtype=torch.uint8)
                 dist.recv(piece, rank)
                 file.write(piece.cpu().numpy().tobytes())

@@ -1,14 +1,15 @@
-"""The folder of `decentral.save`, in which several processes write a checkpoint together.
+"""The folder layout of `decentral.save`, in which several processes write one checkpoint.
 
-    path/checkpoint.json               how many workers there were, and the `id` of the parts
-    path/parts-3f9ac10d/worker-3/      what the processes of worker 3 have written
+    path/checkpoint.json               the number of workers, and the `id` of the parts
+    path/parts-3f9ac10d/worker-3/      the files written by the processes of worker 3
 
-When all parts are there, checkpoint.json is replaced, and then older parts are removed. So a
-process that is killed at any moment leaves the older checkpoint or the new one.
+Once all parts are written, checkpoint.json is replaced atomically, and then older parts are
+removed. A process that is killed at any moment therefore leaves the old or the new checkpoint.
 
-If machines have disks of their own, the first process on each disk, its keeper, does this there,
-once all keepers have said that their parts are written. So if one disk names the new checkpoint,
-all have their parts of it. checkpoint_disks.py finds the keepers, and the parts for `load`.
+If machines have separate disks, the first process on each disk, its keeper, commits the checkpoint
+there after all keepers have reported that their parts are written. So if checkpoint.json on one
+disk refers to the new checkpoint, all disks have their parts of it. disks.py finds the keepers, and
+the parts for `load`.
 """
 
 import json
@@ -27,12 +28,12 @@ from decentral.network.agreement import LEAVING_S
 from decentral.records.run_directory import write_atomically
 from decentral.released import data
 
-FOLDER = "decentral"  # has the workers' states, in or beside a checkpoint of another library
+FOLDER = "decentral"  # holds the workers' states, in or beside another library's checkpoint
 FORMAT = 3  # 1: every worker has all tensors; 2: the workers' folders are beside checkpoint.json
 
 
 class WorkersChanged(RuntimeError):
-    """A checkpoint is incomplete, because other workers train now. The next one will have them."""
+    """A checkpoint is incomplete because the set of workers changed while it was written."""
 
 
 class NotWrittenError(RuntimeError):
@@ -40,13 +41,15 @@ class NotWrittenError(RuntimeError):
 
 
 class Disks(NamedTuple):
-    """Where the processes write. The defaults are those of one folder that all share.
+    """The disks that the processes write to. The defaults describe one shared folder.
 
-    keepers: the first rank on each disk.
-    here: if there are several disks, the worker and process of all that have this one as keeper.
-    common_in: the workers that write what all have alike, one on each disk.
-    number: of the new checkpoint: one more than any disk has.
-    store: that of the default process group, if there are several disks.
+    Attributes:
+        keepers: The first rank on each disk.
+        here: With several disks, the (worker, process) pairs whose keeper is this process.
+        common_in: The workers, one per disk, that write the tensors identical on all workers.
+        number: The new checkpoint's sequence number, one more than the highest on any disk.
+        rank: With several disks, the rank of this process.
+        store: With several disks, the store of the default process group.
     """
 
     keepers: Sequence[int] = (0,)
@@ -59,12 +62,17 @@ class Disks(NamedTuple):
 
 @dataclass
 class Unfinished:
-    """A checkpoint at `path` that `processes` of each of the `workers` write.
+    """A checkpoint that is being written.
 
-    processes: a number for each worker, if they differ.
-    id: the same on all processes, and another one for each checkpoint.
-    timeout_s: how long a process waits for the others.
-    has_changed: whether other workers train than when it began.
+    Attributes:
+        path: The checkpoint's folder.
+        id: Unique to this checkpoint, and equal on all processes.
+        workers: Number of workers.
+        processes: Number of processes per worker, or a list of these numbers if they differ.
+        steps: Number of completed steps.
+        disks: Which processes share a disk.
+        timeout_s: Maximum time that a process waits for the other processes.
+        has_changed: Returns whether the set of workers has changed since writing began.
     """
 
     path: Path
@@ -78,25 +86,31 @@ class Unfinished:
 
     def __post_init__(self) -> None:
         self._parts = self.path / f"parts-{self.id}"
-        self._failed = self._parts / "failed"  # tells the others not to wait
-        self._key = f"decentral/save/{self.id}"  # the keepers count there who is how far
+        self._failed = self._parts / "failed"  # marker file that stops other processes' waiting
+        self._key = f"decentral/save/{self.id}"  # store prefix of the keepers' progress counters
 
     def write(self, worker: int, process: int, write_part: Callable[[Path], None]) -> None:
-        """Write the part of a process, and wait until the checkpoint is complete.
+        """Write this process's part, and wait until the checkpoint is complete.
 
-        `write_part` gets the folder of the worker. The last file that it writes there is
-        process-3.pt, if this is the worker's process 3.
+        Args:
+            worker: The index of this worker.
+            process: The index of this process within the worker.
+            write_part: Writes the part into the worker's folder, which it receives. It must write
+                `process-{process}.pt` last, because that file marks the part as complete.
 
-        Raises NotWrittenError, WorkersChanged, or TimeoutError if some parts do not come.
+        Raises:
+            NotWrittenError: If a process could not write its part.
+            WorkersChanged: If a worker failed or joined in the meantime.
+            TimeoutError: If parts are still missing after `timeout_s`.
         """
-        own = self._parts / f"worker-{worker}"
+        folder = self._parts / f"worker-{worker}"
         try:
-            own.mkdir(parents=True, exist_ok=True)
+            folder.mkdir(parents=True, exist_ok=True)
         except OSError as error:
-            raise self._give_up(own, error) from error
+            raise self._give_up(folder, error) from error
         is_written = False
         try:
-            write_part(own)
+            write_part(folder)
             is_written = True
             if self.disks.here or (self.disks.store is None and worker == process == 0):
                 self._complete()
@@ -105,27 +119,28 @@ class Unfinished:
             raise
         except Exception as error:  # safetensors and torch have errors of their own
             if self._parts.exists():
-                raise self._give_up(own, error, is_written) from error
+                raise self._give_up(folder, error, is_written) from error
             raise WorkersChanged("other workers have written a newer one") from error
 
     def _complete(self) -> None:
-        """Wait for the parts of all, and let them replace the older checkpoint."""
-        each, disks = self.processes, self.disks
-        count = self.workers * each if isinstance(each, int) else sum(each)
+        """Wait for all parts, then commit the checkpoint and remove the older one."""
+        processes = self.processes
+        disks = self.disks
+        count = self.workers * processes if isinstance(processes, int) else sum(processes)
         if disks.store is None:
             self._wait(lambda: len(places_in(self._parts)) == count)
         else:
             self._wait(lambda: {*disks.here} <= places_in(self._parts))
             self._wait_for_keepers(disks.store)
-        about = {"workers": self.workers, "processes": self.processes, "id": self.id}
-        about |= {"steps": self.steps, "number": disks.number, "common_in": [*disks.common_in]}
-        describe(self.path, about | {"keepers": [*disks.keepers]})
-        of_release = data.replaced(self.path), *self.path.glob("worker-*")
-        for older in {*self.path.glob("parts-*"), *of_release} - {self._parts}:
+        metadata = {"workers": self.workers, "processes": self.processes, "id": self.id}
+        metadata |= {"steps": self.steps, "number": disks.number, "common_in": [*disks.common_in]}
+        describe(self.path, metadata | {"keepers": [*disks.keepers]})
+        legacy = data.replaced(self.path), *self.path.glob("worker-*")
+        for older in {*self.path.glob("parts-*"), *legacy} - {self._parts}:
             shutil.rmtree(older, ignore_errors=True)
 
     def _wait_for_keepers(self, store: dist.Store) -> None:
-        """Say that this disk has its parts, and wait until all have."""
+        """Report that this disk has all its parts, and wait until every disk has."""
         count = len(self.disks.keepers)
 
         def have_written() -> bool:
@@ -135,16 +150,18 @@ class Unfinished:
 
         store.add(f"{self._key}/written", 1)
         self._wait(have_written)
-        knowing, end = store.add(f"{self._key}/know", 1), time.monotonic() + LEAVING_S
-        # The store may live in rank 0, whose process may end when this returns.
-        while self.disks.rank == 0 and knowing < count and time.monotonic() < end:
+        acknowledged = store.add(f"{self._key}/know", 1)
+        deadline = time.monotonic() + LEAVING_S
+        # Rank 0 may host the store and exit after this returns, so it waits for the other keepers.
+        while self.disks.rank == 0 and acknowledged < count and time.monotonic() < deadline:
             time.sleep(0.01)
-            knowing = store.add(f"{self._key}/know", 0)
+            acknowledged = store.add(f"{self._key}/know", 0)
 
-    def _give_up(self, own: Path, error: Exception, is_written: bool = False) -> NotWrittenError:
-        # Another disk may name the new checkpoint already, if this one has said that it is written.
+    def _give_up(self, folder: Path, error: Exception, is_written: bool = False) -> NotWrittenError:
+        """Signal a failed write to the other processes, and return the error to raise."""
+        # Keep a part that was reported as written: another disk may have committed the checkpoint.
         if self.disks.store is None or not is_written:
-            shutil.rmtree(own, ignore_errors=True)  # which makes room for the next file
+            shutil.rmtree(folder, ignore_errors=True)  # frees space for the marker file
         with suppress(OSError):
             self._failed.touch()
         if self.disks.store is not None:
@@ -153,34 +170,43 @@ class Unfinished:
         return NotWrittenError(f"cannot write {self.path}: {error}")
 
     def _wait(self, is_done: Callable[[], bool]) -> None:
-        end = time.monotonic() + self.timeout_s
+        deadline = time.monotonic() + self.timeout_s
         while not is_done():
             if self._failed.exists():
                 raise NotWrittenError("another worker could not write its part")
             if self.has_changed():
                 raise WorkersChanged("a worker failed or joined before all had written")
-            if time.monotonic() > end:
+            if time.monotonic() > deadline:
                 raise TimeoutError(
                     f"after {self.timeout_s:g} s, {self.path} is still incomplete: a process has"
-                    " ended, or writing takes longer. Then give wrap a larger timeout_s"
+                    " exited, or writing is slow. In the latter case, give wrap a larger timeout_s"
                 )
             time.sleep(0.05)
 
 
 def write_alone(
     path: Path,
-    about: Mapping[str, Any],
+    metadata: Mapping[str, Any],
     steps: int,
     worker: int,
     write_part: Callable[[Path], None],
 ) -> None:
-    """Write the part of one process, without waiting for others. `load` must see whether all are
-    there. about: the workers and their processes."""
-    about = {**about, "id": f"{steps:08x}", "steps": steps, "common_in": []}
-    parts = parts_of(path, about | {"format": FORMAT})
+    """Write the part of a single-process worker without waiting for the other workers.
+
+    The checkpoint may be incomplete, so `load` must check that all parts exist.
+
+    Args:
+        path: The checkpoint's folder.
+        metadata: The entries `workers` and `processes` of checkpoint.json.
+        steps: Number of completed steps, which also determines the checkpoint's id.
+        worker: The index of this worker.
+        write_part: Writes the part into the worker's folder, which it receives.
+    """
+    metadata = {**metadata, "id": f"{steps:08x}", "steps": steps, "common_in": []}
+    parts = parts_of(path, metadata | {"format": FORMAT})
     (parts / f"worker-{worker}").mkdir(parents=True, exist_ok=True)
     write_part(parts / f"worker-{worker}")
-    describe(path, about)
+    describe(path, metadata)
     for older in path.glob(f"parts-*/worker-{worker}"):
         if older.parent != parts:
             shutil.rmtree(older, ignore_errors=True)
@@ -188,33 +214,33 @@ def write_alone(
                 older.parent.rmdir()
 
 
-def describe(path: Path, about: Mapping[str, Any]) -> None:
-    """Replace checkpoint.json."""
-    write_atomically(path / "checkpoint.json", json.dumps({"format": FORMAT, **about}).encode())
+def describe(path: Path, metadata: Mapping[str, Any]) -> None:
+    """Atomically replace checkpoint.json with `metadata` and the format version."""
+    write_atomically(path / "checkpoint.json", json.dumps({"format": FORMAT, **metadata}).encode())
 
 
-def parts_of(path: Path, about: Mapping[str, Any]) -> Path:
-    """The folder with the workers' parts of the checkpoint that `about` describes."""
-    return path / f"parts-{about['id']}" if about["format"] >= 3 else path
+def parts_of(path: Path, metadata: Mapping[str, Any]) -> Path:
+    """Return the folder with the workers' parts of the checkpoint that `metadata` describes."""
+    return path / f"parts-{metadata['id']}" if metadata["format"] >= 3 else path
 
 
 def places_in(parts: Path) -> set[tuple[int, int]]:
-    """The worker and the process of each part that is complete in a folder."""
+    """Return the (worker, process) pair of each complete part in the folder `parts`."""
     names = (f"{file.parent.name}/{file.name}" for file in parts.glob("*/process-*.pt"))
-    found = (re.fullmatch(r"worker-(\d+)/process-(\d+)\.pt", name) for name in names)
-    return {(int(each[1]), int(each[2])) for each in found if each}
+    matches = (re.fullmatch(r"worker-(\d+)/process-(\d+)\.pt", name) for name in names)
+    return {(int(match[1]), int(match[2])) for match in matches if match}
 
 
 def find(path: Path) -> tuple[Path, dict[str, Any]] | None:
-    """The folder with the workers' parts, and what is in checkpoint.json; None if there is none."""
-    for place in (path, data.replaced(path)):
-        if about := _read(place):
-            return parts_of(place, about), about
+    """Return the folder of parts and the contents of checkpoint.json, or None if there is none."""
+    for candidate in (path, data.replaced(path)):
+        if metadata := _read(candidate):
+            return parts_of(candidate, metadata), metadata
     return None
 
 
 def _read(path: Path) -> dict[str, Any]:
-    """What is in checkpoint.json; nothing if there is none."""
+    """Return the contents of checkpoint.json, or {} if the file does not exist."""
     try:
         return json.loads((path / "checkpoint.json").read_text())
     except FileNotFoundError:

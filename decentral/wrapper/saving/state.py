@@ -1,4 +1,4 @@
-"""The state of one process, by name: what a checkpoint has of it, and what a new worker takes."""
+"""The named state of one process, which checkpoints store and joining workers receive."""
 
 import io
 import pickle
@@ -23,9 +23,16 @@ from decentral.wrapper.peers.peers import Peers
 def add_tensors(
     state: dict[str, dict[str, Any]], dtypes: Mapping[str, torch.dtype], module: nn.Module
 ) -> dict[str, Tensor]:
-    """Add zeros to an optimizer's `state`, by name, where `state_of` has the tensors `dtypes`.
+    """Add zero tensors to an optimizer's state, as destinations for loading.
 
-    Returns what it has added, by the same keys. What the method remembers is in host memory.
+    Args:
+        state: The optimizer's state by parameter name. Modified in place.
+        dtypes: The dtype of each tensor, keyed as in `state_of`. Only optimizer keys are used.
+        module: The model, whose parameters determine shape, sharding and device. The method's
+            state is allocated on the CPU.
+
+    Returns:
+        The added tensors, with the keys of `dtypes`.
     """
     added = {}
     parameters = {f"optimizer/{plain_name(name)}": p for name, p in module.named_parameters()}
@@ -34,7 +41,8 @@ def add_tensors(
         while owner and owner not in parameters:  # both names may contain slashes
             owner = owner.rpartition("/")[0]
         if owner:
-            parameter, entry = parameters[owner], key.removeprefix(f"{owner}/")
+            parameter = parameters[owner]
+            entry = key.removeprefix(f"{owner}/")
             device = "cpu" if entry.startswith(PREFIX) else None
             part = torch.zeros_like(local(parameter), dtype=dtype, device=device)
             added[key] = shaped_like(parameter, part)
@@ -43,7 +51,7 @@ def add_tensors(
 
 
 def check_states(states: Mapping[str, Any]) -> None:
-    """Raise UserError if `load` would refuse one of these states, which are by name."""
+    """Raise UserError if one of the named `states` could not be loaded without running code."""
     for name, state in states.items():
         file = io.BytesIO()
         torch.save(tree_map_only(Tensor, lambda _: None, state), file)
@@ -52,26 +60,32 @@ def check_states(states: Mapping[str, Any]) -> None:
             load_safely(file)
         except pickle.UnpicklingError as error:
             file.seek(0)
-            found = ", ".join(torch.serialization.get_unsafe_globals_in_checkpoint(file))
+            unsafe = ", ".join(torch.serialization.get_unsafe_globals_in_checkpoint(file))
             raise UserError(
-                f"its state has {found or error}, which nobody could load without running code; let"
-                " its state_dict return only tensors, numbers, texts, and lists and dictionaries of"
-                " them",
+                f"its state has {unsafe or error}, which cannot be loaded without running code; let"
+                " its state_dict return only tensors, numbers, strings, and lists and dictionaries"
+                " of them",
                 name,
             ) from None
 
 
 def state_of(module: nn.Module, peers: Peers) -> tuple[dict[str, Tensor], dict[str, Any]]:
-    """The tensors that are sharded like the model, by name, and everything else."""
-    tensors, of_model = split_state(module)
+    """Collect the state of the model and the optimizers.
+
+    Returns:
+        The tensors that are sharded like the model, keyed "model/NAME" or "optimizer/NAME/KEY", and
+        the remaining state under "model", "state" and "param_groups".
+    """
+    tensors, model_rest = split_state(module)
     names = {parameter: plain_name(name) for name, parameter in module.named_parameters()}
-    state, own_groups = peers.state(), peers.optimizers.param_groups
+    state = peers.state()
+    param_groups = peers.optimizers.param_groups
     others: dict[str, dict[str, Any]] = {}
-    for parameter in (p for group in own_groups for p in group["params"]):
+    for parameter in (p for group in param_groups for p in group["params"]):
         name = names[parameter]
         others[name] = {}
         for key, value in state.get(parameter, {}).items():
-            if _has_parts(value) and value.shape == parameter.shape:
+            if _is_bulk_tensor(value) and value.shape == parameter.shape:
                 tensors[f"optimizer/{name}/{key}"] = value
             elif isinstance(value, DTensor):
                 raise UserError(f"save cannot save {key} of a sharded {name}; use AdamW or SGD")
@@ -79,26 +93,26 @@ def state_of(module: nn.Module, peers: Peers) -> tuple[dict[str, Tensor], dict[s
                 others[name][key] = value
     groups = [
         group | {"params": [names[parameter] for parameter in group["params"]]}
-        for group in own_groups
+        for group in param_groups
     ]
-    return tensors, {"model": of_model, "state": others, "param_groups": groups}
+    return tensors, {"model": model_rest, "state": others, "param_groups": groups}
 
 
 def split_state(module: nn.Module) -> tuple[dict[str, Tensor], dict[str, Any]]:
-    """The tensors of a model, and the rest: scalars, empty tensors, and extra state."""
+    """Split a model's state into tensors and the rest: scalars, empty tensors and extra state."""
     tensors: dict[str, Tensor] = {}
     rest: dict[str, Any] = {}
     for name, value in module.state_dict().items():
         name = plain_name(name)
-        if _has_parts(value) and not name.endswith("_extra_state"):
+        if _is_bulk_tensor(value) and not name.endswith("_extra_state"):
             tensors[f"model/{name}"] = value
         else:
             rest[name] = value
     return tensors, rest
 
 
-def _has_parts(value: Any) -> bool:
-    """Whether a value goes into the safetensors files, which have no scalars or empty tensors."""
+def _is_bulk_tensor(value: Any) -> bool:
+    """Return whether a value goes into safetensors files, which omit scalars and empty tensors."""
     return (
         isinstance(value, Tensor)
         and value.dim() > 0
@@ -106,15 +120,16 @@ def _has_parts(value: Any) -> bool:
     )
 
 
-def load_extra_state(module: nn.Module, of_model: Mapping[str, Any]) -> None:
-    """Give modules what their `get_extra_state` has returned, from a state of `state_of`."""
+def load_extra_state(module: nn.Module, model_rest: Mapping[str, Any]) -> None:
+    """Call `set_extra_state` on each submodule, from the "model" entry that `state_of` returns."""
     for name, part in module.named_modules():
         key = f"{plain_name(name)}._extra_state".lstrip(".")
-        if key in of_model:
-            part.set_extra_state(of_model[key])
+        if key in model_rest:
+            part.set_extra_state(model_rest[key])
 
 
 def random_state() -> dict[str, Any]:
+    """Return the states of the global random generators of Python, NumPy, torch and CUDA."""
     name, numbers, *others = np.random.get_state()
     return {
         "python": random.getstate(),
@@ -125,6 +140,7 @@ def random_state() -> dict[str, Any]:
 
 
 def set_random_state(state: dict[str, Any]) -> None:
+    """Restore the global random generators from the result of `random_state`."""
     name, numbers, *others = state["numpy"]
     random.setstate(state["python"])
     np.random.set_state((name, numbers.numpy(), *others))

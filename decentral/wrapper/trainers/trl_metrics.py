@@ -17,14 +17,15 @@ from torch import Tensor
 from decentral.errors import require_attribute
 from decentral.wrapper.replaced import Replaced
 
-# Their losses need nothing that they gather. Those of others do, such as GRPOTrainer's.
+# These trainers gather only metrics. Others, such as GRPOTrainer, use gathered values in the loss.
 ONLY_METRICS = "trl.trainer.sft_trainer", "trl.trainer.dpo_trainer"
 
 
 class LocalMetrics:
-    """While the trainer computes a loss to train on, a gather answers with copies of the own value.
+    """Replaces `accelerator.gather` by copies of the local value while a training loss is computed.
 
-    So a mean is that of this process, and the mean of a sum over all processes is the true sum.
+    A mean of gathered values is then this process's mean. A sum of gathered values becomes the true
+    sum once `share` has averaged it over the processes.
     """
 
     def __init__(self, trainer: Any, replaced: Replaced):
@@ -44,29 +45,30 @@ class LocalMetrics:
         require_attribute(trainer, "_metrics")
         return cls(trainer, replaced)
 
-    def _compute_loss(self, compute: Callable[..., Any], *arguments: Any, **named: Any) -> Any:
+    def _compute_loss(self, compute: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
         replaced = Replaced()
         if self._trainer.model.training:
             replaced.add(
                 self._trainer.accelerator, "gather", partial(_copies, dist.get_world_size())
             )
         try:
-            return compute(*arguments, **named)
+            return compute(*arguments, **keywords)
         finally:
             replaced.release()
 
     def share(self) -> None:
-        """Let each metric be the mean over all processes. All must call this."""
+        """Replace each training metric by its mean over processes. All of them must call this."""
         metrics = self._trainer._metrics["train"]
-        own = {name: fmean(values) for name, values in metrics.items() if values}
-        of_all: list[Any] = [None] * dist.get_world_size()
-        dist.all_gather_object(of_all, own)
-        for name in own:
-            mean = fmean(each[name] for each in of_all if name in each)
+        local_means = {name: fmean(values) for name, values in metrics.items() if values}
+        gathered: list[Any] = [None] * dist.get_world_size()
+        dist.all_gather_object(gathered, local_means)
+        for name in local_means:
+            mean = fmean(means[name] for means in gathered if name in means)
             metrics[name] = [mean] * len(metrics[name])
 
 
 def _copies(processes: int, gather: Callable[[Any], Any], value: Any) -> Any:
+    """Imitate `gather` for a tensor by repeating it once per process."""
     if not isinstance(value, Tensor):
         return gather(value)
     return torch.cat([torch.atleast_1d(value.detach())] * processes)
