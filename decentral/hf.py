@@ -1,9 +1,9 @@
-"""decentral in the Trainer of transformers:
+"""A callback that adds decentral to the Trainer of transformers.
 
     trainer = Trainer(model, args, train_dataset=data, callbacks=[Average("diloco", period=100)])
     trainer.train()
 
-Start it with torchrun. Each process is a worker, unless `mesh` or `over` joins several.
+Start the script with torchrun. Each process is a worker, unless `mesh` or `over` groups several.
 """
 
 import inspect
@@ -33,16 +33,25 @@ log = logging.getLogger(__name__)
 
 
 class Average(TrainerCallback):
-    """Averages the workers' models as a method says, in place of their gradients at every step.
+    """Averages the workers' models with a chosen method, instead of their gradients at every step.
 
-    The arguments are those of `decentral.wrap`; `mesh` may also be a function that returns one.
-    Evaluations and checkpoints have the mean of all models. So has the trainer's model at the end,
-    unless `load_best_model_at_end` chooses a better one. The folder `decentral` in each checkpoint
-    has the state of every worker, from which `trainer.train(resume_from_checkpoint=...)` goes on.
+    Evaluations and checkpoints use the mean of all models. The trainer's final model is also the
+    mean, unless `load_best_model_at_end` selects a better one. The folder `decentral` in each
+    checkpoint holds the state of every worker, from which
+    `trainer.train(resume_from_checkpoint=...)` continues.
 
-    With `over`, the model of all sites stands for the mean, and a resumed trainer takes the newest
-    one from the bucket. If the run has `total_steps` or `total_tokens`, it also deals out the
-    batches, sets the learning rate and ends the training, as `optimizer.batches` does.
+    With `over`, the common model of all sites takes the place of the mean, and a resumed trainer
+    loads the latest one from the bucket. If the run has `total_steps` or `total_tokens`, it also
+    assigns the batches, sets the learning rate and ends the training, as `optimizer.batches` does.
+
+    Args:
+        algorithm: The method, as for `decentral.wrap`.
+        topology: The graph of neighbours, as for `decentral.wrap`.
+        **options: Other arguments of `decentral.wrap`. `mesh` may also be a function that returns
+            the mesh.
+
+    Raises:
+        UserError: If `pace` is "by_speed", because a trainer cannot skip steps.
     """
 
     _training: Training  # set when training begins
@@ -56,7 +65,8 @@ class Average(TrainerCallback):
         **options: Any,
     ):
         self._arguments = Arguments.checked(algorithm, topology, options)
-        self._last, self._replaced = _AfterOthers(self), Replaced()
+        self._last = _AfterOthers(self)
+        self._replaced = Replaced()
         self._job: TrainerJob | None = None
         self._local_metrics: LocalMetrics | None = None
 
@@ -89,9 +99,9 @@ class Average(TrainerCallback):
         steps = state.global_step, state.max_steps
         self._training = training = Training(self._arguments, model, [inner], *steps, folder)
         if training.optimizer is not inner:
-            # It has taken note of the step function of its optimizer, so it must be made again.
+            # Accelerate caches the step function of its optimizer, so initialize it again.
             optimizer.__init__(training.optimizer, device_placement=False, scaler=optimizer.scaler)
-        training.restore(self._own_objects)
+        training.restore(self._local_objects)
         # The trainer sets the random states again, from a file that another machine may have.
         has_file = checkpoint and (checkpoint / f"rng_state_{args.process_index}.pth").exists()
         if training.states is not None and training.has_others and not has_file:
@@ -110,7 +120,7 @@ class Average(TrainerCallback):
             control.should_training_stop |= not self._job.follow_run()
 
     def _with_local_token_count(self, call: Callable[..., Any], *more: Any, **named: Any) -> Any:
-        """Divide the training loss by the tokens of this process, which needs no collective."""
+        """Run `call` with the loss normalized by this process's tokens, avoiding a collective."""
         args = self._trainer.args
         before = args.average_tokens_across_devices
         args.average_tokens_across_devices = False
@@ -120,16 +130,18 @@ class Average(TrainerCallback):
             args.average_tokens_across_devices = before
 
     def _with_mean(self, call: Callable[..., Any], *more: Any, **named: Any) -> Any:
+        """Run `call` while the model holds the mean of all workers."""
         with self._training.averaged(is_over=False, copies=()):
             return call(*more, **named)
 
     @property
-    def _own_objects(self) -> dict[str, Any]:
-        """What differs between workers, while the trainer saves that of the first alone."""
+    def _local_objects(self) -> dict[str, Any]:
+        """Objects that differ between workers, but that the trainer saves only for the first."""
         scaler = self._trainer.accelerator.scaler
         return {} if scaler is None else {"scaler": scaler}
 
     def _deal_batches(self, job: TrainerJob, loader: Any) -> None:
+        """Make the trainer take its batches from `job` instead of `loader`."""
         args = self._trainer.args
         order = getattr(args, "train_sampling_strategy", "random")
         if getattr(args, "group_by_length", False) or order == "group_by_length":
@@ -173,23 +185,26 @@ class Average(TrainerCallback):
         self.before_use(control)
 
     def before_log(self, control: TrainerControl) -> None:
+        """Combine the workers' local metrics if the trainer is about to log or stop."""
         if self._local_metrics is not None and (control.should_log or control.should_training_stop):
             self._local_metrics.share()
 
     def before_use(self, control: TrainerControl, may_end: bool = False) -> None:
-        """If an evaluation or a checkpoint comes next, replace the model by the mean.
+        """Replace the model by the mean if an evaluation or a checkpoint comes next.
 
-        may_end: whether the training may end now. The trainer would then load its best model, so a
-            site puts its own aside, whose last steps it still has to contribute.
+        Args:
+            control: The trainer's flags.
+            may_end: Whether training may end now. The trainer would then load its best model, so a
+                site sets its local model aside: it still has to contribute its last steps.
         """
-        keeps_own = may_end and self._arguments.is_site
-        if control.should_save or control.should_evaluate or keeps_own:
+        keeps_local = may_end and self._arguments.is_site
+        if control.should_save or control.should_evaluate or keeps_local:
             self._training.take_mean(control.should_training_stop)
 
     def on_step_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **others: Any
     ) -> None:
-        self._training.take_own()  # the trainer calls the optimizer's `train` itself
+        self._training.restore_local()  # the trainer calls the optimizer's `train` itself
 
     def on_epoch_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **others: Any
@@ -203,7 +218,7 @@ class Average(TrainerCallback):
         if not (self._arguments.is_site or args.save_only_model):
             run = self._trainer._get_output_dir(self._trainer._trial)  # each trial has its own
             folder = Path(run, f"checkpoint-{state.global_step}", FOLDER)
-            self._training.save(folder, self._own_objects)
+            self._training.save(folder, self._local_objects)
 
     def on_train_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **others: Any
@@ -213,7 +228,7 @@ class Average(TrainerCallback):
 
 
 class _AfterOthers(TrainerCallback):
-    """The last callback of a trainer: any other may ask for an evaluation or a checkpoint."""
+    """Runs after all other callbacks, any of which may request an evaluation or a checkpoint."""
 
     def __init__(self, average: Average):
         self._average = average
@@ -236,9 +251,9 @@ class _AfterOthers(TrainerCallback):
 
 
 def _find_trainer() -> tuple[Trainer, Path | None]:
-    """The trainer that calls a callback, and the checkpoint from which it resumes.
+    """Return the trainer that is calling a callback, and the checkpoint from which it resumes.
 
-    It tells callbacks neither, so this looks at the calls that have led here.
+    transformers passes neither to callbacks, so they are read from the call stack.
     """
     trainer, frame = None, inspect.currentframe()
     while frame is not None:

@@ -1,18 +1,16 @@
-"""`wrap` adds decentral to a training loop of your own. It goes around a torch optimizer:
+"""`wrap` adds decentral to your own training loop by wrapping its torch optimizer.
 
     dist.init_process_group("gloo")
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
     optimizer = decentral.wrap(model, optimizer, "gossip_pga", topology="ring", period=8)
 
-Each process of the torch.distributed group is a worker, or a part of one. The loop stays as it is:
-zero_grad, backward, step. Each step is a step of a `Replica`, as in `decentral run`.
+Each process of the torch.distributed group is a worker, or a part of one. The loop stays the same:
+zero_grad, backward, step. Each step runs the same step rule as `decentral run`.
 
-`arguments.py` checks what `wrap` gets, `replica_groups.py` finds the processes of each worker, and
-`model.py` copies the model to and from flat tensors. `resharding.py` is for workers with different
-numbers of processes. `ddp.py` and `collectives.py` keep DDP and the user's optimizer from mixing
-workers. `optimizer.py` is the optimizer that `wrap` returns. It is given a strategy
-(`strategy.py`): `peers.py`, `elastic.py` or `site.py`. `checkpoint.py` saves and loads all workers.
-`training.py` is what the callbacks for trainers share.
+The returned optimizer (optimizer.py) delegates to a strategy: peers/ for a process group,
+elastic.py under `decentral.launch`, and site/ for a bucket. core/ holds what the strategies share,
+checkpoint.py and saving/ save and load all workers, and trainers/ supports the callbacks for
+transformers and Lightning.
 """
 
 from collections.abc import Mapping, Sequence
@@ -48,7 +46,7 @@ from decentral.wrapper.elastic import ElasticPeers, Launched
 from decentral.wrapper.optimizer import AveragingOptimizer
 from decentral.wrapper.peers.peers import Peers
 from decentral.wrapper.site.site import SiteStrategy
-from decentral.wrapper.site.start import be_alone
+from decentral.wrapper.site.start import ensure_process_group
 
 __all__ = ["AveragingOptimizer", "turn_off", "wrap"]
 
@@ -68,36 +66,45 @@ def wrap(
     timeout_s: float = 600.0,
     **options: Any,
 ) -> AveragingOptimizer:
-    """An optimizer that averages `model` with the models of the other workers.
+    """Wrap an optimizer so that its steps average `model` with the models of the other workers.
 
     Call it on every process before the first step, with the same method, topology, buffers and
-    seed, and with a model of the same shape. All workers start from the weights of the first,
-    unless the optimizer has loaded the state of a wrapped one: then that run goes on. From then on,
-    use only the returned optimizer.
+    seed, and with a model of the same shape. All workers start from the weights of the first
+    worker, unless `optimizer` has loaded the state of a wrapped optimizer, in which case that run
+    continues. Afterwards, use only the returned optimizer.
 
-    optimizer: the one that has all parameters that train, or several that share them.
-    algorithm, options: as in a config: "gossip_pga", period=8, or {"name": ..., "period": ...}.
-    topology: a name, or as in a config: {"name": "torus"}, {"file": "wan12.gml"}.
-    mesh: the processes that have the same shard of the model, one of each worker, if several
-        processes train one model together by DDP. With FSDP and tensor parallelism it can be left
-        out, because the model says which processes share it. Otherwise each process is a worker.
-    over: the URL of a folder in a bucket, through which sites exchange that have no connection to
-        each other. Then this process is a site: see `Bucket`.
-    buffers: whether float buffers, such as BatchNorm's statistics, are averaged too, or stay local.
-        Integer buffers always stay local.
-    outer_device: where the outer optimizer keeps its models; "cpu" saves memory on the GPU.
-    pace: "by_speed" lets slow workers skip steps, so that nobody waits for them. Your loop must ask
-        in each step: see `AveragingOptimizer.rests`.
-    seed: for methods that use random numbers.
-    timeout_s: how long a worker waits for the others before PeerError. It must be longer than any
-        pause between two steps, such as an evaluation or a checkpoint.
+    Args:
+        model: The model to train. It may be wrapped in DDP or sharded with FSDP.
+        optimizer: The optimizer of all trained parameters, or several that divide them.
+        algorithm: The method, as in a config: a name such as "gossip_pga", or a mapping such as
+            {"name": "gossip_pga", "period": 8}.
+        topology: The graph of neighbours: a name, or a mapping as in a config, such as {"name":
+            "torus"} or {"file": "wan12.gml"}.
+        mesh: If several processes train one model with DDP, the processes that hold the same shard,
+            one from each worker. It can be omitted with FSDP and tensor parallelism, where the
+            model shows which processes share it. Otherwise each process is a worker.
+        over: The URL of a folder in a bucket, or a `Bucket`. It makes this process a site, which
+            exchanges with other sites through that folder and needs no connection to them.
+        buffers: Whether float buffers, such as BatchNorm's statistics, are averaged or stay local.
+            Integer buffers always stay local.
+        outer_device: Device of the outer optimizer's state. "cpu" saves GPU memory.
+        pace: With "by_speed", slow workers skip steps so that no worker waits for them. The loop
+            must then call `AveragingOptimizer.rests` in each step.
+        seed: Seed for methods that use random numbers.
+        timeout_s: How long a worker waits for the others before it raises PeerError. It must exceed
+            any pause between two steps, such as an evaluation or a checkpoint.
+        **options: Options of the method, such as `period=8`.
 
-    Raises UserError on every process if the arguments are wrong on one of them, if they differ, or
-    if a process does not call `wrap` within `timeout_s`.
+    Returns:
+        The optimizer to use in the training loop.
+
+    Raises:
+        UserError: On every process, if the arguments are invalid on any process, if they differ
+            between processes, or if a process does not call `wrap` within `timeout_s`.
     """
     optimizers = [*optimizer] if isinstance(optimizer, Sequence) else [optimizer]
     if over is not None:
-        be_alone()
+        ensure_process_group()
     checked = check(
         model,
         optimizers,
@@ -116,7 +123,7 @@ def wrap(
     trained = UserModel(model, checked.parameters, checked.replica_groups)
     chosen = checked.algorithm
     moves_x_first = not chosen.rule.plain_average
-    own = UserOptimizers(optimizers, trained, checked.collectives, moves_x_first)
+    user_optimizers = UserOptimizers(optimizers, trained, checked.collectives, moves_x_first)
     common: dict[str, Any] = {
         "seed": seed,
         "average_buffers": buffers == "average",
@@ -125,12 +132,12 @@ def wrap(
     }
     if over is not None:
         bucket = over if isinstance(over, Bucket) else Bucket(str(over))
-        strategy = SiteStrategy(trained, own, chosen, bucket, checked.same, seed)
+        strategy = SiteStrategy(trained, user_optimizers, chosen, bucket, checked.same, seed)
         warn_of_short_job(strategy, checked.choices, bucket)
     elif Launched.current is not None:
         strategy = ElasticPeers(
             trained,
-            own,
+            user_optimizers,
             chosen,
             checked.topology,
             launched=Launched.current,
@@ -142,7 +149,7 @@ def wrap(
         )
     else:
         comm = _connect(trained, checked, timeout_s)
-        strategy = Peers(trained, own, chosen, comm, checked.topology, **common)
+        strategy = Peers(trained, user_optimizers, chosen, comm, checked.topology, **common)
     warn_of_traffic(chosen, checked.topology, trained.parameters.dtype, checked.replica_groups)
     wrapped = AveragingOptimizer(strategy, checked.ddp)
     follow_accelerators(wrapped, optimizers)
@@ -150,7 +157,7 @@ def wrap(
 
 
 def _connect(trained: UserModel, checked: Checked, timeout_s: float) -> PeerComm:
-    """Connect this process to the other workers, and give all the weights of the first."""
+    """Connect this process to the other workers, and copy the first worker's weights to all."""
     chosen, graph, replica_groups = checked.algorithm, checked.topology, checked.replica_groups
     model, device = trained.module, trained.parameters.device
     transport = Transport(
@@ -160,12 +167,12 @@ def _connect(trained: UserModel, checked: Checked, timeout_s: float) -> PeerComm
         header_group=open_header_group(replica_groups, timeout_s),
     )
     groups = consecutive_groups(len(replica_groups.workers), chosen.schedule.groups)
-    own = [
+    local_groups = [
         [replica_groups.workers[i] for i in group]
         for group in groups
         if replica_groups.number in group
     ]
-    own_group = open_group(*own) if own else None
+    own_group = open_group(*local_groups) if local_groups else None
     advice = (
         f"another worker has ended, or this one has waited for timeout_s={timeout_s:g}. If another"
         " worker has an error of its own, fix that first. If workers have unequal numbers of"

@@ -1,9 +1,8 @@
-"""`wrap` in a process that `decentral.launch` has started, where workers may fail or join.
+"""The strategy of `wrap` under `decentral.launch`, where workers may fail or join.
 
-Then all workers hold a rendezvous (elastic/group.py), and new ones take the mean of the others. If
-a global average was due, they take it now. The user's loop notices nothing.
-
-A rendezvous comes after an exchange: if that has failed, or if the driver has asked for one.
+After a failed exchange, or when the driver asks for it, all workers hold a rendezvous
+(elastic/group.py). New workers receive the mean of the others, and a global average that was due is
+taken then. The user's loop does not notice any of this.
 """
 
 import logging
@@ -45,11 +44,13 @@ T = TypeVar("T")
 
 
 class Launched:
-    """What a process knows of the run that has started it.
+    """What a process knows about the `decentral.launch` run that started it.
 
-    worker: its number. Some of the others may be absent.
-    processes: of each worker.
-    channel: to the driver.
+    Args:
+        worker: This worker's number. Some other numbers may be absent from the run.
+        processes: The number of processes of each worker.
+        channel: The connection to the driver.
+        rendezvous: The client through which this worker meets the others.
     """
 
     current: ClassVar["Launched | None"] = None
@@ -64,15 +65,14 @@ class Launched:
     ):
         self.worker, self.processes = worker, processes
         self.channel, self.rendezvous = channel, rendezvous
-        self.peers: ElasticPeers | None = None  # that `wrap` has made
+        self.peers: ElasticPeers | None = None  # set by `wrap`
 
 
 class ElasticPeers(Peers):
-    """The strategy of workers that may fail or join. It is alone until `start`.
+    """The strategy for workers that may fail or join. The worker is unconnected until `start`.
 
-    same: arguments of `wrap` that must be the same on all workers.
-    choices: what the loop has chosen.
-    topology_of: the topology while only some of the workers are present.
+    `same` holds the arguments of `wrap` that must agree on all workers, and `choices` the options
+    that the loop has chosen. `topology_of` returns the topology for a given set of present workers.
     """
 
     has_one_group: ClassVar[bool] = False
@@ -91,11 +91,13 @@ class ElasticPeers(Peers):
         timeout_s: float,
         **options: Any,
     ):
-        device, self._timeout = str(model.parameters.device), FixedTimeout(timeout_s)
+        device = str(model.parameters.device)
+        self._timeout = FixedTimeout(timeout_s)
         comm = PeerComm(None, Transport(group_of_one(), device, self._timeout, "gloo"))
         super().__init__(model, optimizers, algorithm, comm, topology, **options)
         self.choices = choices
-        self._launched, self._topology_of = launched, topology_of
+        self._launched = launched
+        self._topology_of = topology_of
         self._rendezvous = launched.rendezvous
         self._elastic = ElasticGroup(launched.rendezvous, self, same)
         self._is_due = False  # whether a rendezvous comes before the next step
@@ -105,7 +107,7 @@ class ElasticPeers(Peers):
         launched.peers = self
 
     def start(self, others: Mapping[str, Stateful]) -> None:
-        """Hold the first rendezvous. New workers take the state of `others` from an old one."""
+        """Hold the first rendezvous. New workers copy the state of `others` from an old one."""
         self._others = others
         self._elastic.rendezvous(may_join=True)
 
@@ -144,9 +146,10 @@ class ElasticPeers(Peers):
         super()._follow_changes()
 
     def end_step(self) -> None:
-        """Go to a rendezvous if one is due.
+        """Hold a rendezvous if one is due.
 
-        Not in `step`: a new worker takes over the state of schedulers, which step after it.
+        This is separate from `step` because new workers copy the state of schedulers, which the
+        loop advances after `step`.
         """
         until = self._elastic.alone_until
         if self._is_due if until is None else until == self.steps:
@@ -162,7 +165,7 @@ class ElasticPeers(Peers):
         return self.together("saving", lambda: self.comm.share(text, 0, self.steps))
 
     def wait_for(self, saving: Future[None]) -> None:
-        """Wait for a checkpoint. If a worker fails meanwhile, the others give it up."""
+        """Wait until a checkpoint is written. If a worker fails meanwhile, it is abandoned."""
         while self.on_any_process(not _has_ended(saving)):
             has_failure = self.on_any_process(self._rendezvous.has_failure)
             if has_failure and not self._elastic.rendezvous(may_join=False):
@@ -170,27 +173,29 @@ class ElasticPeers(Peers):
             time.sleep(0.05)
 
     def has_saved(self, saving: Future[None]) -> bool:
-        """Wait for the last checkpoint. Returns whether it is complete for all workers.
+        """Wait for the last checkpoint, and return whether it is complete for all workers.
 
-        Raises NotWrittenError if a worker could not write it.
+        Raises:
+            NotWrittenError: If a worker could not write it.
         """
         self.wait_for(saving)
         error = saving.exception()
-        lacks = self._number(self.on_any_process(error is not None))
+        lacks = self._as_tensor(self.on_any_process(error is not None))
         lacks = self.together("saving", lambda: self.comm.mean(lacks, self.steps, counted=False))
         if isinstance(error, NotWrittenError):
             raise error
         return not self.on_any_process(bool(lacks > 0))
 
     def check_ready(self) -> None:
-        """An exchange that has failed leads to a rendezvous, not to an error."""
+        """Do nothing, because a failed exchange leads to a rendezvous instead of an error."""
 
     def _needs_rendezvous(self, averages: bool) -> bool:
-        """Whether an exchange has failed, or the driver wants a rendezvous.
+        """Return whether an exchange has failed or the driver has requested a rendezvous.
 
-        averages: whether all workers are here, so that they can agree.
+        Args:
+            averages: Whether this step has a global average, at which all workers can agree.
         """
-        has_ended = self._number(self._rendezvous.has_ended)
+        has_ended = self._as_tensor(self._rendezvous.has_ended)
         if averages:
             has_ended = self.replica_groups.share(
                 self.comm.mean(has_ended, self.steps, counted=False)
@@ -198,20 +203,20 @@ class ElasticPeers(Peers):
         return self.on_any_process(self.comm.failure is not None or bool(has_ended > 0))
 
     def has_failed(self) -> bool:
-        """Whether an exchange of all workers has failed for one of them."""
-        self.comm.mean(self._number(0), self.steps, counted=False)
+        """Return whether a test all-reduce over all workers fails on any process of this worker."""
+        self.comm.mean(self._as_tensor(0), self.steps, counted=False)
         return self.on_any_process(self.comm.failure is not None)
 
-    def _number(self, value: float) -> Tensor:
-        """A number to exchange with the other workers."""
+    def _as_tensor(self, value: float) -> Tensor:
+        """Convert `value` to a tensor that can be exchanged with the other workers."""
         return torch.tensor([value], dtype=torch.float64, device=self.replica.x.device)
 
     def on_any_process(self, value: bool) -> bool:
-        """Whether it is true on any process of this worker."""
+        """Return whether `value` is true on any process of this worker."""
         return bool(self.replica_groups.sum(torch.tensor(float(value))) > 0)
 
     def connect(self, assignment: Assignment) -> PeerComm | None:
-        """Connect to the same shard of the model on the other workers; None if that fails."""
+        """Connect to the same shard of the model on the other workers. Return None on failure."""
         members, replica_groups = assignment.members, self._replica_groups_of(assignment)
         groups = consecutive_groups(len(members), self.algorithm.schedule.groups)
         connected = group_of_one(), None
@@ -219,12 +224,12 @@ class ElasticPeers(Peers):
             connected = self._rendezvous.connect(assignment, self._launched.worker, groups)
         if connected is None:
             return None
-        group, own = connected
+        group, local = connected
         self._topology = self._topology_of(members)
         device = str(self.replica.x.device)
         transport = Transport(group, device, self._timeout, "gloo", owns_group=True)
         mixing = self.algorithm.mixing(self._topology)
-        comm = comm_of(replica_groups, mixing, transport, own, carries_on=True)
+        comm = comm_of(replica_groups, mixing, transport, local, carries_on=True)
         comm.continue_from(self.comm.bytes_sent)
         return comm
 
@@ -238,7 +243,8 @@ class ElasticPeers(Peers):
     def transfer_state(self, assignment: Assignment, comm: PeerComm) -> None:
         """Give new workers the mean of the others, and take a global average that is due."""
         self.comm, self.model.replica_groups = comm, self._replica_groups_of(assignment)
-        self.stops, self._is_due = assignment.stops, False
+        self.stops = assignment.stops
+        self._is_due = False
         if self.method.pace is not None:
             self.method.pace = MeasuredPace(comm, self.replica_groups, self.replica.x.device)
         is_new = self._launched.worker in assignment.new
@@ -271,7 +277,7 @@ class ElasticPeers(Peers):
         self._loaded_weights.forget()
 
     def _take_blank_state(self, module: nn.Module, root: int, is_new: bool) -> None:
-        """Let a new worker remember as many numbers as an old one, all 0, and the same steps."""
+        """Give new workers an existing worker's step counts, and a zero state of the same shape."""
         blank = None
         if self.comm.rank == root:
             tensors, rest = state_of(module, self)
@@ -285,9 +291,8 @@ class ElasticPeers(Peers):
         dtypes, rest = blank
         add_tensors(rest["state"], dtypes, module)
         self.load_state_dict({"state": rest["state"], "param_groups": rest["param_groups"]})
-        self.method.has_moved = (
-            None  # the others have loaded nothing; all forget their places anyway
-        )
+        # The other workers have loaded nothing, and all drop their rank-dependent state anyway.
+        self.method.has_moved = None
         # The others may have frozen and unfrozen parameters at steps that this worker never sees.
         trained = {*self.model.named.values()}
         for parameter in (p for group in self.optimizers.param_groups for p in group["params"]):
@@ -298,7 +303,7 @@ class ElasticPeers(Peers):
             other.load_state_dict(rest["others"][name])
 
     def _never_averaged(self, module: nn.Module) -> list[Tensor]:
-        """Frozen parameters, and buffers such as those of integers."""
+        """List the tensors that are not averaged, such as frozen parameters and integer buffers."""
         averaged = {id(parameter) for parameter in self.model.named.values()}
         if self.replica.shared_buffers.numel():
             averaged |= {id(part.get_buffer(name)) for part, name in averaged_buffers(module)}
@@ -306,19 +311,19 @@ class ElasticPeers(Peers):
         return [tensor for tensor in tensors if id(tensor) not in averaged]
 
     def _take_tensors(self, tensors: Sequence[Tensor], root: int, is_new: bool) -> None:
-        """Give new workers the tensors of an old one, where they differ."""
+        """Copy `tensors` from the worker `root` to the new workers, where they differ."""
 
-        def exchange(own: Tensor) -> Tensor:
-            copy = self.comm.copy_of(own, root, self.steps)
-            return copy if is_new else own
+        def exchange(local: Tensor) -> Tensor:
+            copy = self.comm.copy_of(local, root, self.steps)
+            return copy if is_new else local
 
         replace_different(tensors, exchange, self.comm, self.model)
 
 
 def _has_ended(saving: Future[None]) -> bool:
-    """Whether a checkpoint is written, or given up by all workers.
+    """Return whether a checkpoint has been written, or abandoned by all workers.
 
-    Raises what else went wrong: the others would wait for this process.
+    Any other error from writing is raised, because the other workers would wait for this process.
     """
     if not saving.done():
         return False

@@ -1,4 +1,4 @@
-"""The optimizer that `wrap` returns. It is what the user's loop sees of a `Strategy`."""
+"""The optimizer that `wrap` returns. It presents a `Strategy` to the user's training loop."""
 
 import logging
 import sys
@@ -25,13 +25,13 @@ log = logging.getLogger(__name__)
 
 
 class AveragingOptimizer(torch.optim.Optimizer):
-    """Runs a step of the method in each `step`, with the user's optimizers for the local part.
+    """An optimizer that takes a local step with your optimizers, and averages as the method says.
 
-    It shares its `param_groups` with these, so learning rate schedulers work as before.
+    It shares its `param_groups` with your optimizers, so learning rate schedulers work as before.
 
-    If a GradScaler finds an infinity in a step without an exchange, this worker leaves its model as
-    it is, and the step counts. In the first step and in those with an exchange, all workers skip
-    the step; to agree on that, they all-reduce one number.
+    If a GradScaler finds an infinity in a step without an exchange, this worker leaves its model
+    unchanged, and the step still counts. In the first step and in steps with an exchange, all
+    workers skip the step; they all-reduce one number to agree on that.
     """
 
     def __init__(self, strategy: Peers | SiteStrategy, ddp: DataParallel):
@@ -60,39 +60,40 @@ class AveragingOptimizer(torch.optim.Optimizer):
 
     @property
     def steps(self) -> int:
-        """Finished steps. Those that a GradScaler lets all workers skip do not count."""
+        """The number of completed steps, without those that a GradScaler made all workers skip."""
         return self.strategy.steps
 
     @property
     def period(self) -> int | None:
-        """Steps between global averages at present, or None if there is no fixed number."""
+        """The current number of steps between global averages, or None if it is not fixed."""
         return self.strategy.period
 
     @property
     def bytes_sent(self) -> int:
-        """Bytes that this process has sent to other workers for the method."""
+        """The number of bytes that this process has sent to other workers for the method."""
         return self.strategy.bytes_sent
 
     @property
     def _step_supports_amp_scaling(self) -> bool:
-        """True for a GradScaler, so that it calls `step` on every worker, also after an infinity.
+        """True for a GradScaler, so that it calls `step` on every worker, even after an infinity.
 
-        Lightning reads the same attribute to learn whether it must not unscale gradients, and then
-        refuses to clip them. `step` takes them scaled or unscaled, so for Lightning it is False.
+        Lightning takes the same attribute to mean that it must not unscale gradients, and then
+        refuses to clip them. `step` accepts scaled and unscaled gradients, so for Lightning the
+        value is False. Only the caller's module distinguishes the two readers.
         """
         package = sys._getframe(1).f_globals.get("__name__", "").partition(".")[0]
         return package not in ("lightning", "lightning_fabric", "pytorch_lightning")
 
     def confine_ddp(self) -> None:
-        """Keep a DDP that has come after `wrap` inside this worker. All must call this."""
+        """Restrict a DDP applied after `wrap` to this worker. All workers must call this."""
         self._ddp = DataParallel(self.strategy.model.module, self.strategy.replica_groups)
         self._ddp.confine()
 
     def follow_loop(self) -> None:
-        """From now on the loop itself steps the user's optimizers, and `step` only exchanges."""
+        """Let the loop step the user's optimizers itself from now on, so `step` only exchanges."""
         self._optimizers.are_stepped_by_loop = True
         self._optimizers.expect_steps()
-        self.strategy.start()  # the first `step` comes too late to see the initial weights
+        self.strategy.start_early()  # the first `step` is too late to see the initial weights
 
     def add_batch(self, loss: float | Tensor = 0.0, tokens: int = 0) -> None:
         """Add a batch's loss and tokens to the next `step`, which a trainer calls without them."""
@@ -108,17 +109,23 @@ class AveragingOptimizer(torch.optim.Optimizer):
         loss: float | Tensor | None = None,
         tokens: float | Tensor = 0,
     ) -> float | Tensor | None:
-        """Take a step with the gradient that `backward` has left. All workers must call this.
+        """Take a step with the gradients from `backward`. All workers must call this.
 
-        Some methods average before the local step (gossip_cta). The average for the next step is
-        then in flight when this returns. If you change the parameters before that step, other than
-        by `load_state_dict`, the change counts as this worker's own part of it.
+        Some methods, such as gossip_cta, average before the local step, so the next step's average
+        is already in flight when this returns. If you change the parameters before that step, other
+        than by `load_state_dict`, the change counts as part of this worker's local step.
 
-        loss: of this step's batch; gossip_aga needs it. `closure` computes and returns it.
-        tokens: that this site has trained on in this step, with `over`. Sites with more count for
-            more. If a site does not tell them, all count by their steps.
+        Args:
+            closure: A function that computes the gradients and returns the loss.
+            loss: The loss of this step's batch. gossip_aga requires it, or `closure`.
+            tokens: With `over`, the number of tokens that this site trained on in this step. Sites
+                are weighted by their tokens, or by their steps if any site omits them.
 
-        Raises PeerError, with the step and the worker that failed, if an exchange fails.
+        Returns:
+            The loss, if `closure` or `loss` is given.
+
+        Raises:
+            PeerError: If an exchange fails. The message names the step and the failed worker.
         """
         if not self._is_stepped:
             self._is_stepped = True
@@ -155,7 +162,7 @@ class AveragingOptimizer(torch.optim.Optimizer):
     def average_gradients(self) -> None:
         """Replace each gradient by its mean over all workers, if the method averages gradients.
 
-        All workers must call this before they clip or read the gradients of `parallel_sgd`:
+        With `parallel_sgd`, all workers must call this before they clip or read the gradients:
 
             loss.backward()
             optimizer.average_gradients()
@@ -163,13 +170,13 @@ class AveragingOptimizer(torch.optim.Optimizer):
             optimizer.step()
 
         With a GradScaler, call `scaler.unscale_(optimizer)` first. `step` does not average again,
-        unless there was another `backward`. With other methods this does nothing.
+        unless there was another `backward`. With methods that average models, this does nothing.
         """
         if self.peers is not None:
             self.peers.average_gradients()
 
     def rests(self) -> bool:
-        """Whether this worker skips the coming step, because it is slower than the others.
+        """Return whether this worker skips the next step because it is slower than the others.
 
         With `pace="by_speed"`, call it once in each step of your loop:
 
@@ -180,13 +187,13 @@ class AveragingOptimizer(torch.optim.Optimizer):
                 if optimizer.steps % 1000 == 0:
                     decentral.save(...)
 
-        All workers have the same number of steps, and the slow ones train in fewer of them. So what
-        all workers must call, such as `save` or `averaged`, belongs outside of the condition.
+        All workers count the same steps, but slow workers train in fewer of them. Calls that all
+        workers must make, such as `save` or `averaged`, therefore belong outside the condition.
         """
         return self.peers is not None and self.peers.rests()
 
     def join(self) -> AbstractContextManager[None]:
-        """Put the loop over the batches inside, if some workers may have more batches than others.
+        """Return a context for a loop in which some workers have more batches than others.
 
             with optimizer.join():
                 for batch in loader:
@@ -195,37 +202,47 @@ class AveragingOptimizer(torch.optim.Optimizer):
             with optimizer.averaged():
                 evaluate(model)
 
-        A worker that has run out of batches takes part in the averages, with its model as it is,
-        until all have run out. Then all have the same number of steps. All workers must enter.
+        A worker that has run out of batches keeps taking part in the averages until all workers
+        have run out. All then have the same number of steps. All workers must enter the context.
 
-        Raises UserError if the method needs a gradient of each worker in each step.
+        Raises:
+            UserError: If the method requires a gradient from each worker in each step.
         """
         return nullcontext() if self.peers is None else uneven_inputs.join(self.peers)
 
     def train(self) -> None:
-        """Call this before you train with a schedule-free optimizer."""
+        """Switch a schedule-free optimizer to training mode. Call this before you train."""
         self._optimizers.set_mode(True)
 
     def eval(self) -> None:
-        """Call this before you evaluate or save the model of a schedule-free optimizer.
+        """Switch a schedule-free optimizer to evaluation mode, before you evaluate or save.
 
-        `averaged` and `average` do so themselves.
+        `averaged` and `average` do this automatically.
         """
         self._optimizers.set_mode(False)
 
     def batches(
         self, data: Source, *, scheduler: Scheduler | None = None, same_batch: bool = False
     ) -> Iterator[Any]:
-        """With `over`: this site's batches, until all sites together have reached the run's end.
+        """Iterate over this site's batches until the run reaches its end. Requires `over`.
 
-        Sites get different samples, none twice in an epoch. After the loop, the site has left the
-        run, and the model is that of all sites.
+        Sites receive different samples, and no sample is used twice in an epoch. After the loop,
+        the site has left the run and holds the common model of all sites.
 
-        data: a DataLoader over all samples, or a function that makes the batch of a number.
-        scheduler: one of torch that is made for the steps of all sites together, or a function from
-            the share of the run that is done, 0 to 1, to a factor of the learning rate. It follows
-            the run, so do not call its `step`.
-        same_batch: whether all processes of the site get the same batch, for tensor parallelism.
+        Args:
+            data: A DataLoader over all samples, or a function that returns the batch with a given
+                number.
+            scheduler: A torch scheduler configured for the total steps of all sites, or a function
+                from the completed share of the run (0 to 1) to a factor of the learning rate. It is
+                advanced automatically, so do not call its `step`.
+            same_batch: Whether all processes of the site receive the same batch, as tensor
+                parallelism requires.
+
+        Returns:
+            An iterator of batches.
+
+        Raises:
+            UserError: If this is not a site, or the run has no `total_steps` or `total_tokens`.
         """
         if self.site is None:
             raise UserError(
@@ -236,14 +253,17 @@ class AveragingOptimizer(torch.optim.Optimizer):
 
     @property
     def is_finished(self) -> bool:
-        """With `over`: whether the run has reached its `total_steps` or `total_tokens`."""
+        """With `over`, whether the run has reached its `total_steps` or `total_tokens`."""
         return self.site is not None and self.site.is_finished
 
     def close(self) -> None:
-        """With `over`: contribute what is left, and wait until the model of all sites has it.
+        """Contribute this site's remaining steps, and wait until the common model includes them.
 
-        Call it at the end of the loop, on each process of the site. If the site's work cannot get
-        in, it keeps its own model, writes that into the working directory, and raises RunError.
+        Requires `over`. Call it on each process of the site at the end of the loop.
+
+        Raises:
+            RunError: If the steps cannot be contributed. The site then keeps its local model, and
+                also writes it into the working directory.
         """
         if self.site is None:
             raise UserError(
@@ -252,10 +272,13 @@ class AveragingOptimizer(torch.optim.Optimizer):
         self.site.close()
 
     def average(self, *copies: Copy) -> None:
-        """Replace the model by the mean of the workers' models, as `averaged` does, and keep it.
+        """Replace the model permanently by the mean of the workers' models.
 
-        Do this at the end of the training. All workers must call it. To train on with a
-        schedule-free optimizer, call `train` first. With `over`, it calls `close` first.
+        All workers must call this, usually at the end of training. With `over`, it calls `close`
+        first. To continue training with a schedule-free optimizer, call `train` afterwards.
+
+        Args:
+            *copies: Further modules or lists of tensors to average, as for `averaged`.
         """
         if self.site is not None:
             self.site.close()
@@ -264,13 +287,15 @@ class AveragingOptimizer(torch.optim.Optimizer):
 
     @contextmanager
     def averaged(self, *copies: Copy) -> Iterator[None]:
-        """Inside, the model is the mean of the workers' models, with float buffers and with frozen
-        parameters that the loop has changed.
+        """Replace the model by the mean of the workers' models for the duration of a block.
 
-        Evaluate or save it there. All workers must enter; each gets its own model back at the end.
+        Evaluate or save the model inside the block. The mean includes float buffers, and frozen
+        parameters that the loop has modified. All workers must enter, and each gets its local model
+        back on exit.
 
-        copies: modules or lists of tensors outside the model that get their mean too, such as a
-            moving average of the weights.
+        Args:
+            *copies: Modules or lists of tensors outside the model that are averaged too, such as a
+                moving average of the weights.
         """
         with self._optimizers.evaluating():
             outer, mean = self._mean, Mean(self.strategy, copies)
@@ -289,45 +314,48 @@ class AveragingOptimizer(torch.optim.Optimizer):
                 mean.undo()
 
     def unaveraged(self) -> AbstractContextManager[None]:
-        """Inside, the worker has its own model, also within `averaged`."""
+        """Return a context that restores this worker's local model inside an `averaged` block."""
         return nullcontext() if self._mean is None else self._mean.undone()
 
     def consensus_distance(self) -> float:
-        """sqrt((1/n) sum_i ||x_i - xbar||^2) of the present models. All workers must call this.
+        """Return sqrt((1/n) sum_i ||x_i - xbar||^2) of the models. All workers must call this.
 
         After a global average it is 0, except for rounding.
+
+        Raises:
+            UserError: With `over`, because sites do not know each other's models.
         """
         if self.peers is None:
             raise UserError("sites do not know each other's models; remove it")
         return self.peers.consensus_distance()
 
     def restart(self) -> None:
-        """Forget all that the method remembers, and go on from the model's present weights.
+        """Reset the method's state, and continue from the model's current weights.
 
-        Call it on all workers, after you have loaded other weights during training.
+        Call it on all workers after you have loaded other weights during training.
         """
         self.strategy.restart()
 
     @property
     def state(self) -> dict[Tensor, dict[str, Any]]:  # pyright: ignore
-        """What the optimizers and the method remember, by parameter and sharded like it.
+        """The state of your optimizers and of the method, by parameter and sharded like it.
 
-        So whatever saves an optimizer of torch saves all of it.
+        Any tool that saves a torch optimizer therefore saves the method's state too.
         """
         return self.strategy.state()
 
     @state.setter
     def state(self, state: Any) -> None:  # pyright: ignore
-        """Does nothing: torch's own constructor sets an empty state."""
+        """Ignore the empty state that torch's constructor assigns."""
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:  # pyright: ignore
-        """Those of the user's optimizers, also after these have new ones."""
+        """The current parameter groups of your optimizers."""
         return self._optimizers.param_groups
 
     @param_groups.setter
     def param_groups(self, groups: Any) -> None:  # pyright: ignore
-        """Does nothing, for the same reason."""
+        """Ignore the empty list that torch's constructor assigns."""
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Train more parameters of the model from the next step on. All workers must call this."""
@@ -340,9 +368,14 @@ class AveragingOptimizer(torch.optim.Optimizer):
         return state_dict | self._optimizers.nested_state()
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Go on from a `state_dict`. Load the model's separately.
+        """Load the state of the optimizers and the method. Load the model's state separately.
 
-        It may be that of an optimizer that was not wrapped: the method then starts at the present
-        step, from the weights that the model has by then.
+        Args:
+            state_dict: The result of `state_dict`. It may come from an optimizer that was not
+                wrapped; the method then starts at the current step, from the weights that the model
+                has by then.
+
+        Raises:
+            UserError: With `over`. A site must load its optimizer's state before `wrap`.
         """
         self.checkpoint_peers().load_state_dict(state_dict)

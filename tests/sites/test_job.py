@@ -25,7 +25,7 @@ import decentral
 from decentral import Bucket, RunError, UserError
 from decentral.sites.overview import Overview
 from decentral.tools.watch_sites import watch_sites
-from decentral.wrapper.site.start import be_alone
+from decentral.wrapper.site.start import ensure_process_group
 
 pytestmark = pytest.mark.slow
 
@@ -187,7 +187,7 @@ WRAPPERS = {
 
 @pytest.mark.parametrize("wrapped", WRAPPERS.values(), ids=WRAPPERS)
 def test_export_has_the_keys_of_the_plain_model_and_names_the_missing_ones(wrapped, capsys):
-    be_alone()
+    ensure_process_group()
     plain = nn.Sequential(
         nn.utils.parametrizations.spectral_norm(nn.Linear(2, 2)), nn.BatchNorm1d(2)
     )

@@ -1,6 +1,6 @@
-"""Warns of a loop that steps its own optimizer, and not the one that `wrap` has returned.
+"""Warns if a loop steps its original optimizer instead of the one that `wrap` returned.
 
-Its workers would never average, and nothing else would show that.
+The workers would never average, and nothing else would reveal it.
 """
 
 import logging
@@ -17,7 +17,7 @@ _hooks: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()  # by optimizer, which
 
 
 def watch(optimizers: Iterable[Any]) -> None:
-    """Until `stop_watching`, steps of these optimizers go past the wrapped one."""
+    """Warn about repeated direct steps of these optimizers, until `stop_watching` is called."""
     for optimizer in optimizers:
         stop_watching([optimizer])
         with suppress(AttributeError):  # not all call torch's __init__

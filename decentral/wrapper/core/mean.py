@@ -1,7 +1,8 @@
-"""The mean of all workers in place of a worker's model, and the way back.
+"""Temporarily replaces a worker's model by the mean of all workers.
 
-Besides what trains, that is what the loop itself changes: frozen parameters, such as those of a
-momentum teacher, and copies outside the model, such as a moving average of the weights.
+Besides the trained parameters, the mean covers what the loop itself changes: frozen parameters,
+such as those of a momentum teacher, and copies outside the model, such as a moving average of the
+weights.
 """
 
 import logging
@@ -50,7 +51,7 @@ class ModelAverager(Protocol):
 
 
 class Mean:
-    """Replaces the model and its `copies` by the mean of all workers. All must make one."""
+    """Sets the model and its `copies` to the mean of all workers. All workers must create one."""
 
     @torch.no_grad()
     def __init__(self, strategy: ModelAverager, copies: Sequence[Copy] = ()):
@@ -61,10 +62,10 @@ class Mean:
         outside = [tensor for copy in copies for tensor in _tensors_of(copy)]
         outside += _pruned_weights(strategy.model.module)
         others = {id(t): t for t in (*strategy.model.frozen, *outside) if id(t) not in trained}
-        self._own = strategy.copy_model()
-        flat = strategy.mean_model(self._own, with_copies=bool(copies))
+        self._local = strategy.copy_model()
+        flat = strategy.mean_model(self._local, with_copies=bool(copies))
         self._others, means = strategy.means_of_different([*others.values()])
-        self._own_others = self._copy_others()
+        self._local_others = self._copy_others()
         self._warn_of_added_buffers()
         self._set(flat, means)
         self._fingerprints = self._take_fingerprints()
@@ -91,7 +92,7 @@ class Mean:
             modified = (self._take_fingerprints() != self._fingerprints).tolist()
             tensors = enumerate(self._tensors())
             kept = {index: local(t).detach().clone() for index, t in tensors if modified[index]}
-        self._set(self._own, self._own_others)
+        self._set(self._local, self._local_others)
         tensors = self._tensors()
         for index, values in kept.items():
             local(tensors[index]).copy_(values)
@@ -138,7 +139,7 @@ class Mean:
         copy_tensors(others, self._others)
 
     def _reshard(self) -> None:
-        """After a forward pass, FSDP may show gathered parameters in place of the shards."""
+        """Reshard FSDP copies, which may expose gathered parameters after a forward pass."""
         for copy in self._copies:
             for module in copy.modules() if isinstance(copy, nn.Module) else ():
                 if isinstance(module, FSDPModule):
@@ -160,7 +161,7 @@ def _pruned_weights(model: nn.Module) -> list[Tensor]:
 
 
 def _tensors_of(copy: Copy) -> list[Tensor]:
-    """The float tensors of a copy."""
+    """List the floating-point tensors of a module or an iterable of tensors."""
     if isinstance(copy, nn.Module):
         tensors = [*copy.parameters(), *float_buffers(copy).values()]
     else:

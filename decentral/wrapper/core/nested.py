@@ -1,6 +1,6 @@
-"""The state of optimizers inside a user's optimizer, which its own `state` does not show.
+"""Saves the state of optimizers nested inside a user's optimizer, which its `state` omits.
 
-ZeroRedundancyOptimizer has one, for the parameters of this process. Each process saves its own.
+ZeroRedundancyOptimizer has such an optimizer for each process's parameters.
 """
 
 from collections.abc import Mapping, Sequence
@@ -14,7 +14,7 @@ KEY = "decentral_nested"  # in a state dict
 
 
 def state_of_nested(optimizers: Sequence[Optimizer]) -> dict[str, Any]:
-    """What to add to the state dict of `optimizers`; nothing if they have no others inside."""
+    """Return the entries to add to the state dict of `optimizers`, if they have nested ones."""
     states = {
         name: {"parameters": places, "state": inner.state_dict()["state"]}
         for name, (inner, places) in _nested(optimizers).items()
@@ -24,7 +24,7 @@ def state_of_nested(optimizers: Sequence[Optimizer]) -> dict[str, Any]:
 
 
 def load_nested(optimizers: Sequence[Optimizer], state_dict: Mapping[str, Any]) -> None:
-    """Load what `state_of_nested` has added to a state dict."""
+    """Load the entries that `state_of_nested` added to a state dict."""
     nested = _nested(optimizers)
     for name, saved in state_dict.get(KEY, {}).items():
         inner, places = nested.get(name, (None, None))
@@ -40,7 +40,7 @@ def load_nested(optimizers: Sequence[Optimizer], state_dict: Mapping[str, Any]) 
 
 
 def _nested(optimizers: Sequence[Optimizer]) -> dict[str, tuple[Optimizer, list[int]]]:
-    """Each inner optimizer by a name, with the places of its parameters in the outer one."""
+    """Map a name to each nested optimizer and the indices of its parameters in the outer one."""
     found = {}
     for number, outer in enumerate(optimizers):
         for name, inner in vars(outer).items():

@@ -96,7 +96,7 @@ class Strategy(ABC):
             state[parameter] = state.get(parameter, {}) | of_method
         return state
 
-    def start(self) -> None:
+    def start_early(self) -> None:
         """Begin the run at the current weights, for loops that change them before `step`."""
         if self.is_new:
             self.restart()

@@ -1,4 +1,4 @@
-"""The user's own optimizers, as a `Replica` calls them."""
+"""Presents the user's optimizers to a replica as a single optimizer of the flat parameters."""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -16,14 +16,14 @@ from decentral.wrapper.core.nested import load_nested, state_of_nested
 
 
 def innermost(optimizer: Any) -> Any:
-    """The user's own optimizer, which Accelerate or Lightning Fabric may have put into one."""
+    """Return the user's optimizer without the wrappers of Accelerate or Lightning Fabric."""
     while hasattr(optimizer, "gradient_state") or hasattr(optimizer, "_strategy"):
         optimizer = optimizer.optimizer
     return optimizer
 
 
 def scaler_of(wrapped: Any) -> Any:
-    """The GradScaler of an optimizer of Accelerate, or of an optimizer or model of Fabric."""
+    """Return the GradScaler of an Accelerate optimizer, or of a Fabric optimizer or model."""
     if hasattr(wrapped, "gradient_state"):
         return wrapped.scaler
     precision = getattr(getattr(wrapped, "_strategy", None), "precision", None)
@@ -33,13 +33,13 @@ def scaler_of(wrapped: Any) -> Any:
 class UserOptimizers:
     """One or several optimizers of a model.
 
-    They follow the gradient that backward left, or x.grad if a step rule has set that.
+    They use the gradients from `backward`, or x.grad if a step rule has set it.
 
-    Schedule-free ones train the parameters y, and remember z. The model to evaluate is x, with
-    y = b x + (1 - b) z. Their `train` and `eval` put y or x into the parameters. To average two
-    models is to average both parameters and z.
+    Schedule-free optimizers train the parameters y and keep a second sequence z. The model to
+    evaluate is x, with y = b x + (1 - b) z; their `train` and `eval` put y or x into the
+    parameters. Averaging such models means averaging both the parameters and z.
 
-    moves_x_first: whether the rule may change x before it calls `step`.
+    `moves_x_first` says whether the step rule may change x before it calls `step`.
     """
 
     def __init__(
@@ -53,7 +53,7 @@ class UserOptimizers:
         self.defaults = getattr(optimizers[0], "defaults", {})  # not all call torch's __init__
         self._given, self._optimizers = optimizers, [innermost(each) for each in optimizers]
         self._model, self._moves_x_first = model, moves_x_first
-        # Gets `state` once, right after the next step and so before any average.
+        # Called once with `state` after the next step, before any average.
         self.after_first_step: Callable[[dict[Tensor, dict[str, Any]]], None] | None = None
         self._exchanged: dict[Tensor, dict[str, Any]] | None = None  # inside of `exchanging`
         self._trains_later: bool | None = None  # inside of `evaluating`: the mode after that
@@ -61,12 +61,12 @@ class UserOptimizers:
         bypass.watch(self._optimizers)
 
     def expect_steps(self) -> None:
-        """The loop has found the wrapped optimizer, so their steps need no warning."""
+        """Stop warning about direct steps, because the loop does use the wrapped optimizer."""
         bypass.stop_watching(self._optimizers)
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:
-        """Those of all optimizers."""
+        """The parameter groups of all optimizers."""
         return [group for each in self._optimizers for group in each.param_groups]
 
     @property
@@ -77,14 +77,14 @@ class UserOptimizers:
 
     @property
     def state(self) -> dict[Tensor, dict[str, Any]]:
-        """A copy of what they remember, by parameter."""
+        """A shallow copy of the optimizers' state, by parameter."""
         if self._exchanged is not None:
             return self._exchanged
         return {p: dict(state) for each in self._optimizers for p, state in each.state.items()}
 
     @contextmanager
     def exchanging(self) -> Iterator[None]:
-        """Inside, `state` has what this process exchanges with other workers, to be changed."""
+        """Make `state` hold, for a block, the writable tensors that this process exchanges."""
         state, moved = self.state, []
         for of_parameter in state.values() if self._model.reshards else ():
             for name, tensor in sorted(of_parameter.items()):
@@ -101,7 +101,7 @@ class UserOptimizers:
             shards.distribute(flat, [tensor])
 
     def step(self) -> None:
-        """A step on the flat copy of the parameters."""
+        """Step the optimizers, and update the flat copy of the parameters with the result."""
         if self._moves_x_first:
             self._model.scatter(buffers=False)
         direction = self._model.parameters.grad
@@ -113,7 +113,7 @@ class UserOptimizers:
         self._model.gather(buffers=False)
 
     def step_model(self) -> None:
-        """A step on the model itself."""
+        """Step the optimizers on the model's parameters, without touching the flat copy."""
         for optimizer in () if self.are_stepped_by_loop else self._given:
             self.collectives.step(optimizer)
         if self.after_first_step is not None:
@@ -131,7 +131,7 @@ class UserOptimizers:
 
     @contextmanager
     def evaluating(self) -> Iterator[None]:
-        """Inside, the parameters are those to evaluate, whatever mode the loop sets there."""
+        """Keep schedule-free optimizers in evaluation mode for a block, deferring mode changes."""
         if self._trains_later is not None:
             yield
             return
@@ -145,18 +145,19 @@ class UserOptimizers:
             self.set_mode(trains)
 
     def remembered_models(self, parameters: Iterable[Tensor]) -> list[Tensor]:
-        """z, for those of the parameters that schedule-free optimizers have, and sharded like them.
+        """Return the sequence z of each of `parameters` that a schedule-free optimizer trains.
 
-        Where there is no z yet, it is a copy of the parameter, because z will start from that.
+        Each z is sharded like its parameter. Before z exists, a copy of the parameter is returned,
+        because z starts from it.
         """
         free = [each for each in self._optimizers if is_schedule_free(each)]
         state_of = {p: each.state for each in free for g in each.param_groups for p in g["params"]}
-        own = [(p, state_of[p].get(p, {}).get("z")) for p in parameters if p in state_of]
-        return [p.detach().clone() if z is None else z for p, z in own]
+        pairs = [(p, state_of[p].get(p, {}).get("z")) for p in parameters if p in state_of]
+        return [p.detach().clone() if z is None else z for p, z in pairs]
 
     @torch.no_grad()
     def average_remembered(self, average: Callable[[Tensor], Any]) -> None:
-        """Let `average` change z in place, as the parameters have been averaged."""
+        """Apply the in-place `average` to the sequence z of schedule-free optimizers."""
         models = self.remembered_models(self._model.named.values())
         if models:
             shards = self._model.replica_groups.shards(models)
@@ -165,7 +166,7 @@ class UserOptimizers:
             shards.distribute(z, models)
 
     def forget_not_finite(self) -> None:
-        """Let what is not finite in their state start from 0."""
+        """Replace NaN and infinite values in the optimizers' state by 0."""
         for value in (value for state in self.state.values() for value in state.values()):
             if isinstance(value, Tensor) and value.dim() and value.is_floating_point():
                 local(value).nan_to_num_(0.0, 0.0, 0.0)
@@ -179,23 +180,23 @@ class UserOptimizers:
         self._optimizers[0].add_param_group(group)
 
     def nested_state(self) -> dict[str, Any]:
-        """What a state dict needs beside `state` and `param_groups`."""
+        """Return the extra entries of a state dict for optimizers nested inside the user's."""
         return state_of_nested(self._optimizers)
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Load a state that has the groups of all, one optimizer after another."""
+        """Load a state dict that lists the parameter groups of all optimizers in order."""
         start = 0
         for optimizer in self._optimizers:
-            own = optimizer.param_groups
-            groups = state_dict["param_groups"][start : start + len(own)]
-            start += len(own)
+            current_groups = optimizer.param_groups
+            groups = state_dict["param_groups"][start : start + len(current_groups)]
+            start += len(current_groups)
             numbers = [number for group in groups for number in group["params"]]
             state = {n: state_dict["state"][n] for n in numbers if state_dict["state"].get(n)}
             optimizer.load_state_dict({"state": state, "param_groups": groups})
             # torch makes new groups, but schedulers and the user hold the old ones.
-            for group, loaded in zip(own, optimizer.param_groups, strict=True):
+            for group, loaded in zip(current_groups, optimizer.param_groups, strict=True):
                 group.update({key: value for key, value in loaded.items() if key != "params"})
-            optimizer.param_groups = own
+            optimizer.param_groups = current_groups
         load_nested(self._optimizers, state_dict)
 
 

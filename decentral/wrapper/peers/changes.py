@@ -1,6 +1,6 @@
-"""What happens when a training loop freezes, unfreezes or adds parameters.
+"""Handles a training loop that freezes, unfreezes or adds parameters.
 
-`Peers` calls this at the next step, on all workers at once.
+`Peers` calls these functions at the next step, on all workers at once.
 """
 
 from collections.abc import Mapping, Sequence
@@ -22,10 +22,10 @@ def make_equal(
     model: UserModel,
     step: int,
 ) -> None:
-    """Give all workers the same parameters, where these differ. All workers must call it.
+    """Make parameters equal on all workers where they differ. All workers must call this.
 
-    trained: until now. All workers take their mean.
-    new: not trained until now. All workers take those of the first, as in `wrap`.
+    Parameters in `trained` have been trained so far, and are averaged. Parameters in `new` have
+    not, and are copied from the first worker, as in `wrap`.
     """
     replace_different(trained, partial(comm.mean, step=step, counted=False), comm, model, step)
     replace_different(new, partial(comm.copy_of, root=0, step=step), comm, model, step)
@@ -34,7 +34,7 @@ def make_equal(
 def parts_by_parameter(
     replica: SynchronousReplica, model: UserModel
 ) -> dict[str, dict[Tensor, Tensor]]:
-    """What the method remembers of each parameter, by the name in `replica.state`."""
+    """Split each tensor of `replica.state` that is shaped like x into one view per parameter."""
     return {
         name: dict(zip(model.named.values(), model.views(tensor), strict=True))
         for name, tensor in replica.state.items()
@@ -48,10 +48,9 @@ def carry_over(
     new: SynchronousReplica,
     model: UserModel,
 ) -> None:
-    """Let the `new` replica remember what the `old` one did of the parameters that both have.
+    """Copy the method's state from the `old` replica to the `new` one for their common parameters.
 
-    For the others it remembers as much as for an untrained model. What belongs to messages of the
-    old parameters is forgotten.
+    Other parameters keep the initial state. State that belongs to old messages is dropped.
     """
     for name, tensor in old.state.items():
         if name not in parts:

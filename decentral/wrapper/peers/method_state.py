@@ -1,4 +1,4 @@
-"""What a method remembers in a user's loop, and how that is saved and loaded with the optimizer."""
+"""The method's state in a user's loop, and how it is saved and loaded with the optimizer."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -35,7 +35,7 @@ from decentral.wrapper.peers.pace import MeasuredPace
 
 
 class ReshardingRepair(Repair):
-    """Repairs a worker that reshards: all its processes move what its optimizers remember."""
+    """A `Repair` for a worker that reshards, whose processes move the optimizer state together."""
 
     def __init__(self, workers: Sequence[int], model: UserModel, optimizers: UserOptimizers):
         super().__init__(workers, model.layout.name_at)
@@ -49,10 +49,11 @@ class ReshardingRepair(Repair):
 
 
 class MethodState:
-    """The replica of the parameters that are averaged, the position in the run, and the pace.
+    """The replica of the averaged parameters, the position in the run, and the workers' pace.
 
-    has_moved: whether a loaded state is that of another worker, until all have told each other.
-        None if that does not matter.
+    Attributes:
+        has_moved: Whether the loaded state came from another worker. It is None once the workers
+            have compared this, or if the method's state does not depend on the rank.
     """
 
     def __init__(
@@ -86,7 +87,7 @@ class MethodState:
         self.has_moved: bool | None = None
 
     def renew_replica(self, comm: PeerComm) -> None:
-        """Make a replica of the parameters that are averaged now, which remembers nothing yet."""
+        """Create a replica with a fresh state for the parameters that are currently averaged."""
         model, outer, limit = self._model, self._algorithm.outer, self._algorithm.clip_changes
         model.gather()
         workers = [model.replica_groups.number]
@@ -110,7 +111,7 @@ class MethodState:
         )
 
     def by_parameter(self, comm: PeerComm, is_new: bool) -> dict[Tensor, State]:
-        """All of it, as the state of an optimizer. is_new: whether nobody has taken a step."""
+        """Return the method's state in an optimizer's layout. `is_new` means before any step."""
         replica, rule = self.replica, self._algorithm.rule
         remembered = dict(replica.state)
         if is_new:  # what it will have, for torch.distributed.checkpoint to load into
@@ -125,9 +126,10 @@ class MethodState:
         return states
 
     def load(self, state_dict: dict[str, Any], comm: PeerComm) -> bool:
-        """Let the user's optimizers and the method go on from a `state_dict`.
+        """Load `state_dict` into the user's optimizers and the method.
 
-        Returns whether it is that of a run with steps.
+        Returns:
+            Whether the loaded run has taken any steps.
         """
         model, groups, rule = self._model, self._optimizers.param_groups, self._algorithm.rule
         state_dict = data.optimizer_state(state_dict, groups, model, self.replica)
@@ -155,7 +157,7 @@ class MethodState:
         return True
 
     def forget_place(self) -> None:
-        """Forget what depends on the worker's place among the others."""
+        """Drop the state that depends on this worker's rank."""
         rule, state = self._algorithm.rule, self.replica.state
         for name in [*state] if rule.starts_anew else rule.of_place:
             state.pop(name, None)

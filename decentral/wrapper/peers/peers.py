@@ -1,4 +1,4 @@
-"""The strategy of workers that are connected: each step is a step of a `SynchronousReplica`."""
+"""The strategy for connected workers. Each step of the user's loop is a step of a replica."""
 
 import math
 from collections.abc import Callable, Iterator, Sequence
@@ -37,9 +37,9 @@ T = TypeVar("T")
 
 
 class Peers(Strategy):
-    """Workers that take their steps together, and exchange over `comm`.
+    """Workers that take their steps together and exchange over `comm`.
 
-    options: of `MethodState`.
+    Keyword `options` are passed to `MethodState`.
     """
 
     has_one_group: ClassVar[bool] = True
@@ -60,11 +60,11 @@ class Peers(Strategy):
         self._topology = topology
         self.method = MethodState(model, optimizers, algorithm, comm, **options)
         self.position = self.method.position
-        self._begun: Segment | None = None  # the next step, if its averaging is in flight
-        self._has_lost_average = False  # whether a loaded state was saved with one in flight
+        self._started_segment: Segment | None = None  # the next step, if its averaging is in flight
+        self._has_lost_average = False  # whether a loaded state had an average in flight
         self._timer = StepTimer(algorithm.rule.delay)
         self._announce_batch: Callable[[], None] | None = None  # set inside `uneven_inputs`
-        self._hooks: list[RemovableHandle] = []  # that notice a `backward` after the average
+        self._hooks: list[RemovableHandle] = []  # detect a `backward` after `average_gradients`
 
     @property
     def replica(self) -> SynchronousReplica:
@@ -84,13 +84,13 @@ class Peers(Strategy):
 
     @property
     def timeout_s(self) -> float:
-        """How long this worker waits for the others."""
+        """The time in seconds that this worker waits for the others in an exchange."""
         return self.comm.transport.timeout.next().total_seconds()
 
     # A step.
 
     def check_ready(self) -> None:
-        """Raise the PeerError of an exchange that has failed."""
+        """Raise the PeerError of an earlier exchange, if one has failed."""
         if self.comm.failure is not None:
             raise self.comm.failure
 
@@ -130,7 +130,7 @@ class Peers(Strategy):
         return bool(combine(flag) > 0)
 
     def _is_alone_in_step(self) -> bool:
-        """Whether there are other workers, and the coming step has no exchange with them."""
+        """Return whether other workers exist but the next step has no exchange with them."""
         if self.is_new or self.comm.n == 1 or self.algorithm.rule.overlaps:
             return False
         return not self.exchanges(self.next_segment())
@@ -143,22 +143,26 @@ class Peers(Strategy):
     def _take_step(self, loss: float | Tensor | None, tokens: float | Tensor) -> None:
         if loss is not None:
             self.position.add_loss(loss)
-        if self._has_lost_average:  # it has the buffers from before this step's forward pass
+        if self._has_lost_average:  # resend it, with the buffers from before this forward pass
             self._has_lost_average = False
             self.model.gather(buffers=False)
             self._start_next_average()
-        segment, self._begun = self._begun or self.next_segment(), None
+        segment, self._started_segment = self._started_segment or self.next_segment(), None
         self.run_step(segment)
         self._start_next_average()
 
     def next_segment(self) -> Segment:
+        """Return the segment that consists of the next step."""
         self.position.tell_schedule(self.replica.common_lr)
         return next_segment(self.algorithm, self.steps, stops=[self.steps + 1])
 
     def run_step(self, segment: Segment, skips: bool = False) -> None:
+        """Run the single step of `segment`. With `skips`, exchange without taking a local step."""
         stopwatch = self.comm.transport.stopwatch
         stopwatch.reset()  # forget waits outside steps
-        step, replica, rule = segment.start, self.replica, self.algorithm.rule
+        step = segment.start
+        replica = self.replica
+        rule = self.algorithm.rule
         if skips:
             segment = replace(segment, pace=(0.0,))
         if not self.exchanges(segment):  # without a copy of the model
@@ -171,15 +175,13 @@ class Peers(Strategy):
             if segment.watch:
                 report = replica.run(segment)
                 if report.moved is not None:
-                    self._show_distance(step, report.moved, report.gradient_square)
+                    self._update_schedule(step, report.moved, report.gradient_square)
             else:
                 replica.run_step(segment, step)
             self.model.scatter()
             self.optimizers.average_remembered(replica.mix_)
         self.comm.take_events()  # only the simulated clock reads them
-        if (
-            self.method.pace is not None or rule.delay
-        ):  # on a GPU, reading the stopwatch takes a wait
+        if self.method.pace is not None or rule.delay:  # reading the stopwatch syncs a GPU
             step_s = self._timer.end_step(stopwatch.take())
             if self.method.pace is not None:
                 if not skips:
@@ -189,25 +191,27 @@ class Peers(Strategy):
         self.position.end_step(not skips, segment.global_average, self.mean_of_all)
 
     def exchanges(self, segment: Segment) -> bool:
-        """Whether workers send each other something in the one step of `segment`."""
+        """Return whether workers communicate in the single step of `segment`."""
         step, rule = segment.start, self.algorithm.rule
         alone = self.replica.periods.averaging_at(step, segment) is Averaging.NOBODY
         return not (alone and (rule.plain_average or rule.is_local(step)))
 
     def _start_next_average(self) -> None:
-        """Start to send the flat copies for the next step, if the method averages before it."""
+        """Start sending the model for the next step, if the method averages before its gradient."""
         # After a global average, the schedule first needs the learning rate of the next step.
         # In `join`, nobody knows yet whether there is a next step.
         overlaps = self.algorithm.rule.overlaps and self._announce_batch is None
         if overlaps and not self.position.has_news:
-            self._begun = self.next_segment()
-            self.replica.start_average_early(self._begun)
+            self._started_segment = self.next_segment()
+            self.replica.start_average_early(self._started_segment)
 
-    def _discard_begun(self) -> None:
+    def _discard_started_average(self) -> None:
+        """Drop the average that was started for the next step."""
         self.replica.discard_pending_average()
-        self._begun = None
+        self._started_segment = None
 
-    def _show_distance(self, step: int, moved: np.ndarray, square: np.ndarray | None) -> None:
+    def _update_schedule(self, step: int, moved: np.ndarray, square: np.ndarray | None) -> None:
+        """Pass the workers' mean movement and squared gradient norm to an adaptive schedule."""
         assert square is not None, "measured with `moved`"
         assert self._topology is not None, "the models moved along its links"
         of_this_process = torch.from_numpy(np.concatenate([moved, square]))
@@ -218,18 +222,19 @@ class Peers(Strategy):
         show_distance(self.algorithm, self._topology, step, moved_mean, square_mean, lr)
 
     def _follow_changes(self) -> None:
-        """If the loop has frozen, unfrozen or added parameters, average those that train now.
+        """Update the set of averaged parameters if the loop has frozen, unfrozen or added any.
 
-        What it has frozen becomes the mean of all workers, and stays so. The other parameters train
-        on as before. But if messages may be in flight, because the method has a delay, all workers
-        average, and the method starts anew.
+        Newly frozen parameters are set to their mean over all workers. The remaining parameters
+        keep their method state. If the method has a delay, messages may be in flight, so all
+        parameters are averaged and the method restarts.
         """
         self._agree_on_state()
-        model, old = self.model, self.replica
+        model = self.model
+        old = self.replica
         if not model.has_changed(self.optimizers.param_groups):
             return
         now = trained_parameters(model.module, self.optimizers.param_groups)
-        self._discard_begun()
+        self._discard_started_average()
         starts_anew = old.rule.delay > 0
         trained = [p for name, p in model.named.items() if starts_anew or name not in now]
         trained += self.optimizers.remembered_models(trained)
@@ -243,10 +248,11 @@ class Peers(Strategy):
             carry_over(parts, old, self.replica, model)
 
     def _trains_next(self) -> bool:
+        """Return whether this worker's pace lets it train in the next step."""
         pace = self.method.pace
         return pace is None or self.is_new or bool(trains((pace.own,), self.steps)[0])
 
-    # What else the loop may call.
+    # Other calls of the loop: see `AveragingOptimizer`.
 
     @torch.no_grad()
     def average_gradients(self) -> None:
@@ -261,7 +267,8 @@ class Peers(Strategy):
             check_first_step(self.model, self.comm)
         with self.comm.doing("gradients"):
             self.replica.clip_(self.model.value)
-            self.replica.step, mean = self.steps, self.model.value.clone()
+            self.replica.step = self.steps
+            mean = self.model.value.clone()
             self.replica.rule.average_gradient_(self.replica, mean)
             self.model.set_gradient(mean)
         self.replica.has_mean_gradient = True
@@ -270,7 +277,7 @@ class Peers(Strategy):
             self._hooks.append(hook)
 
     def _notice_backward(self, _: Tensor) -> None:
-        """The gradient is no longer the mean. The mean of both parts is still right."""
+        """Mark the gradient as local again. Averaging the accumulated sum is still correct."""
         self.replica.has_mean_gradient = False
 
     @torch.no_grad()
@@ -285,7 +292,7 @@ class Peers(Strategy):
         return True
 
     def idle(self) -> None:
-        """Take part in a step without a gradient, unless a GradScaler lets all workers skip it."""
+        """Take part in a step without a gradient, unless a GradScaler makes all workers skip it."""
         if not (self._uses_scaler and self._any_overflows(False)):
             self.run_step(self.next_segment(), skips=True)
 
@@ -293,7 +300,7 @@ class Peers(Strategy):
     def uneven_inputs(self, announce_batch: Callable[[], None]) -> Iterator[None]:
         """Allow workers to run out of batches. `announce_batch` is called before each step."""
         self._agree_on_state()
-        self._discard_begun()
+        self._discard_started_average()
         self._announce_batch = announce_batch
         try:
             yield
@@ -303,7 +310,7 @@ class Peers(Strategy):
 
     @torch.no_grad()
     def restart(self) -> None:
-        self._discard_begun()
+        self._discard_started_average()
         self._loaded_weights.forget()
         self.model.gather()
         self.replica.reset_state()
@@ -354,18 +361,19 @@ class Peers(Strategy):
             if not different:
                 return [], []
             shards = self.replica_groups.shards(different)
-            own = shards.collect(different, shards.empty())  # a copy may be in host memory
-            mean = self.comm.mean(own.to(self.replica.x.device), self.steps, counted=False)
-            return different, shards.shards(mean.to(own.device))
+            local = shards.collect(different, shards.empty())  # a copy may be in host memory
+            mean = self.comm.mean(local.to(self.replica.x.device), self.steps, counted=False)
+            return different, shards.shards(mean.to(local.device))
 
         return self.together("averaged", exchange) if tensors else ([], [])
 
     def mean_of_all(self, value: Tensor) -> Tensor:
+        """Return the mean of `value` over all processes of all workers."""
         of_workers = partial(self.comm.mean, step=self.steps, counted=False)
         return self.replica_groups.mean_of_all(value, of_workers)
 
     def together(self, purpose: str, exchange: Callable[[], T]) -> T:
-        """What `exchange` returns, in which all workers take part for the same `purpose`."""
+        """Run `exchange` and return its result. All workers must pass the same `purpose`."""
         with self.comm.doing(purpose):
             return exchange()
 
@@ -376,7 +384,7 @@ class Peers(Strategy):
 
     @torch.no_grad()
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        self._discard_begun()
+        self._discard_started_average()
         self._loaded_weights.forget()
         self.is_new = not self.method.load(state_dict, self.comm)
         if not self.is_new:
@@ -389,19 +397,19 @@ class Peers(Strategy):
         self._agree_on_state()
 
     def _agree_on_state(self) -> None:
-        """If one worker has loaded the state of another, all forget what depends on their place.
+        """Drop rank-dependent state on all workers if any worker has loaded another's state.
 
-        Often all load the state of the first. That one cannot see it from its own state.
+        Often all workers load the first worker's state, which the first cannot detect by itself.
         """
         moved, self.method.has_moved = self.method.has_moved, None
         if moved is not None:
-            own = torch.tensor(float(moved), device=self.replica.x.device)
-            if self.together("state", lambda: self.mean_of_all(own.clone())) > 0 and not moved:
+            local = torch.tensor(float(moved), device=self.replica.x.device)
+            if self.together("state", lambda: self.mean_of_all(local.clone())) > 0 and not moved:
                 self.method.forget_place()
 
     @torch.no_grad()
     def take_mean_of_others(self, is_new: bool) -> None:
-        """Give each new worker the mean of the others: of models, optimizers and method.
+        """Give each new worker the other workers' mean model, optimizer state and method state.
 
         All workers must call this.
         """
@@ -412,21 +420,23 @@ class Peers(Strategy):
         self.model.scatter()
 
     def shared(self, text: str) -> str:
-        """Wait until all workers call `save`.
+        """Wait until all workers call `save`, and return the text that all of them should use.
 
-        Returns `text`, or that of the first worker if workers have no process group in common.
-        Raises UserError if a worker does something else.
+        That is `text` itself, or the first worker's if the workers have no common process group.
+
+        Raises:
+            UserError: If another worker makes a different call.
         """
         self.meet("save", self.steps)
         return text
 
     def meet(self, purpose: str, step: int) -> None:
-        """Wait until all workers are here. Raises UserError if one does something else."""
+        """Wait for all workers at a barrier. Raises UserError if one makes a different call."""
         here = torch.zeros(1, device=self.replica.x.device)
         self.together(
             purpose, lambda: self.replica_groups.share(self.comm.mean(here, step, counted=False))
         )
 
     def wait_for(self, saving: Future[None]) -> None:
-        """Wait until a checkpoint is written. Raises what went wrong."""
+        """Wait until a checkpoint is written, and raise any error from writing it."""
         saving.result()

@@ -1,7 +1,7 @@
-"""Workers with fewer batches than others: see `AveragingOptimizer.join`.
+"""Supports workers that have fewer batches than others: see `AveragingOptimizer.join`.
 
-Before each step with an exchange, all workers tell each other whether they still have a batch. A
-worker without one then takes part in the exchange. Once nobody has one, the loop is over for all.
+Before each step with an exchange, all workers report whether they still have a batch. A worker
+without one still takes part in the exchange. The loop ends for all once no worker has a batch.
 """
 
 from collections.abc import Iterator
@@ -20,11 +20,13 @@ from decentral.wrapper.peers.peers import Peers
 
 
 class JoinStatus(NamedTuple):
-    """What the workers have told each other.
+    """The combined reports of all workers before a step.
 
-    anyone, everyone: whether one worker has a batch for the coming step, and whether all have.
-    steps: that the foremost worker has finished.
-    lr: the learning rate of the workers that have a batch.
+    Attributes:
+        anyone: Whether any worker has a batch for the step.
+        everyone: Whether all workers have one.
+        steps: The maximum number of steps that a worker has completed.
+        lr: The learning rate of the workers that have a batch.
     """
 
     anyone: bool
@@ -34,16 +36,16 @@ class JoinStatus(NamedTuple):
 
 
 def _gather_status(comm: PeerComm, step: int, has_batch: bool, steps: int, lr: float) -> JoinStatus:
-    """All workers call this before the same `step`. `steps` is what this one has finished."""
-    own = [-has_batch, has_batch, -steps, -lr if has_batch else 0.0]
-    values = torch.tensor(own, dtype=torch.float64, device=comm.transport.device)
+    """Combine the workers' reports before `step`. This worker has completed `steps` steps."""
+    local = [-has_batch, has_batch, -steps, -lr if has_batch else 0.0]
+    values = torch.tensor(local, dtype=torch.float64, device=comm.transport.device)
     with comm.doing("join"):
         anyone, everyone, most, highest = comm.minimum(values, step, counted=False).tolist()
     return JoinStatus(anyone < 0, everyone > 0, int(-most), -highest)
 
 
 def only_averages_models(algorithm: Algorithm) -> bool:
-    """Whether the method needs no gradient of a worker, so that this one can skip a local step."""
+    """Return whether the method exchanges only models, so that a worker can skip a local step."""
     rule = algorithm.rule
     return not algorithm.schedule.needs_plain_average and (rule.plain_average or rule.has_schedule)
 
@@ -69,7 +71,7 @@ def join(peers: Peers) -> Iterator[None]:
 
 
 def _announce_batch(peers: Peers) -> None:
-    """Tell the others that this worker has a batch, if they exchange in this step."""
+    """Report to the other workers that this one has a batch, if they exchange in this step."""
     if _gathers_status_at(peers, peers.steps):
         status = _gather_status(peers.comm, peers.steps, True, peers.steps, peers.replica.lr)
         _check_first_batch(peers, status)
@@ -78,7 +80,7 @@ def _announce_batch(peers: Peers) -> None:
 
 @torch.no_grad()
 def _take_part(peers: Peers) -> None:
-    """Skip steps, without a batch, until no worker has one."""
+    """Take part in the remaining steps without a batch, until no worker has one."""
     finished = peers.steps
     while True:
         step = next(step for step in count(peers.steps) if _gathers_status_at(peers, step))
@@ -93,10 +95,10 @@ def _take_part(peers: Peers) -> None:
 
 
 def _gathers_status_at(peers: Peers, step: int) -> bool:
-    """Whether workers in `join` tell each other before `step` whether they have a batch.
+    """Return whether the workers exchange a `JoinStatus` before `step`.
 
-    They do so before an exchange. After a global average they do so because the schedule may
-    need the learning rate of all.
+    They do so before each exchange, and after a global average, when the schedule may need the
+    common learning rate.
     """
     if peers.position.has_news:
         return True

@@ -1,5 +1,7 @@
-"""The loop of a site that is part of a job: the run deals out its batches, sets its learning rate,
-and ends it. See `AveragingOptimizer.batches`."""
+"""The loop behind `AveragingOptimizer.batches`.
+
+The run assigns the site's batches, sets its learning rate, and ends its training.
+"""
 
 from collections.abc import Iterator
 from typing import Any
@@ -14,12 +16,14 @@ from decentral.wrapper.site.site import SiteStrategy
 
 
 def samples_of_batches(site: SiteStrategy, data: Data, same_batch: bool) -> Iterator[list[int]]:
-    """The samples of this process's batches, for ever, from the blocks that the site claims."""
-    own = site.replica_groups.own
+    """Yield the sample indices of this process's batches, from blocks that the site claims."""
+    ranks = site.replica_groups.own
     processes, process = (
-        (1, 0) if same_batch else (len(own), own.index(torch.distributed.get_rank()))
+        (1, 0) if same_batch else (len(ranks), ranks.index(torch.distributed.get_rank()))
     )
-    size, places, known, order = data.batch_size, list[int](), 0, None
+    size = data.batch_size
+    places: list[int] = []
+    order, known = None, 0  # the sample order of one epoch, and that epoch
     seed = None
     while True:
         while len(places) < processes * size:
@@ -52,7 +56,8 @@ def batches(
 def _batches(
     site: SiteStrategy, data: Data, follower: Follower | None, same_batch: bool
 ) -> Iterator[Any]:
-    drawn, idle = None, 0
+    drawn = None
+    idle = 0  # batches since the last step
     while (status := site.next_step()) is not None:
         if follower is not None:
             follower.check_untouched()

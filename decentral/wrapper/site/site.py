@@ -1,7 +1,7 @@
-"""The strategy of `wrap(..., over=URL)`: connects a training loop to the state machine of a site.
+"""The strategy of `wrap(..., over=URL)`, which connects a training loop to a site's state machine.
 
-The first process of the site has the machine. The others learn from it what to do, in short
-collectives. So none of them waits long in one, whatever the bucket does.
+The site's first process runs the state machine, and passes its decisions to the other processes in
+short collectives. No process therefore blocks for long in a collective, however slow the bucket is.
 """
 
 import logging
@@ -45,11 +45,14 @@ IN_BUCKET = (
     " goes on from there. `decentral export` writes the model to keep. Load the state of your"
     " optimizer before wrap"
 )
-PAUSE_S = 0.005  # between two looks at what the threads have done
+PAUSE_S = 0.005  # polling interval for the results of the threads
 
 
 class Status(NamedTuple):
-    """What the first process of a site tells the others. steps, share: of the run, estimated."""
+    """What the first process of a site reports to the others.
+
+    `steps` and `share` are the estimated total steps and the completed share of the whole run.
+    """
 
     has_failed: float = 0
     has_news: float = 0
@@ -60,11 +63,12 @@ class Status(NamedTuple):
 
 
 class SiteStrategy(Strategy):
-    """Trains at this site alone, and takes outer steps with the others through a bucket.
+    """Trains locally at this site, and takes outer steps with the other sites through a bucket.
 
-    same: the arguments of `wrap` that must be the same on all workers.
+    `same` holds the arguments of `wrap` that must agree on all sites.
 
-    `machine` is None on all processes but the first.
+    Attributes:
+        machine: The site's state machine on the first process, and None on the others.
     """
 
     def __init__(
@@ -77,21 +81,27 @@ class SiteStrategy(Strategy):
         seed: int,
     ):
         super().__init__(model, optimizers)
-        self._over, self._seed, self._weights = over, seed, SiteWeights(model)
+        self._over = over
+        self._seed = seed
+        self._weights = SiteWeights(model)
         self._position = Position(Never(), model.parameters.device)
         self._period = algorithm.rule.period or algorithm.schedule.period
-        self._is_closed = self._is_leaving = self._keeps_own = self._averages_gradients = False
-        self._bytes_before, self._claimed_for = 0, None
+        self._is_closed = self._is_leaving = self._keeps_local_model = self._averages_gradients = (
+            False
+        )
+        self._bytes_before = 0
+        self._claimed_for: int | None = None  # the data set size of the current claims
         self.machine: Site | None = None
         self._threads: Threads | None = None
-        own, buffers = describe(model, same, over), buffer_names(model)
+        local = describe(model, same, over)
+        buffers = buffer_names(model)
         with self._weights.opened():
             self.machine = self._on_first(
-                lambda: join(own, buffers, algorithm, over, self._weights)
+                lambda: join(local, buffers, algorithm, over, self._weights)
             )
         if self.machine is not None:
             self._threads = Threads(self.machine)
-            weakref.finalize(self, _let_go, self.machine, self._threads, os.getpid())
+            weakref.finalize(self, _stop_threads, self.machine, self._threads, os.getpid())
             self._threads.start()
         run = self.machine and self.machine.run
         self.total_steps, self.total_tokens = self._from_first(
@@ -162,10 +172,10 @@ class SiteStrategy(Strategy):
         return True
 
     def _take_step(self, loss: float | Tensor | None, tokens: float | Tensor) -> None:
-        count = self._counted(tokens)
+        count = self._check_tokens(tokens)
         for parameter in self.model.named.values() if self._averages_gradients else ():
-            own = torch.zeros_like(parameter) if parameter.grad is None else parameter.grad
-            parameter.grad = self.replica_groups.mean(own.to_dense().contiguous())
+            local = torch.zeros_like(parameter) if parameter.grad is None else parameter.grad
+            parameter.grad = self.replica_groups.mean(local.to_dense().contiguous())
         self.optimizers.step_model()
         self._position.end_step(True, False, self.replica_groups.mean)
         first_batch = self._first_batch.take()
@@ -176,7 +186,8 @@ class SiteStrategy(Strategy):
             self.machine.count_step(count, math.nan if loss is None else loss, lr)
         self._synchronise()
 
-    def _counted(self, tokens: float | Tensor) -> int:
+    def _check_tokens(self, tokens: float | Tensor) -> int:
+        """Validate the `tokens` argument of `step`, and return it as an integer."""
         try:
             count = float(tokens)
         except (TypeError, ValueError, RuntimeError):
@@ -192,7 +203,7 @@ class SiteStrategy(Strategy):
 
     @torch.no_grad()
     def _synchronise(self) -> None:
-        """Take and send what is due, and wait while the site may not train on."""
+        """Apply and send the updates that are due, and block while the site must not train."""
         while (status := self._share_status()).has_news or status.waits:
             if not status.has_news:
                 time.sleep(PAUSE_S)
@@ -205,23 +216,26 @@ class SiteStrategy(Strategy):
                 self.optimizers.forget_not_finite()
 
     def _share_status(self) -> Status:
-        """Raises RunError on all processes if the site cannot go on."""
-        machine, own, failure = self.machine, Status(), None
+        """Broadcast the status from the first process. Raises RunError if the site has failed."""
+        machine = self.machine
+        local = Status()
+        failure = None
         if machine is not None:
             machine.watch()
             failure = self._failure(machine)
             waits = machine.open_steps > 0 if self._is_leaving else machine.must_wait
             steps, tokens = machine.trained()
             progress = steps, machine.run.share(steps, tokens)
-            own = Status(
+            local = Status(
                 failure is not None, machine.has_news, waits, machine.is_finished, *progress
             )
-        self._status = Status(*self._sum(own))
+        self._status = Status(*self._sum(local))
         if self._status.has_failed:
             self._fail(self._from_first(failure))
         return self._status
 
     def _failure(self, machine: Site) -> str | None:
+        """Return the reason why this site cannot continue, or None."""
         assert self._threads is not None, "the machine has them"
         if (error := self._threads.error) is not None:
             if not isinstance(error, RunError):
@@ -230,14 +244,15 @@ class SiteStrategy(Strategy):
         return machine.hopeless() if self._is_leaving else None
 
     def _fail(self, why: str) -> NoReturn:
-        """Leave the run, keep this site's own model, and raise RunError."""
-        self._is_closed = self._keeps_own = True
-        own, kept = self.copy_model()[0], ""
+        """Leave the run, save this site's local model to a file, and raise RunError."""
+        self._is_closed = self._keeps_local_model = True
+        local = self.copy_model()[0]
+        kept = ""
         if self.machine is not None and self._threads is not None:
             self._threads.stop()
             path = Path(f"{self.machine.label}-{self.machine.id}.safetensors").absolute()
             try:
-                write_model(path, self.machine.run, own)
+                write_model(path, self.machine.run, local)
                 kept = f", which is also in {path}"
             except OSError as error:
                 kept = f", which could not be written to {path}: {error}"
@@ -249,16 +264,24 @@ class SiteStrategy(Strategy):
     # The job, and its end.
 
     def next_step(self) -> Status | None:
-        """Where the run is before this site's next step; None if it has ended.
+        """Return the run's status before this site's next step, or None if the run has ended.
 
-        If all sites together seem to have trained enough, it waits for the round that shows it.
+        If the estimated progress has reached the end, this waits for the round that confirms it.
         """
         if self._status.share >= 1 and not self.is_finished:
             self._contribute_all()
         return None if self.is_finished else self._status
 
     def claim(self, data: Data, in_step: int) -> tuple[range, int | None]:
-        """The next block of places in the sequence of all epochs, and the seed of their orders."""
+        """Claim the next block of positions in the sequence of all epochs.
+
+        Args:
+            data: The data set.
+            in_step: The number of samples that the site uses in one step.
+
+        Returns:
+            The positions, and the seed that shuffles each epoch (None without shuffling).
+        """
         machine = self.machine
         if machine is not None and (machine.claims is None or self._claimed_for != data.samples):
             block = block_size(data.samples, in_step, machine.plan.period)
@@ -277,7 +300,7 @@ class SiteStrategy(Strategy):
         return self._from_first(found)
 
     def _contribute_all(self) -> None:
-        """Wait until the common model has all steps of this site. Raises RunError if it cannot."""
+        """Wait until the common model includes all of this site's steps, or raise RunError."""
         self._set_leaving(True)
         self._synchronise()
         self._set_leaving(False)
@@ -292,7 +315,8 @@ class SiteStrategy(Strategy):
         if self._is_closed:
             return
         self._contribute_all()
-        self._is_closed, threads = True, self._threads
+        self._is_closed = True
+        threads = self._threads
         deadline = time.monotonic() + self._over.patience_s
         if threads is not None:
             threads.stop(saves=True)
@@ -300,7 +324,7 @@ class SiteStrategy(Strategy):
         self._share_status()
 
     def restart(self) -> None:
-        """Raise UserError if other weights were loaded: they would reach all sites."""
+        """Raise UserError if other weights were loaded, because they would spread to all sites."""
         try:
             self._loaded_weights.check()
         except UserError:
@@ -309,20 +333,21 @@ class SiteStrategy(Strategy):
     # The processes of the site.
 
     def _sum(self, values: Sequence[float]) -> list[float]:
-        """The sums over the processes of the site."""
+        """Sum each of `values` over the processes of the site."""
         if self.replica_groups.own_group is None:
             return [float(value) for value in values]
-        own = torch.tensor(values, dtype=torch.float64, device=self.model.parameters.device)
-        return self.replica_groups.sum(own).tolist()
+        local = torch.tensor(values, dtype=torch.float64, device=self.model.parameters.device)
+        return self.replica_groups.sum(local).tolist()
 
     def _from_first(self, value: Any) -> Any:
+        """Broadcast `value` from the site's first process."""
         values = [value]
         if self.replica_groups.own_group is not None:
             dist.broadcast_object_list(values, src=0, group=self.replica_groups.own_group)
         return values[0]
 
     def _wait_until(self, is_over: Callable[[], bool], checks: bool = False) -> None:
-        """Wait until it is true on all processes. checks: raise RunError if the site fails."""
+        """Poll until `is_over` holds on all processes. With `checks`, raise if the site fails."""
         while self._sum([not is_over()])[0]:
             if checks:
                 self._share_status()
@@ -331,28 +356,28 @@ class SiteStrategy(Strategy):
             time.sleep(PAUSE_S)
 
     def _on_first(self, call: Callable[[], Site]) -> Site | None:
-        """What a long call returns on the first process. If it fails, it does so on all."""
+        """Run a slow `call` on the first process only. If it fails, raise on all processes."""
         if self.replica_groups.own_group is None:
             return call()
         running = background(call) if self.replica_groups.exchanges else None
         self._wait_until(lambda: running is None or running.done())
         error = running and running.exception()
-        if (told := self._from_first(error and str(error))) is not None:
-            raise error or UserError(told)
+        if (message := self._from_first(error and str(error))) is not None:
+            raise error or UserError(message)
         return running and running.result()
 
     # The model and the state.
 
     @torch.no_grad()
     def copy_model(self) -> list[Tensor]:
-        own = torch.empty_like(self.model.parameters, device="cpu")
+        local = torch.empty_like(self.model.parameters, device="cpu")
         with self._weights.opened():
-            self._weights.read(slice(0, len(own)), own)
-        return [own]
+            self._weights.read(slice(0, len(local)), local)
+        return [local]
 
     @torch.no_grad()
     def set_model(self, copies: Sequence[Tensor]) -> None:
-        """copies: of the whole model, or of each fragment."""
+        """Write flat copies of the whole model, or of each fragment in order, into the model."""
         start = 0
         with self._weights.opened():
             for copy in copies:
@@ -366,7 +391,7 @@ class SiteStrategy(Strategy):
                 "sites exchange only the parameters that train, so a copy of the model has no mean;"
                 " leave it out, and each site keeps its own"
             )
-        if self.machine is None or self._keeps_own:
+        if self.machine is None or self._keeps_local_model:
             return [*local]
         return [rounds.fragment.phi for rounds in self.machine.rounds]
 
@@ -382,9 +407,9 @@ class SiteStrategy(Strategy):
         return states
 
     def resume(self, state_dict: dict[str, Any]) -> None:
-        """Keep what the user's optimizers have loaded before `wrap`, and count their steps on.
+        """Keep the state that the user's optimizers loaded before `wrap`, and their step count.
 
-        A site cannot load a state later, so here it warns where a worker refuses.
+        A site cannot load a state later, so it only warns where a connected worker would refuse.
         """
         of_optimizers, of_method = split(state_dict, self.optimizers.param_groups)
         self.optimizers.load_state_dict(of_optimizers)
@@ -404,8 +429,8 @@ class SiteStrategy(Strategy):
             )
 
 
-def _let_go(machine: Site, threads: Threads, process: int) -> None:
-    """End the threads of a site when its optimizer is gone, or its process ends."""
+def _stop_threads(machine: Site, threads: Threads, process: int) -> None:
+    """Stop a site's threads when its optimizer is garbage collected or its process exits."""
     if os.getpid() != process or threads.is_stopped:
         return
     if steps := machine.open_steps:

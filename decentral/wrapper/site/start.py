@@ -26,8 +26,8 @@ from decentral.wrapper.core.model import UserModel, plain_name, unwrapped
 log = logging.getLogger(__name__)
 
 
-def be_alone() -> None:
-    """Open a process group of this process alone, if there is none."""
+def ensure_process_group() -> None:
+    """Initialize a process group of only this process, unless a group already exists."""
     if not dist.is_initialized():
         dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
 
@@ -38,7 +38,7 @@ def _bare(model: UserModel) -> torch.nn.Module:
 
 
 def describe(model: UserModel, same: Mapping[str, Any], over: Bucket) -> Run:
-    """The run that this site would begin. All its processes must call this."""
+    """Describe the run that this site would create. All processes of the site must call this."""
     method = {key: value for key, value in same.items() if key.startswith("algorithm")}
     frozen = [p for p in model.module.parameters() if not p.requires_grad]
     method["the checksum of the frozen weights"] = int(model.whole_fingerprints(frozen).sum())
@@ -73,9 +73,13 @@ def buffer_names(model: UserModel) -> list[str]:
 
 
 def join(
-    own: Run, buffers: list[str], algorithm: Algorithm, over: Bucket, weights: Weights
+    proposed: Run, buffers: list[str], algorithm: Algorithm, over: Bucket, weights: Weights
 ) -> Site:
-    """Begin the run, or give `weights` its newest outer model. Raises UserError if that fails."""
+    """Create the run in the bucket or join it, and load its latest outer model into `weights`.
+
+    Raises:
+        UserError: If the bucket is unreachable or damaged, or holds an incompatible run.
+    """
     # After a fork, torch renews its thread pool at the next use, and fails if two threads do that
     # at once, as those of a download would. This call renews it now.
     torch.set_num_threads(torch.get_num_threads())
@@ -90,7 +94,7 @@ def join(
     patient, clock = Patient(store), Clock()
     began_s = clock.now()
     try:
-        run = joining.begin_or_join(patient, own)
+        run = joining.begin_or_join(patient, proposed)
         create(patient, buffers_file(run.id), Buffers(names=buffers))
         plan = joining.plan_for(run, algorithm)
         fragments = joining.fragments_of(run, plan)

@@ -1,4 +1,4 @@
-"""The user's model as a site reads and writes it: piece by piece, and without a copy if it can."""
+"""Lets a site read and write the user's model in slices, without a copy where possible."""
 
 import bisect
 from collections.abc import Iterator, Mapping
@@ -14,7 +14,7 @@ from decentral.wrapper.core.model import UserModel, fingerprint
 
 
 class SiteWeights:
-    """The parameters that train, as one flat tensor. Use it inside `opened`."""
+    """The trained parameters, addressed as one flat tensor. Use it inside `opened`."""
 
     def __init__(self, model: UserModel):
         self._model = model
@@ -23,7 +23,10 @@ class SiteWeights:
 
     @contextmanager
     def opened(self) -> Iterator[None]:
-        """All processes of the site must enter. If they share the model, the first has a copy."""
+        """Make the parameters accessible for a block. All processes of the site must enter.
+
+        If the model is sharded, the first process works on a gathered copy.
+        """
         model, parameters = self._model, [*self._model.named.values()]
         is_plain = all(not isinstance(p, DTensor) and p.is_contiguous() for p in parameters)
         copies = model.reshards or not is_plain
@@ -36,15 +39,15 @@ class SiteWeights:
             model.scatter(buffers=False)
 
     def read(self, place: slice, into: Tensor) -> None:
-        for own, part in self._parts(place, into):
-            part.copy_(own)
+        for weights, part in self._parts(place, into):
+            part.copy_(weights)
 
     def write(self, place: slice, values: Tensor) -> None:
-        for own, part in self._parts(place, values):
-            own.copy_(part)
+        for weights, part in self._parts(place, values):
+            weights.copy_(part)
 
     def _parts(self, place: slice, flat: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
-        """What each tensor has of a place, and the same part of `flat`, which has that place."""
+        """Yield each tensor's overlap with `place`, paired with the matching part of `flat`."""
         start, number = place.start, bisect.bisect_right(self._stops, place.start)
         while start < place.stop:
             tensor, end = self._tensors[number], self._stops[number]
@@ -57,7 +60,7 @@ class SiteWeights:
 
 
 class FirstBatch:
-    """Notes a checksum of what a model first trains on. Sites with the same data have the same."""
+    """Records a checksum of a model's first training batch, to detect sites with the same data."""
 
     def __init__(self, module: nn.Module | None = None):
         self._marks: list[Tensor] = []
@@ -74,10 +77,10 @@ class FirstBatch:
                     self._marks.append(fingerprint(each.detach()).cpu())
 
     def take(self) -> int | None:
-        """The checksum, if the model was called with tensors. It notes no more after this."""
+        """Stop recording, and return the checksum, or None if the model received no tensors."""
         if self._handle is not None:
             self._handle.remove()
         return int(torch.stack(self._marks).sum()) if self._marks else None
 
-    def __reduce__(self) -> tuple[Any, ...]:  # what copies and saves a model calls this
+    def __reduce__(self) -> tuple[Any, ...]:  # called when the model is copied or pickled
         return FirstBatch, ()

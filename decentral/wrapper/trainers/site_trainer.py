@@ -1,4 +1,4 @@
-"""Lets a trainer follow a run through a bucket that has an end: its batches, and its schedule."""
+"""Lets a run in a bucket assign a trainer's batches, set its learning rate, and end it."""
 
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -21,10 +21,13 @@ from decentral.wrapper.site.site import SiteStrategy
 
 
 class TrainerJob:
-    """For a site whose run has `total_steps` or `total_tokens`.
+    """Drives the trainer of a site whose run has `total_steps` or `total_tokens`.
 
-    steps: after which the trainer would end by itself. setting: what sets that, with {} for it.
-    schedulers: of the learning rate, made for so many steps.
+    Args:
+        site: The site.
+        steps: The number of steps after which the trainer would stop by itself.
+        setting: The trainer option that sets `steps`, with {} for the value, for error messages.
+        schedulers: The learning rate schedulers, configured for `steps` steps.
     """
 
     def __init__(self, site: SiteStrategy, steps: float, setting: str, schedulers: list[Any]):
@@ -46,7 +49,7 @@ class TrainerJob:
         return True
 
     def batches(self, loader: Any, size: int, same_batch: bool = False) -> Iterator[Any]:
-        """Batches like those of the trainer's `loader`, with the samples that the site claims."""
+        """Return batches like those of the trainer's `loader`, of samples that the site claims."""
         if isinstance(loader.dataset, IterableDataset):
             raise not_dealt("has no indices")
         check_plain_iteration(loader, "Average")
@@ -85,7 +88,7 @@ class TrainerJob:
         return sampler
 
     def tokens_in(self, batch: Any) -> int:
-        """Of all processes of the site, if the run counts them, or else 0."""
+        """Estimate the site's tokens from this process's `batch`; 0 if the run counts steps."""
         if self._site.total_tokens is None:
             return 0
         if not isinstance(batch, Mapping) or "input_ids" not in batch:
@@ -94,8 +97,8 @@ class TrainerJob:
             )
         mask, tokens = batch.get("attention_mask"), batch["input_ids"]
         has_mask = isinstance(mask, Tensor) and mask.shape == tokens.shape
-        own = int(mask.sum()) if has_mask else tokens.numel()  # pyright: ignore
-        return own * len(self._site.replica_groups.own)
+        count = int(mask.sum()) if has_mask else tokens.numel()  # pyright: ignore
+        return count * len(self._site.replica_groups.own)
 
 
 def _is_of_accelerate(sampler: Any) -> bool:
@@ -103,6 +106,7 @@ def _is_of_accelerate(sampler: Any) -> bool:
 
 
 def not_dealt(why: str) -> UserError:
+    """Return the error for a loader whose samples the run cannot assign, for the reason `why`."""
     return UserError(
         "a run with total_steps or total_tokens deals out the samples itself, so the trainer needs"
         " a data set with indices, and no grouping by length or sampler of its own, but its data"

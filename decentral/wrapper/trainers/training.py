@@ -1,4 +1,4 @@
-"""One training of a trainer: what the callbacks for transformers and for Lightning share.
+"""The logic that the callbacks for transformers and Lightning share during one training run.
 
 It wraps the trainer's optimizer, resumes the workers, and puts the mean of all workers into the
 model while the trainer evaluates or saves it.
@@ -26,12 +26,12 @@ from decentral.wrapper.saving.folder import find
 
 log = logging.getLogger(__name__)
 
-IN_LOCK_STEP = 20  # local steps in a row with a collective, after which the user hears of it
+IN_LOCK_STEP = 20  # consecutive local steps with a collective before a warning
 TRAINER_PACKAGES = ("decentral", "lightning", "pytorch_lightning", "transformers")
 
 
 class Arguments(NamedTuple):
-    """Those of `wrap`, as a callback has got them."""
+    """The arguments for `wrap` that a callback has received."""
 
     algorithm: str | Mapping[str, Any]
     topology: str | Mapping[str, Any] | None
@@ -59,13 +59,18 @@ class Arguments(NamedTuple):
 
 
 class Training:
-    """Begins the training of `model`. All processes must make one.
+    """One training run of `model` under a trainer. All processes must create one.
 
-    optimizers: the trainer's. If it resumes, they have loaded the state of the first worker.
-    step: from which the trainer goes on. steps: at which it ends, if that is known.
-    folder: where the checkpoint from which it resumes should have the workers' states.
+    Args:
+        arguments: The arguments for `wrap`.
+        model: The trainer's model.
+        optimizers: The trainer's optimizers. On resuming, they hold the first worker's state.
+        step: The step at which the trainer starts.
+        steps: The step at which the trainer ends, if known.
+        folder: Where the checkpoint from which the trainer resumes should hold the workers' states.
 
-    `states` has what this process has saved of other objects; None if the workers have not resumed.
+    Attributes:
+        states: This process's saved states of other objects, or None if the workers did not resume.
     """
 
     def __init__(
@@ -77,7 +82,8 @@ class Training:
         steps: float,
         folder: Path | None,
     ):
-        self._model, self._mean = model, None
+        self._model = model
+        self._mean: Mean | None = None
         self.states: dict[str, Any] | None = None
         has_workers = not arguments.is_site and _has_workers(folder, step, arguments.timeout_s)
         if isinstance(wrapped := optimizers[0], AveragingOptimizer):  # by an earlier training
@@ -100,10 +106,12 @@ class Training:
                 " loaded",
                 folder,
             )
-        self._sent, self._collectives, self._in_lock_step = strategy.bytes_sent, 0, 0
+        self._sent = strategy.bytes_sent
+        self._collectives = 0
+        self._in_lock_step = 0
 
     def _load_workers(self, folder: Path) -> None:
-        """Load the workers in `folder`. Warn if their mean is not what the trainer has loaded."""
+        """Load the workers from `folder`. Warn if their mean differs from the trainer's model."""
         peers = self.optimizer.checkpoint_peers()
         loaded, *_ = peers.copy_model()
         source = find_source(folder, peers)
@@ -124,7 +132,7 @@ class Training:
             )
 
     def restore(self, others: Mapping[str, Stateful]) -> None:
-        """Give objects the states that this process has saved, if it has."""
+        """Load this process's saved state into each of `others` that has one."""
         for name, other in others.items():
             if self.states is not None and name in self.states:
                 other.load_state_dict(self.states[name])
@@ -132,7 +140,7 @@ class Training:
     # A step.
 
     def end_step(self) -> None:
-        """Warn once if something else makes the workers wait for each other in every step."""
+        """Warn once if other collectives make the workers wait for each other in every step."""
         if not self.has_others or self._in_lock_step == IN_LOCK_STEP:
             return
         before, sent = self._collectives, self._sent
@@ -151,7 +159,7 @@ class Training:
     # The mean.
 
     def take_mean(self, is_over: bool) -> None:
-        """Replace the model by the mean, unless it is that. is_over: whether no step follows."""
+        """Set the model to the mean, unless it already is. `is_over` means that no step follows."""
         if self._mean is None:
             self.optimizer.eval()
             self._replace(is_over, ())
@@ -161,7 +169,7 @@ class Training:
             self.optimizer.close()  # so that the model of all sites has the last steps
         self._mean = Mean(self.strategy, copies)
 
-    def take_own(self) -> None:
+    def restore_local(self) -> None:
         """Restore the worker's local model, except for tensors that user code has modified."""
         mean, self._mean = self._mean, None
         if mean is not None:
@@ -186,7 +194,7 @@ class Training:
 
     @contextmanager
     def averaged(self, is_over: bool, copies: Sequence[Copy]) -> Iterator[None]:
-        """As `take_mean`, for a block."""
+        """Set the model to the mean for the duration of a block, as `take_mean` does."""
         if self._mean is not None:
             yield
             return
@@ -199,17 +207,17 @@ class Training:
                 if mean is not None:
                     mean.undo()
                 raise
-            self.take_own()
+            self.restore_local()
 
     def save(self, folder: Path, others: Mapping[str, Any]) -> None:
-        """Save the workers, while the trainer has the mean. It saves the frozen layers itself."""
+        """Save the workers' states while the model holds the mean, without the frozen layers."""
         assert self._mean is not None, "the trainer saves the mean"
         self._adopt_changes(self._mean)
         with self._mean.undone(keep_modified=True):
             save(folder, self._model, self.optimizer, frozen=False, **others).result()
 
     def end(self, keeps_model: bool = False, copies: Sequence[Copy] = ()) -> None:
-        """End with the mean. keeps_model: whether the trainer has loaded a better model."""
+        """Leave the mean in the model, or with `keeps_model` the best model that was loaded."""
         if self._mean is None:
             self.optimizer.average(*copies)
         elif self.site is not None:  # it may have stopped early
@@ -239,7 +247,11 @@ def optimizer_was_replaced() -> UserError:
 
 
 def _has_workers(folder: Path | None, step: int, timeout_s: float) -> bool:
-    """Whether any machine has workers in `folder`. Raises UserError if they resume differently."""
+    """Return whether `folder` holds the workers' states on any machine.
+
+    Raises:
+        UserError: If the processes resume from different steps.
+    """
     if not dist.is_initialized():  # `wrap` says so
         return False
     if (difference := find_disagreement({"the step": step}, timeout_s)) is not None:
