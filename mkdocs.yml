@@ -53,8 +53,7 @@ plugins:
       handlers:
         python:
           options:
-            docstring_style: null  # plain text, which docs/hooks.py makes Markdown of
-            extensions: ["docs/hooks.py:PlainDocstrings"]
+            docstring_style: google
             heading_level: 2
             members: false
             separate_signature: true

@@ -43,7 +43,7 @@ from decentral.tasks import (
     narrowed,
 )
 from decentral.tasks.build import build_task, split_data
-from decentral.tasks.own_test import samples_of_worker, with_own_mix
+from decentral.tasks.own_test import select_worker_test_samples, worker_test_size
 from decentral.topology import Topology
 from decentral.training.asynchronous import AsynchronousRule
 from decentral.training.clipping import Clipping
@@ -154,8 +154,8 @@ class Experiment:
         labels, counted = known_labels(task.test), self.label_counts
         if labels is None or counted is None:
             return None
-        most = samples_of_worker(self.config)
-        return with_own_mix(labels, counted[1], counted[0], self.config.seed, most)
+        most = worker_test_size(self.config)
+        return select_worker_test_samples(labels, counted[1], counted[0], self.config.seed, most)
 
     @property
     def knows_optimum(self) -> bool:

@@ -240,7 +240,7 @@ def _execute(
     output.writer.finish(summary)
     import pandas  # slow to import
 
-    own = [pandas.DataFrame(row) for row in output.of_workers]  # a row for each worker
+    own = [pandas.DataFrame(row) for row in output.worker_rows]  # a row for each worker
     workers = pandas.concat(own, ignore_index=True) if own else pandas.DataFrame()
     return Result(
         experiment.config,
@@ -306,8 +306,8 @@ def _take_steps(
                     is_enough = call_callbacks(callbacks, record, coordinator.average_model)
             if is_enough and "eval_loss" not in record:
                 coordinator.evaluate(record)
-            output.add(record, coordinator.own)
-            coordinator.own = None
+            output.add(record, coordinator.worker_metrics)
+            coordinator.worker_metrics = None
         watcher.advance(coordinator.step, record)
         output.complete_checkpoint(engine, wait=False)
         if coordinator.not_finite is not None and config.on_not_finite == "stop":

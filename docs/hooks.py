@@ -23,7 +23,6 @@ from pathlib import Path
 from types import UnionType
 from typing import Annotated, Any, Literal, Union, get_args, get_origin
 
-import griffe
 import matplotlib
 import numpy as np
 from latex2mathml.converter import convert
@@ -329,14 +328,6 @@ def plain_to_markdown(text: str) -> str:
     text = re.sub(r"(?<![`*])\*(?=\w)", r"\*", text)  # f(*inputs) is no emphasis
     text = re.sub(r"^(\w+(?:, \w+)*)(?:: |  +)(?=\S)", r"- `\1`: ", text, flags=re.MULTILINE)
     return re.sub(r"((?:^- .*\n?(?:^ +.*\n?)*)+)", r"\n\1\n", text, flags=re.MULTILINE).strip()
-
-
-class PlainDocstrings(griffe.Extension):
-    """The same for the page of the API."""
-
-    def on_object(self, *, obj: griffe.Object, **_: Any) -> None:
-        if obj.docstring is not None:
-            obj.docstring.value = plain_to_markdown(obj.docstring.value)
 
 
 def topology_picture(name: str) -> bytes:

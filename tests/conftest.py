@@ -89,6 +89,8 @@ def pytest_ignore_collect(collection_path, config):
     """Do not import a module whose tests are all left out. Imports take seconds."""
     marks = {
         "not slow": "slow|system|nightly",
+        "smoke or not slow": "slow|system|nightly",
+        "slow and not smoke and not nightly": "nightly",
         "not system and not nightly": "system|nightly",
         "system and not nightly": "nightly",
     }
@@ -96,7 +98,10 @@ def pytest_ignore_collect(collection_path, config):
     if left_out is None or collection_path.suffix != ".py":
         return None
     marked = rf"^pytestmark = \[?\s*pytest\.mark\.({left_out})\b"
-    return re.search(marked, collection_path.read_text(), re.MULTILINE) is not None or None
+    source = collection_path.read_text()
+    if config.option.markexpr.startswith("smoke") and "pytest.mark.smoke" in source:
+        return None
+    return re.search(marked, source, re.MULTILINE) is not None or None
 
 
 def pytest_collection_finish():

@@ -50,13 +50,13 @@ class Running:
     def at_each_turn(self, act):
         """Call `act` with the present workers, by number, whenever the driver polls them."""
         group = self.engine._worker_group
-        turn = group.turn
+        turn = group.poll
 
         def hooked():
             act(group.workers)
             return turn()
 
-        group.turn = hooked
+        group.poll = hooked
 
 
 @contextmanager

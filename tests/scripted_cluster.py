@@ -69,7 +69,7 @@ class Cluster:
         """Let the present workers train up to a step. Returns the model of each that is left."""
         handles = self.group.workers.values()
         while not self._has_begun:
-            list(self.group.turn())
+            list(self.group.poll())
             self._has_begun = sum(h.has_state and h.is_idle for h in handles) == self._room
         present = [handle.worker for handle in handles if handle.has_state]
         limits = {"limit_s": limit_s, "overdue_s": overdue_s, "patience": 2}
@@ -80,12 +80,12 @@ class Cluster:
         """Hold a rendezvous between two calls, at which new workers join."""
         handles = self.group.workers
         while not all(handle.is_waiting or handle.has_state for handle in handles.values()):
-            list(self.group.turn())
+            list(self.group.poll())
         present = [worker for worker, handle in handles.items() if handle.has_state]
         new = [handle for handle in handles.values() if not handle.has_state]
         self.group.ask(present, Worker.join, limit_s=NEVER_S, overdue_s=NEVER_S, patience=2)
         while any(handles.get(each.worker) is each and not each.is_idle for each in new):
-            list(self.group.turn())
+            list(self.group.poll())
 
     # What `RayProcesses` does.
 

@@ -26,7 +26,7 @@ from decentral.sites.plan import Plan
 from decentral.sites.simulated_store import SimulatedStore
 from decentral.sites.site import Site
 from decentral.sites.stacked import FlatWeights
-from decentral.sites.store import Patient
+from decentral.sites.store import RetryingStore
 
 SIZE = 7  # numbers of the model by default; one for each process
 LATER = 20
@@ -97,7 +97,7 @@ class Process:
     def join(self):
         world, store, weights = self.world, self.store, FlatWeights(self.x)
         fragments = world.fragments()
-        patient = Patient(store, pauses_s=[0] * 20)
+        patient = RetryingStore(store, pauses_s=[0] * 20)
         try:
             heads = [
                 joining.take_model(patient, world.run, number, fragment, weights, self.id)
@@ -152,7 +152,7 @@ class Process:
             self.note_models()
             self.call_advance(self.world.now)
         if self.status == "leaves":
-            if (why := site.hopeless()) is not None:
+            if (why := site.leave_failure()) is not None:
                 raise RunError(why)
             if not site.open_steps:
                 self.status = "ended"

@@ -96,6 +96,7 @@ def on_processes(workers):
     }
 
 
+@pytest.mark.smoke
 def test_unequal_workers_reach_the_pooled_optimum_on_both_engines():
     methods = [{"name": "gradient_tracking"}, {"name": "extra"}, {"name": "scaffold", "period": 3}]
     configs = [UNEQUAL_AND_EXACT | {"algorithm": method} for method in methods]

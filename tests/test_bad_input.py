@@ -130,7 +130,7 @@ faults='[{kind: delay, probability: 0.5, steps: 0}]' => faults.0.delay.steps: in
 
 loggers=[tensorbord] => did you mean 'tensorboard'
 loggers='[{name: tensorboard, colour: red}]' => loggers.0.colour: tensorboard takes no option
-loggers='[tensorboard, {name: tensorboard}]' => loggers.1: tensorboard is there twice
+loggers='[tensorboard, {name: tensorboard}]' => loggers.1: tensorboard is listed twice
 loggers=tensorboard => loggers: input should be a valid list
 loggers=[ray] => loggers: the logger ray needs engine=ray
 """,

@@ -61,6 +61,7 @@ def size(path):
     return sum(file.stat().st_size for file in path.rglob("*.safetensors"))
 
 
+@pytest.mark.nightly
 def test_only_adapters_are_sent_and_saved(tmp_path, pretrained):
     options = "--period", 5, "--save-every", 10
     first, _ = finetune(tmp_path, "lora.py", pretrained, *options, "--steps", 10)

@@ -75,7 +75,7 @@ def trained(rank, device, cases):
     return ends
 
 
-@pytest.mark.parametrize("backend", ["nccl", "gloo"])
+@pytest.mark.parametrize("backend", ["nccl", pytest.param("gloo", marks=pytest.mark.nightly)])
 def test_wrapped_loops_train_on_gpus_as_on_cpus(backend):
     cases = [*METHODS.items()]
     cases += [

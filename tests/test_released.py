@@ -28,6 +28,7 @@ QUICK = {
 PROGRAMS = {
     "names that have moved": """
 from decentral.algorithms import gossip_pga, gossip_sgd, local_sgd
+from decentral.algorithms.adapt_then_combine import AdaptThenCombine
 from decentral.config import load
 from decentral.diagnostics.connectivity import connectivity
 from decentral.progress import Watcher
@@ -38,6 +39,7 @@ from decentral.training.optimizers import OPTIMIZERS
 import decentral.api, decentral.replica, decentral.sweep.driver
 assert decentral.api.run is decentral.run and decentral.sweep.driver.compare is decentral.compare
 assert decentral.replica.Replica is Replica
+assert isinstance(gossip_sgd().rule, AdaptThenCombine)
 assert load(QUICK).workers == 4
 """,
     "a step rule of no class": """

@@ -9,7 +9,7 @@ quantizes or sparsifies the pseudo-gradient (compression.py):
     phi   <- outer step along the mean of all Q(d)        outer_step
     theta <- a merge of theta and phi                     blend_, or with_progress
 
-rules/outer_steps.py and sites/outer.py decide when this happens and how the mean is taken. Each
+rules/outer_steps.py and sites/fragment.py decide when to do this and how to take the mean. Each
 chooses its own fragments and merge. Checkpoints and buckets depend on the fragment boundaries, so
 neither way of cutting may change.
 """
@@ -52,6 +52,11 @@ def add_error_(d: Tensor, error: Tensor, decay: float = 1.0) -> None:
     d.add_(error, alpha=decay)
 
 
+def codec_error(d: Tensor, decoded: Tensor, out: Tensor | None = None) -> Tensor:
+    """Return d - Q(d), the next error feedback, in `out` or as a new tensor."""
+    return torch.sub(d, decoded, out=out)
+
+
 class Encoded:
     """A pseudo-gradient and its encoded form, `message`, which is uint8 [..., B].
 
@@ -82,7 +87,7 @@ class Encoded:
     @property
     def error(self) -> Tensor:
         """The compression error d - Q(d), as a new tensor."""
-        return self._d - self.decoded
+        return codec_error(self._d, self.decoded)
 
 
 def piece_of(d: Tensor, pieces: int) -> Tensor:

@@ -16,7 +16,7 @@ from decentral.config.user_code import user_traceback
 from decentral.elastic.control_channel import PATIENCE, ControlChannel
 from decentral.elastic.rendezvous import RendezvousClient
 from decentral.errors import NodeError, StepError
-from decentral.network.tcp.keepalive import be_watched
+from decentral.network.tcp.keepalive import connect_to_watcher
 from decentral.network.tcp.sockets import use_interface_of
 
 START_S = 300.0  # timeout for the other processes of a worker to start
@@ -67,7 +67,7 @@ class Shipped:
     def __init__(self, value: object):
         self._pickled = cloudpickle.dumps(value)
 
-    def opened(self) -> Any:
+    def unpickle(self) -> Any:
         return cloudpickle.loads(self._pickled)
 
 
@@ -112,7 +112,7 @@ class Process:
         self.number = number
         self.place = place
         self._store = store
-        self._watched = be_watched((store[0], watcher), place.incarnation)
+        self._watched = connect_to_watcher((store[0], watcher), place.incarnation)
         self.device = "cuda" if ray.get_gpu_ids() else "cpu"
         self.state: Any = None
         self._channel: ControlChannel | None = None

@@ -398,7 +398,7 @@ class RayEngine(Engine):
         """Wait until `workers`, or their replacements, have answered their current call."""
         handles = self._worker_group.workers
         while any(worker in handles and not handles[worker].has_answered for worker in workers):
-            list(self._worker_group.turn())
+            list(self._worker_group.poll())
 
     def _stop_message(self) -> str:
         return f"stopped after {self._step} steps"
@@ -444,7 +444,7 @@ def join(process: Process, parts: Shipped, number: int, is_late: bool) -> None:
     _, rendezvous = process.connect()
     process.number = number
     place = process.place
-    experiment = build(*parts.opened(), check=False)
+    experiment = build(*parts.unpickle(), check=False)
     local_rank = (place.process, place.processes)
     process.state = ClusterWorker(experiment, number, rendezvous, process.device, local_rank)
     if is_late:

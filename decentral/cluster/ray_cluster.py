@@ -35,9 +35,9 @@ from decentral.records.progress import delayed_signals
 
 log = logging.getLogger(__name__)
 
-LONGEST = 107 if sys.platform == "linux" else 103  # limit of Unix sockets
+MAX_SOCKET_PATH_BYTES = 107 if sys.platform == "linux" else 103  # limit of Unix sockets
 # The suffix that Ray appends to the folder's path, with the longest possible process id.
-SOCKET = "/ray/session_2026-01-01_00-00-00_000000_4194304/sockets/plasma_store"
+SOCKET_SUFFIX = "/ray/session_2026-01-01_00-00-00_000000_4194304/sockets/plasma_store"
 METRICS = "RAY_AUTH_SKIP_METRICS"  # exempts metrics from the token, as before Ray 2.61
 MAX_STARTS = 3  # attempts to start Ray
 CHECK_S = 2.0  # interval between health checks of the head
@@ -93,7 +93,7 @@ def connect(
             if check:
                 check_addresses()
         else:
-            cluster.enter_context(own_token())
+            cluster.enter_context(private_token())
             # Ray counts CPUs, and a laptop may run more workers than it has cores.
             needed = unit_workers(config, workers) * config.cpus_per_worker
             cpus = max(os.cpu_count() or 1, math.ceil(needed))
@@ -115,7 +115,7 @@ def private_folder() -> Iterator[str]:
         UserError: If no writable location has a path that is short enough for sockets.
     """
     name = "decentral-"
-    max_bytes = LONGEST - len(f"/{name}12345678{SOCKET}")
+    max_bytes = MAX_SOCKET_PATH_BYTES - len(f"/{name}12345678{SOCKET_SUFFIX}")
     default = tempfile.gettempdir()
     parent = default if len(os.fsencode(default)) <= max_bytes else "/tmp"
     try:
@@ -206,7 +206,7 @@ def _kill_ray_processes(processes: Collection[psutil.Process]) -> None:
 
 
 @contextmanager
-def own_token() -> Iterator[None]:
+def private_token() -> Iterator[None]:
     """Protect a cluster that is started in this context with an authentication token.
 
     A new token is generated unless the user has set one in the environment. The token exists only

@@ -43,7 +43,7 @@ class Needs:
         gpus: GPUs per process.
         cpu_workers: The number of workers without a GPU; they have the highest numbers.
         on_failure: The response to a worker failure: "replace", "shrink" or "stop".
-        least: The run stops when fewer workers are left.
+        min_workers: The run stops when fewer workers are left.
         resources: Custom Ray resources per process.
     """
 
@@ -53,7 +53,7 @@ class Needs:
     gpus: float
     cpu_workers: int = 0
     on_failure: str = "replace"
-    least: int = 1
+    min_workers: int = 1
     resources: Mapping[str, float] = field(default_factory=dict)
 
 

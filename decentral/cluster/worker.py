@@ -340,7 +340,7 @@ class ClusterWorker:
         self._timeout = self._timeout.for_new_group()
         transport = Transport(group, device, self._timeout, backend, owns_group=True)
         mixing = experiment.mixing(topology, members)
-        return PeerComm(mixing, transport, subgroup, self.on_any_process, carries_on=True)
+        return PeerComm(mixing, transport, subgroup, self.on_any_process, survives_failure=True)
 
     def _change_workers(self, assignment: Assignment) -> None:
         """Adapt the replica to the new members, and initialize new workers with the mean state.

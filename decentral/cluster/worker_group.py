@@ -23,8 +23,8 @@ from decentral.network.wall_clock import REAL_TIME, WallClock
 
 POLL_S = 0.02  # polling interval for answers and messages
 GRACE_S = 3.0  # delay before an error is handled: another process of the worker may have died
-CALLED_S = 10.0  # grace period in which an overdue worker may still join a rendezvous
-RETRIES = 10  # consecutive worker failures that are tolerated without a finished step
+RENDEZVOUS_GRACE_S = 10.0  # grace period in which an overdue worker may still join a rendezvous
+MAX_RETRIES = 10  # consecutive worker failures that are tolerated without a finished step
 NO_WORKERS_LEFT = "nobody is left"
 SETTLED_S = 60.0  # a replacement that fails this soon after it joined counts as a failed attempt
 MAX_PAUSE_S = 300.0  # before the next replacement starts; the pause doubles with each failure
@@ -279,7 +279,7 @@ class WorkerGroup:
         state, deadline = _WaitState.WAITING, began + limit_s
         first_has_ended = False  # whether any worker has answered or failed
         while pending := [h for h in asked if self._is_present(h) and not h.is_over]:
-            list(self.turn())
+            list(self.poll())
             now = self._clock.now()
             elapsed_s = now - began
             extended = now + max(overdue_s, patience * elapsed_s)
@@ -294,7 +294,7 @@ class WorkerGroup:
                 continue
             if state is _WaitState.WAITING:
                 self.server.disconnect()
-                state, deadline = _WaitState.DISCONNECTED, now + CALLED_S
+                state, deadline = _WaitState.DISCONNECTED, now + RENDEZVOUS_GRACE_S
             elif not (first_has_ended or any_at_rendezvous):
                 if state is _WaitState.DISCONNECTED:
                     self._notify(
@@ -323,7 +323,7 @@ class WorkerGroup:
             if not (handle.has_answered or handle.is_waiting):
                 self.drop(handle, f"has not answered for {elapsed_s:.0f} s")
 
-    def turn(self) -> Iterator[tuple[WorkerHandle, dict[str, Any]]]:
+    def poll(self) -> Iterator[tuple[WorkerHandle, dict[str, Any]]]:
         """Poll the workers once: handle failures, advance the rendezvous, and yield messages."""
         self._watch_processes()
         for incarnation in self._processes.vanished():
@@ -418,12 +418,14 @@ class WorkerGroup:
         if self.server.stops and not left:
             raise KeyboardInterrupt("stopped without a checkpoint")
         reasons = []
-        if handle.has_state and left < needs.least:
+        if handle.has_state and left < needs.min_workers:
             reasons = [
-                f"{left} workers are left, and it needs {needs.least}" if left else NO_WORKERS_LEFT
+                f"{left} workers are left, and it needs {needs.min_workers}"
+                if left
+                else NO_WORKERS_LEFT
             ]
-        elif self._failures_in_a_row > RETRIES:
-            reasons = [f"{RETRIES} workers failed without a step: {'; '.join(self._reasons)}"]
+        elif self._failures_in_a_row > MAX_RETRIES:
+            reasons = [f"{MAX_RETRIES} workers failed without a step: {'; '.join(self._reasons)}"]
         if reasons or needs.on_failure == "stop":
             raise WorkerError("; ".join(filter(None, [description, *reasons, self._ending()])))
         if not self.server.stops and (needs.on_failure == "replace" or not handle.has_state):

@@ -28,9 +28,9 @@ BATCH = 512  # lower limit of the batch size in an evaluation
 RECALIBRATION = (8, 256)
 _STREAM = int.from_bytes(b"recalibr", "little")
 # Memory budget for activations. It determines the number of models x samples in a forward pass,
-# from BATCH to MOST. In much larger passes, a ResNet takes three times as long.
+# from BATCH to MAX_PASS_SIZE. In much larger passes, a ResNet takes three times as long.
 PASS_BYTES = 2**28
-MOST = 2**18
+MAX_PASS_SIZE = 2**18
 
 
 def mean_of_workers(
@@ -126,7 +126,7 @@ def means(
     """
     models = len(x) if model.takes_vmap else 1
     capacity = PASS_BYTES // model.sample_bytes if model.sample_bytes else 0
-    pass_size = min(MOST, max(BATCH, capacity))
+    pass_size = min(MAX_PASS_SIZE, max(BATCH, capacity))
     size = max(BATCH, pass_size // models)
     all_rows = torch.arange(len(x), device=x.device)
     # sums[0] accumulates the weighted values, and sums[1] their weights.

@@ -17,7 +17,7 @@ from decentral.tasks import Task, fetch
 from decentral.tasks.generators import seed_generators
 from decentral.training.flat_model import FlatModel
 
-PASS = 512  # limits the memory for activations
+MAX_PASS_SAMPLES = 512  # limits the memory for activations
 _STREAM = int.from_bytes(b"sampled", "little")
 
 
@@ -130,5 +130,6 @@ def weighted_parts(
 def split(samples: Tensor, weight: float = 1.0) -> list[WeightedSamples]:
     """Split `samples` [m] into parts that fit a forward pass, with weights that sum to `weight`."""
     return [
-        WeightedSamples(chunk, weight * len(chunk) / len(samples)) for chunk in samples.split(PASS)
+        WeightedSamples(chunk, weight * len(chunk) / len(samples))
+        for chunk in samples.split(MAX_PASS_SAMPLES)
     ]

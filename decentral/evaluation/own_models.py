@@ -14,7 +14,7 @@ from decentral.evaluation.averaged_model import means
 from decentral.experiment import Experiment
 from decentral.records.run_directory import higher_is_better
 from decentral.tasks import Task, length
-from decentral.tasks.own_test import samples_of_worker
+from decentral.tasks.own_test import worker_test_size
 from decentral.training.flat_model import FlatModel
 
 
@@ -23,7 +23,7 @@ def own_metrics(
 ) -> dict[str, list[float]]:
     """Evaluate the local models of `workers`, with parameters `x` [m, D] and `buffers` [m, B].
 
-    Each worker uses only a part of a large test set: see `samples_of_worker`.
+    Each worker uses only a part of a large test set: see `worker_test_size`.
 
     Returns:
         Lists with one value per worker: `workers`, `eval_loss` and `eval_<metric>` on the shared
@@ -34,7 +34,7 @@ def own_metrics(
     if task.test is None:
         return {}
     names = ["loss", *task.all_metrics]
-    every = math.ceil(length(task.test) / samples_of_worker(experiment.config))
+    every = math.ceil(length(task.test) / worker_test_size(experiment.config))
     values = evaluate_workers(model, task, x, buffers, workers, every)
     metrics: dict[str, list[float]] = {"workers": [*workers]}
     metrics |= {f"eval_{name}": row for name, row in zip(names, values.tolist(), strict=True)}

@@ -80,7 +80,7 @@ class Driver:
             worker_group.start(worker)
         while not self._is_done():
             server.stops = server.stops or self._wants_stop()
-            for handle, message in worker_group.turn():
+            for handle, message in worker_group.poll():
                 kind = message.pop("kind")
                 if kind == "begin":
                     self._records.begin(handle.incarnation, **message)

@@ -15,7 +15,7 @@ def train(process: Process, shipped: Shipped) -> Any:
 
     `shipped` contains the function and the `Request`.
     """
-    function, request = shipped.opened()
+    function, request = shipped.unpickle()
     config = request.config
     torch.manual_seed(int(hash64(config.seed, process.number)))
     channel, rendezvous = process.connect()

@@ -18,7 +18,7 @@ from decentral.wrapper.checkpoint import Stateful, load_peers, save_peers
 from decentral.wrapper.core.loaders import IDLE, Data, Source
 from decentral.wrapper.elastic import ElasticPeers, Launched
 
-LOOKS = 10  # one per second: a shared file system may show new files with a delay
+MAX_FOLDER_CHECKS = 10  # one per second: a shared file system may show new files with a delay
 
 
 class Worker:
@@ -156,7 +156,7 @@ class Worker:
         out, probe = self._request.out, self._request.probe
         if out is None or probe is None:
             return
-        for _ in range(LOOKS):
+        for _ in range(MAX_FOLDER_CHECKS):
             with suppress(OSError):
                 if probe in os.listdir(out):  # NFS would cache a failed lookup of the name
                     return

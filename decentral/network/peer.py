@@ -37,7 +37,7 @@ from decentral.network.transport import Exchange, Transport, TransportError
 from decentral.states import load_safely
 
 # A large gossip message travels in pieces, so that averaging overlaps with the transfer.
-PIECE_BYTES = 2**20  # the minimum of the mean size of a piece
+GOSSIP_PIECE_BYTES = 2**20  # the minimum of the mean size of a piece
 MAX_GOSSIP_PIECES = 16
 
 P = ParamSpec("P")
@@ -59,7 +59,7 @@ class PeerComm(Comm):
         own_group: The process group of this worker's group, if the method averages in groups.
         on_any_process: Computes the logical OR of a flag over the processes of this worker. Each of
             those processes has a `PeerComm` for its shard of the model.
-        carries_on: If False, a failed exchange raises PeerError. If True, it sets
+        survives_failure: If False, a failed exchange raises PeerError. If True, it sets
             `failure`, and the worker is alone from then on: W is I, and every mean is the local
             value. So the current step finishes without averaging.
         advice: Text for the user that is prepended to the reason of each PeerError.
@@ -72,13 +72,13 @@ class PeerComm(Comm):
         own_group: dist.ProcessGroup | None = None,
         on_any_process: Callable[[bool], bool] = bool,
         *,
-        carries_on: bool = False,
+        survives_failure: bool = False,
         advice: str = "",
     ):
         self.transport = transport or Transport()
         super().__init__(self.transport.n, mixing)
         self.rank = self.transport.rank
-        self._survives_failure = carries_on
+        self._survives_failure = survives_failure
         self._advice = advice
         self._parameters = 0  # the hash in headers
         self._purpose = "step"  # the current key of PURPOSES
@@ -123,7 +123,7 @@ class PeerComm(Comm):
 
     def start_mix_(self, x: Tensor, step: int) -> Finish:
         # Each piece is averaged while the next pieces are in flight.
-        pieces = max(1, min(MAX_GOSSIP_PIECES, nbytes(x) // PIECE_BYTES)) if x.is_cpu else 1
+        pieces = max(1, min(MAX_GOSSIP_PIECES, nbytes(x) // GOSSIP_PIECE_BYTES)) if x.is_cpu else 1
         parts = [*pairwise([0, *ends(len(x), pieces)])]
         self_weight, weights, receive = self._start_messages(x, step, pieces)
 

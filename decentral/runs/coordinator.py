@@ -73,7 +73,7 @@ class Coordinator:
         self._now = wall_clock.now
         self.step = 0
         self.evaluation_s = 0.0
-        self.own: dict[str, Any] | None = None
+        self.worker_metrics: dict[str, Any] | None = None
         self._on_evaluation = on_evaluation
         self.not_finite: str | None = None
         self._experiment = experiment
@@ -235,7 +235,7 @@ class Coordinator:
         if self.config.record.evaluate_every is not None:
             self.evaluate(record)
             record |= {"loss": record[TRAIN_LOSS]} if TRAIN_LOSS in record else {}
-        per_worker, self.own = self.own, None
+        per_worker, self.worker_metrics = self.worker_metrics, None
         return record, per_worker
 
     def evaluate(self, record: Record) -> None:
@@ -248,7 +248,7 @@ class Coordinator:
         # `columns` comes last too, so that a user-defined metric wins if names collide.
         record.update(columns | own_models.columns(per_worker) | columns)
         record.update({name: value for name, value in last.items() if name not in record})
-        self.own = {"step": self.step, **per_worker} if per_worker else None
+        self.worker_metrics = {"step": self.step, **per_worker} if per_worker else None
 
     @contextmanager
     def evaluation(self) -> Iterator[None]:

@@ -27,7 +27,7 @@ class Output:
 
     def __init__(self, config: Config, notify: Callable[[str], None], path: Path | None = None):
         self.resumes = False
-        self.of_workers: list[dict[str, Any]] = []  # one row per evaluation, see `read_workers`
+        self.worker_rows: list[dict[str, Any]] = []  # one row per evaluation, see `read_workers`
         self.writer = RecordWriter(path, notify)
         self.writer.open_loggers(config)
 
@@ -39,7 +39,7 @@ class Output:
 
     def add(self, record: Record, worker_metrics: dict[str, Any] | None) -> None:
         """Add a record, and the per-worker metrics if the record includes an evaluation."""
-        self.of_workers += [] if worker_metrics is None else [worker_metrics]
+        self.worker_rows += [] if worker_metrics is None else [worker_metrics]
         self.writer.add(record, worker_metrics)
 
     def save_checkpoint(self, coordinator: Coordinator, engine: Engine) -> None:
@@ -99,7 +99,7 @@ class WrittenOutput(Output):
             experiment.label_counts,
             self._files,
         )
-        self.of_workers += run_directory.read_workers(self._directory.path)
+        self.worker_rows += run_directory.read_workers(self._directory.path)
 
     def add_initial(self, coordinator: Coordinator) -> None:
         self._directory.save_initial(*coordinator.initial_record())

@@ -34,6 +34,7 @@ from torch import Tensor
 from decentral.algorithms.fragments import (
     Encoded,
     add_error_,
+    codec_error,
     outer_step,
     pseudo_gradient,
     with_progress,
@@ -241,7 +242,7 @@ class Fragment:
         for number, piece in enumerate(self.pieces):
             decoded = self.decoded(number, self.messages[number])
             assert decoded is not None, "this site's messages are valid"
-            torch.sub(self._gradient(number), decoded, out=error[piece])
+            codec_error(self._gradient(number), decoded, out=error[piece])
         self.error = error
 
     def restart(self, weights: Weights) -> None:

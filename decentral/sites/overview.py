@@ -14,7 +14,7 @@ from decentral.sites.format_1.files import Files
 from decentral.sites.heartbeats import is_recent
 from decentral.sites.joining import open_run
 from decentral.sites.manifests import FORMAT, NOBODY, Closed, Contribution, Head, Heartbeat
-from decentral.sites.store import BucketStore, Patient
+from decentral.sites.store import BucketStore, RetryingStore
 
 MAX_ROUNDS = 10**6
 
@@ -36,7 +36,7 @@ class Overview:
     """
 
     def __init__(self, url: str, key: str = "DIR"):
-        self.store = Patient(BucketStore(url, key))
+        self.store = RetryingStore(BucketStore(url, key))
         self._key = key
         self.run = open_run(self.store, key)
         self.rounds: list[list[Closed | None]] = []

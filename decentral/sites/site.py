@@ -335,7 +335,7 @@ class Site:
             for rounds, unsent, offered in zip(self.rounds, self.unsent, self.offered, strict=True)
         )
 
-    def hopeless(self) -> str | None:
+    def leave_failure(self) -> str | None:
         """Return why a leaving site's work cannot enter the outer model, or None if it can."""
         return self.standing.leave_failure([each.now for each in self.rounds], self.open_steps > 0)
 

@@ -55,7 +55,7 @@ class Store(Protocol):
         ...
 
 
-class Patient:
+class RetryingStore:
     """A `Store` that retries failed requests, sleeping for each of `pauses_s` in turn."""
 
     def __init__(self, store: Store, pauses_s: Sequence[float] = (0.2, 1.0, 4.0)):

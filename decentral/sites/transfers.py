@@ -127,7 +127,7 @@ class Merging:
         """Return one piece of the pseudo-gradient of `contribution`, decoded and clipped."""
         name = f"{files.work(self.closed.head.number - 1)}/{contribution.id}/gradient-{piece}"
         if not fits(contribution, fragment):
-            raise Damaged(f"{name} is of another model")
+            raise Damaged(f"{name} belongs to another model")
         if contribution.id == self.own:
             message = fragment.message(piece, NO_KEY)  # already encoded, so the key is unused
         else:

@@ -13,7 +13,7 @@ MIN_WORKER_SAMPLES = 100
 TOTAL_SAMPLES = 10_000
 
 
-def samples_of_worker(config: Config) -> int:
+def worker_test_size(config: Config) -> int:
     """Return the number of test samples on which each worker's local model is evaluated.
 
     The default is a subset, because evaluating every local model on the whole test set would take
@@ -23,7 +23,7 @@ def samples_of_worker(config: Config) -> int:
     return config.record.worker_test_samples or default
 
 
-def with_own_mix(
+def select_worker_test_samples(
     labels: Tensor, counts: Tensor, classes: Tensor, seed: int, max_samples: int
 ) -> list[Tensor] | None:
     """Select test samples for each worker with the class proportions of its training data.

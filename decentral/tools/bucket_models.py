@@ -21,7 +21,7 @@ from decentral.sites.format_1.files import Files
 from decentral.sites.fragment import Fragment
 from decentral.sites.manifests import FORMAT, Buffers, Head
 from decentral.sites.model_file import state_dict_key, write_model
-from decentral.sites.store import BucketStore, Patient
+from decentral.sites.store import BucketStore, RetryingStore
 from decentral.tools.units import written
 from decentral.validation import refuse, site_errors
 
@@ -117,7 +117,7 @@ class _Models:
     """Reads the outer models of the run at `url`. Raises UserError if there is no run."""
 
     def __init__(self, url: str):
-        self._store = Patient(BucketStore(url, "URL"))
+        self._store = RetryingStore(BucketStore(url, "URL"))
         self.run = joining.open_run(self._store, "URL")
         sizes = {each.name: math.prod(each.shape) for each in self.run.parameters}
         size = sum(t.itemsize * sizes[name] for name, t in joining.dtypes_of(self.run).items())

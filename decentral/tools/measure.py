@@ -40,7 +40,10 @@ MAX_PINGS = 20  # small messages per pair
 MIN_LATENCY_MULTIPLE = (
     8  # a large message takes at least this many latencies, because of TCP's slow start
 )
-MIN_MESSAGE_BYTES, LARGEST = 2**18, 2**26  # the large message is doubled until it takes long enough
+MIN_MESSAGE_BYTES, MAX_MESSAGE_BYTES = (
+    2**18,
+    2**26,
+)  # the large message is doubled until it takes long enough
 
 
 def measure(
@@ -309,7 +312,7 @@ def _bandwidth(
     """
     size = MIN_MESSAGE_BYTES
     enough_s = max(seconds / 8, MIN_LATENCY_MULTIPLE * latency_s)
-    while exchange_s(torch.zeros(size // 4, device=device)) < enough_s and size < LARGEST:
+    while exchange_s(torch.zeros(size // 4, device=device)) < enough_s and size < MAX_MESSAGE_BYTES:
         size *= 2
     message = torch.zeros(size // 4, device=device)
     taken_s = min(exchange_s(message) for _ in range(3))

@@ -30,7 +30,7 @@ def rows_of(sites: Sequence[SiteFigures]) -> list[list[str]]:
     ]
 
 
-def troubles_of(sites: Sequence[SiteFigures]) -> list[str]:
+def reported_errors(sites: Sequence[SiteFigures]) -> list[str]:
     """Return the errors that excluded sites have reported.
 
     The texts come from the bucket and are untrusted, so unprintable characters are removed.

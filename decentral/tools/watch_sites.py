@@ -7,7 +7,7 @@ from decentral.errors import UserError
 from decentral.records.storage import StorageError
 from decentral.sites.manifests import Closed
 from decentral.sites.overview import Overview, mean_loss
-from decentral.tools.site_table import HEAD, rows_of, troubles_of
+from decentral.tools.site_table import HEAD, reported_errors, rows_of
 
 POLL_S = 2.0
 SITES_EVERY = 15  # polls between two reads of the sites' heartbeats
@@ -49,7 +49,7 @@ def watch_sites(
                 if rows and (states != previous_states or shown >= last_table_round + TABLE_EVERY):
                     last_table_round = shown
                     progress = overview.progress()
-                    for text in (*_table(rows), *troubles_of(sites)):
+                    for text in (*_table(rows), *reported_errors(sites)):
                         notify(text)
                     if progress is not None:
                         notify(f"the run has {progress}")

@@ -145,9 +145,8 @@ def _largest_eigenvalue(
     A `tolerance` of 0 means machine precision.
     """
     operator = LinearOperator((n, n), matvec=lambda x: apply(x.ravel()), dtype=np.float64)  # pyright: ignore
-    return float(
-        eigsh(operator, k=1, v0=_start_vector(n), maxiter=MAX_RESTARTS, tol=tolerance)[0][0]
-    )  # pyright: ignore
+    start = _start_vector(n)
+    return float(eigsh(operator, k=1, v0=start, maxiter=MAX_RESTARTS, tol=tolerance)[0][0])  # pyright: ignore
 
 
 def _eigenvalue_near(A: csr_array, shift: float, count: int) -> float:

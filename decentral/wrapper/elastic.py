@@ -229,7 +229,7 @@ class ElasticPeers(Peers):
         device = str(self.replica.x.device)
         transport = Transport(group, device, self._timeout, "gloo", owns_group=True)
         mixing = self.algorithm.mixing(self._topology)
-        comm = comm_of(replica_groups, mixing, transport, local, carries_on=True)
+        comm = comm_of(replica_groups, mixing, transport, local, survives_failure=True)
         comm.continue_from(self.comm.bytes_sent)
         return comm
 

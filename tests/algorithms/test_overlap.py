@@ -155,7 +155,7 @@ def deserted(rank):
     store = dist.distributed_c10d._get_default_store()
     timeout = AdaptiveTimeout(1.0, 60.0)
     timeout.FLOOR_S = 0.5
-    comm = PeerComm(Mixing(path()), Transport(timeout=timeout), carries_on=True)
+    comm = PeerComm(Mixing(path()), Transport(timeout=timeout), survives_failure=True)
     problem = Moving(of=rank)
     replica = one_of(rank, CTA, problem, comm)
     replica.run(Segment(0, 1, CTA.between, False, record=False))

@@ -73,7 +73,7 @@ def test_custom_resources_choose_machines(launch):
 
 def test_a_launched_run_ends_at_its_start_if_a_worker_does_not_see_its_folder(launch, tmp_path):
     def elsewhere(worker):
-        sys.modules["decentral.launcher.worker"].LOOKS = 1
+        sys.modules["decentral.launcher.worker"].MAX_FOLDER_CHECKS = 1
         worker._request = worker._request._replace(out=tmp_path / "other")
         loop(worker)
 
@@ -142,7 +142,7 @@ print(*found, flush=True)
 IS_WATCHED = """
 import sys, time
 from decentral.network.tcp import keepalive
-kept = keepalive.be_watched((sys.argv[1], int(sys.argv[2])), sys.argv[3])
+kept = keepalive.connect_to_watcher((sys.argv[1], int(sys.argv[2])), sys.argv[3])
 print(kept is not None, flush=True)
 time.sleep(1000)
 """

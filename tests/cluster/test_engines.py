@@ -135,6 +135,7 @@ def test_engines_agree_on_models_with_buffers(cluster, small, write_module, buff
     assert sim.model.state_dict()["1.running_mean"].abs().max() > 0.01  # the statistics did move
 
 
+@pytest.mark.smoke
 def test_engines_agree_on_a_method_of_the_users_own(cluster, quick, write_module):
     write_module("drifting", DRIFTING)
     assert_agree(quick | {"algorithm": {"name": "drifting:drift", "share": 0.5}, "steps": 6})

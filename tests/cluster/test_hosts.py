@@ -161,7 +161,15 @@ dist.barrier()
 """
 
 
-@pytest.mark.parametrize("places", ["01", "012", "0123", "0011"])
+@pytest.mark.parametrize(
+    "places",
+    [
+        pytest.param("01", marks=pytest.mark.nightly),
+        pytest.param("012", marks=pytest.mark.nightly),
+        pytest.param("0123", marks=pytest.mark.nightly),
+        "0011",
+    ],
+)
 def test_the_bytes_of_quantized_gradients_are_those_on_the_wire(places):
     """`places` has the host of each process."""
     count = len({*places})

@@ -10,7 +10,7 @@ import pytest
 from scripted_cluster import NEVER_S, Worker, scripted
 
 from decentral.cluster import worker_group
-from decentral.cluster.worker_group import CALLED_S, RETRIES
+from decentral.cluster.worker_group import MAX_RETRIES, RENDEZVOUS_GRACE_S
 from decentral.elastic.rendezvous_server import OVERDUE_S
 from decentral.errors import WorkerError
 
@@ -94,7 +94,7 @@ def test_the_driver_ends_the_wait_for_a_worker_that_hangs_if_no_timeout_does():
     with scripted(("hang", 1, "step", 2), on_failure="shrink") as cluster:
         assert cluster.train(4, limit_s=20) == {0: 4.0, 2: 4.0}
     assert cluster.broken == [(0, 4, "closed"), (2, 4, "closed")]
-    assert waited_s(cluster) == pytest.approx(20 + CALLED_S, abs=1)
+    assert waited_s(cluster) == pytest.approx(20 + RENDEZVOUS_GRACE_S, abs=1)
 
 
 def test_a_worker_that_hangs_after_the_others_have_answered_is_lost_when_it_is_overdue():
@@ -102,7 +102,7 @@ def test_a_worker_that_hangs_after_the_others_have_answered_is_lost_when_it_is_o
         assert [*cluster.train(2, overdue_s=20)] == [0, 2]
         assert cluster.broken == []
         assert cluster.train(4) == {0: 4.0, 2: 4.0}
-    assert waited_s(cluster) == pytest.approx(2 + 20 + CALLED_S, abs=1)
+    assert waited_s(cluster) == pytest.approx(2 + 20 + RENDEZVOUS_GRACE_S, abs=1)
 
 
 def test_a_run_whose_workers_all_hang_ends_after_a_long_wait(monkeypatch):
@@ -153,12 +153,12 @@ def test_replacements_that_die_are_tried_later_and_later_while_the_others_train(
     monkeypatch.setattr(worker_group, "MAX_PAUSE_S", 8)
     with scripted(("die", 1, "step", 2), workers=2) as cluster:
         cluster.train(1)
-        cluster.faults += [("die", 1, "start", 0)] * (RETRIES + 2)
+        cluster.faults += [("die", 1, "start", 0)] * (MAX_RETRIES + 2)
         assert [*cluster.train(100)] == [0]
         cluster.admit()
         assert [*cluster.train(104)] == [0, 1]
     times = [time for _, _, time in cluster.starts[2:]]
-    assert [round(b - a) for a, b in pairwise(times)] == [0, 2, 4] + [8] * (RETRIES - 1)
+    assert [round(b - a) for a, b in pairwise(times)] == [0, 2, 4] + [8] * (MAX_RETRIES - 1)
     assert "worker 1 died; another will be tried in 4 s" in cluster.said
 
 
@@ -201,8 +201,8 @@ def test_a_worker_that_dies_at_its_start_is_replaced_even_if_the_run_may_shrink(
 
 def test_a_run_ends_if_a_worker_dies_again_and_again_before_the_first_step():
     with (
-        scripted(*[("die", 1, "start", 0)] * (RETRIES + 1)) as cluster,
-        pytest.raises(WorkerError, match=f"{RETRIES} workers failed without a step"),
+        scripted(*[("die", 1, "start", 0)] * (MAX_RETRIES + 1)) as cluster,
+        pytest.raises(WorkerError, match=f"{MAX_RETRIES} workers failed without a step"),
     ):
         cluster.train(4)
 
@@ -211,7 +211,7 @@ def test_a_run_ends_if_a_worker_dies_again_and_again_before_the_first_step():
     ("needs", "told"),
     [
         ({"on_failure": "stop"}, "^worker 1 died$"),
-        ({"least": 3}, "^worker 1 died; 2 workers are left, and it needs 3$"),
+        ({"min_workers": 3}, "^worker 1 died; 2 workers are left, and it needs 3$"),
     ],
 )
 def test_a_death_ends_the_run_if_the_config_says_so(needs, told):

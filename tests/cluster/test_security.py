@@ -24,11 +24,11 @@ from rendezvous import hosting, joined_worker
 from decentral.cluster import ray_cluster
 from decentral.cluster.engine import RayEngine
 from decentral.cluster.ray_cluster import (
-    LONGEST,
-    SOCKET,
+    MAX_SOCKET_PATH_BYTES,
+    SOCKET_SUFFIX,
     connect,
-    own_token,
     private_folder,
+    private_token,
     reread_token,
 )
 from decentral.cluster.worker import ClusterWorker
@@ -65,7 +65,7 @@ def token_settings() -> dict[str, str]:
 def test_a_cluster_has_a_new_token_while_it_runs(no_token):
     tokens = []
     for _ in range(2):
-        with own_token():
+        with private_token():
             settings = token_settings()
             assert settings.pop("RAY_AUTH_MODE") == "token"
             tokens.append(settings.pop("RAY_AUTH_TOKEN"))
@@ -96,7 +96,7 @@ def mode_in_force() -> str:
 def test_the_users_own_settings_are_used_and_kept(no_token, monkeypatch, settings):
     for name, value in settings.items():
         monkeypatch.setenv(name, value)
-    with contextlib.suppress(ZeroDivisionError), own_token():
+    with contextlib.suppress(ZeroDivisionError), private_token():
         assert token_settings() == {"RAY_AUTH_MODE": "token"} | settings
         raise ZeroDivisionError
     assert token_settings() == settings
@@ -227,7 +227,7 @@ def test_a_cluster_has_its_own_folder_even_with_long_paths(tmp_path, monkeypatch
         monkeypatch.setattr(tempfile, "tempdir", place)
         with private_folder() as folder:
             assert stat.S_IMODE(os.stat(folder).st_mode) == 0o700
-            assert len(folder + SOCKET) <= LONGEST
+            assert len(folder + SOCKET_SUFFIX) <= MAX_SOCKET_PATH_BYTES
         assert not os.path.exists(folder)
 
 

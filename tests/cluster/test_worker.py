@@ -95,7 +95,7 @@ def test_each_worker_is_tested_on_its_own_part_of_a_large_test_set(quick, monkey
 
     This is the same in the simulator and on processes.
     """
-    monkeypatch.setattr("decentral.evaluation.own_models.samples_of_worker", lambda config: 90)
+    monkeypatch.setattr("decentral.evaluation.own_models.worker_test_size", lambda config: 90)
     config = load(quick, {"workers": 7, "dtype": "float64"})
     simulator = Simulator(build(config))
     simulator.regroup((0, 1, 3, 4, 6))

@@ -344,6 +344,7 @@ def like_a_run(rank, config, uses_hook):
 
 
 @pytest.mark.parametrize("workers", [2, 3])
+@pytest.mark.smoke
 def test_the_hook_and_wrap_train_as_the_simulator_does(quick, workers):
     method = {"algorithm": {"name": "parallel_sgd", "bits": 2}, "topology": None}
     config = quick | method | {"workers": workers}

@@ -18,7 +18,7 @@ from decentral import UserError
 from decentral.config.reading import load
 from decentral.counter_random import hash64, normal, signs
 from decentral.evaluation.diagnostics import gradient_norms, hutchinson, top_eigenvalue
-from decentral.evaluation.objective import PASS, Objective, fixed_sample, split
+from decentral.evaluation.objective import MAX_PASS_SAMPLES, Objective, fixed_sample, split
 from decentral.experiment import build
 from decentral.runs.coordinator import Coordinator
 from decentral.simulator.engine import Simulator
@@ -166,14 +166,17 @@ def test_the_fixed_sample_weighs_workers_alike_and_fits_passes():
     assert sum(weight for _, weight in parts) == pytest.approx(1)
     weights = torch.zeros(2000, dtype=torch.float64)
     for samples, weight in parts:
-        assert len(samples) <= PASS
+        assert len(samples) <= MAX_PASS_SAMPLES
         weights[samples] += weight / len(samples)
     for shard, count in zip(shards, (5, 5, 600, 600), strict=True):
         assert weights[shard].sum().item() == pytest.approx(1 / 4)
         assert (weights[shard] > 0).sum() == count
     again = fixed_sample(shards, 600, seed=4)
     assert all(torch.equal(a.samples, b.samples) for a, b in zip(parts, again, strict=True))
-    assert [len(part.samples) for part in split(torch.arange(PASS + 1))] == [PASS, 1]
+    assert [len(part.samples) for part in split(torch.arange(MAX_PASS_SAMPLES + 1))] == [
+        MAX_PASS_SAMPLES,
+        1,
+    ]
 
 
 def quadratic(**options):

@@ -104,7 +104,7 @@ def plain(loss=nn.functional.mse_loss, **options: Any):
 
 @pytest.mark.parametrize("name", ["loss", "accuracy", "mean error", "PSNR", "", "error_workers"])
 def test_a_metric_needs_a_name_that_a_column_can_have(name):
-    with pytest.raises(decentral.UserError, match="small letters"):
+    with pytest.raises(decentral.UserError, match="lowercase letters"):
         plain(metrics={name: nn.functional.mse_loss})
 
 

@@ -10,7 +10,7 @@ from torch import nn
 
 import decentral
 from decentral.records.run_directory import read_workers
-from decentral.tasks.own_test import with_own_mix
+from decentral.tasks.own_test import select_worker_test_samples
 
 UNEQUAL = {"task.partition": {"kind": "dirichlet", "alpha": 0.1}}
 
@@ -18,13 +18,16 @@ UNEQUAL = {"task.partition": {"kind": "dirichlet", "alpha": 0.1}}
 def test_test_samples_have_the_mix_of_the_training_data():
     labels = torch.arange(3).repeat(100)  # 100 of each class
     counts = torch.tensor([[10, 0, 0], [5, 5, 0], [1, 1, 2]])
-    chosen = with_own_mix(labels, counts, torch.arange(3), seed=0, most=1000)
+    chosen = select_worker_test_samples(labels, counts, torch.arange(3), seed=0, max_samples=1000)
     assert chosen is not None
     mixes = [np.bincount(labels[row], minlength=3).tolist() for row in chosen]
     assert mixes == [[100, 0, 0], [50, 50, 0], [25, 25, 50]]
     assert all(len(row.unique()) == 100 for row in chosen)
     missing = torch.tensor([[1, 0, 0, 1]])
-    assert with_own_mix(labels, missing, torch.arange(4), seed=0, most=1000) is None
+    assert (
+        select_worker_test_samples(labels, missing, torch.arange(4), seed=0, max_samples=1000)
+        is None
+    )
 
 
 @pytest.mark.parametrize("sizes", [(20, 20), (10, 30)])

@@ -125,6 +125,7 @@ def check_batches(results, steps):
     assert set(epochs) == {steps}
 
 
+@pytest.mark.smoke
 def test_a_launched_run_equals_one_by_hand(launch, tmp_path):
     loop = Loop(tmp_path, steps=8)
     results = launch(loop, 2)
@@ -165,7 +166,7 @@ def warnings_of(loop, worker):
     [
         ((1, 1, 1), "replace"),
         ((1, 2, 3), "replace"),
-        pytest.param((2, 2, 2), "replace", marks=pytest.mark.system),
+        pytest.param((2, 2, 2), "replace", marks=pytest.mark.nightly),
         pytest.param((3, 3, 2), "replace", marks=pytest.mark.nightly),
         pytest.param((1, 1, 1), "shrink", marks=pytest.mark.nightly),
         pytest.param((2, 2, 2), "shrink", marks=pytest.mark.nightly),
@@ -550,7 +551,15 @@ SIGNALS = {"interrupt": signal.SIGINT, "kill": signal.SIGKILL}
 
 
 @pytest.mark.system
-@pytest.mark.parametrize("how", ["success", "error", "interrupt", "kill"])
+@pytest.mark.parametrize(
+    "how",
+    [
+        "success",
+        pytest.param("error", marks=pytest.mark.nightly),
+        pytest.param("interrupt", marks=pytest.mark.nightly),
+        "kill",
+    ],
+)
 def test_nothing_is_left_after_a_run(how, tmp_path):
     """No process, and no file in the folder for temporary files."""
     (tmp_path / "own.py").write_text(HOW_IT_ENDS)

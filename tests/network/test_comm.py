@@ -62,7 +62,7 @@ def mixed(comm, x, step):
 def in_pieces(rank, piece_bytes, function, *arguments):
     """`function(rank, *arguments)`, with messages in pieces of so many bytes."""
     least = mock.patch.object(messages, "MIN_BYTES", 8)
-    with mock.patch.object(peer, "PIECE_BYTES", piece_bytes), least:
+    with mock.patch.object(peer, "GOSSIP_PIECE_BYTES", piece_bytes), least:
         return function(rank, *arguments)
 
 
@@ -142,7 +142,7 @@ def mix_with_one_that_leaves(rank, sends_a_piece):
         store.wait(["failed on 2"])
         return None
     connected = Transport(timeout=AdaptiveTimeout(1, 1))
-    comm = PeerComm(Mixing(topologies.build(3, "path")), connected, carries_on=True)
+    comm = PeerComm(Mixing(topologies.build(3, "path")), connected, survives_failure=True)
     sent, own = x, x + 1
     before = own.clone()
     comm.start_mix_(sent, 0)(own)

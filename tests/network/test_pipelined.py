@@ -34,7 +34,7 @@ def numbers(n, size, turn):
 def averages(rank, n, round_trips_s):
     """Means of all sizes, twice, all in flight together. Then a minimum, by another transport."""
     comm = connected(round_trips_s)
-    in_pieces = mock.patch.object(distance, "PIECE_BYTES", 100)
+    in_pieces = mock.patch.object(distance, "SHARD_PIECE_BYTES", 100)
     no_gloo = mock.patch.object(dist.ProcessGroup, "allreduce", None)
     with in_pieces, mock.patch.object(messages, "MIN_BYTES", 8), no_gloo:
         sent = [numbers(n, size, turn)[rank] for turn in range(2) for size in SIZES]

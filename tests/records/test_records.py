@@ -575,7 +575,7 @@ def renamed(old, new):
 
 WORKERS, COORDINATOR, CHECKSUMS = "workers.pt", "coordinator.json", "checksums.json"
 WRITTEN, UNSAFE = "is not what was written", "holds no state that is safe to load"
-OTHER = "is no state of this run"
+OTHER = "is not a valid state for this run"
 # A file of a checkpoint, its new content, and what is said about it.
 DAMAGED = [
     (WORKERS, lambda content: content[: len(content) // 2], WRITTEN),
@@ -632,7 +632,7 @@ def test_a_damaged_checkpoint_is_refused_by_name_and_the_one_before_is_taken(
     assert saved(crashed) == ["step-00000015", "step-00000020"]  # newer ones drop the damaged
     for checkpoint in (crashed / "checkpoints").iterdir():
         damage(checkpoint, name, change, forged)
-    with pytest.raises(UserError, match="holds no sound checkpoint: checkpoint step-00000020 is"):
+    with pytest.raises(UserError, match="holds no intact checkpoint: checkpoint step-00000020 is"):
         decentral.resume(crashed)
     assert not (crashed / "exploded").exists()
 
@@ -678,7 +678,7 @@ def test_a_forged_event_of_an_asynchronous_run_is_refused(small, tmp_path, event
     assert state["queue"]["ahead"]
     queue = with_keys(queue=state["queue"] | {"ahead": [event]})
     damage(tmp_path / "checkpoints/step-00000010", COORDINATOR, queue, forged=True)
-    with pytest.raises(UserError, match=r"step-00000010 is damaged: coordinator\.json is no state"):
+    with pytest.raises(UserError, match=r"0010 is damaged: coordinator\.json is not a valid state"):
         decentral.resume(tmp_path, steps=20)
 
 
@@ -693,7 +693,7 @@ def test_as_many_checkpoints_are_kept_as_the_config_says(small, tmp_path):
 def test_an_incomplete_checkpoint_alone_cannot_be_resumed(small, tmp_path):
     decentral.run(small, out=tmp_path, **NO_CHECKPOINTS)
     (tmp_path / "checkpoints/step-00000005").mkdir(parents=True)
-    with pytest.raises(UserError, match="no sound checkpoint: checkpoint step-00000005 is"):
+    with pytest.raises(UserError, match="no intact checkpoint: checkpoint step-00000005 is"):
         decentral.resume(tmp_path)
 
 

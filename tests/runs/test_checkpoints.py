@@ -208,7 +208,7 @@ def test_a_resumed_run_may_read_moved_checkpoints(whole, small, tmp_path, bucket
     ("path", "told"),
     [
         ("nosuch://bucket/run", r"a URL that fsspec knows.*nosuch://bucket/run"),
-        ("lakefs://bucket/run", r"needs a package that is not here: .*lakefs"),
+        ("lakefs://bucket/run", r"needs a missing package: .*lakefs"),
         ("github://bucket/run", r"a URL that fsspec knows.*github://bucket/run"),
         ("reference::memory://code.json", r"must be one URL, without ::"),
         ("memory://bucket/run*", r"must be a URL without \* \? \["),
@@ -556,7 +556,7 @@ def test_a_run_can_be_resumed_if_its_storage_fails_at_any_operation(
 def test_a_worker_without_a_needed_package_reports_it(tmp_path):
     told = why_unreadable(SimpleNamespace(), "lakefs://bucket/run", "probe")  # pyright: ignore
     assert told is not None
-    assert "needs a package" in told
+    assert "needs a missing package" in told
 
 
 @pytest.mark.slow
@@ -612,6 +612,6 @@ def test_random_damage_is_detected_without_a_traceback(whole, crashed, capsys, d
         assert (last["step"], last["loss"]) == (expected.step, expected.loss)
     else:
         said = call(capsys, "run", "--resume", str(run), code=2)
-        assert "holds no sound checkpoint" in said
+        assert "holds no intact checkpoint" in said
         assert len(said.splitlines()) == 1
     assert "Traceback" not in said

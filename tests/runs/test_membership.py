@@ -331,7 +331,7 @@ def test_the_clock_continues_for_the_remaining_workers():
 def _cut_off(rank):
     """Three in a ring; 2 stays connected but misses the second exchange, so a timeout ends it."""
     store, transport = dist.distributed_c10d._get_default_store(), Transport()
-    comm = PeerComm(Mixing(topologies.build(3, "ring")), transport, carries_on=True)
+    comm = PeerComm(Mixing(topologies.build(3, "ring")), transport, survives_failure=True)
     x = torch.full((2,), float(rank), dtype=torch.float64)
     first = comm.mix(x, 0)
     dist.barrier()

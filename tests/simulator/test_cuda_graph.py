@@ -40,7 +40,7 @@ PASSES = {
 def graphs(monkeypatch):
     """CudaGraphs on the CPU, which cannot record a graph or detect synchronisation."""
     monkeypatch.setattr(torch.cuda, "graph_pool_handle", lambda: None)
-    monkeypatch.setattr(cuda_graph, "_waiting_forbidden", contextlib.nullcontext)
+    monkeypatch.setattr(cuda_graph, "_forbid_synchronization", contextlib.nullcontext)
     monkeypatch.setattr(cuda_graph, "_generator", torch.Generator)
     return CudaGraphs
 

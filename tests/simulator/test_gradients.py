@@ -434,7 +434,7 @@ def test_a_run_under_autocast_stays_near_the_exact_one(quick, caplog):
     assert (lowered.loss != exact.loss).all()
     assert ((lowered.loss - exact.loss).abs() < 0.02 * exact.loss + 1e-3).all()
     assert [r.getMessage() for r in caplog.records] == [
-        "autocast rounds otherwise under vmap, so workers run one by one"
+        "autocast rounds differently under vmap, so workers run one by one"
     ]
 
 

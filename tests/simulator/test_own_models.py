@@ -359,7 +359,7 @@ def flattened(output, target):
 )
 def test_evaluations_are_those_of_the_whole_test_set_without_padding(loss, padding, monkeypatch):
     """The test set is cut into passes, of which one has nothing but padding."""
-    for name in ("BATCH", "MOST"):
+    for name in ("BATCH", "MAX_PASS_SIZE"):
         monkeypatch.setattr(f"decentral.evaluation.averaged_model.{name}", 16)
     padded = torch.where((torch.arange(SAMPLES) < 20) | (X[:, 3] > 0.5), padding, Y)
     task = decentral.Task(model_of([]), loss, (X, Y), (X, padded))

@@ -231,9 +231,9 @@ def test_the_fastest_product_is_taken_only_if_it_has_the_bits_of_torch(is_exact,
         measured(calls)
         return float(isinstance(calls[0], functools.partial))  # torch's way takes longer
 
-    measured = small_products._seconds
+    measured = small_products._time_calls
     monkeypatch.setattr(small_products, "ways_of_numpy", lambda *tensors: [way])
-    monkeypatch.setattr(small_products, "_seconds", seconds)
+    monkeypatch.setattr(small_products, "_time_calls", seconds)
     assert (small_products.fastest_product(*factors((False, True), True)) is way) == is_exact
 
 

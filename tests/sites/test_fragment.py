@@ -150,7 +150,7 @@ def test_a_message_that_names_places_outside_of_the_model_does_not_count():
 def test_a_round_that_names_a_contribution_of_another_model_is_damaged():
     closed, *_ = round_of([numbers(1, 2, 3)], piece=1)
     other = fragment_of(numbers(0, 0, 0))
-    with pytest.raises(Damaged, match="of another model"):
+    with pytest.raises(Damaged, match="belongs to another model"):
         Merging(closed, other.empty_sum()).step(FragmentFiles(SimulatedStore({}), "run", 0), other)
 
 

@@ -89,6 +89,7 @@ def exported(capsys, *options, url="run"):
 
 
 @pytest.mark.parametrize("method", ["diloco", "streaming_diloco"])
+@pytest.mark.smoke
 def test_sites_share_the_samples_and_end_together_with_the_model_that_is_exported(method, capsys):
     more = {"fragments": 2, "delay": 0} if method == "streaming_diloco" else {}
     first = Script(method, 6, more=more, total_steps=150).train(steps=8)

@@ -9,7 +9,7 @@ from fsspec.implementations.memory import MemoryFileSystem
 
 from decentral import UserError
 from decentral.records.storage import StorageError
-from decentral.sites.store import BucketStore, Patient
+from decentral.sites.store import BucketStore, RetryingStore
 
 
 @pytest.fixture(params=["folder", "memory"])
@@ -95,7 +95,7 @@ def test_keys_are_read_again_after_a_request_has_failed(tmp_path):
 
     store = store_with(tmp_path, __init__=begin, cat_file=cat_file)
     with pytest.raises(StorageError, match=r"cannot read .*a: the token has expired"):
-        Patient(store, [0, 0]).get("a", 1)
+        RetryingStore(store, [0, 0]).get("a", 1)
     keys.append("new")
     assert store.get("a", 1) == b"1"
 

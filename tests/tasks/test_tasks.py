@@ -209,7 +209,7 @@ def test_top1_is_the_default_accuracy_of_integer_targets_alone():
     target = torch.tensor([[1, 1], [2, 1]])
     assert torch.func.vmap(top1)(output, target).tolist() == [0.5, 1.0]
     assert top1(output, target).item() == 0.75
-    with pytest.raises(UserError, match="accuracy of its own"):
+    with pytest.raises(UserError, match="custom accuracy"):
         top1(output, target[0])
 
 

@@ -538,7 +538,7 @@ class TestFiles:
         if moves:
             there = here.rename(here.with_name("there"))
             monkeypatch.chdir(there)
-        told = "do not tell the content of their files"
+        told = "did not record the content of their files"
         for count in (1, 1):  # only the first time
             again = decentral.compare(sweep, out="out").table
             assert list(again.directory) == list(made.table.directory)

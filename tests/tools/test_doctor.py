@@ -16,7 +16,7 @@ from decentral.config.schema import RayConfig
 from decentral.network.tcp.sockets import why_unreachable
 from decentral.tools.doctor import probes
 from decentral.tools.doctor.findings import Finding, findings
-from decentral.tools.doctor.probes import Clock, Node, Seen, clock
+from decentral.tools.doctor.probes import Clock, Node, ProbeResults, clock
 
 A, B, C = ADDRESSES = ("10.0.0.1", "10.0.0.2", "10.0.0.3")
 VERSIONS: dict[str, str | None] = {"python": "3.11.7", "torch": "2.13.0", "ray": "2.60.0"}
@@ -24,28 +24,28 @@ VERSIONS |= {"decentral": "0.1.0", "numpy": "2.1", "networkx": "3.4"}
 CARDS = {"gpus": ("H100", "H100"), "ray_gpus": 2.0, "nccl": "2.27.3"}
 
 
-def seen(**changes) -> Seen:
+def seen(**changes) -> ProbeResults:
     """Three nodes that are well, but for changes to the fields of B."""
     nodes = {
         address: Node(f"node{i}", (address,), "eth0", VERSIONS)
         for i, address in enumerate(ADDRESSES)
     }
     nodes[B] = dataclasses.replace(nodes[B], **changes)
-    return Seen(
+    return ProbeResults(
         nodes,
         clocks=dict.fromkeys(ADDRESSES, Clock(0.1, 0.01)),
         links=dict.fromkeys(itertools.combinations(ADDRESSES, 2), (1e-4, 1e8)),
     )
 
 
-def with_cards(**changes) -> Seen:
+def with_cards(**changes) -> ProbeResults:
     made = seen()
     nodes = {address: dataclasses.replace(node, **CARDS) for address, node in made.nodes.items()}
     nodes[B] = dataclasses.replace(nodes[B], **changes)
     return dataclasses.replace(made, nodes=nodes)
 
 
-@pytest.mark.parametrize("well", [seen(), with_cards(), Seen({A: seen().nodes[A]})])
+@pytest.mark.parametrize("well", [seen(), with_cards(), ProbeResults({A: seen().nodes[A]})])
 def test_of_a_cluster_that_is_well_there_is_nothing_to_say(well):
     assert findings(well) == []
 
@@ -84,7 +84,7 @@ WRONG = {
         "--node-ip-address",
     ),
     "an address that only its machine reaches": (
-        Seen({"127.0.0.1": seen().nodes[A], B: seen().nodes[B]}),
+        ProbeResults({"127.0.0.1": seen().nodes[A], B: seen().nodes[B]}),
         "127.0.0.1",
         "other nodes cannot reach this address",
         "--node-ip-address",
@@ -174,7 +174,7 @@ NOTES = {
 
 def test_a_public_address_is_said():
     """Models may then travel through the internet, where others can read them."""
-    (finding,) = findings(Seen({"192.88.99.7": seen().nodes[A]}))
+    (finding,) = findings(ProbeResults({"192.88.99.7": seen().nodes[A]}))
     assert not finding.wrong
     assert "public address" in finding.what
     assert "--node-ip-address" in finding.remedy
@@ -200,7 +200,7 @@ def test_a_link_much_slower_than_the_median_is_said():
     assert findings(dataclasses.replace(seen(), links=links)) == []
 
 
-def far(round_trip_s: float, **changes) -> Seen:
+def far(round_trip_s: float, **changes) -> ProbeResults:
     """B and C are far from each other. A is near both, and keeps its settings."""
     made = seen()
     nodes = {a: dataclasses.replace(node, **changes) for a, node in made.nodes.items()}

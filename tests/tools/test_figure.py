@@ -17,7 +17,7 @@ from decentral.records.run_directory import read
 from decentral.tools.figure import write
 from decentral.tools.report import looks
 from decentral.tools.report import write as write_report
-from decentral.tools.report.looks import COLOURS, MOST
+from decentral.tools.report.looks import COLOURS, MAX_LOOKS
 
 pytestmark = pytest.mark.slow
 
@@ -112,7 +112,11 @@ def test_a_figure_may_be_a_table(with_workers, tmp_path):
     assert [row[0] for row in rows[2:]] == ["| parallel\\_sgd", "| Our method", "| gossip\\_sgd"]
     assert rows[4][1] == "**0.550 ± 0.071**"
     assert rows[2][1] == "0.150 ± 0.071"
-    with pytest.raises(UserError, match="--panels: is for pictures"):
+    from_command = tmp_path / "command.md"
+    options = ["--x", "topology", "--y", "eval_accuracy_worst", "--label", "ours=Our method"]
+    call("figure", str(with_workers), *options, "--out", str(from_command))
+    assert from_command.read_text() == out.read_text()
+    with pytest.raises(UserError, match="--panels: applies only to figures"):
         write([with_workers], out, x="topology", panels="topology")
     with pytest.raises(UserError, match="--x: there is no key 'step'"):
         write([with_workers], out, x="step")
@@ -301,7 +305,7 @@ def test_a_report_draws_all_groups(quick, tmp_path):
         ({"group": "method"}, "--group: the curve 'ours' would mix runs that differ in topology"),
         ({"labels": ["our=x"]}, "--label: must be TEXT=NEW, with a text of the figure: .*ours"),
         ({"size": "large"}, "--size: must be column, page, or inches such as 5.5x2; got 'large'"),
-        ({"style": "missing.mplstyle"}, "--style: is no file with a matplotlib style"),
+        ({"style": "missing.mplstyle"}, "--style: is neither a matplotlib style file"),
         ({"only": "theirs*"}, r"--only: no run is called theirs\*"),
         ({"where": "topology=star"}, "--where: no run has topology=star"),
         ({"labels": {"parallel_sgd": r"$\frac{a$"}}, r"--label: matplotlib cannot draw .*frac"),
@@ -349,10 +353,10 @@ def test_methods_have_different_colours_in_a_figure(methods):
 
 
 def test_up_to_84_curves_look_different():
-    numbers = [str(n) for n in range(MOST)]
-    assert len({*looks.choose([("ours", n) for n in numbers])}) == MOST == 84
-    assert len({*looks.choose([(f"method {n}", "") for n in numbers])}) == MOST
-    assert len({*looks.choose([(f"method {int(n) % 5}", n) for n in numbers])}) == MOST
+    numbers = [str(n) for n in range(MAX_LOOKS)]
+    assert len({*looks.choose([("ours", n) for n in numbers])}) == MAX_LOOKS == 84
+    assert len({*looks.choose([(f"method {n}", "") for n in numbers])}) == MAX_LOOKS
+    assert len({*looks.choose([(f"method {int(n) % 5}", n) for n in numbers])}) == MAX_LOOKS
 
 
 LONG = ("Örtlich_gemittelt 50% $ " * 9)[:200]

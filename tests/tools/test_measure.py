@@ -83,7 +83,7 @@ def test_a_link_has_the_latency_and_bandwidth_of_its_wire(monkeypatch, latency_s
     np.testing.assert_allclose(seen, (few, expected), rtol=1e-9)
     if (taken_s - few) > 0.02 * taken_s:
         assert seen[1] == pytest.approx(bandwidth, rel=1e-4)
-    assert max(wire.sizes) == measuring.LARGEST or taken_s >= 2 / 8
+    assert max(wire.sizes) == measuring.MAX_MESSAGE_BYTES or taken_s >= 2 / 8
 
 
 def test_links_take_about_the_time_that_they_may(monkeypatch):

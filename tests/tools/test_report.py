@@ -163,7 +163,7 @@ def test_the_baseline_is_named_by_a_part_of_its_label(fake, tmp_path):
     assert groups.choose_baseline(found, "0.15").label.endswith("lr 0.15")
     with pytest.raises(UserError, match=r"--baseline: 'lr' is part of several labels; use one"):
         groups.choose_baseline(found, "lr")
-    with pytest.raises(UserError, match="'d2' is no label; use one of: gossip_pga"):
+    with pytest.raises(UserError, match="'d2' is not a label; use one of: gossip_pga"):
         groups.choose_baseline(found, "d2")
 
 
@@ -458,7 +458,7 @@ def test_the_command_writes_everything(fake, tmp_path, capsys):
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
-        (["nowhere"], "DIR: nowhere is no directory"),
+        (["nowhere"], "DIR: nowhere is not a directory"),
         (["."], "DIR: . holds no run"),
         (["runs", "--x", "hours"], "--x: must be step, bytes, time; got 'hours'"),
         (

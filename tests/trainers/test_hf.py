@@ -89,6 +89,7 @@ def with_one_model(rank, folder):
     return [trained(trainer(folder, average)) for average in averages]
 
 
+@pytest.mark.smoke
 def test_the_processes_of_one_site_or_worker_train_as_ddp_does(tmp_path):
     for ddp, site, worker in on_ranks(2, with_one_model, tmp_path):
         assert site == pytest.approx(ddp, abs=1e-6)
@@ -219,7 +220,7 @@ def with_trl(rank, folder, kind, is_local):
 
 
 @pytest.mark.skipif(not importlib.util.find_spec("trl"), reason="needs trl")
-@pytest.mark.parametrize("kind", ["SFT", pytest.param("DPO", marks=pytest.mark.nightly)])
+@pytest.mark.parametrize("kind", ["SFT", "DPO"])
 def test_trl_trains_the_same_without_collectives_in_local_steps(tmp_path, kind):
     write_model(tmp_path / "base", write_text(tmp_path / "text"))
     (adapters, logged, count), _ = on_ranks(2, with_trl, tmp_path, kind, True)

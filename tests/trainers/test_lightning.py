@@ -265,6 +265,7 @@ def in_mixed_precision():
     assert end == numbers(model.state_dict())
 
 
+@pytest.mark.smoke
 def test_mixed_precision_with_clipping_equals_a_plain_loop():
     on_ranks(2, in_mixed_precision)
 
@@ -279,7 +280,6 @@ def two_by_two(folder):
     assert resumed == same(end)
 
 
-@pytest.mark.nightly
 def test_ddp_averages_inside_each_worker(tmp_path):
     on_ranks(4, two_by_two, tmp_path)
 

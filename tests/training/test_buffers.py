@@ -178,7 +178,7 @@ def test_accuracies_do_not_depend_on_the_size_of_a_pass(quick, monkeypatch, at_o
     """Compared with a plain loop, for one or two models and for 37 of the 360 samples per pass."""
     experiment = build(load(quick))
     task, flat = experiment.task, FlatModel(copy.deepcopy(experiment.task.model), torch.float64)
-    for name, value in {"MOST": at_once, "BATCH": 37}.items():
+    for name, value in {"MAX_PASS_SIZE": at_once, "BATCH": 37}.items():
         monkeypatch.setattr(evaluation, name, value)
     x = torch.randn(5, len(flat.x), dtype=torch.float64, generator=torch.Generator().manual_seed(1))
     buffers = flat.b.repeat(5, 1)

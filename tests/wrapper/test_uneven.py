@@ -182,7 +182,9 @@ def test_workers_that_do_not_do_the_same_are_told_both_sides(mistake, method):
 def test_workers_that_train_other_parameters_are_told():
     own, other = Header(5, "step", parameters=1), Header(5, "step", parameters=2)
     own.compare(own.encode(), 3)
-    with pytest.raises(UserError, match="after 5 steps worker 3 trains others than this one"):
+    with pytest.raises(
+        UserError, match="after 5 steps worker 3 trains different ones than this worker"
+    ):
         own.compare(other.encode(), 3)
 
 

@@ -147,7 +147,7 @@ def test_a_model_may_have_several_precisions():
 
 
 def in_pieces(rank, piece_bytes):
-    with mock.patch.object(peer, "PIECE_BYTES", piece_bytes):
+    with mock.patch.object(peer, "GOSSIP_PIECE_BYTES", piece_bytes):
         model = network()
         model[1].float()
         forward = model[1].forward

@@ -20,7 +20,7 @@ PAYLOAD_SHARE = 0.6  # of a send buffer, measured; the rest is the kernel's over
 LINK_RATE = 1.25e8
 MAX_CONNECTIONS = 8
 # In the pipelined all-reduce, each shard travels in pieces.
-PIECE_BYTES = 2**19  # the minimum size of a piece
+SHARD_PIECE_BYTES = 2**19  # the minimum size of a piece
 MAX_SHARD_PIECES = 16
 IDLE_S = 0.2  # after this and a round trip, Linux halves the window of an idle connection
 FIRST_WINDOW = 10 * 1448  # bytes of the initial congestion window, 10 packets
@@ -82,7 +82,7 @@ def connections_to_each(connections: int, peers: int) -> int:
 
 def pieces_of(shard_bytes: float) -> int:
     """Return the number of pieces in which the pipelined all-reduce sends a shard."""
-    return max(1, min(int(shard_bytes // PIECE_BYTES), MAX_SHARD_PIECES))
+    return max(1, min(int(shard_bytes // SHARD_PIECE_BYTES), MAX_SHARD_PIECES))
 
 
 def halvings(pause_s: np.ndarray | float, round_trip_s: np.ndarray | float) -> np.ndarray:

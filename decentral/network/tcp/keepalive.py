@@ -37,7 +37,7 @@ def is_silent(connection: socket.socket) -> bool:
     return len(info) == LAST_RECEIVED.size and min(LAST_RECEIVED.unpack(info)) > CUT_S * 1e3
 
 
-def be_watched(watcher: tuple[str, int], name: str) -> socket.socket | None:
+def connect_to_watcher(watcher: tuple[str, int], name: str) -> socket.socket | None:
     """Register this process as `name` with the `Watcher` at the (address, port) `watcher`.
 
     Returns:

@@ -99,7 +99,7 @@ class CudaGraphs:
         generator = _generator()
         before = generator.get_state()
         try:
-            with _waiting_forbidden():
+            with _forbid_synchronization():
                 result = do(arguments)
         except RuntimeError as error:
             self._refuse(first_line(error))  # an error of the model itself is raised again below
@@ -123,7 +123,7 @@ def _generator() -> torch.Generator:
 
 
 @contextmanager
-def _waiting_forbidden() -> Iterator[None]:
+def _forbid_synchronization() -> Iterator[None]:
     """A context in which torch raises RuntimeError where the host would wait for the GPU."""
     before = torch.cuda.get_sync_debug_mode()
     with warnings.catch_warnings():

@@ -56,7 +56,7 @@ def fastest_product(a: Tensor, b: Tensor, out: Tensor) -> Product:
             _each_once(factor).uniform_(-1, 1, generator=draws)
         expected = torch.bmm(a, b)
         for way in list(seconds):
-            seconds[way] = min(seconds[way], _seconds(calls[way]), _seconds(calls[way]))
+            seconds[way] = min(seconds[way], _time_calls(calls[way]), _time_calls(calls[way]))
             if way is not plain and not torch.equal(out, expected):
                 del seconds[way]
     return min(seconds, key=seconds.__getitem__)
@@ -128,7 +128,7 @@ def _each_once(x: Tensor) -> Tensor:
     return x[tuple(slice(None) if stride else slice(1) for stride in x.stride())]
 
 
-def _seconds(calls: list[Call]) -> float:
+def _time_calls(calls: list[Call]) -> float:
     began = time.perf_counter()
     for call in calls:
         call()

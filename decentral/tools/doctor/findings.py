@@ -9,7 +9,7 @@ from ipaddress import ip_address
 
 from decentral.network.tcp.distance import LINK_RATE, PAYLOAD_SHARE
 from decentral.network.tcp.sockets import GIVE_ADDRESS, is_loopback, unreachable
-from decentral.tools.doctor.probes import PACKAGES, Seen, ip_of
+from decentral.tools.doctor.probes import PACKAGES, ProbeResults, ip_of
 
 MAX_CLOCK_OFFSET_S = 0.5
 SLOW_LINK_RATIO = 4  # a link is reported if it is this many times slower than the median link
@@ -34,7 +34,7 @@ class Finding:
     remedy: str
 
 
-def findings(observed: Seen) -> list[Finding]:
+def findings(observed: ProbeResults) -> list[Finding]:
     """Run all checks on the results of the probes, and return problems before notes."""
     checks = (
         _check_responses,
@@ -51,7 +51,7 @@ def findings(observed: Seen) -> list[Finding]:
     return sorted(results, key=lambda finding: not finding.wrong)
 
 
-def _check_responses(observed: Seen) -> Iterator[Finding]:
+def _check_responses(observed: ProbeResults) -> Iterator[Finding]:
     """Report nodes that do not respond."""
     remedy = (
         "check that the machine is on, that the network reaches it, and that decentral is installed"
@@ -61,7 +61,7 @@ def _check_responses(observed: Seen) -> Iterator[Finding]:
         yield Finding(True, address, f"does not answer: {reason}", remedy)
 
 
-def _check_versions(observed: Seen) -> Iterator[Finding]:
+def _check_versions(observed: ProbeResults) -> Iterator[Finding]:
     """Report nodes whose Python or package versions differ from the majority's."""
     for package in ("python", *PACKAGES):
         versions = {address: node.versions.get(package) for address, node in observed.nodes.items()}
@@ -80,7 +80,7 @@ def _check_versions(observed: Seen) -> Iterator[Finding]:
                 yield Finding(True, address, f"{has}, but most nodes have {usual}", remedy)
 
 
-def _check_addresses(observed: Seen) -> Iterator[Finding]:
+def _check_addresses(observed: ProbeResults) -> Iterator[Finding]:
     """Report node addresses that are unusable or public, and host names that resolve badly."""
     hidden = unreachable([ip_of(address) for address in observed.nodes])
     for address, node in observed.nodes.items():
@@ -102,7 +102,7 @@ def _check_addresses(observed: Seen) -> Iterator[Finding]:
             yield Finding(False, address, what, remedy)
 
 
-def _check_connections(observed: Seen) -> Iterator[Finding]:
+def _check_connections(observed: ProbeResults) -> Iterator[Finding]:
     """Report failed connections, grouped by target and reason so that a firewall appears once."""
     sources_of: dict[tuple[str, str], list[str]] = defaultdict(list)
     for (source, target), reason in observed.unreached.items():
@@ -127,7 +127,7 @@ def _connection_remedy(reason: str, target: str) -> str:
     return f"there is no route to {target}: check `ip route get {target}`, and its network cable"
 
 
-def _check_exchanges(observed: Seen) -> Iterator[Finding]:
+def _check_exchanges(observed: ProbeResults) -> Iterator[Finding]:
     """Report pairs of nodes that connect but cannot exchange messages."""
     for (a, b), reason in observed.broken.items():
         what = f"connect, but cannot exchange messages: {reason}"
@@ -138,7 +138,7 @@ def _check_exchanges(observed: Seen) -> Iterator[Finding]:
         yield Finding(True, f"{a} and {b}", what, remedy)
 
 
-def _check_bandwidths(observed: Seen) -> Iterator[Finding]:
+def _check_bandwidths(observed: ProbeResults) -> Iterator[Finding]:
     """Report links that are much slower than the median link."""
     if len(observed.links) < 3:
         return
@@ -153,7 +153,7 @@ def _check_bandwidths(observed: Seen) -> Iterator[Finding]:
             yield Finding(False, f"{a} and {b}", what, remedy)
 
 
-def _check_distant_links(observed: Seen) -> Iterator[Finding]:
+def _check_distant_links(observed: ProbeResults) -> Iterator[Finding]:
     """Report the nodes whose TCP settings limit long-distance links, in a single finding."""
     if not observed.far:
         return
@@ -183,7 +183,7 @@ def _check_distant_links(observed: Seen) -> Iterator[Finding]:
     yield Finding(False, ", ".join(where), what, remedy)
 
 
-def _check_gpus(observed: Seen) -> Iterator[Finding]:
+def _check_gpus(observed: ProbeResults) -> Iterator[Finding]:
     """Report unusable GPUs, mismatched GPU counts, and missing or differing NCCL versions."""
     versions = Counter(node.nccl for node in observed.nodes.values() if node.gpus and node.nccl)
     usual = versions.most_common(1)[0][0] if versions else None
@@ -208,7 +208,7 @@ def _check_gpus(observed: Seen) -> Iterator[Finding]:
             yield Finding(False, address, counts, remedy)
 
 
-def _check_clocks(observed: Seen) -> Iterator[Finding]:
+def _check_clocks(observed: ProbeResults) -> Iterator[Finding]:
     """Report nodes whose clocks differ too much from this machine's."""
     remedy = (
         "run a time service there (`timedatectl set-ntp true`, or chrony); otherwise logs and"

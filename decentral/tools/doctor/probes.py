@@ -93,7 +93,7 @@ class Clock:
 
 
 @dataclass(frozen=True)
-class Seen:
+class ProbeResults:
     """The results of the probes, keyed by node address or by pair of addresses.
 
     Attributes:
@@ -129,7 +129,7 @@ class Seen:
 
 def diagnose(
     config: RayConfig, notify: Callable[[str], None], seconds: float = 20, timeout_s: float = 60
-) -> Seen:
+) -> ProbeResults:
     """Inspect all nodes of a Ray cluster and the links between them.
 
     Args:
@@ -175,7 +175,7 @@ def _run_probes(
     notify: Callable[[str], None],
     seconds: float,
     timeout_s: float,
-) -> Seen:
+) -> ProbeResults:
     """Run all checks with `probes`, adding nodes that do not respond to `silent`."""
     import ray
     from ray.exceptions import RayError
@@ -219,7 +219,7 @@ def _run_probes(
             if pair in answers:
                 links[pair], distances[pair] = answers[pair]
         broken |= {pair: failed[pair] for pair in pairs if pair in failed}
-    return Seen(nodes, silent, clocks, unreached, broken, links, distances)
+    return ProbeResults(nodes, silent, clocks, unreached, broken, links, distances)
 
 
 def _answers(calls: dict[Any, Any], limit_s: float) -> tuple[dict[Any, Any], dict[Any, str]]:

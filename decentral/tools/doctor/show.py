@@ -9,12 +9,12 @@ from rich.table import Table
 from rich.text import Text
 
 from decentral.tools.doctor.findings import Finding, gbps
-from decentral.tools.doctor.probes import Pair, Seen
+from decentral.tools.doctor.probes import Pair, ProbeResults
 
 MAX_LINKS = 12
 
 
-def as_json(observed: Seen, findings: list[Finding]) -> dict[str, Any]:
+def as_json(observed: ProbeResults, findings: list[Finding]) -> dict[str, Any]:
     """Return the findings, nodes and links in JSON types."""
     clocks = {address: asdict(clock) for address, clock in observed.clocks.items()}
     return {
@@ -25,7 +25,7 @@ def as_json(observed: Seen, findings: list[Finding]) -> dict[str, Any]:
     }
 
 
-def _link_as_json(observed: Seen, pair: Pair) -> dict[str, Any]:
+def _link_as_json(observed: ProbeResults, pair: Pair) -> dict[str, Any]:
     latency_s, bandwidth = observed.links[pair]
     link = {"nodes": pair, "latency_ms": latency_s * 1e3, "bandwidth_gbps": bandwidth * 8 / 1e9}
     if pair in observed.far:
@@ -34,7 +34,7 @@ def _link_as_json(observed: Seen, pair: Pair) -> dict[str, Any]:
     return link
 
 
-def tables(observed: Seen) -> list[Table]:
+def tables(observed: ProbeResults) -> list[Table]:
     """Build a table of the nodes, and a table of the slowest links if any were measured."""
     columns = ("node", "host", "interface", "python", "torch", "ray", "GPUs", "clock\nahead, s")
     nodes = Table(*columns, title="nodes", box=box.SIMPLE_HEAD, pad_edge=False)

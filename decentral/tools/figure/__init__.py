@@ -215,9 +215,11 @@ def figure(
         result = result_of(y_axis, target, run_groups)
         y_axis = Axis(y, result.name, result.title, result.unit)
 
-        def points(candidates: Sequence[Part], column: str) -> Points:
+        def points(curve_parts: Sequence[Part], column: str) -> Points:
             value = result.value if column == y_axis.column else partial(Run.final, column=column)
-            return _points_over_key(candidates, coordinates, replace(result, value=value), messages)
+            return _points_over_key(
+                curve_parts, coordinates, replace(result, value=value), messages
+            )
 
     elif target is not None:
         raise UserError("needs a key of the configs as --x, such as workers", "--target")
@@ -249,8 +251,8 @@ def figure(
         drawn.append(lines)
     for line in messages:
         say(line)
-    if len(names) > looks.MOST:
-        say(f"there are {len(names)} curves, of which only {looks.MOST} can look different")
+    if len(names) > looks.MAX_LOOKS:
+        say(f"there are {len(names)} curves, of which only {looks.MAX_LOOKS} can look different")
     means = [line.mean for lines in drawn for line in lines]
     if not means:
         raise UserError(f"no run has a finite {y_axis.title}", "--y")

@@ -95,8 +95,8 @@ def write(
     warnings = run_warnings.collect(grouped)
     for warning in warnings:
         say(f"warning: {warning}")
-    if len(grouped) > looks.MOST:
-        note(f"there are {len(grouped)} curves, of which only {looks.MOST} can look different")
+    if len(grouped) > looks.MAX_LOOKS:
+        note(f"there are {len(grouped)} curves, of which only {looks.MAX_LOOKS} can look different")
     # Choose the baseline before ranking. A baseline that was the best by chance would make the
     # other groups look worse than they are.
     baseline_group = groups.choose_baseline(grouped, baseline)

@@ -24,7 +24,7 @@ DASHES = (  # alternating lengths of line and gap, in points
     (14, 2),
     (6, 1.5, 1.5, 1.5, 1.5, 1.5),
 )
-MOST = len(COLOURS) * len(DASHES)
+MAX_LOOKS = len(COLOURS) * len(DASHES)
 CUSTOM_DASHES = (0, 4, 1)  # indices of the most distinctive dash patterns
 # The index in this list determines a built-in method's look, so all of them differ. The methods in
 # the first row have solid lines. Any other name gets a look from its hash.
@@ -69,7 +69,7 @@ def choose(curves: Sequence[tuple[str, str]], methods: Iterable[str] = ()) -> li
 
     Each method gets a distinct colour while there are enough colours. Its first variant gets the
     method's look, and further variants get the same colour with other dashes. If there is only one
-    method, its variants get distinct colours. Up to MOST curves are distinguishable.
+    method, its variants get distinct colours. Up to MAX_LOOKS curves are distinguishable.
 
     Args:
         curves: The (method, variant) pair of each curve.
@@ -116,7 +116,7 @@ def _rgb(colour: int) -> bytes:
 
 
 def _numbered(number: int) -> Look:
-    """Return a distinct look for each `number` below MOST, varying both colour and dash."""
+    """Return a distinct look for each `number` below MAX_LOOKS, varying both colour and dash."""
     colours, dashes = len(COLOURS), len(DASHES)
     shift = number // math.lcm(colours, dashes)  # shift the dashes when the pairs would repeat
     return Look(number % colours, (number + shift) % dashes)

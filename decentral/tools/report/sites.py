@@ -87,6 +87,6 @@ def read(url: str) -> Sites:
         "algorithm": "unknown",
     }
     method = {key: v for key, v in overview.run.same.items() if key.startswith("algorithm.")}
-    caption = " ".join([f"The sites of {url}.", *notes, *site_table.troubles_of(sites)])
+    caption = " ".join([f"The sites of {url}.", *notes, *site_table.reported_errors(sites)])
     table = caption, [*site_table.HEAD], site_table.rows_of(sites)
     return Sites(load(known, method), records, attendance, table)

@@ -188,7 +188,7 @@ def comm_of(
     transport: Transport,
     own_group: dist.ProcessGroup | None = None,
     *,
-    carries_on: bool = False,
+    survives_failure: bool = False,
     advice: str = "",
 ) -> PeerComm:
     """Create the communicator between this process and its counterparts on the other workers."""
@@ -196,7 +196,7 @@ def comm_of(
     make = PeerComm
     if leaders is not None and leaders.has_idle:
         make = partial(ReshardingComm, leaders, len(replica_groups.workers), replica_groups.number)
-    return make(mixing, transport, own_group, carries_on=carries_on, advice=advice)
+    return make(mixing, transport, own_group, survives_failure=survives_failure, advice=advice)
 
 
 def replica_group_of_site() -> ReplicaGroups:

@@ -20,6 +20,7 @@ from torch import Tensor
 from decentral.algorithms import Algorithm
 from decentral.algorithms.schedules import Never
 from decentral.errors import RunError, UserError
+from decentral.network.wall_clock import REAL_TIME
 from decentral.records.storage import background
 from decentral.sites import Bucket
 from decentral.sites.claims import Claims, block_size
@@ -241,7 +242,7 @@ class SiteStrategy(Strategy):
             if not isinstance(error, RunError):
                 log.error("A thread of this site has failed", exc_info=error)
             return str(error) or repr(error)
-        return machine.hopeless() if self._is_leaving else None
+        return machine.leave_failure() if self._is_leaving else None
 
     def _fail(self, why: str) -> NoReturn:
         """Leave the run, save this site's local model to a file, and raise RunError."""
@@ -317,10 +318,10 @@ class SiteStrategy(Strategy):
         self._contribute_all()
         self._is_closed = True
         threads = self._threads
-        deadline = time.monotonic() + self._over.patience_s
+        deadline = REAL_TIME.now() + self._over.patience_s
         if threads is not None:
             threads.stop(saves=True)
-        self._wait_until(lambda: not threads or threads.have_ended() or time.monotonic() > deadline)
+        self._wait_until(lambda: not threads or threads.have_ended() or REAL_TIME.now() > deadline)
         self._share_status()
 
     def restart(self) -> None:

@@ -20,7 +20,7 @@ from decentral.sites.fragment import Weights
 from decentral.sites.heartbeats import Clock
 from decentral.sites.manifests import Buffers, Parameter, Run
 from decentral.sites.site import Site
-from decentral.sites.store import BucketStore, Patient
+from decentral.sites.store import BucketStore, RetryingStore
 from decentral.wrapper.core.model import UserModel, plain_name, unwrapped
 
 log = logging.getLogger(__name__)
@@ -91,7 +91,7 @@ def join(
             " that right.",
             over.url,
         )
-    patient, clock = Patient(store), Clock()
+    patient, clock = RetryingStore(store), Clock()
     began_s = clock.now()
     try:
         run = joining.begin_or_join(patient, proposed)
