@@ -18,14 +18,21 @@ from typer.testing import CliRunner
 
 pytestmark = pytest.mark.nightly
 
-BENCHMARKS = Path(__file__).parents[1] / "benchmarks"
+ROOT = Path(__file__).parents[1]
+HELPERS = {"bad_days_program", "outer_tasks", "race_figure", "trials"}
+SCRIPTS = {
+    path.stem: path
+    for path in ROOT.glob("benchmarks/*/[!_]*.py")
+    if path.parent.name != "common" and path.stem not in HELPERS
+}
+MODULES = {name: f"benchmarks.{path.parent.name}.{name}" for name, path in SCRIPTS.items()}
+RESULTS = {path.stem: path for path in ROOT.glob("benchmarks/results/*/*.json")}
+SWEEPS = {"gossip_pga_digits", "heterogeneity", "wire_formats"}  # for `decentral compare`
 SMALL = {
     "churn": ["--steps", "60"],
     "codec": ["--rows", "8", "--rounds", "1"],
     "driver_kills": ["--engine", "ray", "--kills", "1", "--steps", "150"],
-    "gossip_pga_digits": ["--steps", "24", "--seeds", "2", "--workers", "4"],
     "gpu_rate": ["--workers", "2", "--models", "mlp", "--models", "gpt", "--rounds", "1"],
-    "heterogeneity": ["--steps", "3", "--seeds", "1", "--workers", "4"],
     "on_gpus": [
         "--processes",
         "2",
@@ -73,7 +80,6 @@ SMALL = {
         *("--lengths", "1", "--lengths", "5"),
     ],
     "unequal_data": ["--steps", "2", "--runs", "1"],
-    "wire_formats": ["--steps", "6", "--seeds", "2", "--workers", "4"],
     "transients": [
         *("--trials", "3", "--steps", "40", "--stage", "20", "--samples", "20", "--law", "own"),
         *("--workers", "4", "--workers", "6"),
@@ -196,7 +202,7 @@ DATA = {
 def run_here(name, options):
     """Run a script in this process, and return its output. It may replace signal handlers."""
     app = typer.Typer()
-    app.command()(importlib.import_module(name).main)
+    app.command()(importlib.import_module(MODULES[name]).main)
     before = signal.getsignal(signal.SIGTERM)
     try:
         done = CliRunner().invoke(app, options, catch_exceptions=False)
@@ -207,39 +213,31 @@ def run_here(name, options):
 
 
 def run_as_a_user(name, options):
-    return python("-W", "error", BENCHMARKS / f"{name}.py", *options)
+    return python("-W", "error", "-m", MODULES[name], *options, cwd=ROOT)
 
 
 @pytest.fixture(scope="module")
 def outputs(tmp_path_factory):
     with pytest.MonkeyPatch.context() as patch:
-        patch.syspath_prepend(BENCHMARKS)
+        patch.chdir(ROOT)  # scripts start their workers with `python -m`
         yield Outputs(tmp_path_factory.mktemp("benchmarks"))
 
 
 def test_every_benchmark_is_run_here_and_has_a_committed_result():
-    scripts = {path.stem for path in BENCHMARKS.glob("*.py")} - {
-        "digits",
-        "machine",
-        "outer_tasks",
-        "race_figure",
-        "ranks",
-        "segments",
-        "trials",
-    }
     # The smallest run of lost_workers takes minutes, and test_launcher.py kills workers too.
-    assert scripts == {*SMALL, *NEEDS_HOSTS, *NEEDS_S3, "lost_workers"}
-    results = {path.stem for path in (BENCHMARKS / "results").glob("*.json")}
-    assert results == scripts | MORE_RESULTS
-    for name in scripts:
-        text = (BENCHMARKS / f"{name}.py").read_text(encoding="utf-8")
+    assert {*SCRIPTS} == {*SMALL, *NEEDS_HOSTS, *NEEDS_S3, "lost_workers"}
+    assert {*RESULTS} == {*SCRIPTS, *MORE_RESULTS, *SWEEPS}
+    assert all((ROOT / f"configs/compare/{name}.yaml").exists() for name in SWEEPS)
+    for name, path in SCRIPTS.items():
+        assert RESULTS[name].parent.name == path.parent.name, name
         start = "app()" if name == "lost_workers" else "typer.run(main)"
+        text = path.read_text(encoding="utf-8")
         assert text.endswith(f'\n\nif __name__ == "__main__":\n    {start}\n'), name
 
 
 @pytest.mark.parametrize("name", SMALL)
 def test_a_result_has_the_fields_of_the_committed_one(name, outputs):
-    committed = json.loads((BENCHMARKS / "results" / f"{name}.json").read_text(encoding="utf-8"))
+    committed = json.loads(RESULTS[name].read_text(encoding="utf-8"))
     assert fields(outputs[name][0]) == fields(committed)
     assert outputs[name][0]["machine"]["cpu"]
 
@@ -256,18 +254,6 @@ def test_a_ray_run_resumes_after_its_driver_was_killed(outputs):
     assert row["kills"] == row["resumed"] == 1
     assert row["largest_difference"] <= 1e-6
     assert row["left_after_15_s"] == []
-
-
-def test_the_verdict_of_gossip_pga_digits_follows_its_figures(outputs):
-    result, text = outputs["gossip_pga_digits"]
-    versus, methods = result["gossip_pga_minus_gossip_sgd"], result["methods"]
-    below = versus["steps_with_smaller_distance"] == versus["steps_compared"]
-    mean = methods["gossip_pga"]["accuracy"]["mean"] - methods["gossip_sgd"]["accuracy"]["mean"]
-    assert mean == pytest.approx(versus["accuracy"]["mean"], abs=2e-4)  # four digits are written
-    assert versus["distance_below_at_every_step"] == below
-    assert versus["accuracy_at_least"] == (versus["accuracy"]["mean"] >= 0)
-    said = "holds" if below and versus["accuracy_at_least"] else "does not hold"
-    assert f"The claim {said} for these figures" in " ".join(text.split())
 
 
 def test_the_parts_of_a_start_sum_to_its_total(outputs):

@@ -1,7 +1,7 @@
 # The runs behind the map of winners in the README: twelve methods with 2, 8 and 32 workers, on
 # similar and on dissimilar shards of CIFAR-10 at 8x8 pixels. Each trains for three lengths, with its
 # best learning rate of six. The network only decides how many steps fit into the time, so all cells
-# of the map share these runs: `python benchmarks/race_map.py runs/map` draws it from them.
+# of the map share these runs: `python -m benchmarks.methods.race_map runs/map` draws it from them.
 # Expect: 2,664 runs; 40 minutes on two cores. With `compare.seeds=1 'compare.grid.workers=[2]'` it
 # takes about seven minutes.
 name: map

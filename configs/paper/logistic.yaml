@@ -1,7 +1,7 @@
 # The logistic regression of Gossip-PGA (Chen et al. 2021, arXiv 2105.09080): how long each method
 # is behind parallel SGD, with 20, 50 and 100 workers, data of one law (iid) or of each worker's own,
 # H = 16, learning rate 0.2 halved every 1000 steps. `decentral compare` runs one trial of each;
-# benchmarks/transients.py reads this file and runs 50 at once: benchmarks/README.md has
+# benchmarks/methods/transients.py reads this file and runs 50 at once: benchmarks/README.md has
 # the results.
 # Expect: at 50 workers, not iid, the order parallel, Gossip-PGA (exponential, grid, ring), Local
 # SGD, gossip (ring). 36 runs of 10,000 steps.

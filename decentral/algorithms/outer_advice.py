@@ -3,7 +3,7 @@
 The defaults of `diloco` are those of its paper. They move the model up to lr / (1 - momentum) = 7
 times as far as the workers did. That overshoots in a short run with the inner learning rate of
 DDP. `decentral plan`, `decentral profile` and the warning about the defaults take better values
-from here. benchmarks/outer_settings.py has the measurements, which cover only `diloco`.
+from here. benchmarks/methods/outer_settings.py has the measurements, which cover only `diloco`.
 """
 
 import inspect

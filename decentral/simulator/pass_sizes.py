@@ -10,7 +10,7 @@ from decentral.training.flat_model import FlatModel
 # by the largest tensor among these. With more workers a pass would hardly get cheaper per worker,
 # and would no longer fit the processor's caches. The limits are constants, not timed at the start
 # of a run: who shares a pass changes dropout and rounding, so two runs with one seed would differ.
-# benchmarks/simulator_rate.py compares with half and twice as many workers.
+# benchmarks/simulator/simulator_rate.py compares with half and twice as many workers.
 PASS_BYTES = {"cpu": 2**27, "cuda": 2**33}
 TENSOR_BYTES = {"cpu": 5 * 2**22, "cuda": 2**33}
 # A recorded pass starts fast, so there may be more of them: each takes as many workers as fit into
@@ -20,7 +20,7 @@ RECORDED_BYTES, MIN_RECORDED = 2**23, 16
 # another program needs a core, the run then takes three times as long.
 THREAD_BYTES = 2**22
 # Stacked convolutions become one grouped convolution, which is slow with many groups: on an H200,
-# 64 at once take a third of the time of four times 16 (benchmarks/gpu_rate.py). On a CPU,
+# 64 at once take a third of the time of four times 16 (benchmarks/simulator/gpu_rate.py). On a CPU,
 # smaller passes run side by side: threads share them evenly, also if another program needs a core.
 CHUNK_WORKERS_WITH_CONVOLUTIONS = {"cpu": 16, "cuda": 64}
 

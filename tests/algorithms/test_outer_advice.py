@@ -61,7 +61,7 @@ def test_a_short_run_warns_once_with_keys_that_end_the_warning(small, tmp_path, 
 def measured_gaps():
     """The increase of the loss over parallel_sgd, mean of the seeds, by task, rounds and workers,
     and then by the outer settings of diloco."""
-    results = json.loads((ROOT / "benchmarks/results/outer_settings.json").read_text())
+    results = json.loads((ROOT / "benchmarks/results/methods/outer_settings.json").read_text())
     losses = {run["run"]: run["loss"] for run in results["runs"]}
     gaps = defaultdict(lambda: defaultdict(list))
     for name, loss in losses.items():

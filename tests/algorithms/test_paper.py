@@ -1,17 +1,11 @@
 """Stacked trials in one simulator, and the statistics of transient stages."""
 
-import sys
-from pathlib import Path
-
 import numpy as np
 import pytest
 import torch
 
 import decentral
-from decentral.config.reading import load
-
-sys.path.insert(0, str(Path(__file__).parents[2] / "benchmarks"))
-from transients import (
+from benchmarks.methods.transients import (
     Comparison,
     Setting,
     critical_lr,
@@ -21,7 +15,8 @@ from transients import (
     transient,
     with_interval,
 )
-from trials import Trials, logistic_optimum
+from benchmarks.methods.trials import Trials, logistic_optimum
+from decentral.config.reading import load
 
 RUN = {
     "workers": 4,

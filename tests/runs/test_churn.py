@@ -1,33 +1,23 @@
 """Under churn and losses, the mean of the live workers follows its closed forms.
 
-`benchmarks/churn.py` checks them at every mixing and at every change of the members. The tests run
-it for 1,000 steps.
+`benchmarks/correctness/churn.py` checks them at every mixing and at every change of the members.
+The tests run it for 1,000 steps.
 """
-
-import importlib
-from pathlib import Path
 
 import pytest
 import torch
 
+from benchmarks.correctness import churn
 from decentral.config.reading import load
 from decentral.experiment import build
 from decentral.runs.coordinator import Coordinator
 
-BENCHMARKS = Path(__file__).parents[2] / "benchmarks"
 STEPS = 1_000
 ROUND_OFF = 1e-12  # 1e-16 of the largest parameter for each of 16 summands, and to spare
 
 
-@pytest.fixture
-def churn(monkeypatch):
-    """The benchmark."""
-    monkeypatch.syspath_prepend(BENCHMARKS)
-    return importlib.import_module("churn")
-
-
 @pytest.mark.system
-def test_lost_exchanges_and_churn_keep_the_live_mean(churn):
+def test_lost_exchanges_and_churn_keep_the_live_mean():
     row = churn.measure("ring", "rare", "exchanges", STEPS)
     assert row["steps"] == STEPS
     assert row["changes"] > 100
@@ -39,7 +29,7 @@ def test_lost_exchanges_and_churn_keep_the_live_mean(churn):
 
 
 @pytest.mark.system
-def test_lost_messages_move_the_mean_as_far_as_their_variance_says(churn):
+def test_lost_messages_move_the_mean_as_far_as_their_variance_says():
     """The squared drift of ten coordinates, in units of its variance, is chi-squared with ten
     degrees of freedom. Divided by ten, it is between 0.2 and 2.6 in 99% of the cases.
     """
@@ -50,7 +40,7 @@ def test_lost_messages_move_the_mean_as_far_as_their_variance_says(churn):
 
 
 @pytest.mark.slow
-def test_the_check_sees_a_mean_that_moves(churn):
+def test_the_check_sees_a_mean_that_moves():
     """Losing single messages moves the mean, by far more than round-off."""
     script = [{"kind": "lose", "probability": 0.05, "of": "messages"}]
     config = churn.CONFIG | {"steps": 50, "topology": {"name": "ring"}, "faults": script}
@@ -60,7 +50,7 @@ def test_the_check_sees_a_mean_that_moves(churn):
 
 
 @pytest.mark.slow
-def test_without_learning_the_live_workers_reach_consensus(churn):
+def test_without_learning_the_live_workers_reach_consensus():
     """With lr 0, lost exchanges, and six workers that leave one by one."""
     script = [{"kind": "kill", "worker": w, "step": 3 * w + 2} for w in range(6)]
     script += [{"kind": "lose", "probability": 0.05}]

@@ -1,6 +1,6 @@
 """Sites that exchange through an S3 server lose no round, whoever is slow, late, broken or killed.
 
-`benchmarks/sites.py` does the same with slow lines, and measures what it costs.
+`benchmarks/buckets/sites.py` does the same with slow lines, and measures what it costs.
 """
 
 import os

@@ -331,7 +331,7 @@ def test_a_plan_ranks_by_the_time_to_the_same_loss():
     ],
 )
 def test_the_extra_steps_of_a_method_are_those_of_the_map(method, candidate, data):
-    losses = json.loads((ROOT / "benchmarks/results/race_map.json").read_text())["losses"]
+    losses = json.loads((ROOT / "benchmarks/results/methods/race_map.json").read_text())["losses"]
     rows = [row for row in losses if (row["workers"], row["data"]) == (8, data)]
     of = {(row["method"], row["steps"]): row["loss"] for row in rows}
     ddp = {steps: loss for (name, steps), loss in of.items() if name == "Parallel-SGD"}

@@ -16,17 +16,21 @@ from decentral.tools.compare.spec import read_sweep
 from decentral.tools.plan.worth import KEPT, WORTH_OF_TWO, Range, ddp_worth
 
 WORKERS = {"gpt_2": 2, "gpt_2_short": 2, "cnn": 2, "lora": 2, "gpt_8": 8}
-RUNS = json.loads((ROOT / "benchmarks/results/equal_steps.json").read_text())["runs"]
+RUNS = json.loads((ROOT / "benchmarks/results/methods/equal_steps.json").read_text())["runs"]
 # The stored name and the steps of each task, by its name in a config, workers and batch size.
+GPT_TASK = "benchmarks.methods.quantized.tasks:characters"
 TASKS = {
     ("images", 2, 4): ("cnn", 1500),
     ("images", 8, 4): ("cnn_non_iid", 600),
-    ("quantized.tasks:characters", 2, 2): ("gpt_2", 1200),
-    ("quantized.tasks:characters", 2, 8): ("gpt_2_short", 300),
-    ("quantized.tasks:characters", 8, 2): ("gpt_8", 600),
+    (GPT_TASK, 2, 2): ("gpt_2", 1200),
+    (GPT_TASK, 2, 8): ("gpt_2_short", 300),
+    (GPT_TASK, 8, 2): ("gpt_8", 600),
     ("table", 16, 35): ("table", 1000),
 }
-SWEEPS = [ROOT / "configs/compare/quantized.yaml", *(ROOT / "benchmarks/quantized").glob("*.yaml")]
+SWEEPS = [
+    ROOT / "configs/compare/quantized.yaml",
+    *(ROOT / "benchmarks/methods/quantized").glob("*.yaml"),
+]
 
 
 def measured_worths(task):
@@ -69,10 +73,9 @@ def test_the_documented_sweeps_have_the_stored_runs_with_the_best_rates():
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["gpt", "table"])
 def test_the_methods_of_the_benchmarks_sweeps_build(name, tmp_path, monkeypatch):
-    monkeypatch.syspath_prepend(ROOT / "benchmarks")
     monkeypatch.chdir(tmp_path)
     (tmp_path / "novels.txt").write_text("It was the best of times. " * 2000)
-    points = documented_points(ROOT / f"benchmarks/quantized/{name}.yaml")
+    points = documented_points(ROOT / f"benchmarks/methods/quantized/{name}.yaml")
     for point in {point.method: point for point in points}.values():
         assert build(point.config).message_size > 0
 

@@ -7,7 +7,7 @@ fraction of DDP's gain:
 
     worth = 1 + kept * (worth of DDP - 1)
 
-The ranges here are from benchmarks/results/equal_steps.json, whose models are small.
+The ranges here are from benchmarks/results/methods/equal_steps.json, whose models are small.
 """
 
 import math

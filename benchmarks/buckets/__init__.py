@@ -1,0 +1,1 @@
+"""What does it cost to train at sites that share a bucket?"""

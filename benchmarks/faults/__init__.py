@@ -1,0 +1,1 @@
+"""Do runs survive failures of workers, hosts and the driver?"""

@@ -1,0 +1,1 @@
+"""Which training method is best?"""

@@ -1,0 +1,1 @@
+"""How fast is training on real processes and slow networks?"""

@@ -1,0 +1,1 @@
+"""How fast is the simulator, and how much memory does it need?"""
