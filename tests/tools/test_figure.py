@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from command_line import call
 from fake_runs import record, write_run
 
 import decentral
@@ -103,7 +104,7 @@ def test_all_workers_are_sorted(with_workers):
     )
 
 
-def test_a_figure_may_be_a_table(with_workers, tmp_path):
+def test_a_figure_may_be_a_table(with_workers, tmp_path, capsys):
     """The mean over two seeds whose accuracies differ by 0.1. Parallel SGD has no topology."""
     out = tmp_path / "new folder" / "table.md"
     write([with_workers], out, x="topology", y="eval_accuracy_worst", labels=["ours=Our method"])
@@ -114,7 +115,7 @@ def test_a_figure_may_be_a_table(with_workers, tmp_path):
     assert rows[2][1] == "0.150 ± 0.071"
     from_command = tmp_path / "command.md"
     options = ["--x", "topology", "--y", "eval_accuracy_worst", "--label", "ours=Our method"]
-    call("figure", str(with_workers), *options, "--out", str(from_command))
+    call(capsys, "figure", str(with_workers), *options, "--out", str(from_command))
     assert from_command.read_text() == out.read_text()
     with pytest.raises(UserError, match="--panels: applies only to figures"):
         write([with_workers], out, x="topology", panels="topology")
