@@ -6,6 +6,7 @@ import random
 import signal
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import hosts
 import numpy as np
@@ -16,16 +17,22 @@ from pretrained import write_model, write_text
 from runs import python
 from typer.testing import CliRunner
 
+from benchmarks.common.driver import Report, Seed, build_app
+
 pytestmark = pytest.mark.nightly
 
 ROOT = Path(__file__).parents[1]
-HELPERS = {"bad_days_program", "outer_tasks", "race_figure", "trials"}
+HELPERS = {"bad_days_program", "baseline", "outer_tasks", "race_figure", "trials"}
 SCRIPTS = {
     path.stem: path
     for path in ROOT.glob("benchmarks/*/[!_]*.py")
     if path.parent.name != "common" and path.stem not in HELPERS
 }
-MODULES = {name: f"benchmarks.{path.parent.name}.{name}" for name, path in SCRIPTS.items()}
+# The benchmarks that are subcommands of `python -m benchmarks.FOLDER`.
+SUBCOMMANDS = {
+    *("gpu_rate", "how_fast", "memory", "mixing", "scale", "simulator_rate"),
+    *("bad_days", "driver_kills", "soak"),
+}
 RESULTS = {path.stem: path for path in ROOT.glob("benchmarks/results/*/*.json")}
 SWEEPS = {"gossip_pga_digits", "heterogeneity", "wire_formats"}  # for `decentral compare`
 SMALL = {
@@ -61,7 +68,7 @@ SMALL = {
     "language_models": ["--width", "16", "--steps", "8", "--runs", "14"],
     "lora": ["--averages", "1", "--period", "2", "--length", "16", "--seeds", "1"],
     "memory": ["--workers", "2", "--hidden", "8", "--steps", "2"],
-    "mixing": ["--workers", "9", "--parameters", "20", "--pairs", "1"],
+    "mixing": ["--workers", "9", "--parameters", "20", "--rounds", "1"],
     "race_map": ["--every", "9"],
     "published_diloco": ["--width", "8"],
     "scale": [
@@ -72,7 +79,7 @@ SMALL = {
     "outer_settings": ["--steps", "10", "--runs", "12"],
     "site_size": ["--parameters", "1000", "--sites", "2", "--rounds", "2", "--step-ms", "10"],
     "simulated_sites": ["--workers", "2", "--width", "4", "--steps", "10"],
-    "simulator_rate": ["--workers", "3", "--repeats", "1", "--seconds", "0"],
+    "simulator_rate": ["--workers", "3", "--rounds", "1", "--seconds", "0"],
     # The fault is after 2 s.
     "soak": ["--faults", "1", "--kinds", "kill", "--steps", "600", "--seed", "206"],
     "startup": [
@@ -199,13 +206,23 @@ DATA = {
 }
 
 
+def command_of(name):
+    """Return the words that follow `python -m` to start a benchmark."""
+    package = f"benchmarks.{SCRIPTS[name].parent.name}"
+    return [package, name] if name in SUBCOMMANDS else [f"{package}.{name}"]
+
+
 def run_here(name, options):
     """Run a script in this process, and return its output. It may replace signal handlers."""
-    app = typer.Typer()
-    app.command()(importlib.import_module(MODULES[name]).main)
+    module, *subcommand = command_of(name)
+    if subcommand:
+        app = importlib.import_module(f"{module}.__main__").app
+    else:
+        app = typer.Typer()
+        app.command()(importlib.import_module(module).main)
     before = signal.getsignal(signal.SIGTERM)
     try:
-        done = CliRunner().invoke(app, options, catch_exceptions=False)
+        done = CliRunner().invoke(app, [*subcommand, *options], catch_exceptions=False)
     finally:
         signal.signal(signal.SIGTERM, before)
     assert done.exit_code == 0, done.output
@@ -213,7 +230,7 @@ def run_here(name, options):
 
 
 def run_as_a_user(name, options):
-    return python("-W", "error", "-m", MODULES[name], *options, cwd=ROOT)
+    return python("-W", "error", "-m", *command_of(name), *options, cwd=ROOT)
 
 
 @pytest.fixture(scope="module")
@@ -230,9 +247,22 @@ def test_every_benchmark_is_run_here_and_has_a_committed_result():
     assert all((ROOT / f"configs/compare/{name}.yaml").exists() for name in SWEEPS)
     for name, path in SCRIPTS.items():
         assert RESULTS[name].parent.name == path.parent.name, name
-        start = "app()" if name == "lost_workers" else "typer.run(main)"
-        text = path.read_text(encoding="utf-8")
+        start = "app()" if name in {*SUBCOMMANDS, "lost_workers"} else "typer.run(main)"
+        program = path.with_name("__main__.py") if name in SUBCOMMANDS else path
+        text = program.read_text(encoding="utf-8")
         assert text.endswith(f'\n\nif __name__ == "__main__":\n    {start}\n'), name
+
+
+def test_a_driver_writes_the_results_of_a_failed_check_and_exits_with_1(tmp_path):
+    def run(seed: Seed = 0):
+        return Report({"seed": seed}, passed=seed == 0)
+
+    modules = [SimpleNamespace(__name__=f"folder.{name}", run=run) for name in ("a", "b")]
+    app, out = build_app(None, modules), tmp_path / "out.json"
+    assert CliRunner().invoke(app, ["a"]).exit_code == 0
+    assert CliRunner().invoke(app, ["b", "--seed", "3", "--out", str(out)]).exit_code == 1
+    result = json.loads(out.read_text(encoding="utf-8"))
+    assert (result["benchmark"], result["seed"]) == ("b", 3)
 
 
 @pytest.mark.parametrize("name", SMALL)

@@ -4,14 +4,21 @@ import importlib.metadata
 import json
 import os
 import platform
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 import torch
 
 
-def describe(started: float) -> dict[str, Any]:
-    """`started`: the load average of a minute when the benchmark began, `os.getloadavg()[0]`."""
+def describe(started: float, packages: Sequence[str] = ()) -> dict[str, Any]:
+    """Describe the processor, its load and the installed versions.
+
+    Args:
+        started: The load average when the benchmark began, `os.getloadavg()[0]`.
+        packages: Packages to list besides decentral, torch and numpy.
+    """
+    names = "decentral", "torch", "numpy", *packages
     return {
         "cpu": _cpu_model(),
         "cores": os.cpu_count(),
@@ -20,7 +27,7 @@ def describe(started: float) -> dict[str, Any]:
         "system": platform.system(),
         "versions": {
             "python": platform.python_version(),
-            **{name: importlib.metadata.version(name) for name in ("decentral", "torch", "numpy")},
+            **{name: importlib.metadata.version(name) for name in names},
         },
     }
 

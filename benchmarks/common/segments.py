@@ -1,6 +1,5 @@
-"""Steps of an engine or of a worker, so many at a call, and their times: what benchmarks share."""
+"""Functions that run a fixed number of steps of an engine or a worker in each call."""
 
-import statistics
 from collections.abc import Callable
 
 from decentral.algorithms import Algorithm
@@ -41,8 +40,3 @@ def scheduled(
             step = stop
 
     return call
-
-
-def median_ratio(a: list[float], b: list[float]) -> float:
-    """Of figures taken in the same round."""
-    return statistics.median(x / y for x, y in zip(a, b, strict=True))

@@ -5,7 +5,7 @@ The run must end, with every record once and right, and no healthy worker taken 
 with 1 if not. For each fault, it measures the longest time in which no worker took a step. Needs
 root and iproute2.
 
-    python -m benchmarks.faults.bad_days --command run --out benchmarks/results/faults/bad_days.json
+    python -m benchmarks.faults bad_days --command run --out benchmarks/results/faults/bad_days.json
 """
 
 import json
@@ -27,10 +27,14 @@ from typing import Annotated, Any
 
 import typer
 from rich import box
-from rich.console import Console
 from rich.table import Table
 
-from benchmarks.common import machine, ranks
+from benchmarks.common import ranks
+from benchmarks.common.driver import (
+    Report,
+    Seed,
+    console,
+)
 from benchmarks.common.ranks import hosts
 from benchmarks.faults import bad_days_program as program
 from decentral.records import run_directory
@@ -39,20 +43,22 @@ WORKERS, CPUS = 5, 2  # CPUS: of a host, which has room for so many workers
 KINDS = ("vanish", "cut", "bad_start", "kill", "bad_step", "rival")
 ONCE = ("stall", "stop", "hang")  # these take minutes
 STALL_S, BAD_S, PATIENCE_S = 120, 35, 900
-console = Console()
 
 
-def main(
-    command: Annotated[list[str] | None, typer.Option(help="run or launch; else both.")] = None,
-    faults: Annotated[int, typer.Option(min=1, help="For each command.")] = 15,
-    build_s: Annotated[float, typer.Option(min=0, help="To build the model.")] = 20,
-    kind: Annotated[list[str] | None, typer.Option(help="Only these faults.")] = None,
-    seed: Annotated[int, typer.Option(help="Of the moments and the victims.")] = 0,
-    out: Annotated[Path | None, typer.Option(help="Write the figures there, as JSON.")] = None,
-) -> None:
-    """Let faults follow each other on three hosts, and check the records of the run."""
+def run(
+    command: Annotated[
+        list[str] | None, typer.Option(help="run or launch. The default is both.")
+    ] = None,
+    faults: Annotated[int, typer.Option(min=1, help="Number of faults for each command.")] = 15,
+    build_s: Annotated[float, typer.Option(min=0, help="Seconds to build the model.")] = 20,
+    kind: Annotated[
+        list[str] | None, typer.Option(help="Inject only this kind of fault. Can be repeated.")
+    ] = None,
+    seed: Seed = 0,
+) -> Report:
+    """Inject a series of faults on three hosts, and check the records of the run."""
     ranks.check_hosts()
-    load, usual = os.getloadavg()[0], cycle(kind or KINDS)
+    usual = cycle(kind or KINDS)
     once = ONCE if not kind and faults >= len(KINDS + ONCE) else ()
     kinds = [next(usual) for _ in range(faults - len(once))]
     for number, rare in enumerate(once, 1):
@@ -68,12 +74,9 @@ def main(
 
     days = [one(name) for name in command or ["run", "launch"]]
     console.print(table(days))
-    if out is not None:
-        settings = {"workers": WORKERS, "build_s": build_s, "seed": seed}
-        result = {"benchmark": "bad_days", "settings": settings, "runs": days}
-        machine.write(result | {"machine": machine.describe(load)}, out)
-    if any(day["wrong"] for day in days):
-        raise typer.Exit(1)
+    settings = {"workers": WORKERS, "build_s": build_s, "seed": seed}
+    passed = not any(day["wrong"] for day in days)
+    return Report({"settings": settings, "runs": days}, passed=passed)
 
 
 class Day:
@@ -265,10 +268,10 @@ class Day:
         return max(after - before for before, after in pairwise([since, *moments]))
 
 
-def wrong_records(run: Path, steps: int) -> list[str]:
+def wrong_records(folder: Path, steps: int) -> list[str]:
     """What is wrong with the records. Their numbers of workers must explain their bytes."""
-    rows, period = run_directory.read(run / "metrics.jsonl"), program.PERIOD
-    failures = json.loads((run / "summary.json").read_text())["failures"]
+    rows, period = run_directory.read(folder / "metrics.jsonl"), program.PERIOD
+    failures = json.loads((folder / "summary.json").read_text())["failures"]
     wrong = []
     # A failure may delay a record by some steps.
     if [row["step"] // period for row in rows] != [*range(1, steps // period + 1)]:
@@ -303,7 +306,3 @@ def table(days: list[dict[str, Any]]) -> Table:
         grid.add_row(kind, *cells)
     grid.add_row("all holds", *("NO" if day["wrong"] else "yes" for day in days))
     return grid
-
-
-if __name__ == "__main__":
-    typer.run(main)

@@ -5,7 +5,7 @@ quarter of the kills come at any moment, start-up included, the others during tr
 must equal that of a run that nobody killed: bit for bit in the simulator, to 1e-6 on Ray. The
 benchmark also counts the processes that are left after each kill.
 
-    python -m benchmarks.faults.driver_kills --out benchmarks/results/faults/driver_kills.json
+    python -m benchmarks.faults driver_kills --out benchmarks/results/faults/driver_kills.json
 """
 
 import os
@@ -23,11 +23,14 @@ import psutil
 import torch
 import typer
 import yaml
-from rich import box
-from rich.console import Console
 from rich.table import Table
 
-from benchmarks.common import machine
+from benchmarks.common.driver import (
+    Report,
+    Seed,
+    console,
+    summary_table,
+)
 from decentral.records import run_directory as records
 
 CONFIG: dict[str, Any] = {
@@ -50,31 +53,24 @@ PATIENCE_S = 15.0  # for the run's processes to go, once the driver is dead
 AGENTS = ("DashboardAgent", "RuntimeEnvAgent")  # Ray's; they look for their dead cluster a minute
 
 
-def main(
-    engine: Annotated[list[str] | None, typer.Option(help="sim or ray; both by default.")] = None,
-    kills: Annotated[int, typer.Option(min=1, help="Of each engine's driver.")] = 30,
-    steps: Annotated[int, typer.Option(min=50, help="Of a run.")] = 600,
-    seed: Annotated[int, typer.Option(help="Of the moments.")] = 0,
-    out: Annotated[Path | None, typer.Option(help="Write the figures there, as JSON.")] = None,
-) -> None:
-    """Kill drivers at random moments, go on, and compare with a run that nobody killed."""
-    started = os.getloadavg()[0]
+def run(
+    engine: Annotated[
+        list[str] | None, typer.Option(help="sim or ray. The default is both.")
+    ] = None,
+    kills: Annotated[int, typer.Option(min=1, help="Number of kills for each engine.")] = 30,
+    steps: Annotated[int, typer.Option(min=50, help="Steps of each run.")] = 600,
+    seed: Seed = 0,
+) -> Report:
+    """Kill the driver at random times, resume, and compare with an uninterrupted run."""
     rows = []
-    console = Console()
     with tempfile.TemporaryDirectory() as folder:
         for name in engine or ["sim", "ray"]:
             row = Killer(name, steps, Path(folder) / name, random.Random(seed)).kill(kills)
             console.print(table(row))
             rows.append(row)
-    if out is not None:
-        result = {
-            "benchmark": "driver_kills",
-            "settings": CONFIG | {"steps": steps, "seed_of_moments": seed},
-            "engines": rows,
-            "machine": machine.describe(started),
-        }
-        machine.write(result, out)
-        console.print(f"written to {out}")
+    settings = CONFIG | {"steps": steps, "seed_of_moments": seed}
+    passed = all(row["equal"] for row in rows)
+    return Report({"settings": settings, "engines": rows}, passed=passed)
 
 
 class Killer:
@@ -220,9 +216,6 @@ def relative(a: torch.Tensor, b: torch.Tensor) -> torch.Tensor:
 
 
 def table(row: dict[str, Any]) -> Table:
-    grid = Table(title=f"{row['engine']}: {row['kills']} kills of the driver", box=box.SIMPLE_HEAD)
-    grid.add_column("")
-    grid.add_column("", justify="right")
     gone = row["seconds_until_gone"]
     verdict = "yes" if row["equal"] else "NO"
     figures = {
@@ -234,10 +227,4 @@ def table(row: dict[str, Any]) -> Table:
         "left after 15 s": ", ".join(row["left_after_15_s"]) or "none",
         "kills after which Ray's own agents stayed": f"{row['kills_that_left_agents_of_ray']}",
     }
-    for name, figure in figures.items():
-        grid.add_row(name, figure)
-    return grid
-
-
-if __name__ == "__main__":
-    typer.run(main)
+    return summary_table(f"{row['engine']}: {row['kills']} kills of the driver", figures)

@@ -8,7 +8,7 @@ lacks a record, or is clearly worse.
 
 Dropping packets needs root and nftables. Without them, there are only the other faults.
 
-    python -m benchmarks.faults.soak --faults 50 --out benchmarks/results/faults/soak.json
+    python -m benchmarks.faults soak --faults 50 --out benchmarks/results/faults/soak.json
 """
 
 import json
@@ -27,15 +27,17 @@ from pathlib import Path
 from typing import Annotated, Any, NamedTuple
 
 import psutil
-import ray
 import torch
 import typer
-from rich import box
-from rich.console import Console
 from rich.table import Table
 
 import decentral
-from benchmarks.common import machine
+from benchmarks.common.driver import (
+    Report,
+    Seed,
+    console,
+    summary_table,
+)
 from decentral.records import run_directory as records
 from decentral.records.progress import Watcher
 
@@ -71,47 +73,34 @@ AFTER_S = 2.0  # at most, from the first to the second of two, one after another
 WORSE = 0.03  # accuracy that a method may lose in the mean; a worker's data goes with it
 
 
-def main(
-    faults: Annotated[int, typer.Option(min=1, help="Over all runs.")] = 50,
+def run(
+    faults: Annotated[int, typer.Option(min=1, help="Number of faults over all runs.")] = 50,
     kinds: Annotated[
-        list[str] | None, typer.Option(help="Of faults: kill, hang, loss; by default all.")
+        list[str] | None, typer.Option(help="kill, hang or loss. The default is all three.")
     ] = None,
-    steps: Annotated[int, typer.Option(min=20, help="Of a run.")] = 2500,
-    seed: Annotated[int, typer.Option(help="Of the moments.")] = 0,
-    out: Annotated[Path | None, typer.Option(help="Write the figures there, as JSON.")] = None,
-) -> None:
-    """Have workers fail at random moments, and see whether and how soon the others go on."""
-    started = os.getloadavg()[0]
-    torch.set_num_threads(1)  # as each worker has; more would spin, where others need the cores
-    console = Console()
+    steps: Annotated[int, typer.Option(min=20, help="Steps of each run.")] = 2500,
+    seed: Seed = 0,
+) -> Report:
+    """Make Ray workers fail at random times, and measure how soon the run recovers."""
+    torch.set_num_threads(1)  # as in the workers; more threads would take their cores
     shares = {kind: KINDS[kind] for kind in kinds or KINDS}
     if "loss" in shares and (os.geteuid() != 0 or shutil.which("nft") is None):
         console.print("no packets are lost: that needs root and nftables")
         del shares["loss"]
     rng = random.Random(seed)
     runs: list[Run] = []
-    while (done := sum(len(run.faults) for run in runs)) < faults:
+    while (done := sum(len(each.faults) for each in runs)) < faults:
         runs.append(Run.numbered(len(runs), steps))
-        runs[-1].go(min(FAULTS_A_RUN, faults - done), shares, rng, console)
+        runs[-1].go(min(FAULTS_A_RUN, faults - done), shares, rng)
         if not runs[-1].faults:
             raise typer.BadParameter(
                 f"a run of {steps} was over before a fault; take more", param_hint="--steps"
             )
     summary = summarised(runs)
     console.print(table(summary))
-    if out is not None:
-        result = {
-            "benchmark": "soak",
-            "settings": CONFIG | {"methods": METHODS, "steps": steps, "seed_of_moments": seed},
-            **summary,
-            "each": [run.row() for run in runs],
-            "machine": machine.describe(started),
-        }
-        result["machine"]["versions"]["ray"] = ray.__version__
-        machine.write(result, out)
-        console.print(f"written to {out}")
-    if not summary["holds"]:
-        raise typer.Exit(1)
+    settings = CONFIG | {"methods": METHODS, "steps": steps, "seed_of_moments": seed}
+    results = {"settings": settings, **summary, "each": [each.row() for each in runs]}
+    return Report(results, passed=summary["holds"], packages=["ray"])
 
 
 class Fault(NamedTuple):
@@ -153,9 +142,7 @@ class Run:
             steps=steps,
         )
 
-    def go(
-        self, faults: int, shares: dict[str, float], rng: random.Random, console: Console
-    ) -> None:
+    def go(self, faults: int, shares: dict[str, float], rng: random.Random) -> None:
         name = f"{self.method}, {self.policy}, {self.workers} workers"
 
         def say(line: str) -> None:
@@ -407,9 +394,6 @@ def spread(values: list[float]) -> dict[str, float]:
 
 def table(summary: dict[str, Any]) -> Table:
     title = ", ".join(f"{kind} {count}" for kind, count in summary["faults"].items())
-    grid = Table(title=f"faults: {title}", box=box.SIMPLE_HEAD)
-    grid.add_column("")
-    grid.add_column("", justify="right")
     figures = {
         "runs brought to their end": f"{summary['runs_that_ended']} of {summary['runs']}",
         "every record there, once": f"{summary['runs_whole']} of {summary['runs']}",
@@ -428,10 +412,4 @@ def table(summary: dict[str, Any]) -> Table:
             f" {row['undisturbed']['mean']:.3f} ± {row['undisturbed']['deviation']:.3f}"
         )
     figures["all holds"] = "yes" if summary["holds"] else "NO"
-    for name, figure in figures.items():
-        grid.add_row(name, figure)
-    return grid
-
-
-if __name__ == "__main__":
-    typer.run(main)
+    return summary_table(f"faults: {title}", figures)

@@ -43,7 +43,7 @@ from torch import Tensor, nn
 import decentral
 from benchmarks.common import machine, ranks
 from benchmarks.common.ranks import distance, hosts
-from benchmarks.common.segments import median_ratio
+from benchmarks.common.timing import median_ratio
 from decentral import topology as topologies
 from decentral.clock.clock import Clock
 from decentral.clock.links import bytes_per_second

@@ -33,7 +33,7 @@ from rich.table import Table
 import decentral
 from benchmarks.common import machine, ranks
 from benchmarks.common.ranks import hosts
-from benchmarks.common.segments import median_ratio
+from benchmarks.common.timing import median_ratio
 from decentral.config.reading import load
 from decentral.experiment import Experiment, build
 from decentral.network.peer import PeerComm

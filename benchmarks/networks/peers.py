@@ -37,7 +37,7 @@ from torch.distributed.algorithms.model_averaging.averagers import PeriodicModel
 
 import decentral
 from benchmarks.common import machine, ranks
-from benchmarks.common.segments import median_ratio
+from benchmarks.common.timing import median_ratio
 from decentral.config.reading import load
 from decentral.experiment import Experiment, build
 from decentral.network.tcp import gloo

@@ -11,32 +11,36 @@ It also times
   convolutions by the number of workers in a pass,
 - x <- W x, compared with degree + 1 copies of x.
 
-    python -m benchmarks.simulator.gpu_rate --out benchmarks/results/simulator/gpu_rate.json
+    python -m benchmarks.simulator gpu_rate --out benchmarks/results/simulator/gpu_rate.json
 
 Without a GPU it runs on the CPU, small, and says so.
 """
 
-import copy
-import os
 import statistics
 import time
 from collections.abc import Callable
 from itertools import pairwise
-from pathlib import Path
 from typing import Annotated, Any
 
 import torch
 import typer
 from rich import box
-from rich.console import Console
 from rich.table import Table
 from torch import Tensor, nn
 from torch.nn import functional
 
 import decentral
-from benchmarks.common import machine, segments
-from benchmarks.common.segments import median_ratio
+from benchmarks.common import segments
+from benchmarks.common.driver import (
+    Models,
+    Report,
+    Rounds,
+    Workers,
+    console,
+)
+from benchmarks.common.timing import in_turns, median_ratio, timed
 from benchmarks.simulator import mixing
+from benchmarks.simulator.baseline import single_model
 from decentral.config.reading import load
 from decentral.experiment import Experiment, build
 from decentral.simulator.engine import Simulator
@@ -56,16 +60,19 @@ if DEVICE == "cpu":
     BATCH = {model: max(2, size // 8) for model, size in BATCH.items()}
 
 
-def main(
-    workers: Annotated[list[int] | None, typer.Option(help="n; may be given repeatedly.")] = None,
-    models: Annotated[list[str] | None, typer.Option(help="Of " + ", ".join(BATCH))] = None,
-    rounds: Annotated[int, typer.Option(min=1, help="At most, for each model and n.")] = 9,
-    seconds: Annotated[float, typer.Option(min=1, help="For all; what is left then is not.")] = 160,
-    out: Annotated[Path | None, typer.Option(help="Write the figures there, as JSON.")] = None,
-) -> None:
-    """Time models and numbers of workers: by default all, for 8, 64, 256 and 1024."""
-    console = Console(width=120)
-    started, began = os.getloadavg()[0], time.monotonic()
+def run(
+    workers: Workers = None,
+    models: Models = None,
+    rounds: Rounds = 9,
+    seconds: Annotated[
+        float, typer.Option(min=1, help="Total time. Cases that have not started are skipped.")
+    ] = 160,
+) -> Report:
+    """Compare a simulated step on a GPU with a step of one model on the same samples.
+
+    The defaults are the models mlp, cnn, resnet20 and gpt, with 8, 64, 256 and 1,024 workers.
+    """
+    began = time.monotonic()
     if DEVICE == "cpu":
         console.print("there is no CUDA device here: on the CPU, and small")
         workers = workers or [8]
@@ -89,17 +96,9 @@ def main(
         console.print(f"gradient of {row['workers']} {row['model']}: {said or row['left_out']}")
     averages = averaging()
     console.print(averages_table(averages))
-    if out is not None:
-        result = {
-            "benchmark": "gpu_rate",
-            "settings": {"rounds": rounds, "period": PERIOD, "batch": BATCH, "optimizer": SGD},
-            "sizes": rows,
-            "gradients": passes,
-            "averaging": averages,
-            "machine": machine.describe(started) | {"device": device_name()},
-        }
-        machine.write(result, out)
-        console.print(f"written to {out}, after {time.monotonic() - began:.0f} s")
+    settings = {"rounds": rounds, "period": PERIOD, "batch": BATCH, "optimizer": SGD}
+    results = {"settings": settings, "sizes": rows, "gradients": passes, "averaging": averages}
+    return Report(results, device=device_name())
 
 
 def guarded(model: str, n: int, do: Callable[[Experiment], dict[str, Any]]) -> dict[str, Any]:
@@ -241,17 +240,12 @@ def measure(experiment: Experiment, rounds: int, seconds: float) -> dict[str, An
     simulator = Simulator(experiment)
     ours = simulation(simulator)
     launched = simulation(Simulator(without_graphs(experiment)))
-    train = single_model(experiment)
-    halves = {"simulated": ours, "launched": launched, "single": train}
-    for half in halves.values():  # to warm up
-        half()
-    times: dict[str, list[float]] = {name: [] for name in halves}
-    began = time.monotonic()
-    while len(times["single"]) < rounds and (
-        not times["single"] or time.monotonic() - began < seconds
-    ):
-        for name in list(halves)[:: 1 if len(times["single"]) % 2 == 0 else -1]:
-            times[name].append(timed(halves[name]) / PERIOD)
+    single = single_model(experiment, PERIOD, SGD, device=DEVICE)
+    variants = {"simulated": ours, "launched": launched, "single": single}
+    for train in variants.values():  # to warm up
+        train()
+    periods_s = in_turns(variants, rounds, max_seconds=seconds).wall_s
+    times = {name: [period_s / PERIOD for period_s in periods_s[name]] for name in variants}
     step_s = statistics.median(times["simulated"])
     replica = simulator.replica
     assert isinstance(replica, SynchronousReplica), "the methods measured here have steps"
@@ -278,26 +272,6 @@ def simulation(simulator: Simulator) -> Callable[[], None]:
     return segments.in_a_row(simulator.run, PERIOD, Averaging.NEIGHBOURS, global_average=True)
 
 
-def single_model(experiment: Experiment) -> Callable[[], None]:
-    """PERIOD steps of one model, each on all workers' samples, drawn as the simulator does."""
-    model = copy.deepcopy(experiment.task.model).to(DEVICE)
-    optimizer = torch.optim.SGD(model.parameters(), **SGD)
-    sampler = experiment.sampler(list(range(experiment.config.workers)))
-    step = 0
-
-    def period() -> None:
-        nonlocal step
-        for _ in range(PERIOD):
-            batch = fetch(experiment.task.train, sampler.indices(step))
-            inputs, target = (part.flatten(0, 1) for part in batch)
-            optimizer.zero_grad()
-            experiment.task.loss(model(inputs), target).backward()
-            optimizer.step()
-            step += 1
-
-    return period
-
-
 def parts(experiment: Experiment, replica: SynchronousReplica) -> dict[str, float]:
     """Milliseconds of each part of a simulated step, timed alone: the best of three."""
     sampler = experiment.sampler(list(range(experiment.config.workers)))
@@ -305,7 +279,7 @@ def parts(experiment: Experiment, replica: SynchronousReplica) -> dict[str, floa
 
     def best_ms(part: Callable[[], object]) -> float:
         part()
-        return min(timed(part) for _ in range(3)) * 1e3
+        return min(timed(part).wall_s for _ in range(3)) * 1e3
 
     with torch.no_grad():
         draw = best_ms(lambda: fetch(experiment.task.train, sampler.indices(1)))
@@ -353,7 +327,7 @@ def ways(experiment: Experiment, seconds: float) -> list[dict[str, Any]]:
 def best_pass(do: Callable[[], object]) -> float:
     for _ in range(3):
         do()
-    return statistics.median(timed(do) for _ in range(5)) * 1e3
+    return statistics.median(timed(do).wall_s for _ in range(5)) * 1e3
 
 
 # Averaging.
@@ -366,7 +340,7 @@ def averaging() -> list[dict[str, Any]]:
         x = torch.randn(n, size, device=DEVICE)
         for topology in mixing.built(n):
             if len(topology.matrices) == 1:
-                row = mixing.mixing(topology, x, pairs=3)
+                row = mixing.mixing(topology, x, rounds=3)
                 kept = ("topology", "workers", "parameters", "copies", "mix_ms", "copy_ms")
                 rows.append({key: row[key] for key in kept} | {"ratio": row["clock_ratio"]})
     return rows
@@ -384,21 +358,7 @@ def averages_table(rows: list[dict[str, Any]]) -> Table:
     return grid
 
 
-# Time.
-
-
-def timed(do: Callable[[], object]) -> float:
-    """Seconds until all is computed."""
-    synchronize()
-    start = time.perf_counter()
-    do()
-    synchronize()
-    return time.perf_counter() - start
-
-
-def synchronize() -> None:
-    if DEVICE == "cuda":
-        torch.cuda.synchronize()
+# Output.
 
 
 def device_name() -> str:
@@ -436,7 +396,3 @@ def table(rows: list[dict[str, Any]]) -> Table:
 
 def shown(value: Any) -> str:
     return f"{value:.2f} ms;" if isinstance(value, float) else f"{value}"
-
-
-if __name__ == "__main__":
-    typer.run(main)

@@ -9,7 +9,7 @@ counts the steps of all workers in a second, with
 - gossipy (pip install gossipy-dfl), which sends each model to one neighbour,
 - Decent-DP (pip install decent-dp), which is made for clusters, and needs a process per worker.
 
-    python -m benchmarks.simulator.how_fast --out benchmarks/results/simulator/how_fast.json
+    python -m benchmarks.simulator how_fast --out benchmarks/results/simulator/how_fast.json
 
 All take turns, except Decent-DP, which follows. Rates are medians; that of Decent-DP is a mean.
 Packages that are missing are left out.
@@ -35,11 +35,16 @@ import numpy as np
 import torch
 import typer
 from rich import box
-from rich.console import Console
 from rich.table import Table
 from torch import nn
 
-from benchmarks.common import machine
+from benchmarks.common.driver import (
+    Models,
+    Report,
+    Workers,
+    console,
+)
+from benchmarks.common.timing import timed
 from benchmarks.simulator.simulator_rate import SGD, TASKS, draw, warmed_up
 from decentral.config.reading import load
 from decentral.experiment import Experiment, build
@@ -59,14 +64,17 @@ TURN_S = 0.3
 Steps = Callable[[], None]  # trains all workers for so many steps
 
 
-def main(
-    workers: Annotated[list[int] | None, typer.Option(help="May be given repeatedly.")] = None,
-    models: Annotated[list[str] | None, typer.Option(help="Of mlp and cnn.")] = None,
-    seconds: Annotated[float, typer.Option(min=0, help="Of each cell of the table.")] = 15,
-    out: Annotated[Path | None, typer.Option(help="Write the figures there, as JSON.")] = None,
-) -> None:
-    """Train with each system, on one core and on all."""
-    load_before, rows = os.getloadavg()[0], []
+def run(
+    workers: Workers = None,
+    models: Models = None,
+    seconds: Annotated[float, typer.Option(min=0, help="Time for each cell of the table.")] = 15,
+) -> Report:
+    """Compare the simulator with a loop over torch modules and with other packages.
+
+    Each system runs on one core and on all cores. The defaults are the models mlp and cnn, with 8,
+    64 and 256 workers.
+    """
+    rows = []
     cores = sorted(os.sched_getaffinity(0))
     for model in models or ["mlp", "cnn"]:
         for n in workers or [8, 64, 256]:
@@ -77,11 +85,9 @@ def main(
                 cell = {"model": model, "workers": n, "cores": used}
                 rows += [cell | {"system": of, "steps_per_s": rate} for of, rate in rates.items()]
                 print(cell | rates, flush=True)
-    Console(width=120).print(table(rows))
-    if out is not None:
-        settings = {"seconds": seconds, "tasks": {name: TASKS[name] for name in ("mlp", "cnn")}}
-        result = {"benchmark": "how_fast", "settings": settings | CONFIG, "rows": rows}
-        machine.write(result | {"machine": machine.describe(load_before)}, out)
+    console.print(table(rows))
+    settings = {"seconds": seconds, "tasks": {name: TASKS[name] for name in ("mlp", "cnn")}}
+    return Report({"settings": settings | CONFIG, "rows": rows})
 
 
 def is_installed(package: str) -> bool:
@@ -104,24 +110,22 @@ def measure(model: str, n: int, cores: list[int], seconds: float) -> dict[str, f
         if model == "mlp" and is_installed("jax"):
             script = start([PROGRAMS / "with_jax.py", str(n), str(count)], cores)
             systems["JAX script"] = partial(ask, processes.enter_context(script))
-        times = in_turns(systems, seconds)
+        times = in_time_slices(systems, seconds)
     return {name: n * count / statistics.median(taken) for name, taken in times.items()}
 
 
-def in_turns(systems: dict[str, Steps], seconds: float) -> dict[str, list[float]]:
-    """The seconds of many calls of each system."""
+def in_time_slices(systems: dict[str, Steps], seconds: float) -> dict[str, list[float]]:
+    """Run the systems in turns of `TURN_S` seconds, and return the duration of every call."""
     times: dict[str, list[float]] = {name: [] for name in systems}
-    for run in systems.values():  # to warm up
-        run()
+    for train in systems.values():  # to warm up
+        train()
     end = time.monotonic() + seconds
     while not times["decentral"] or time.monotonic() < end:
-        for name, run in systems.items():
-            run()  # so that what the others have left in the caches is gone
+        for name, train in systems.items():
+            train()  # not timed: it replaces what the other systems have left in the caches
             turn = time.monotonic() + TURN_S
             while not times[name] or time.monotonic() < min(turn, end):
-                began = time.perf_counter()
-                run()
-                times[name].append(time.perf_counter() - began)
+                times[name].append(timed(train).wall_s)
     return times
 
 
@@ -132,7 +136,7 @@ def loop(experiment: Experiment, count: int) -> Steps:
     optimizers = [torch.optim.SGD(model.parameters(), **SGD) for model in models]
     sampler, step = experiment.sampler(list(range(n))), 0
 
-    def run() -> None:
+    def train() -> None:
         nonlocal step
         for _ in range(count):
             batches = zip(*draw(experiment, sampler, step), strict=True)
@@ -147,7 +151,7 @@ def loop(experiment: Experiment, count: int) -> Steps:
                         parameter.copy_((old[i - 1] + old[i] + old[(i + 1) % n]) / 3)
             step += 1
 
-    return run
+    return train
 
 
 def with_gossipy(experiment: Experiment, count: int) -> Steps:
@@ -185,11 +189,11 @@ def with_gossipy(experiment: Experiment, count: int) -> Steps:
     simulator = GossipSimulator(nodes, untested, 1, AntiEntropyProtocol.PUSH)
     simulator.init_nodes()
 
-    def run() -> None:
+    def train() -> None:
         with redirect_stdout(io.StringIO()):  # a progress bar
             simulator.start(count)
 
-    return run
+    return train
 
 
 def rate_of_processes(model: str, n: int, cores: list[int], seconds: float) -> float:
@@ -231,7 +235,3 @@ def table(rows: list[dict[str, Any]]) -> Table:
     for place, rates in cells.items():
         grid.add_row(*map(str, place), *(rates.get(name, "") for name in names))
     return grid
-
-
-if __name__ == "__main__":
-    typer.run(main)

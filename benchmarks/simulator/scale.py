@@ -8,18 +8,14 @@ Records: steps through the coordinator, with a record every 10 (the default), wr
 directory, and lines of progress, beside the same steps of the bare engine. The evaluation, which a
 run has at its end, is timed apart.
 
-    python -m benchmarks.simulator.scale --out benchmarks/results/simulator/scale.json
+    python -m benchmarks.simulator scale --out benchmarks/results/simulator/scale.json
 
 Ratios are medians over rounds, of processor time, which other programs on the machine touch little.
 """
 
-import copy
 import io
-import os
-import random
 import statistics
 import tempfile
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Annotated, Any
@@ -29,22 +25,24 @@ import typer
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.common import machine, segments
-from benchmarks.common.segments import median_ratio
+from benchmarks.common import segments
+from benchmarks.common.driver import Report, Rounds, Threads, Workers, console
+from benchmarks.common.timing import in_turns, median_ratio
+from benchmarks.simulator.baseline import single_model
 from decentral.config.reading import load
-from decentral.experiment import Experiment, build
+from decentral.experiment import build
 from decentral.records.progress import Terminal
 from decentral.records.run_directory import RunDirectory
 from decentral.runs.coordinator import Coordinator
 from decentral.simulator.engine import Simulator
-from decentral.tasks import fetch
 from decentral.training.segment import Averaging
 
 TOPOLOGIES = ("ring", "exponential")
+SGD: dict[str, Any] = {"lr": 0.01}
 LOGISTIC: dict[str, Any] = {
     "steps": 1,  # the benchmark drives the engine itself
     "task": {"name": "logistic", "samples_per_worker": 320, "batch_size": 32},
-    "optimizer": {"name": "sgd", "lr": 0.01},
+    "optimizer": {"name": "sgd"} | SGD,
     "algorithm": {"name": "gossip_sgd"},
 }
 EPOCH = 10  # steps in which a worker has drawn each of its samples once
@@ -60,21 +58,21 @@ RECORDED: dict[str, dict[str, Any]] = {
 }
 
 
-def main(
-    workers: Annotated[list[int] | None, typer.Option(help="n; may be given repeatedly.")] = None,
-    rounds: Annotated[int, typer.Option(min=1, help="Of all that takes turns.")] = 7,
+def run(
+    workers: Workers = None,
+    rounds: Rounds = 7,
     recorded: Annotated[
-        int, typer.Option(min=1, help=f"Steps with records, to whole turns of {TURN}.")
+        int, typer.Option(min=1, help=f"Steps with records, rounded down to a multiple of {TURN}.")
     ] = 2000,
-    digits: Annotated[int, typer.Option(help="Workers on digits, with records.")] = 64,
-    logistic: Annotated[int, typer.Option(help="Workers on logistic, with records.")] = 1000,
-    threads: Annotated[int, typer.Option(min=1, help="Threads of torch.")] = 1,
-    out: Annotated[Path | None, typer.Option(help="Write the figures there, as JSON.")] = None,
-) -> None:
-    """Without --workers: 256, 1024 and 10,000."""
+    digits: Annotated[int, typer.Option(help="Workers of the recorded run on digits.")] = 64,
+    logistic: Annotated[int, typer.Option(help="Workers of the recorded logistic run.")] = 1000,
+    threads: Threads = 1,
+) -> Report:
+    """Measure a step with many workers, and the cost of records.
+
+    The defaults are 256, 1,024 and 10,000 workers.
+    """
     torch.set_num_threads(threads)
-    started = os.getloadavg()[0]
-    console = Console()
     with console.status("timing"):
         rows = [
             scaled(n, topology, rounds)
@@ -87,16 +85,8 @@ def main(
         ]
     console.print(table("a step; single: one model on as many samples", rows))
     console.print(table("records, of the bare engine's time", records))
-    if out is not None:
-        result = {
-            "benchmark": "scale",
-            "settings": {"rounds": rounds, "config": LOGISTIC, "recorded": RECORDED},
-            "scale": rows,
-            "records": records,
-            "machine": machine.describe(started),
-        }
-        machine.write(result, out)
-        console.print(f"written to {out}")
+    settings = {"rounds": rounds, "config": LOGISTIC, "recorded": RECORDED}
+    return Report({"settings": settings, "scale": rows, "records": records})
 
 
 class Unevaluated(Simulator):
@@ -111,10 +101,10 @@ def scaled(n: int, topology: str, rounds: int) -> dict[str, Any]:
     experiment = build(load(LOGISTIC | {"workers": n, "topology": {"name": topology}}))
     acts = {
         "step": segments.in_a_row(Simulator(experiment).run, EPOCH, Averaging.NEIGHBOURS),
-        "single": single_model(experiment, draws=True),
-        "single_without_drawing": single_model(experiment, draws=False),
+        "single": single_model(experiment, EPOCH, SGD),
+        "single_without_drawing": single_model(experiment, EPOCH, SGD, draw_batches=False),
     }
-    taken = turns(acts, rounds)
+    taken = cpu_seconds(acts, rounds)
     medians = {name: statistics.median(times) / EPOCH for name, times in taken.items()}
     return {
         "workers": n,
@@ -124,28 +114,6 @@ def scaled(n: int, topology: str, rounds: int) -> dict[str, Any]:
         "ratio": median_ratio(taken["step"], taken["single"]),
         "ratio_without_drawing": median_ratio(taken["step"], taken["single_without_drawing"]),
     }
-
-
-def single_model(experiment: Experiment, draws: bool) -> Callable[[], None]:
-    """An epoch of steps of one model on all workers' samples."""
-    task = experiment.task
-    model = copy.deepcopy(task.model)
-    optimizer = torch.optim.SGD(model.parameters(), lr=LOGISTIC["optimizer"]["lr"])
-    sampler = experiment.sampler(list(range(experiment.config.workers)))
-    step, batch = 0, fetch(task.train, sampler.indices(0))
-
-    def epoch() -> None:
-        nonlocal step, batch
-        for _ in range(EPOCH):
-            if draws:
-                batch = fetch(task.train, sampler.indices(step))
-            inputs, target = (part.flatten(0, 1) for part in batch)
-            optimizer.zero_grad()
-            task.loss(model(inputs), target).backward()
-            optimizer.step()
-            step += 1
-
-    return epoch
 
 
 def overhead(name: str, n: int, steps: int, rounds: int) -> dict[str, Any]:
@@ -159,13 +127,13 @@ def overhead(name: str, n: int, steps: int, rounds: int) -> dict[str, Any]:
     simulator, evaluated = Simulator(experiment), Simulator(experiment)
     bare = segments.scheduled(simulator.run, experiment.algorithm, TURN)
     coordinator = Coordinator(experiment, Unevaluated(experiment))
-    run = coordinator.run()
+    records = coordinator.run()
     watcher = Terminal(Console(file=io.StringIO()))
 
     def recorded() -> None:
         last = coordinator.step + TURN
         while coordinator.step < last:
-            record = next(run)
+            record = next(records)
             if record is not None:
                 directory.append(record)
             watcher.advance(coordinator.step, record)
@@ -177,11 +145,11 @@ def overhead(name: str, n: int, steps: int, rounds: int) -> dict[str, Any]:
         directory = RunDirectory(Path(folder))
         directory.start(config, 0, experiment.shards)
         watcher.begin(config.steps, 0)
-        taken = turns({"bare": bare, "recorded": recorded}, steps // TURN - 1)
+        taken = cpu_seconds({"bare": bare, "recorded": recorded}, steps // TURN - 1)
         watcher.end()
         directory.finish({})
     # By itself: what comes after it is the faster for the memory that it leaves.
-    evaluation_s = statistics.median(turns({"evaluation": evaluate}, rounds)["evaluation"])
+    evaluation_s = statistics.median(cpu_seconds({"evaluation": evaluate}, rounds)["evaluation"])
     step_s = statistics.median(taken["bare"]) / TURN
     return {
         "task": name,
@@ -194,22 +162,10 @@ def overhead(name: str, n: int, steps: int, rounds: int) -> dict[str, Any]:
     }
 
 
-def turns(acts: dict[str, Callable[[], None]], rounds: int) -> dict[str, list[float]]:
-    """Processor seconds of each, round by round; before them a round to warm up.
-
-    In an order that is drawn, so that none comes behind the same one each time.
-    """
-    taken: dict[str, list[float]] = {name: [] for name in acts}
-    for number in range(rounds + 1):
-        for name in random.Random(number).sample([*acts], len(acts)):
-            taken[name].append(seconds(acts[name]))
-    return {name: times[1:] for name, times in taken.items()}
-
-
-def seconds(act: Callable[[], object]) -> float:
-    start = time.process_time()
-    act()
-    return time.process_time() - start
+def cpu_seconds(functions: dict[str, Callable[[], None]], rounds: int) -> dict[str, list[float]]:
+    """Return the processor seconds of each function in each round, after a round of warm-up."""
+    cpu_s = in_turns(functions, rounds + 1, shuffle=True).cpu_s
+    return {name: times[1:] for name, times in cpu_s.items()}
 
 
 def table(title: str, rows: list[dict[str, Any]]) -> Table:
@@ -219,7 +175,3 @@ def table(title: str, rows: list[dict[str, Any]]) -> Table:
     for row in rows:
         grid.add_row(*(f"{v:.3g}" if isinstance(v, float) else str(v) for v in row.values()))
     return grid
-
-
-if __name__ == "__main__":
-    typer.run(main)

@@ -10,15 +10,13 @@ and a CNN on digits, batch 32, and the small GPT on random text, batch 8. Each i
 All take turns, and a ratio is the median over rounds, so other programs on the machine disturb them
 little. On a very busy machine use the ratios of processor time.
 
-    python -m benchmarks.simulator.simulator_rate \
+    python -m benchmarks.simulator simulator_rate \
         --out benchmarks/results/simulator/simulator_rate.json
 
 It also times the parts of a simulated step.
 """
 
-import copy
 import math
-import os
 import random
 import statistics
 import string
@@ -31,12 +29,13 @@ from typing import Annotated, Any
 import torch
 import typer
 from rich import box
-from rich.console import Console
 from rich.table import Table
 from torch import Tensor
 
-from benchmarks.common import machine
-from benchmarks.common.segments import median_ratio, scheduled
+from benchmarks.common.driver import Models, Report, Rounds, Threads, Workers, console
+from benchmarks.common.segments import scheduled
+from benchmarks.common.timing import in_turns, median_ratio
+from benchmarks.simulator.baseline import single_model
 from decentral.config.reading import load
 from decentral.experiment import Experiment, build
 from decentral.simulator.engine import Simulator
@@ -63,33 +62,29 @@ WORKER_STEPS = {"mlp": 2048, "cnn": 256, "gpt": 64}  # of each part of a round, 
 CHARACTERS = 512  # of random text, for each worker of the largest size
 
 
-def main(
-    workers: Annotated[list[int] | None, typer.Option(help="n; may be given repeatedly.")] = None,
-    models: Annotated[list[str] | None, typer.Option(help="Of " + ", ".join(TASKS))] = None,
-    repeats: Annotated[int, typer.Option(min=1, help="Rounds per model and n, at most.")] = 15,
-    seconds: Annotated[float, typer.Option(min=0, help="Of each; at least one round.")] = 12,
-    threads: Annotated[int, typer.Option(min=1, help="Threads of torch.")] = 1,
-    out: Annotated[Path | None, typer.Option(help="Write the figures there, as JSON.")] = None,
-) -> None:
-    """Time the simulator beside one model on as many samples. By default all, for 8, 64, 256."""
-    workers, models = workers or [8, 64, 256], models or list(TASKS)
+def run(
+    workers: Workers = None,
+    models: Models = None,
+    rounds: Rounds = 15,
+    seconds: Annotated[
+        float, typer.Option(min=0, help="Time for each case. At least one round runs.")
+    ] = 12,
+    threads: Threads = 1,
+) -> Report:
+    """Compare a simulated step with a step of one model on the same samples.
+
+    The defaults are the models mlp, cnn and gpt, with 8, 64 and 256 workers.
+    """
+    workers = workers or [8, 64, 256]
+    models = models or list(TASKS)
     torch.set_num_threads(threads)
-    started = os.getloadavg()[0]
-    console = Console(width=150)
     with tempfile.TemporaryDirectory() as folder:
         text = random_text(Path(folder), CHARACTERS * max(workers))
         with console.status("timing"):
-            rows = [measure(m, n, text, repeats, seconds) for m in models for n in workers]
+            rows = [measure(m, n, text, rounds, seconds) for m in models for n in workers]
     console.print(table(rows, threads))
-    if out is not None:
-        result = {
-            "benchmark": "simulator_rate",
-            "settings": {"repeats": repeats, "seconds": seconds, "tasks": TASKS} | CONFIG,
-            "sizes": rows,
-            "machine": machine.describe(started),
-        }
-        machine.write(result, out)
-        console.print(f"written to {out}")
+    settings = {"repeats": rounds, "seconds": seconds, "tasks": TASKS} | CONFIG
+    return Report({"settings": settings, "sizes": rows})
 
 
 def random_text(folder: Path, characters: int) -> str:
@@ -100,30 +95,21 @@ def random_text(folder: Path, characters: int) -> str:
     return str(file)
 
 
-def measure(model: str, n: int, text: str, repeats: int, seconds: float) -> dict[str, Any]:
+def measure(model: str, n: int, text: str, rounds: int, seconds: float) -> dict[str, Any]:
     task = TASKS[model] | ({"file": text} if model == "gpt" else {})
     experiment = build(load(CONFIG | {"workers": n, "task": task}))
     steps = max(1, min(PERIOD, WORKER_STEPS[model] // n))
     chunk = gradient_of(Simulator(experiment)).chunk
     chunks = {"simulated": chunk, "one by one": 1}
     chunks |= {"half": math.ceil(chunk / 2), "twice": min(n, 2 * chunk)}
-    halves = {"single": single_model(experiment, steps)}
+    variants = {"single": single_model(experiment, steps, SGD)}
     for name, at_once in chunks.items():
         simulator = Simulator(experiment)
         gradient_of(simulator).chunk = at_once
-        halves[name] = warmed_up(simulator, experiment, steps)
-    halves["single"]()
-    wall_s: dict[str, list[float]] = {name: [] for name in halves}
-    cpu_s: dict[str, list[float]] = {name: [] for name in halves}
-    began = time.monotonic()
-    for number in range(repeats):
-        for name in list(halves) if number % 2 == 0 else reversed(halves):
-            wall, cpu = timed(halves[name])
-            wall_s[name].append(wall / steps)
-            cpu_s[name].append(cpu / steps)
-        if time.monotonic() - began > seconds:
-            break
-    step_s = statistics.median(wall_s["simulated"])
+        variants[name] = warmed_up(simulator, experiment, steps)
+    variants["single"]()
+    wall_s, cpu_s = in_turns(variants, rounds, max_seconds=seconds)
+    step_s = statistics.median(wall_s["simulated"]) / steps
     return {
         "model": model,
         "workers": n,
@@ -131,9 +117,9 @@ def measure(model: str, n: int, text: str, repeats: int, seconds: float) -> dict
         "parameters": sum(p.numel() for p in experiment.task.model.parameters()),
         "rounds": len(wall_s["simulated"]),
         "step_ms": step_s * 1e3,
-        "step_cpu_ms": statistics.median(cpu_s["simulated"]) * 1e3,
+        "step_cpu_ms": statistics.median(cpu_s["simulated"]) / steps * 1e3,
         "worker_steps_per_s": n / step_s,
-        "single_model_ms": statistics.median(wall_s["single"]) * 1e3,
+        "single_model_ms": statistics.median(wall_s["single"]) / steps * 1e3,
         "ratio": median_ratio(wall_s["simulated"], wall_s["single"]),
         "cpu_ratio": median_ratio(cpu_s["simulated"], cpu_s["single"]),
         "one_by_one_ratio": median_ratio(wall_s["one by one"], wall_s["single"]),
@@ -149,12 +135,13 @@ def measure(model: str, n: int, text: str, repeats: int, seconds: float) -> dict
 
 def warmed_up(simulator: Simulator, experiment: Experiment, steps: int) -> Callable[[], None]:
     """A function that runs `steps` steps. The simulator has recorded its passes, if it does so."""
-    run, gradient = scheduled(simulator.run, experiment.algorithm, steps), gradient_of(simulator)
+    train = scheduled(simulator.run, experiment.algorithm, steps)
+    gradient = gradient_of(simulator)
     passes = math.ceil(experiment.config.workers / gradient.chunk)  # in a step
     calls = 0 if gradient._recorded is None else CALLS_BEFORE
     for _ in range(0, calls // passes + 1, steps):
-        run()
-    return run
+        train()
+    return train
 
 
 def gradient_of(simulator: Simulator) -> StackedGradient:
@@ -162,25 +149,6 @@ def gradient_of(simulator: Simulator) -> StackedGradient:
     gradient = simulator.replica.passes.gradient
     assert isinstance(gradient, StackedGradient)
     return gradient
-
-
-def single_model(experiment: Experiment, steps: int) -> Callable[[], None]:
-    """So many steps of one model, each on all workers' samples, drawn as the simulator does."""
-    model = copy.deepcopy(experiment.task.model)
-    optimizer = torch.optim.SGD(model.parameters(), **SGD)
-    sampler = experiment.sampler(list(range(experiment.config.workers)))
-    step = 0
-
-    def half() -> None:
-        nonlocal step
-        for _ in range(steps):
-            inputs, target = (part.flatten(0, 1) for part in draw(experiment, sampler, step))
-            optimizer.zero_grad()
-            experiment.task.loss(model(inputs), target).backward()
-            optimizer.step()
-            step += 1
-
-    return half
 
 
 def parts(experiment: Experiment, steps: int) -> dict[str, float]:
@@ -221,13 +189,6 @@ def draw(experiment: Experiment, sampler: Sampler, step: int) -> tuple[Tensor, .
     return fetch(experiment.task.train, sampler.indices(step))
 
 
-def timed(half: Callable[[], None]) -> tuple[float, float]:
-    """Seconds of a call: by the clock, and of processor time in all threads."""
-    start, cpu_start = time.perf_counter(), time.process_time()
-    half()
-    return time.perf_counter() - start, time.process_time() - cpu_start
-
-
 def table(rows: list[dict[str, Any]], threads: int) -> Table:
     grid = Table(
         title=f"gossip_pga, period {PERIOD}, ring; threads: {threads}",
@@ -259,7 +220,3 @@ def table(rows: list[dict[str, Any]], threads: int) -> Table:
             *(f"{ms:.2f}" for ms in row["parts_ms"].values()),
         )
     return grid
-
-
-if __name__ == "__main__":
-    typer.run(main)

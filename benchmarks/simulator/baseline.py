@@ -1,0 +1,47 @@
+"""The baseline of the simulator's speed: one plain torch model on the samples of all workers."""
+
+import copy
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import torch
+
+from decentral.experiment import Experiment
+from decentral.tasks import fetch
+
+
+def single_model(
+    experiment: Experiment,
+    steps: int,
+    sgd_options: Mapping[str, Any],
+    *,
+    device: str = "cpu",
+    draw_batches: bool = True,
+) -> Callable[[], None]:
+    """Return a function that trains one model on the batches of all workers.
+
+    Args:
+        experiment: Provides the model, the loss and the same sampler as the simulator uses.
+        steps: The number of steps in each call.
+        sgd_options: The arguments of `torch.optim.SGD`.
+        device: The device of the model. The task's data must be there too.
+        draw_batches: If False, reuse the first batch, so that sampling is not timed.
+    """
+    task = experiment.task
+    model = copy.deepcopy(task.model).to(device)
+    optimizer = torch.optim.SGD(model.parameters(), **sgd_options)
+    sampler = experiment.sampler(list(range(experiment.config.workers)))
+    fixed_batch = None if draw_batches else fetch(task.train, sampler.indices(0))
+    step = 0
+
+    def train() -> None:
+        nonlocal step
+        for _ in range(steps):
+            batch = fixed_batch or fetch(task.train, sampler.indices(step))
+            inputs, target = (part.flatten(0, 1) for part in batch)
+            optimizer.zero_grad()
+            task.loss(model(inputs), target).backward()
+            optimizer.step()
+            step += 1
+
+    return train
