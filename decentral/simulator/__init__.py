@@ -1,1 +1,1 @@
-"""The simulator: all workers in one process. engine.py is where it begins."""
+"""The simulator, which runs all workers in one process. The entry point is engine.py."""

@@ -36,11 +36,11 @@ from decentral.training.synchronous import SynchronousReplica
 
 log = logging.getLogger(__name__)
 
-FILE = "workers.pt"  # of a checkpoint
+FILE = "workers.pt"  # holds the state of all workers in a checkpoint
 
 
 class Simulator(Engine):
-    """One SynchronousReplica holds [n, D]; mixing is a matrix product."""
+    """An engine that holds all workers in one replica, [n, D], and mixes by a matrix product."""
 
     def __init__(self, experiment: Experiment):
         keep_freed_memory()
@@ -62,7 +62,7 @@ class Simulator(Engine):
         return self.replica if isinstance(self.replica, SiteReplicas) else None
 
     def _replicas(self, modules: WorkerModules | None) -> SynchronousReplica | StackedReplicas:
-        """The members' replicas in their initial state, with the `modules` that they had."""
+        """Build the members' replicas in their initial state, reusing `modules` if given."""
         experiment, config = self._experiment, self._experiment.config
         n = len(self.members)
         sampler = experiment.sampler(list(self.members), self.members)
@@ -77,7 +77,7 @@ class Simulator(Engine):
             cuda_graph=config.sim.cuda_graph,
             modules=modules,
         )
-        self._threads = config.sim.threads or gradient.threads_worth(torch.get_num_threads())
+        self._threads = config.sim.threads or gradient.useful_threads(torch.get_num_threads())
         self._step_threads = gradient.use_threads(self._threads)
         log.info("threads: %d", self._threads)
         mixing = experiment.mixing(experiment.topology_of(self.members), self.members)
@@ -85,7 +85,7 @@ class Simulator(Engine):
         workers = torch.tensor(self.members, device=config.sim.device)
         if isinstance(algorithm.rule, AsynchronousRule):
             parts = gradient, algorithm.rule, comm
-            makers = experiment.make_optimizer, experiment.make_scheduler
+            factories = experiment.make_optimizer, experiment.make_scheduler
             options: dict[str, Any] = {
                 "average_buffers": config.buffers == "average",
                 "watches_drift": experiment.watches_drift,
@@ -93,16 +93,16 @@ class Simulator(Engine):
             if config.over is not None:
                 options["plan"] = experiment.plan
                 if config.over.format == 1:
-                    return SiteReplicas1(*parts, *makers, **options)
-                return SiteReplicas(*parts, *makers, **options, over=experiment.bucket)
+                    return SiteReplicas1(*parts, *factories, **options)
+                return SiteReplicas(*parts, *factories, **options, over=experiment.bucket)
             return StackedReplicas(
-                *parts, *makers, **options, loss_scale=experiment.loss_scale(workers)
+                *parts, *factories, **options, loss_scale=experiment.loss_scale(workers)
             )
         return experiment.replica(gradient, comm, workers, self.members)
 
     @contextmanager
     def _using_threads(self, threads: int | None = None) -> Iterator[None]:
-        """Let torch use so many threads inside, by default `_threads`."""
+        """Set torch's number of threads within the context (default: `self._threads`)."""
         before = torch.get_num_threads()
         torch.set_num_threads(threads or self._threads)
         try:
@@ -127,12 +127,13 @@ class Simulator(Engine):
             return self.replica.run(segment.of_workers(self.members))
 
     def regroup(self, members: Sequence[int], new: Sequence[int] = ()) -> None:
-        assert isinstance(self.replica, SynchronousReplica), "asynchronous workers stay"
-        before, state = self.members, self.replica.state_dict()
+        assert isinstance(self.replica, SynchronousReplica), "asynchronous methods have fixed members"
+        before = self.members
+        state = self.replica.state_dict()
         device = self.replica.x.device
-        place = {worker: row for row, worker in enumerate(before) if worker not in new}
-        some = next(iter(place.values()))  # a worker whose counters the new ones take
-        rows = torch.tensor([place.get(worker, some) for worker in members], device=device)
+        row_of = {worker: row for row, worker in enumerate(before) if worker not in new}
+        donor = next(iter(row_of.values()))  # new workers copy the counters of this row
+        rows = torch.tensor([row_of.get(worker, donor) for worker in members], device=device)
         self._members = tuple(members)
         if (modules := self._gradient.modules) is not None:
             modules.keep([worker for worker in members if worker not in new])
@@ -155,21 +156,23 @@ class Simulator(Engine):
         with self._using_threads():
             mean = self._mean()
             values = averaged_metrics(self._gradient.model_of(0), self._experiment, *mean)
-            return values, self._own_metrics()
+            return values, self._local_metrics()
 
-    def _own_metrics(self) -> dict[str, list[float]]:
-        """Evaluate the workers' own models: together, unless their modules differ."""
-        n, metrics = len(self.members), defaultdict(list)
-        at_once = n if self._gradient.is_uniform else 1
-        for row in range(0, n, at_once):
-            model, rows = self._gradient.model_of(row), slice(row, row + at_once)
-            own = self.replica.x[rows], self.replica.buffers[rows], self.members[rows]
-            for name, values in own_metrics(model, self._experiment, *own).items():
+    def _local_metrics(self) -> dict[str, list[float]]:
+        """Evaluate each worker's local model, in one batch unless their modules differ."""
+        n = len(self.members)
+        metrics = defaultdict(list)
+        chunk = n if self._gradient.is_uniform else 1
+        for row in range(0, n, chunk):
+            model = self._gradient.model_of(row)
+            rows = slice(row, row + chunk)
+            local = self.replica.x[rows], self.replica.buffers[rows], self.members[rows]
+            for name, values in own_metrics(model, self._experiment, *local).items():
                 metrics[name] += values
         return dict(metrics)
 
     def diagnose(self, step: int) -> dict[str, float]:
-        assert self._diagnostics is not None, "asked for"
+        assert self._diagnostics is not None, "the config enables diagnostics"
         with self._using_threads():
             return self._diagnostics.measure(step, *self._mean())
 
@@ -182,7 +185,7 @@ class Simulator(Engine):
         self._writing = Writing(storage, f"{folder}/{FILE}", state)
 
     def saved(self, wait: bool) -> list[Written] | None:
-        assert self._writing is not None, "save comes first"
+        assert self._writing is not None, "save() must be called first"
         return all_written([self._writing.result(wait)])
 
     def load(self, storage: Storage, folder: str, files: Mapping[str, Written]) -> None:
@@ -196,6 +199,7 @@ class Simulator(Engine):
         self.replica.load_state_dict(state)
 
     def _mean(self) -> tuple[Tensor, Tensor]:
+        """Return the parameters and buffers of the averaged model."""
         replica = self.replica
         x, buffers = mean_of_workers(replica, replica.step)
         has_bucket = isinstance(replica, SiteReplicas | SiteReplicas1)

@@ -1,4 +1,4 @@
-"""How many workers one pass of the simulator computes, for stacked_gradient.py."""
+"""Chooses the number of workers in one forward and backward pass, for stacked_gradient.py."""
 
 import math
 
@@ -6,43 +6,50 @@ from torch import nn
 
 from decentral.training.flat_model import FlatModel
 
-# How many workers one pass takes is limited by the bytes that autograd keeps for all of them, and
-# by the largest tensor among these. With more workers a pass would hardly get cheaper per worker,
-# and would no longer fit the processor's caches. The limits are constants, not timed at the start
-# of a run: who shares a pass changes dropout and rounding, so two runs with one seed would differ.
-# benchmarks/simulator/simulator_rate.py compares with half and twice as many workers.
+# The number of workers per pass is limited by the total bytes that autograd saves for them, and by
+# the size of the largest saved tensor. A larger pass would hardly be cheaper per worker, and would
+# no longer fit the processor's caches. The limits are constants instead of being measured at the
+# start of a run, because the grouping of workers affects dropout and rounding: two runs with the
+# same seed would differ. benchmarks/simulator/simulator_rate.py compares with half and twice the
+# workers.
 PASS_BYTES = {"cpu": 2**27, "cuda": 2**33}
 TENSOR_BYTES = {"cpu": 5 * 2**22, "cuda": 2**33}
-# A recorded pass starts fast, so there may be more of them: each takes as many workers as fit into
-# the processor's caches, but at least MIN_RECORDED.
-RECORDED_BYTES, MIN_RECORDED = 2**23, 16
-# Memory that a pass needs for each thread. With less work, threads mostly wait for each other. If
-# another program needs a core, the run then takes three times as long.
+# A recorded pass has little overhead, so it can be smaller: it takes as many workers as fit into
+# RECORDED_BYTES (the processor's caches), but at least MIN_RECORDED.
+RECORDED_BYTES = 2**23
+MIN_RECORDED = 16
+# Bytes of a pass that justify one thread. With less work, threads mostly wait for each other, and
+# the run takes three times as long if another program needs a core.
 THREAD_BYTES = 2**22
-# Stacked convolutions become one grouped convolution, which is slow with many groups: on an H200,
-# 64 at once take a third of the time of four times 16 (benchmarks/simulator/gpu_rate.py). On a CPU,
-# smaller passes run side by side: threads share them evenly, also if another program needs a core.
+# Stacked convolutions become one grouped convolution, which is slow with many groups. On an H200,
+# one pass of 64 workers takes a third of the time of four passes of 16
+# (benchmarks/simulator/gpu_rate.py). On a CPU, smaller passes run in parallel, which balances the
+# threads even if a core is busy.
 CHUNK_WORKERS_WITH_CONVOLUTIONS = {"cpu": 16, "cuda": 64}
 
 
 def workers_at_once(model: FlatModel, n: int, records: bool = False) -> int:
-    """How many of n workers one pass computes; it depends on the task and the batch size only.
+    """Return the number of workers per pass, which depends only on the task and the batch size.
 
-    As many as fit into PASS_BYTES and TENSOR_BYTES, but at most CHUNK_WORKERS_WITH_CONVOLUTIONS
-    for a model with convolutions, and at least one. The n workers are divided evenly.
+    The limit is the number of workers that fit into PASS_BYTES and TENSOR_BYTES, at most
+    CHUNK_WORKERS_WITH_CONVOLUTIONS for a model with convolutions, and at least 1. The workers are
+    then divided evenly among the passes.
 
-    records: whether passes are recorded.
+    Args:
+        model: The model, with the measured memory of one worker's pass.
+        n: The total number of workers.
+        records: Whether passes are recorded and replayed.
     """
     device = model.device
-    most = min(
+    limit = min(
         PASS_BYTES[device] // max(1, model.pass_bytes),
         TENSOR_BYTES[device] // max(1, model.tensor_bytes),
     )
     if has_convolutions(model):
-        most = min(most, CHUNK_WORKERS_WITH_CONVOLUTIONS[device])
+        limit = min(limit, CHUNK_WORKERS_WITH_CONVOLUTIONS[device])
     if records:
-        most = min(most, max(MIN_RECORDED, RECORDED_BYTES // max(1, model.pass_bytes)))
-    return math.ceil(n / math.ceil(n / max(1, most)))
+        limit = min(limit, max(MIN_RECORDED, RECORDED_BYTES // max(1, model.pass_bytes)))
+    return math.ceil(n / math.ceil(n / max(1, limit)))
 
 
 def has_convolutions(model: FlatModel) -> bool:

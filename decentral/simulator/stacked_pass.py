@@ -21,14 +21,17 @@ Named = dict[str, Tensor]
 
 @dataclass
 class StackedPass:
-    """Computes workers by torch.func.vmap, or a single one without it.
+    """A pass over several workers with `torch.func.vmap`, or over a single worker without vmap.
 
-    All tensors have a first axis for the workers. `models` are the parameters that train, the float
-    buffers and the other buffers, in this order.
+    The first axis of every tensor indexes the workers. The argument `models` of the methods holds
+    the trainable parameters, the floating-point buffers and the other buffers, in this order.
 
-    buffers: the names of both kinds of buffers.
-    least_target: see `StackedLayers`.
-    randomness: whether workers draw "different" random numbers, or the "same".
+    Attributes:
+        task: The task that computes the loss.
+        buffers: The names of both kinds of buffers.
+        autocast: The autocast dtype for passes without vmap, or None.
+        least_target: A lower bound of the targets; see `StackedLayers`.
+        randomness: Whether workers draw "different" or the "same" random numbers.
     """
 
     task: Task
@@ -40,8 +43,8 @@ class StackedPass:
     def __call__(
         self, model: FlatModel, models: Tensors, batch: Tensors, vmaps: bool, differentiates: bool
     ) -> Tensors:
-        """The losses, the new buffers and, if it `differentiates`, the gradients."""
-        parameters, buffers = self._named(model, models, differentiates)
+        """Return the losses, the new buffers and, if `differentiates`, the gradients."""
+        parameters, buffers = self._split_by_name(model, models, differentiates)
         with torch.set_grad_enabled(differentiates):
             losses = self.vmapped if vmaps else self._single
             loss, assigned = losses(model, parameters, buffers, batch)
@@ -52,7 +55,7 @@ class StackedPass:
         return loss.detach(), *(new.detach() for new in (buffers | assigned).values()), *gradients
 
     def kept_bytes(self, model: FlatModel, models: Tensors, batch: Tensors) -> list[int]:
-        """The size of each block of memory that autograd keeps for the backward pass of vmap."""
+        """Return the size of each storage that autograd saves for a vmapped backward pass."""
         saved: list[weakref.ref[Tensor]] = []  # weak, because autograd frees some of them early
 
         def save(tensor: Tensor) -> Tensor:
@@ -61,13 +64,13 @@ class StackedPass:
             return tensor
 
         with torch.enable_grad(), saved_tensors_hooks(save, lambda tensor: tensor):
-            results = self.vmapped(model, *self._named(model, models, True), batch)
+            results = self.vmapped(model, *self._split_by_name(model, models, True), batch)
         blocks = [t.untyped_storage() for t in (ref() for ref in saved) if t is not None]
-        del results  # it has kept them alive
+        del results  # kept the saved tensors alive until here
         return [*{block.data_ptr(): block.nbytes() for block in blocks}.values()]
 
     def vmapped(self, model: FlatModel, *arguments: Any) -> tuple[Tensor, Named]:
-        """`_loss` of several workers: its arguments have a first axis for them."""
+        """Apply `_loss` to several workers, which the first axis of each argument indexes."""
         vmapped = vmap(functools.partial(self._loss, model), randomness=self.randomness)
         with StackedLayers(self.least_target):
             return vmapped(*arguments)
@@ -75,28 +78,28 @@ class StackedPass:
     def _single(
         self, model: FlatModel, parameters: Named, buffers: Named, batch: Tensors
     ) -> tuple[Tensor, Named]:
-        """As `vmapped`, for one worker."""
-        own = [{name: view[0] for name, view in views.items()} for views in (parameters, buffers)]
+        """Compute the same as `vmapped` for a single worker, without vmap."""
+        local = [{name: view[0] for name, view in views.items()} for views in (parameters, buffers)]
         with lower_precision(self.autocast, model.device):
-            loss, assigned = self._loss(model, own[0], own[1], tuple(t[0] for t in batch))
+            loss, assigned = self._loss(model, local[0], local[1], tuple(t[0] for t in batch))
         return loss.unsqueeze(0), {name: new.unsqueeze(0) for name, new in assigned.items()}
 
     def _loss(
         self, model: FlatModel, parameters: Named, buffers: Named, batch: Tensors
     ) -> tuple[Tensor, Named]:
-        """The loss of one worker, and the buffers to which the pass has assigned new tensors."""
+        """Return the loss of one worker, and the buffers that the pass has reassigned."""
 
         def compute(module: torch.nn.Module) -> tuple[Tensor, Named]:
             return self.task.compute(module, batch)[0], model.assigned_buffers(buffers)
 
         return model(parameters, buffers, compute)
 
-    def _named(
+    def _split_by_name(
         self, model: FlatModel, models: Tensors, differentiates: bool
     ) -> tuple[Named, Named]:
-        """The parameters and the buffers for a pass."""
+        """Split `models` into named parameters (autograd leaves) and copies of the buffers."""
         names = model.parameters.shapes
         leaves = (t.detach().requires_grad_(differentiates) for t in models[: len(names)])
-        # A copy, because under vmap BatchNorm does not update buffers with gaps in memory.
+        # Copy, because under vmap BatchNorm does not update non-contiguous buffers.
         copies = (tensor.clone() for tensor in models[len(names) :])
         return dict(zip(names, leaves, strict=True)), dict(zip(self.buffers, copies, strict=True))

@@ -24,12 +24,13 @@ from decentral.training.module_pass import ModulePass
 from decentral.training.snapshot import Snapshot, restoring
 
 SEED = 0
-# The workers' parameters are moved by about this much. Otherwise both would have the same ones, and
-# a layer that starts at zero would hide the gradients of all layers before it.
+# Scale of the noise added to the workers' parameters. Without noise both workers would be equal,
+# and a zero-initialized layer would hide the gradients of all layers before it.
 NOISE = 1e-3
-# Relative differences that count as rounding: in a run in float64, and in all others.
+# Relative differences that count as rounding error, in float64 and in all other dtypes.
 TOLERANCE_FLOAT64, TOLERANCE = 1e-10, 1e-4
-FLOOR = 1e-2  # a tensor counts as at least so large beside all: a true gradient may be zero
+# A true gradient may be zero, so this share of the largest gradient norm is added to each norm.
+FLOOR = 1e-2
 
 DROPOUTS = (
     *(getattr(functional, f"dropout{kind}") for kind in ("", "1d", "2d", "3d")),
@@ -37,7 +38,7 @@ DROPOUTS = (
     functional.feature_alpha_dropout,
     torch.dropout,
 )
-# The place of `dropout_p` among their arguments.
+# The position of `dropout_p` among the arguments of each attention function.
 ATTENTIONS = {
     functional.scaled_dot_product_attention: 4,
     functional.multi_head_attention_forward: 10,
@@ -46,14 +47,19 @@ DRAW_LIKE = (torch.rand_like, torch.randn_like, torch.randint_like)
 
 
 class Obstacle(NamedTuple):
-    """Why workers cannot be stacked. `has_state`: whether a pass changes Python objects."""
+    """The reason why workers cannot be stacked.
+
+    Attributes:
+        reason: The explanation for the warning.
+        has_state: Whether a pass modifies Python objects.
+    """
 
     reason: str
     has_state: bool = False
 
 
 class Watch:
-    """Notices what passes do that stacked workers would share: it starts when it is made."""
+    """Detects side effects of passes, since its creation, that stacked workers would share."""
 
     def __init__(self, model: FlatModel, task: Task):
         ignored = ModulePass(model, task).tensors
@@ -61,7 +67,7 @@ class Watch:
         self._snapshot = Snapshot(ignored, model=model.module, loss=task.loss)
 
     def obstacle(self) -> Obstacle | None:
-        """What has happened, if anything. Changes of the model and the loss are undone."""
+        """Return the detected obstacle, if any, and undo changes to the model and the loss."""
         if changes := self._snapshot.changes():
             self._snapshot.restore()
             return Obstacle(f"a pass changes {changes[0]}", has_state=True)
@@ -73,12 +79,15 @@ class Watch:
 def find_obstacle(
     model: FlatModel, stacked: StackedPass, batch: Tensors, chunk: Callable[[], int]
 ) -> Obstacle | None:
-    """Why `stacked` does not compute what plain modules do; None if it does.
+    """Return the reason why `stacked` differs from plain modules, or None if they agree.
 
-    It sets the sizes of a pass in `model`, and changes nothing else.
+    The only side effect is that the measured memory sizes of a pass are stored in `model`.
 
-    batch: the first one of two workers, or of the only one.
-    chunk: tells from these sizes how many workers a pass will have.
+    Args:
+        model: The model to check.
+        stacked: The stacked pass to check.
+        batch: The first batch of two workers, or of the only worker.
+        chunk: Returns the number of workers per pass, once the memory sizes are measured.
     """
     with restoring(loss=stacked.task.loss):
         # A copy, because a stacked pass that fails may leave its tensors in the module.
@@ -87,14 +96,15 @@ def find_obstacle(
         return obstacle or _compare(model, trial, expected, chunk)
 
 
-def failed(error: Exception) -> Obstacle:
-    """The obstacle of a stacked pass that has raised an error."""
+def obstacle_from_error(error: Exception) -> Obstacle:
+    """Return the obstacle for a stacked pass that raised `error`."""
     return Obstacle(f"a stacked pass fails: {first_line(error)}")
 
 
 def _compare(
     model: FlatModel, trial: "_Trial", expected: Tensors, chunk: Callable[[], int]
 ) -> Obstacle | None:
+    """Compare a stacked pass with the plain results `expected`, and explain any difference."""
     if hooked := [name for name, p in model.module.named_parameters() if any(hooks_of(p))]:
         return Obstacle(f"the parameter {hooked[0]} has a hook")
     tolerance = TOLERANCE_FLOAT64 if model.dtype == torch.float64 else TOLERANCE
@@ -103,16 +113,16 @@ def _compare(
         vmaps = chunk() > 1
         different = trial.first_difference(trial.stacked(vmaps), expected, tolerance)
         if different is not None and model.dtype != torch.float64:
-            # Rounding can do that too, for example if it tips a ReLU over. In float64 it cannot.
+            # Rounding may be the cause, for example if it flips a ReLU. float64 rules that out.
             trial = trial.in_float64()
             expected, _ = trial.plain()
             different = trial.first_difference(trial.stacked(vmaps), expected, tolerance)
-    except Exception as error:  # any: the plain way has shown that the model works
-        return failed(error)
+    except Exception as error:  # any error is due to stacking, because the plain pass worked
+        return obstacle_from_error(error)
     if different is None:
         return None
     again, obstacle = trial.plain()
-    if obstacle is not None:  # one that does not show in every pass
+    if obstacle is not None:  # an obstacle that appears only in some passes
         return obstacle
     if trial.first_difference(again, expected, tolerance) is not None:
         return Obstacle(
@@ -123,12 +133,13 @@ def _compare(
 
 
 class _Trial:
-    """The first pass of a few workers, which can be computed either way."""
+    """The first pass of a few workers, which can be computed stacked or with plain modules."""
 
     def __init__(self, model: FlatModel, stacked: StackedPass, batch: Tensors):
         self.model, self._stacked, self._batch = model, stacked, model.cast(batch)
-        workers, draws = len(batch[0]), torch.Generator(model.device).manual_seed(SEED)
-        noise = model.x.new_empty(workers, len(model.x)).uniform_(-NOISE, NOISE, generator=draws)
+        workers = len(batch[0])
+        rng = torch.Generator(model.device).manual_seed(SEED)
+        noise = model.x.new_empty(workers, len(model.x)).uniform_(-NOISE, NOISE, generator=rng)
         x = noise.add_(model.x)
         buffers = model.buffers.views(model.b) | model.counters()
         self._parameters = tuple(model.parameters.views(x).values())
@@ -144,46 +155,52 @@ class _Trial:
         return _Trial(model, replace(self._stacked, autocast=None), self._batch)
 
     def plain(self) -> tuple[Tensors, Obstacle | None]:
-        """What `StackedPass` should return, or an obstacle that shows in a plain pass."""
-        task, model, found = self._stacked.task, self.model.copy(), []
+        """Return the results of plain modules in the format of `StackedPass`, or an obstacle."""
+        task = self._stacked.task
+        model = self.model.copy()
+        results = []
         module = ModulePass(model, task, self._stacked.autocast)
-        seed_generators(SEED, model.device)  # as each pass does, so that only draws show
+        # Each pass sets this seed too, so the watch detects only actual draws.
+        seed_generators(SEED, model.device)
         watch = Watch(model, task)
         for worker in range(len(self._batch[0])):
-            models, batch = self._of(slice(worker, worker + 1))
+            models, batch = self._copy_inputs(slice(worker, worker + 1))
             with _SameDraws():
-                found.append(module.of_row(models, batch, SEED, True))
+                results.append(module.of_row(models, batch, SEED, True))
             if obstacle := watch.obstacle():
                 return (), obstacle
             after = zip(model.parameters.shapes, self._parameters, models, strict=False)
             if changed := [name for name, old, new in after if not old[worker].equal(new[0])]:
                 return (), Obstacle(f"a pass changes the parameter {changed[0]}")
-        return tuple(map(torch.cat, zip(*found, strict=True))), None
+        return tuple(map(torch.cat, zip(*results, strict=True))), None
 
     def measure(self, model: FlatModel) -> None:
-        """Set the sizes of a pass in `model`."""
-        models, batch = self._of(slice(1))
+        """Measure the memory of one worker's pass, and store the sizes in `model`."""
+        models, batch = self._copy_inputs(slice(1))
         kept = self._stacked.kept_bytes(self.model, models, batch)
         model.pass_bytes = sum(kept) + model.x.nbytes
         model.tensor_bytes = max([model.x.nbytes, *kept])
         model.sample_bytes = -(-sum(kept) // batch[0].shape[1])
 
     def stacked(self, vmaps: bool) -> Tensors:
-        """What `StackedPass` returns."""
-        workers, found = len(self._batch[0]), []
+        """Return the results of `StackedPass`."""
+        workers = len(self._batch[0])
+        results = []
         stacked = replace(self._stacked, randomness="same")
         for rows in [slice(workers)] if vmaps else [slice(i, i + 1) for i in range(workers)]:
             seed_generators(SEED, self.model.device)
             with _SameDraws():
-                found.append(stacked(self.model, *self._of(rows), vmaps, True))
-        return tuple(map(torch.cat, zip(*found, strict=True)))
+                results.append(stacked(self.model, *self._copy_inputs(rows), vmaps, True))
+        return tuple(map(torch.cat, zip(*results, strict=True)))
 
-    def first_difference(self, found: Tensors, expected: Tensors, tolerance: float) -> str | None:
-        """The name of the first result that differs by more than rounding; None if none does."""
-        first = 1 + len(self._buffers)  # of the gradients
+    def first_difference(self, results: Tensors, expected: Tensors, tolerance: float) -> str | None:
+        """Return the name of the first result that differs by more than rounding, or None."""
+        first = 1 + len(self._buffers)  # index of the first gradient
         sizes = [_norm(tensor) for tensor in expected]
         floor = FLOOR * max(sizes[first:])
-        for place, (name, one, other) in enumerate(zip(self._names, found, expected, strict=True)):
+        for place, (name, one, other) in enumerate(
+            zip(self._names, results, expected, strict=True)
+        ):
             if not one.is_floating_point():
                 is_same = torch.equal(one, other)
             else:
@@ -194,24 +211,24 @@ class _Trial:
                 return name
         return None
 
-    def _of(self, rows: slice) -> tuple[Tensors, Tensors]:
-        """Copies of the models and of the batch of some workers: a pass may change them."""
+    def _copy_inputs(self, rows: slice) -> tuple[Tensors, Tensors]:
+        """Return copies of the models and batches in `rows`, because a pass may modify them."""
         models = *self._parameters, *self._buffers
         return tuple(t[rows].clone() for t in models), tuple(t[rows].clone() for t in self._batch)
 
 
 def _norm(tensor: Tensor) -> float:
-    """The norm of the finite numbers of a float tensor; 0 for other tensors."""
+    """Return the norm of the finite elements of a float tensor, or 0 for other dtypes."""
     if not tensor.is_floating_point():
         return 0.0
     return float(torch.linalg.vector_norm(tensor.nan_to_num(0.0, 0.0, 0.0), dtype=torch.float64))
 
 
 class _SameDraws(TorchFunctionMode):
-    """A context in which both ways draw the same random numbers.
+    """A context in which stacked and plain passes draw the same random numbers.
 
-    Which number an element gets depends on the layout in memory, which differs between the ways. So
-    dropout is off, and other noise is drawn for a contiguous tensor.
+    The number that an element gets depends on the memory layout, which differs between the two.
+    Dropout is therefore disabled, and other noise is drawn into a contiguous tensor.
     """
 
     def __torch_function__(
@@ -231,6 +248,6 @@ class _SameDraws(TorchFunctionMode):
                 args = *args[:place], 0.0, *args[place + 1 :]
             else:
                 options["dropout_p"] = 0.0
-            with sdpa_kernel(SDPBackend.MATH):  # vmap warns of the kernel for no dropout
+            with sdpa_kernel(SDPBackend.MATH):  # the default dropout-free kernel warns under vmap
                 return func(*args, **options)
         return func(*args, **options)

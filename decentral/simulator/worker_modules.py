@@ -1,4 +1,4 @@
-"""One module for each simulated worker: the way for models that cannot be stacked."""
+"""One module per simulated worker: the fallback for models that cannot be stacked."""
 
 from collections.abc import Sequence
 
@@ -9,13 +9,17 @@ from decentral.training.snapshot import Snapshot
 
 
 class WorkerModules:
-    """Gives each worker its own Python attributes of the model and the loss, as on a cluster.
+    """Gives each worker separate Python attributes of the model and the loss, as on a cluster.
 
-    The modules share the tensors that are filled before each pass, so they need little memory. All
-    workers call the user's one loss object, which a callback may change. But the attributes that
-    the loss changes itself are exchanged for each worker's own.
+    The modules share the tensors that are overwritten before each pass, so they need little memory.
+    All workers call the user's single loss object, because a callback may modify it. Attributes
+    that the loss modifies itself are saved and restored per worker.
 
-    shares_frozen: whether the modules also share their frozen parameters.
+    Args:
+        model: The model to copy for each worker.
+        task: The task that computes the loss.
+        autocast: The autocast dtype, or None.
+        shares_frozen: Whether the modules also share their frozen parameters.
     """
 
     def __init__(self, model: FlatModel, task: Task, autocast: str | None, shares_frozen: bool):
@@ -24,28 +28,28 @@ class WorkerModules:
         self._shared = [*ModulePass(model, task).tensors, *frozen]
         self._passes: dict[int, ModulePass] = {}  # by worker
         self._losses: dict[int, Snapshot] = {}  # the state of each worker's loss
-        self._new_loss = Snapshot(loss=task.loss)
-        self._own_names: set[str] = set()  # what passes have changed in the loss
+        self._initial_loss = Snapshot(loss=task.loss)
+        self._per_worker_names: set[str] = set()  # attributes of the loss that passes have changed
 
     def __call__(
         self, worker: int, models: Tensors, batch: Tensors, seed: int, differentiates: bool
     ) -> Tensors:
-        """`ModulePass.of_row` of a worker's own module."""
-        self._take_loss_of(worker)
+        """Run `ModulePass.of_row` on the module of `worker`."""
+        self._restore_loss_state(worker)
         before = Snapshot(loss=self._task.loss)
-        found = self._pass_of(worker).of_row(models, batch, seed, differentiates)
-        self._own_names.update(before.changes())
-        if self._own_names:
+        results = self._pass_of(worker).of_row(models, batch, seed, differentiates)
+        self._per_worker_names.update(before.changes())
+        if self._per_worker_names:
             self._losses[worker] = Snapshot(loss=self._task.loss)
-        return found
+        return results
 
     def model_of(self, worker: int) -> FlatModel:
-        """The model with this worker's attributes. The loss has them too, until the next pass."""
-        self._take_loss_of(worker)
+        """Return the model of `worker`. The loss has that worker's state until the next pass."""
+        self._restore_loss_state(worker)
         return self._pass_of(worker).model
 
     def keep(self, workers: Sequence[int]) -> None:
-        """Forget all other workers. If they come back, they start with new attributes."""
+        """Discard the state of all but `workers`. A worker that rejoins starts afresh."""
         for by_worker in (self._passes, self._losses):
             for worker in by_worker.keys() - {*workers}:
                 del by_worker[worker]
@@ -56,6 +60,6 @@ class WorkerModules:
             self._passes[worker] = ModulePass(model, self._task, self._autocast)
         return self._passes[worker]
 
-    def _take_loss_of(self, worker: int) -> None:
-        if self._own_names:
-            self._losses.get(worker, self._new_loss).restore(self._own_names)
+    def _restore_loss_state(self, worker: int) -> None:
+        if self._per_worker_names:
+            self._losses.get(worker, self._initial_loss).restore(self._per_worker_names)

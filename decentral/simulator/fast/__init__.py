@@ -1,1 +1,1 @@
-"""Tricks that make the simulator faster. Each has a plain way beside it, with the same results."""
+"""Optimizations of the simulator. Each has a plain fallback that gives the same results."""

@@ -23,7 +23,7 @@ log = logging.getLogger(__name__)
 MAX_GRAPHS = 8
 
 
-Do = Callable[[tuple[Tensor, ...]], Tensor]
+Function = Callable[[tuple[Tensor, ...]], Tensor]
 
 
 class _Graph(NamedTuple):
@@ -33,15 +33,16 @@ class _Graph(NamedTuple):
 
 
 class CudaGraphs:
-    """Calls functions on a GPU: the second call of a kind records a graph, later ones replay it.
+    """Runs GPU functions as CUDA graphs: the second call with a key records, later calls replay.
 
-    The first call checks whether a graph would do the same as the function. It would not, if the
-    function waits for the GPU (`.item()`, a shape that depends on values, a copy from the host), or
-    draws random numbers or counts on the host. Such a function gets no graph, and a warning says
-    why. Random numbers on the GPU are the same with and without a graph.
+    The first call checks whether a graph would behave like the function. It would not if the
+    function synchronizes with the GPU (`.item()`, a data-dependent shape, a copy from the host), or
+    if it draws random numbers or updates counters on the host. Such a function runs without a
+    graph, and a warning gives the reason. Random numbers on the GPU are the same with and without a
+    graph.
 
     Args:
-        modules: the function must not change plain attributes of these modules.
+        modules: The modules whose Python attributes the function must not modify.
     """
 
     def __init__(self, modules: nn.Module):
@@ -51,23 +52,23 @@ class CudaGraphs:
         self._graphs: dict[Hashable, _Graph] = {}
         self._pool = torch.cuda.graph_pool_handle()
 
-    def __call__(self, do: Do, arguments: tuple[Tensor, ...], key: Hashable) -> Tensor:
-        """Return `do(arguments)` as a new tensor.
+    def __call__(self, function: Function, arguments: tuple[Tensor, ...], key: Hashable) -> Tensor:
+        """Return `function(arguments)` as a new tensor.
 
-        Calls with the same key must pass the same `do`, and all other tensors that it reads or
-        writes must stay at their place in memory.
+        Calls with the same key must pass the same function, and all other tensors that it reads or
+        writes must keep their memory addresses.
         """
         key = key, tuple((tensor.shape, tensor.dtype) for tensor in arguments)
         if self._refused:
-            return do(arguments)
+            return function(arguments)
         if key in self._graphs:
             return self._replay(key, arguments)
         if key not in self._seen:
             self._seen.add(key)
-            return self._watched(do, arguments)
-        if len(self._graphs) < MAX_GRAPHS and self._record(do, arguments, key):
+            return self._call_and_check(function, arguments)
+        if len(self._graphs) < MAX_GRAPHS and self._record(function, arguments, key):
             return self._replay(key, arguments)
-        return do(arguments)
+        return function(arguments)
 
     def _replay(self, key: Hashable, arguments: tuple[Tensor, ...]) -> Tensor:
         recorded = self._graphs[key]
@@ -76,15 +77,17 @@ class CudaGraphs:
         recorded.graph.replay()
         return recorded.result.clone()
 
-    def _record(self, do: Do, arguments: tuple[Tensor, ...], key: Hashable) -> bool:
-        """Record a graph; returns whether that worked."""
-        graph, static = torch.cuda.CUDAGraph(), tuple(tensor.clone() for tensor in arguments)
-        stream, generator = torch.cuda.current_stream(), _generator()
+    def _record(self, function: Function, arguments: tuple[Tensor, ...], key: Hashable) -> bool:
+        """Record a graph, and return whether recording succeeded."""
+        graph = torch.cuda.CUDAGraph()
+        static = tuple(tensor.clone() for tensor in arguments)
+        stream = torch.cuda.current_stream()
+        generator = _generator()
         before = generator.clone_state()
         try:
             # "thread_local", because other threads, such as readers, may allocate GPU memory.
             with torch.cuda.graph(graph, pool=self._pool, capture_error_mode="thread_local"):
-                result = do(static)
+                result = function(static)
         except RuntimeError as error:
             # torch restores neither the stream nor the generator after an error.
             torch.cuda.set_stream(stream)
@@ -94,20 +97,22 @@ class CudaGraphs:
         self._graphs[key] = _Graph(graph, static, result)
         return True
 
-    def _watched(self, do: Do, arguments: tuple[Tensor, ...]) -> Tensor:
-        drawn, counted = generator_states(), Snapshot(model=self._modules)
+    def _call_and_check(self, function: Function, arguments: tuple[Tensor, ...]) -> Tensor:
+        """Call `function`, and disable graphs if it does something that a graph cannot replay."""
+        host_states = generator_states()
+        snapshot = Snapshot(model=self._modules)
         generator = _generator()
         before = generator.get_state()
         try:
             with _forbid_synchronization():
-                result = do(arguments)
+                result = function(arguments)
         except RuntimeError as error:
             self._refuse(first_line(error))  # an error of the model itself is raised again below
             generator.set_state(before)
-            return do(arguments)
-        if drawn_since(drawn):
+            return function(arguments)
+        if drawn_since(host_states):
             self._refuse("the model draws on the host, not on the GPU")
-        elif counted.changes():
+        elif snapshot.changes():
             self._refuse("the model changes an attribute of its own at each pass")
         return result
 
@@ -118,16 +123,17 @@ class CudaGraphs:
 
 
 def _generator() -> torch.Generator:
-    """The random number generator of the GPU."""
+    """Return the random number generator of the current GPU."""
     return torch.cuda.default_generators[torch.cuda.current_device()]
 
 
 @contextmanager
 def _forbid_synchronization() -> Iterator[None]:
-    """A context in which torch raises RuntimeError where the host would wait for the GPU."""
+    """Make torch raise RuntimeError wherever the host would synchronize with the GPU."""
     before = torch.cuda.get_sync_debug_mode()
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # it does not find everything; recording finds the rest
+        # torch warns that the mode is incomplete. Recording detects the remaining cases.
+        warnings.simplefilter("ignore")
         torch.cuda.set_sync_debug_mode("error")
     try:
         yield

@@ -9,11 +9,11 @@ M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3  # malloc.h
 
 
 def keep_freed_memory() -> None:
-    """Let glibc keep the memory that torch frees, for the next step. Does nothing without glibc.
+    """Make glibc keep the memory that torch frees for the next step. Do nothing without glibc.
 
-    Otherwise each step has a page fault for every page. glibc returns free memory above
-    M_TRIM_THRESHOLD to the system, and all blocks larger than M_MMAP_THRESHOLD, which is at most
-    32 MiB (malloc.c).
+    Otherwise every page causes a page fault in every step: glibc returns free memory above
+    M_TRIM_THRESHOLD to the system, as well as all blocks larger than M_MMAP_THRESHOLD, which is at
+    most 32 MiB (malloc.c).
     """
     if sys.platform == "linux":
         set_option = getattr(ctypes.CDLL(None), "mallopt", None)  # musl has none

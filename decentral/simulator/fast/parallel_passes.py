@@ -1,8 +1,8 @@
-"""Runs the passes of the simulator side by side, each in a thread of its own.
+"""Runs the passes of the simulator in parallel, one thread per pass.
 
-This is for models with convolutions. torch can also give several threads to one convolution. But
-then it adds up the gradient in another order, and two runs with one seed differ if their machines
-have different numbers of cores.
+This is for models with convolutions. torch can also use several threads for one convolution, but it
+then sums the gradient in a different order. Two runs with the same seed would differ on machines
+with different numbers of cores.
 """
 
 import logging
@@ -22,40 +22,44 @@ Pass = Callable[[FlatModel], Tensor]
 
 
 class ParallelPasses:
-    """Calls passes with a model, in several threads.
+    """Runs passes in a thread pool, with one copy of the model per thread.
 
-    Threads share their random numbers. So if the first passes draw some, all passes run in turn.
+    Threads share the random number generators. If the first passes draw random numbers, all passes
+    therefore run sequentially.
     """
 
     def __init__(self, model: FlatModel, threads: int):
         self._model, self._threads = model, threads
         self._pool = ThreadPoolExecutor(threads, "passes", torch.set_num_threads, (1,))
-        self._own = threading.local()  # a copy of the model for each thread
-        self._allowed: bool | None = None  # to run side by side; None before the first passes
+        self._local = threading.local()  # holds each thread's copy of the model
+        self._may_run_parallel: bool | None = None  # None before the first passes
 
     def __call__(self, passes: Sequence[Pass]) -> list[Tensor]:
-        """What the passes return, in their order."""
-        run = {None: self._first, True: self._at_once, False: self._in_turn}[self._allowed]
+        """Run the passes and return their results in order."""
+        run = {None: self._run_first, True: self._run_parallel, False: self._run_sequentially}[
+            self._may_run_parallel
+        ]
         before = torch.get_num_threads()
-        # 1 also for the first passes, and because MKL has one number for all threads.
-        torch.set_num_threads(self._threads if self._allowed is False else 1)
+        # Use 1 thread for the first passes too. Set it here, because MKL's setting is global.
+        torch.set_num_threads(self._threads if self._may_run_parallel is False else 1)
         try:
             return run(passes)
         finally:
             torch.set_num_threads(before)
 
-    def _in_turn(self, passes: Sequence[Pass]) -> list[Tensor]:
-        return [each(self._model) for each in passes]
+    def _run_sequentially(self, passes: Sequence[Pass]) -> list[Tensor]:
+        return [run_pass(self._model) for run_pass in passes]
 
-    def _first(self, passes: Sequence[Pass]) -> list[Tensor]:
+    def _run_first(self, passes: Sequence[Pass]) -> list[Tensor]:
+        """Run the first passes sequentially, and decide whether later ones may run in parallel."""
         before = generator_states()
-        results = self._in_turn(passes)
-        self._allowed = drawn_since(before) is None
-        if not self._allowed:
+        results = self._run_sequentially(passes)
+        self._may_run_parallel = drawn_since(before) is None
+        if not self._may_run_parallel:
             log.info("the model draws random numbers, so its passes run in turn")
         return results
 
-    def _at_once(self, passes: Sequence[Pass]) -> list[Tensor]:
+    def _run_parallel(self, passes: Sequence[Pass]) -> list[Tensor]:
         before = torch.default_generator.get_state()
         results = list(self._pool.map(self._run, passes))
         if not torch.equal(before, torch.default_generator.get_state()):
@@ -65,8 +69,8 @@ class ParallelPasses:
             )
         return results
 
-    def _run(self, each: Pass) -> Tensor:
-        if not hasattr(self._own, "model"):
-            self._own.model = self._model.copy()
+    def _run(self, run_pass: Pass) -> Tensor:
+        if not hasattr(self._local, "model"):
+            self._local.model = self._model.copy()
         with torch.no_grad():
-            return each(self._own.model)
+            return run_pass(self._local.model)

@@ -1,7 +1,7 @@
-"""Writes down the tensor operations of a function, and the memory that each reads and writes.
+"""Records the tensor operations of a function, and the memory that each reads and writes.
 
-Views are not recorded as operations: they only say where a tensor lies in memory. replay.py runs a
-recording again.
+Views are not recorded as operations, because they only describe where a tensor lies in memory.
+replay.py replays a recording.
 """
 
 from collections.abc import Callable
@@ -20,7 +20,7 @@ from decentral.training.flat_model import Tensors
 
 @dataclass(eq=False)
 class Memory:
-    """A block of memory. `constant`: the block itself, if it has the same numbers in each call."""
+    """A block of memory. `constant` is its storage if the content is the same in every call."""
 
     nbytes: int
     constant: UntypedStorage | None = None
@@ -28,7 +28,7 @@ class Memory:
 
 @dataclass(frozen=True)
 class View:
-    """Where a tensor lies in a block of memory, counted in elements."""
+    """The location of a tensor in a block of memory, in elements."""
 
     memory: Memory
     offset: int
@@ -37,31 +37,32 @@ class View:
     dtype: torch.dtype
 
     def tensor(self, block: UntypedStorage, shift: int = 0) -> Tensor:
-        """This view of `block`, moved by `shift` elements."""
+        """Return this view of `block`, with its offset increased by `shift` elements."""
         empty = torch.empty(0, dtype=self.dtype)
         return empty.set_(block, self.offset + shift, self.shape, self.stride)
 
 
 class Operation(NamedTuple):
-    """A call of `function`, with a `View` for each tensor.
+    """A call of `function`, in which each tensor argument is replaced by a `View`.
 
-    made: the view of each result, or None for a result that needs no new memory.
-    changed: the memory that it overwrites.
+    Attributes:
+        outputs: The view of each result, or None for a result that needs no new memory.
+        changed: The memory that the call overwrites in place.
     """
 
     function: OpOverload
     args: tuple[Any, ...]
     kwargs: dict[str, Any]
-    made: tuple[View | None, ...]
+    outputs: tuple[View | None, ...]
     changed: frozenset[Memory]
 
     @property
-    def given(self) -> list[View]:
+    def inputs(self) -> list[View]:
         return [leaf for leaf in tree_leaves((self.args, self.kwargs)) if isinstance(leaf, View)]
 
     @property
     def written(self) -> set[Memory]:
-        return {view.memory for view in self.made if view is not None} | self.changed
+        return {view.memory for view in self.outputs if view is not None} | self.changed
 
 
 class Recording(NamedTuple):
@@ -70,25 +71,29 @@ class Recording(NamedTuple):
     results: list[View]
 
 
-def record(do: Callable[..., Tensors], tensors: Tensors) -> Recording:
-    """The operations of `do(*tensors)` that its results need, without those that give constants.
+def record(function: Callable[..., Tensors], tensors: Tensors) -> Recording:
+    """Record the operations that the results of `function(*tensors)` depend on.
 
-    Raises RuntimeError if the next call may need other operations.
+    Operations whose results are constant are left out.
+
+    Raises:
+        RuntimeError: If the next call might need different operations.
     """
     recorder = _Recorder()
     arguments = [recorder.view(tensor, is_constant=False) for tensor in tensors]
     with recorder:
-        results = [recorder.view(tensor) for tensor in do(*tensors)]
-    needed, operations = {view.memory for view in results}, []
+        results = [recorder.view(tensor) for tensor in function(*tensors)]
+    needed = {view.memory for view in results}
+    operations = []
     for operation in reversed(recorder.operations):
         varies = any(memory.constant is None for memory in operation.written & needed)
-        if varies or _draws(operation.function):
+        if varies or _is_random(operation.function):
             operations.append(operation)
-            needed |= {view.memory for view in operation.given}
+            needed |= {view.memory for view in operation.inputs}
     return Recording(arguments, operations[::-1], results)
 
 
-def _draws(function: OpOverload) -> bool:
+def _is_random(function: OpOverload) -> bool:
     return torch.Tag.nondeterministic_seeded in function.tags
 
 
@@ -98,7 +103,7 @@ def _needs_shapes_only(function: OpOverload) -> bool:
 
 
 class _Recorder(TorchDispatchMode):
-    """Writes down each tensor operation inside `with`, also those of vmap and of autograd."""
+    """Records every tensor operation in its context, including those of vmap and autograd."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -110,7 +115,7 @@ class _Recorder(TorchDispatchMode):
         return False  # else torch first imports its compiler, which takes more than a second
 
     def view(self, tensor: Tensor, is_constant: bool = True) -> View:
-        """Where `tensor` lies. Memory that was not seen before counts as constant by default."""
+        """Return the location of `tensor`. Memory not seen before is constant if `is_constant`."""
         block = tensor.untyped_storage()
         new = Memory(block.nbytes(), block if is_constant else None)
         memory = self._memory.setdefault(StorageWeakRef(block), new)
@@ -127,22 +132,22 @@ class _Recorder(TorchDispatchMode):
         if torch.Tag.data_dependent_output in func.tags:
             raise RuntimeError("the model needs the value of a tensor")
         views, named = tree_map_only(Tensor, self.view, (args, kwargs or {}))
-        operation = Operation(func, views, named, (), _changed(func, views, named))
-        self._no_longer_constant(operation.changed)
-        given = {view.memory for view in operation.given}
-        is_constant = not (_draws(func) or operation.changed) and (
-            _needs_shapes_only(func) or all(memory.constant is not None for memory in given)
+        operation = Operation(func, views, named, (), _overwritten_memory(func, views, named))
+        self._mark_variable(operation.changed)
+        inputs = {view.memory for view in operation.inputs}
+        is_constant = not (_is_random(func) or operation.changed) and (
+            _needs_shapes_only(func) or all(memory.constant is not None for memory in inputs)
         )
-        found = func(*args, **(kwargs or {}))
-        parts = tree_leaves(found)
+        result = func(*args, **(kwargs or {}))
+        parts = tree_leaves(result)
         after = [self.view(t, is_constant) if isinstance(t, Tensor) else None for t in parts]
-        made = tuple(None if view is None or view.memory in given else view for view in after)
-        if any(made) or operation.changed:
-            self.operations.append(operation._replace(made=made))
-        return found
+        outputs = tuple(None if view is None or view.memory in inputs else view for view in after)
+        if any(outputs) or operation.changed:
+            self.operations.append(operation._replace(outputs=outputs))
+        return result
 
-    def _no_longer_constant(self, changed: frozenset[Memory]) -> None:
-        """What is overwritten, such as a mask for dropout, must be made anew in each call."""
+    def _mark_variable(self, changed: frozenset[Memory]) -> None:
+        """Mark overwritten memory, such as a dropout mask, to be recomputed in every call."""
         for memory in changed:
             if memory.constant is not None:
                 if not any(memory in operation.written for operation in self.operations):
@@ -150,11 +155,11 @@ class _Recorder(TorchDispatchMode):
                 memory.constant = None
 
 
-def _changed(
+def _overwritten_memory(
     function: OpOverload, args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> frozenset[Memory]:
-    """The memory that a call overwrites."""
-    if torch.Tag.inplace_view in function.tags:  # it changes a shape
+    """Return the memory that a call overwrites in place."""
+    if torch.Tag.inplace_view in function.tags:  # changes only the shape
         return frozenset()
     formal = function._schema.arguments
     given = dict(zip((argument.name for argument in formal), args, strict=False)) | kwargs

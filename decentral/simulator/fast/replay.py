@@ -1,8 +1,8 @@
-"""Runs a recording again, as a list of calls whose tensors all exist already.
+"""Replays a recording as a list of calls on preallocated tensors.
 
-This is to a CPU what a CUDA graph is to a GPU: no call makes a view or takes memory, as far as
-torch allows. After a large operation, a small one costs several times its usual time, because its
-code has left the processor's caches.
+This is the CPU counterpart of a CUDA graph: as far as torch allows, no call creates a view or
+allocates memory. That matters because a small operation that follows a large one takes several
+times as long as usual, since its code has been evicted from the processor's caches.
 """
 
 from collections import Counter, defaultdict
@@ -21,7 +21,7 @@ from decentral.training.flat_model import Tensors
 
 aten = torch.ops.aten
 
-# Operations for which torch has no form with `out`, or one that copies.
+# Operations for which torch has no `out=` overload, or only one that copies the result.
 WITH_OUT: dict[OpOverload, Callable[..., Call]] = {
     aten.relu.default: lambda x, out: partial(torch.clamp_min, x, 0, out=out),
     aten.clone.default: lambda x, out, **options: partial(out.copy_, x),
@@ -30,7 +30,7 @@ WITH_OUT: dict[OpOverload, Callable[..., Call]] = {
 
 
 class Replay:
-    """A recording with memory for all that it computes. All results of `bind` share it."""
+    """A recording with preallocated memory, which all results of `bind` share."""
 
     def __init__(self, recording: Recording):
         self._recording = recording
@@ -38,20 +38,29 @@ class Replay:
         self._products: dict[tuple[Any, ...], Product] = {}
 
     def bind(self, arguments: Tensors, places: Tensors) -> tuple[list[Call], Tensors]:
-        """The calls for these arguments, and the tensors that have the results afterwards.
+        """Bind the recording to concrete tensors.
 
-        arguments: like those of the recording. If several share memory, they must be as far
-            apart as they were there.
-        places: tensors for the last results.
+        Args:
+            arguments: Tensors with the layout of the recorded arguments. Arguments that share
+                memory must have the same relative offsets as in the recording.
+            places: The output tensors for the last results.
+
+        Returns:
+            The calls to run, and the tensors that hold the results afterwards.
         """
         recording = self._recording
-        homes = {memory: (block, 0) for memory, block in self._blocks.items()}
+        storages = {memory: (block, 0) for memory, block in self._blocks.items()}
         for view, given in zip(recording.arguments, arguments, strict=True):
-            homes[view.memory] = given.untyped_storage(), int(given.storage_offset()) - view.offset
+            storages[view.memory] = (
+                given.untyped_storage(),
+                int(given.storage_offset()) - view.offset,
+            )
 
         def tensor(view: View) -> Tensor:
             constant = view.memory.constant
-            return view.tensor(*homes[view.memory]) if constant is None else view.tensor(constant)
+            return (
+                view.tensor(*storages[view.memory]) if constant is None else view.tensor(constant)
+            )
 
         others = len(recording.results) - len(places)
         wanted = list(zip(recording.results[others:], places, strict=True))
@@ -59,7 +68,7 @@ class Replay:
         calls = []
         for operation in recording.operations:
             args, kwargs = tree_map_only(View, tensor, (operation.args, operation.kwargs))
-            out = [view and direct.get(view.memory, tensor(view)) for view in operation.made]
+            out = [view and direct.get(view.memory, tensor(view)) for view in operation.outputs]
             if operation.function is aten.bmm.default:
                 calls += self._product(*args, *out)
             elif "empty" not in operation.function.overloadpacket.__name__:
@@ -68,10 +77,10 @@ class Replay:
         return calls, (*map(tensor, recording.results[:others]), *places)
 
     def _written_directly(self, wanted: list[tuple[View, Tensor]]) -> dict[Memory, Tensor]:
-        """The products that can be written into their places, because nothing else needs them."""
+        """Return the matrix products that nothing else reads, with the output tensor of each."""
         operations, results = self._recording.operations, self._recording.results
-        products = {each.made[0] for each in operations if each.function is aten.bmm.default}
-        uses = Counter(view.memory for each in operations for view in each.given)
+        products = {each.outputs[0] for each in operations if each.function is aten.bmm.default}
+        uses = Counter(view.memory for each in operations for view in each.inputs)
         uses.update(view.memory for view in results)
         return {of.memory: to for of, to in wanted if of in products and uses[of.memory] == 1}
 
@@ -83,15 +92,16 @@ class Replay:
 
 
 def _plan_memory(recording: Recording) -> dict[Memory, UntypedStorage]:
-    """Give each new tensor a block of memory. Blocks are reused soon, so they stay in caches."""
-    last = {view.memory: at for at, each in enumerate(recording.operations) for view in each.given}
+    """Assign a storage to each new tensor, reusing storages early so that they stay cached."""
+    last = {view.memory: at for at, each in enumerate(recording.operations) for view in each.inputs}
     last |= {view.memory: len(recording.operations) for view in recording.results}
     blocks: dict[Memory, UntypedStorage] = {}
-    free: dict[int, list[UntypedStorage]] = defaultdict(list)  # by their bytes
+    free: dict[int, list[UntypedStorage]] = defaultdict(list)  # by size in bytes
     for at, operation in enumerate(recording.operations):
-        used = dict.fromkeys(view.memory for view in (*operation.given, *operation.made) if view)
+        views = *operation.inputs, *operation.outputs
+        used = dict.fromkeys(view.memory for view in views if view)
         ending = [memory for memory in used if last.get(memory, at) == at]
-        for view in filter(None, operation.made):
+        for view in filter(None, operation.outputs):
             memory = view.memory
             taken = [old for old in ending if old in blocks and _may_overwrite(operation, old)]
             if taken:
@@ -107,14 +117,14 @@ def _plan_memory(recording: Recording) -> dict[Memory, UntypedStorage]:
 
 
 def _may_overwrite(operation: Operation, memory: Memory) -> bool:
-    """Whether the result of an operation can lie in the memory of one of its arguments."""
-    result, *others = operation.made
+    """Return whether `operation` can write its result into `memory`, which holds an argument."""
+    result, *others = operation.outputs
     if result is None or others or torch.Tag.pointwise not in operation.function.tags:
         return False
     return memory.nbytes == result.memory.nbytes and all(
         (view.offset, view.shape, view.stride, view.dtype)
         == (result.offset, result.shape, result.stride, result.dtype)
-        for view in operation.given
+        for view in operation.inputs
         if view.memory is memory
     )
 
@@ -122,37 +132,41 @@ def _may_overwrite(operation: Operation, memory: Memory) -> bool:
 def _call(
     function: OpOverload, args: tuple[Any, ...], kwargs: dict[str, Any], out: list[Tensor | None]
 ) -> Call:
-    """A call of `function` that leaves its new results in `out`."""
+    """Return a call of `function` that writes its new results into `out`."""
     if all(tensor is None for tensor in out):
         return partial(function, *args, **kwargs)
     if function in WITH_OUT:
         return WITH_OUT[function](*args, **kwargs, out=out[0])
-    # Only for one result: with `out`, torch's batch normalisation gives wrong numbers.
-    form = _form_with_out(function) if len(out) == 1 else None
-    if form is None:
+    # Use `out=` only for a single result: torch's batch normalisation is wrong with `out=`.
+    overload = _out_overload(function) if len(out) == 1 else None
+    if overload is None:
         return partial(_call_and_copy, partial(function, *args, **kwargs), out)
-    # torch.add takes half as long to start as torch.ops.aten.add.
-    short = getattr(_VF, function.overloadpacket.__name__, form)
-    return partial(short, *args, **kwargs, **{form._schema.arguments[-1].name: out[0]})
+    # torch.add has half the call overhead of torch.ops.aten.add.
+    short = getattr(_VF, function.overloadpacket.__name__, overload)
+    return partial(short, *args, **kwargs, **{overload._schema.arguments[-1].name: out[0]})
 
 
 @cache
-def _form_with_out(function: OpOverload) -> OpOverload | None:
-    """The same operation with an argument for its result, unless that would only copy it."""
+def _out_overload(function: OpOverload) -> OpOverload | None:
+    """Return the `out=` overload of `function`, or None if it has none that avoids a copy."""
 
-    def inputs(form: OpOverload) -> list[tuple[str, str]]:
-        return [(a.name, str(a.type)) for a in form._schema.arguments if not a.is_out]
+    def inputs(overload: OpOverload) -> list[tuple[str, str]]:
+        return [(a.name, str(a.type)) for a in overload._schema.arguments if not a.is_out]
 
     packet = function.overloadpacket
-    for form in (getattr(packet, name) for name in packet.overloads()):
-        has_out = any(argument.is_out for argument in form._schema.arguments)
-        if has_out and torch.Tag.generated not in form.tags and inputs(form) == inputs(function):
-            return form
+    for overload in (getattr(packet, name) for name in packet.overloads()):
+        has_out = any(argument.is_out for argument in overload._schema.arguments)
+        if (
+            has_out
+            and torch.Tag.generated not in overload.tags
+            and inputs(overload) == inputs(function)
+        ):
+            return overload
     return None
 
 
 def _call_and_copy(call: Callable[[], Any], out: list[Tensor | None]) -> None:
-    found = call()
-    for place, part in zip(out, tree_leaves(found), strict=True):
+    result = call()
+    for place, part in zip(out, tree_leaves(result), strict=True):
         if place is not None:
             place.copy_(part)

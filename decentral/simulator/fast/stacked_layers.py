@@ -1,6 +1,6 @@
-"""Reorders layers of stacked workers: a step takes about 15% less time on an MLP.
+"""Reorders the operations of stacked layers, which shortens a step of an MLP by about 15%.
 
-A CNN gains more. The results are the same, except for rounding. Only the simulator uses it.
+A CNN gains more. The results are the same up to rounding. Only the simulator uses this module.
 """
 
 import math
@@ -11,28 +11,30 @@ import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
-MIN_CHANNELS_LAST = 4  # channels from which a CPU pools faster with the channels last in memory
+MIN_CHANNELS_LAST = 4  # from this number of channels, a CPU pools faster in channels-last layout
 RELUS = (nn.functional.relu, torch.relu, Tensor.relu)
 PRODUCTS = (torch.matmul, Tensor.matmul, Tensor.__matmul__)
 VIEWS = (Tensor.view, Tensor.view_as, torch.view_as_complex)
 IGNORE_INDEX = -100  # torch's default
-FEW_CLASSES = 16  # fewer do not fill a vector of the processor
+FEW_CLASSES = 16  # fewer classes do not fill a SIMD register
 
 
 class StackedLayers(TorchFunctionMode):
-    """A context in which stacked layers compute the same in a faster order.
+    """A context in which stacked layers compute the same results in a faster order.
 
     - A linear layer computes (W X' + b)' instead of X W' + b. The gradient of W then has the memory
       layout of W. Otherwise it is transposed, and copying it takes longer than computing it.
-    - A matrix times a vector is computed as (w' X')'. On a CPU it is up to four times as fast.
-    - Max pooling comes before a ReLU instead of after it, so the ReLU has fewer numbers.
-    - The softmax of a cross entropy with few classes takes many samples at once, not many classes.
+    - A matrix times a vector is computed as (w' X')', which is up to four times as fast on a CPU.
+    - Max pooling comes before a ReLU instead of after it, so the ReLU has fewer elements.
+    - The softmax of a cross entropy with few classes is vectorized over samples, not classes.
 
-    Results may lie otherwise in memory, so a view that is impossible then becomes a copy. It also
-    mends embeddings: vmap trains the padding row of all workers but the first, and has no sparse
-    gradients.
+    Results may have a different memory layout, so a view that is no longer possible becomes a copy.
+    The context also corrects embeddings: vmap trains the padding row of all workers but the first,
+    and does not support sparse gradients.
 
-    least_target: no target is below it. A cross entropy then need not look for ignored ones.
+    Args:
+        least_target: A lower bound of the targets. If it is above `ignore_index`, a cross entropy
+            skips the search for ignored targets.
     """
 
     def __init__(self, least_target: float = -math.inf) -> None:
@@ -60,11 +62,17 @@ class StackedLayers(TorchFunctionMode):
             return torch.mm(vector.unsqueeze(0), matrix.T).squeeze(0)
         if func is nn.functional.cross_entropy and _is_plain_with_few_classes(args, options):
             scores, target = args
-            logs, ignored = scores.T.log_softmax(0), options.get("ignore_index", IGNORE_INDEX)
+            logs = scores.T.log_softmax(0)
+            ignored = options.get("ignore_index", IGNORE_INDEX)
             if ignored < self._least_target:
                 return logs.gather(0, target.unsqueeze(0)).sum() / -len(target)
             return nn.functional.nll_loss(logs.T, target, ignore_index=ignored)
-        if func in RELUS and not any(options.values()) and len(args) == 1 and _has_channels(*args):
+        if (
+            func in RELUS
+            and not any(options.values())
+            and len(args) == 1
+            and _prefers_channels_last(*args)
+        ):
             (x,) = args
             self._rectified = x, func(x)
             return self._rectified[1]
@@ -72,8 +80,8 @@ class StackedLayers(TorchFunctionMode):
             x, *window = args
             if rectified is not None and rectified[1] is x:
                 return torch.relu(_max_pool2d(rectified[0], *window, **options))
-            if _has_channels(x):
-                # This threshold changes no number: see `_max_pool2d`.
+            if _prefers_channels_last(x):
+                # This threshold changes no value: see `_max_pool2d`.
                 pooled = _max_pool2d(x, *window, **options)
                 return nn.functional.threshold(pooled, -math.inf, -math.inf)
         if func in VIEWS:
@@ -89,7 +97,7 @@ class StackedLayers(TorchFunctionMode):
 def _embedding(
     indices: Tensor, weight: Tensor, padding_idx: int | None = None, **options: Any
 ) -> Tensor:
-    """An embedding with dense gradients, in which the padding row gets none."""
+    """Compute an embedding with dense gradients and no gradient for the padding row."""
     rows = nn.functional.embedding(indices, weight, **options | {"sparse": False})
     if padding_idx is None:
         return rows
@@ -102,7 +110,10 @@ def _is_matrix_and_vector(a: Tensor, b: Any) -> bool:
 
 
 def _is_plain_with_few_classes(args: tuple[Any, ...], options: dict[str, Any]) -> bool:
-    """Whether a cross entropy is a plain mean on a CPU, of scores [batch, classes] and classes."""
+    """Return whether a cross entropy is an unweighted mean on a CPU, with few classes.
+
+    The scores must be [batch, classes], and the targets must be class indices.
+    """
     others = (options.get(name) for name in ("weight", "size_average", "reduce"))
     if len(args) != 2 or any(option is not None for option in others):
         return False
@@ -113,15 +124,15 @@ def _is_plain_with_few_classes(args: tuple[Any, ...], options: dict[str, Any]) -
     return few and target.dtype == torch.int64 and target.shape == scores.shape[:1]
 
 
-def _has_channels(x: Tensor) -> bool:
-    """Whether x are images that pool faster with the channels last in memory."""
+def _prefers_channels_last(x: Tensor) -> bool:
+    """Return whether `x` is a batch of images that pools faster in channels-last layout."""
     return x.is_cpu and x.dim() == 4 and x.shape[1] >= MIN_CHANNELS_LAST
 
 
 def _max_pool2d(x: Tensor, *window: Any, **options: Any) -> Tensor:
-    """Max pooling with the channels last in memory: it takes a tenth of the time on a CPU.
+    """Apply max pooling in channels-last layout, which takes a tenth of the time on a CPU.
 
-    Call a ReLU or a threshold on the result. Its gradient then has the channels last too; otherwise
+    Apply a ReLU or a threshold to the result, so that its gradient is channels-last too. Otherwise
     the backward pass of the pooling takes five times as long.
     """
     channels_last = x.movedim(1, -1).contiguous().movedim(-1, 1)
