@@ -79,5 +79,5 @@ def __getattr__(name: str) -> Any:
 
 
 def __dir__() -> list[str]:
-    """The public names: what completion shows."""
+    """Return the public names, for tab completion."""
     return __all__

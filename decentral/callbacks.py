@@ -1,4 +1,4 @@
-"""Functions of the user that a run calls at each record: `decentral.run(..., callbacks=[f])`."""
+"""User functions that a run calls at each record: `decentral.run(..., callbacks=[f])`."""
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
@@ -10,21 +10,21 @@ from torch import Tensor, nn
 from decentral.errors import UserError
 from decentral.records.run_directory import OF_TRAINING, ROUNDS, Record
 
-OWN_COLUMNS = ("eval_", "validation_")  # the beginnings of columns that only some records have
-AXES = ("bytes", "time", "wall")  # what figures and reports call other columns
+RESERVED_PREFIXES = ("eval_", "validation_")  # of columns that only some records have
+AXES = ("bytes", "time", "wall")  # aliases of other columns in figures and reports
 
 
 class Progress:
-    """A run at one of its records, as a callback sees it.
+    """The state of a run at a record, which is passed to each callback.
 
-    step: steps that the workers have taken.
-    metrics: the record of this step, with what callbacks before this one have added.
-    model: the mean of the workers' models, a torch module. The workers compute it when it is first
-        used.
+    Attributes:
+        step: The number of steps that the workers have taken.
+        metrics: The record of this step (read-only), including metrics from earlier callbacks.
+        model: The mean of the workers' models, as a torch module. It is computed on first access.
     """
 
     def __init__(self, record: Record, average_model: Callable[[], nn.Module]):
-        assert isinstance(record["step"], int), "every record has it"
+        assert isinstance(record["step"], int), "every record has a step"
         self.step = record["step"]
         self.metrics: Mapping[str, Any] = MappingProxyType(record)
         self.stopped = False
@@ -51,8 +51,15 @@ def check_callbacks(callbacks: Sequence[Callback]) -> None:
 def call_callbacks(
     callbacks: Sequence[Callback], record: Record, average_model: Callable[[], nn.Module]
 ) -> bool:
-    """Call them, and add the metrics that they return to the record. Returns whether one of them
-    stops the run. Raises TypeError or ValueError for metrics that cannot be recorded."""
+    """Call the callbacks, and add the metrics that they return to `record`.
+
+    Returns:
+        Whether a callback has asked to stop the run.
+
+    Raises:
+        TypeError: If a callback returns anything but None or a mapping of names to numbers.
+        ValueError: If the name of a metric is already in use.
+    """
     progress = Progress(record, average_model)
     for callback in callbacks:
         name = getattr(callback, "__name__", type(callback).__name__)
@@ -63,16 +70,17 @@ def call_callbacks(
                 f" {metrics!r:.80}. To end the run, call stop()"
             )
         for column, value in (metrics or {}).items():
-            # Programs had these names for their own metrics before runs recorded them.
+            # Older programs return these names, which runs did not record at the time.
             is_taken = column in (*record, *AXES) and column not in (*OF_TRAINING, ROUNDS)
-            if is_taken or str(column).startswith(OWN_COLUMNS):
-                told = f"the callback {name} returns {column!r}, which is recorded already"
-                raise ValueError(f"{told}; rename it")
-            record[column] = _number(value, column, name)
+            if is_taken or str(column).startswith(RESERVED_PREFIXES):
+                message = f"the callback {name} returns {column!r}, which is recorded already"
+                raise ValueError(f"{message}; rename it")
+            record[column] = _to_float(value, column, name)
     return progress.stopped
 
 
-def _number(value: Any, column: object, callback: str) -> float:
+def _to_float(value: Any, column: object, callback: str) -> float:
+    """Convert a callback's metric to a float, or raise TypeError."""
     try:
         if isinstance(column, str) and not isinstance(value, str):
             return float(value.detach() if isinstance(value, Tensor) else value)

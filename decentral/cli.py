@@ -29,11 +29,11 @@ for part in running, results, buckets, advice:  # the order in --help
 
 
 def main(arguments: list[str] | None = None) -> None:
-    """Run the command line. Errors that the user can repair are shown without a traceback."""
-    atexit.register(gc.freeze)  # or Python looks for garbage in torch for half a second at the end
+    """Run the command line. Errors that the user can fix are shown without a traceback."""
+    atexit.register(gc.freeze)  # saves half a second of garbage collection in torch at exit
     logging.basicConfig(level=logging.WARNING, format="%(message)s", stream=sys.stderr)
     try:
-        # It handles its own usage errors, and Ctrl-C, and exits.
+        # Typer handles usage errors and Ctrl-C itself, and then exits.
         app(programs.arguments(sys.argv[1:] if arguments is None else arguments))
     except (UserError, RunError) as error:
         text = f"[red]error:[/red] {escape(str(error))}"

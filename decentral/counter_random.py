@@ -1,9 +1,9 @@
-"""Random numbers as functions of counters, without the state of a generator.
+"""Counter-based random numbers, which need no generator state.
 
-A draw depends only on its arguments (seed, worker, step, ...), not on earlier draws. So the
-simulator, a single worker and a resumed run draw the same numbers, and ten thousand workers draw in
-one call. All arithmetic is int64 modulo 2^64, so values are the same on every device. Not for
-cryptography.
+A draw depends only on its arguments (seed, worker, step, ...), not on earlier draws. The simulator,
+a single worker and a resumed run therefore draw the same numbers, and one call can draw for ten
+thousand workers. All arithmetic is int64 modulo 2^64, so the values are the same on every device.
+Not suitable for cryptography.
 """
 
 import math
@@ -18,20 +18,20 @@ SHUFFLE_BLOCK = 2**15  # positions to sort at a time, so that they stay in the c
 NORMAL_BLOCK = 2**18  # pairs of normals drawn at a time
 
 _WEYL = 0x9E3779B97F4A7C15  # odd, 2^64 / golden ratio: spreads successive counters
-_FIRST, _SECOND = 0xBF58476D1CE4E5B9, 0x94D049BB133111EB  # factors of splitmix64
-_ONES = 2**64 - 1
+_MULTIPLIER_1, _MULTIPLIER_2 = 0xBF58476D1CE4E5B9, 0x94D049BB133111EB  # of splitmix64
+_MASK_64 = 2**64 - 1
 
 
 def hash64(*words: int | Tensor) -> Tensor:
-    """64 random bits, int64, for each combination of the broadcastable `words`.
+    """Return 64 random bits, int64, for each combination of the broadcastable `words`.
 
     Words are ints of any size, taken modulo 2^64, or int64 tensors. Their order matters. Each word
     is mixed in by the finaliser of splitmix64 (Steele, Lea and Flood 2014), so the draws along the
     last word are the stream of that generator.
     """
     bits = 0
-    while words and isinstance(words[0], int):  # Python is ten times as fast with plain numbers
-        bits = _finalise((bits + (words[0] + 1) * _WEYL) & _ONES)
+    while words and isinstance(words[0], int):  # Python ints are ten times as fast as tensors
+        bits = _finalise((bits + (words[0] + 1) * _WEYL) & _MASK_64)
         words = words[1:]
     state = torch.tensor(_signed(bits))
     for word in words:
@@ -45,27 +45,27 @@ def hash64(*words: int | Tensor) -> Tensor:
 
 
 def uniform_index(bits: Tensor, size: Tensor | int) -> Tensor:
-    """Map 64 random `bits` to range(size); `size` is broadcastable with `bits`. It is at most 2^31,
-    because 32 bits times the size must fit into int64.
+    """Map 64 random `bits` to an index in range(size).
 
-    The probabilities of two indices differ by at most a factor of 1 + size / 2^32.
+    `size` must be broadcastable with `bits` and at most 2^31, because 32 bits times `size` must fit
+    into int64. The probabilities of two indices differ by at most a factor of 1 + size / 2^32.
     """
     return (((bits >> 32) & 0xFFFFFFFF) * size) >> 32
 
 
 def uniform_float(bits: Tensor) -> Tensor:
-    """Map 64 random `bits` to (0, 1), float64: the middle of one of 2^53 equal parts."""
+    """Map 64 random `bits` to a float64 in (0, 1): the midpoint of one of 2^53 equal intervals."""
     return (((bits >> 11) & ((1 << 53) - 1)).double() + 0.5) / 2.0**53
 
 
 def shuffled(key: Tensor, size: int) -> Tensor:
-    """A uniformly random order of range(size) for each of the `key`s [k], int64 [k, size].
+    """Return a uniformly random permutation of range(size) per `key` [k], as int64 [k, size].
 
-    Positions are sorted by their hashes. The lowest bits of each hash are replaced by the position
-    itself, so that plain numbers are sorted: numpy does that several times faster than an argsort.
+    Positions are sorted by their hashes. The lowest bits of each hash are replaced by the position,
+    so that a plain sort suffices, which numpy does several times faster than an argsort.
     """
     position = torch.arange(size)
-    low = (1 << max(1, size - 1).bit_length()) - 1  # the bits that a position takes
+    low = (1 << max(1, size - 1).bit_length()) - 1  # mask of the bits that hold the position
     order = torch.empty(len(key), size, dtype=torch.int64)
     block = max(1, SHUFFLE_BLOCK // max(1, size))
     for keys, rows in zip(key.split(block), order.split(block), strict=True):
@@ -76,10 +76,11 @@ def shuffled(key: Tensor, size: int) -> Tensor:
 
 
 def normal(key: Tensor, size: int, dtype: torch.dtype) -> Tensor:
-    """Standard normals in `dtype`, [..., size], for each of the `key`s [...].
+    """Return standard normal samples in `dtype`, [..., size], for each `key` [...].
 
-    Pairs sqrt(-2 ln u) (cos, sin)(2 pi v) by Box and Muller, where u and v are the halves of 64
-    bits: no value is beyond 6.8. They are computed in float64, in blocks to save memory.
+    Uses the Box-Muller pairs sqrt(-2 ln u) (cos, sin)(2 pi v), where u and v come from the two
+    halves of 64 bits, so no magnitude exceeds 6.8. They are computed in float64, in blocks to save
+    memory.
     """
     half = (size + 1) // 2
     drawn = torch.empty(*key.shape, 2, half, dtype=dtype, device=key.device)
@@ -95,40 +96,37 @@ def normal(key: Tensor, size: int, dtype: torch.dtype) -> Tensor:
 
 
 def signs(key: Tensor, size: int, dtype: torch.dtype) -> Tensor:
-    """Independent signs +1 or -1 in `dtype`, [..., size], for each of the `key`s [...]."""
+    """Return independent random signs, +1 or -1, in `dtype`, [..., size], for each `key` [...]."""
     bits = hash64(key[..., None], torch.arange(size, device=key.device))
     return ((bits >> 63) * 2 + 1).to(dtype)  # the shift gives -1 or 0
 
 
 def _unit(bits: Tensor) -> Tensor:
-    """The lower 32 `bits` as a float64 in (0, 1)."""
+    """Map the lower 32 `bits` to a float64 in (0, 1)."""
     return (bits & 0xFFFFFFFF).double().add_(0.5).mul_(2.0**-32)
 
 
 def _finalise(z: Any) -> Any:
-    """The finaliser of splitmix64. An array of uint64 changes in place.
-
-    z: also a number from 0 to 2^64 - 1.
-    """
+    """Apply the splitmix64 finaliser to a uint64 array (in place) or an int in [0, 2^64)."""
     z ^= z >> 30
-    z *= _FIRST
-    z &= _ONES
+    z *= _MULTIPLIER_1
+    z &= _MASK_64
     z ^= z >> 27
-    z *= _SECOND
-    z &= _ONES
+    z *= _MULTIPLIER_2
+    z &= _MASK_64
     z ^= z >> 31
     return z
 
 
 def _finalise_on_gpu(z: Tensor) -> None:
-    """The same for int64, in place. The masks turn arithmetic shifts into logical ones."""
+    """Apply `_finalise` to an int64 tensor in place. The masks make the shifts logical."""
     z ^= (z >> 30).bitwise_and_((1 << 34) - 1)
-    z *= _signed(_FIRST)
+    z *= _signed(_MULTIPLIER_1)
     z ^= (z >> 27).bitwise_and_((1 << 37) - 1)
-    z *= _signed(_SECOND)
+    z *= _signed(_MULTIPLIER_2)
     z ^= (z >> 31).bitwise_and_((1 << 33) - 1)
 
 
 def _signed(word: int) -> int:
-    """The int64 with the same 64 bits."""
+    """Return the int64 value that has the same 64 bits as `word`."""
     return (word + 2**63) % 2**64 - 2**63

@@ -1,6 +1,6 @@
-"""Errors for users. Each message states the rule, what came instead, and what to do.
+"""Errors for users. Each message states the rule, the received value and the remedy.
 
-The command line turns them into exit codes.
+The command line turns these errors into exit codes.
 """
 
 from types import ModuleType
@@ -8,9 +8,11 @@ from typing import Any
 
 
 class UserError(ValueError):
-    """The input is wrong, and nothing was started. The command line exits with 2.
+    """The input is invalid, and nothing was started. The command line exits with code 2.
 
-    `key` is the config key that is wrong, such as "topology.name". The message begins with it.
+    Args:
+        message: The rule, the received value and the remedy.
+        key: The invalid config key, such as "topology.name". It is prepended to the message.
     """
 
     def __init__(self, message: str, key: str | None = None):
@@ -20,19 +22,25 @@ class UserError(ValueError):
 
 
 class RunError(RuntimeError):
-    """A run has started and cannot go on. The command line exits with 1."""
+    """A run has started and cannot continue. The command line exits with code 1."""
 
 
 class WorkerError(RunError):
-    """A worker failed or died during a run. The message names worker and step."""
+    """A worker failed or died during a run. The message names the worker and the step."""
 
 
 class NodeError(RunError):
-    """The machine of a worker lacks something. Raised on that worker; another machine may do."""
+    """A worker's machine lacks a requirement. Raised on that worker; another machine may work."""
 
 
 class StepError(RuntimeError):
-    """Worker `rank` could not finish step `step`, counted from 0. Raised on that worker."""
+    """A worker could not finish a step. Raised on that worker.
+
+    Args:
+        rank: The rank of the worker.
+        step: The step that failed, counted from 0.
+        reason: A description of the failure.
+    """
 
     def __init__(self, rank: int, step: int, reason: str):
         super().__init__(f"worker {rank} at step {step}: {reason}")
@@ -45,10 +53,14 @@ class StepError(RuntimeError):
 
 
 class PeerError(StepError):
-    """An exchange with other workers has failed, for example because one of them has died.
+    """An exchange with other workers failed, for example because one of them died.
 
-    peer: the worker at its other end; None for an all-reduce.
-    remaining_s: how much longer the worker would have waited for the others.
+    Args:
+        rank: The rank of the worker that raises the error.
+        step: The step that failed, counted from 0.
+        peer: The worker at the other end of the exchange, or None for an all-reduce.
+        reason: A description of the failure.
+        remaining_s: The seconds that remained of the timeout when the exchange failed.
     """
 
     def __init__(
@@ -94,5 +106,5 @@ def set_existing(owner: Any, **values: Any) -> None:
 
 
 def first_line(error: BaseException) -> str:
-    """The first line of an error's message, to be quoted in a message of decentral."""
+    """Return the first line of an error's message, for quoting in another message."""
     return str(error).strip().split("\n")[0]

@@ -1,6 +1,7 @@
-"""The parts of a run, built from its config.
+"""Builds the components of a run from its config.
 
-The driver builds and checks them before anything starts. On Ray each worker then builds its own.
+The driver builds and validates them before anything starts. On Ray, each worker then builds its own
+copy.
 """
 
 from collections.abc import Sequence
@@ -70,19 +71,20 @@ from decentral.validation import (
 
 DTYPES = {"float32": torch.float32, "float64": torch.float64, "bfloat16": torch.bfloat16}
 MIN_TRAIN_SAMPLES = 2000
-_TRAIN_SAMPLES = int.from_bytes(b"train", "little")  # apart from other uses of the same seed
+_TRAIN_SAMPLES = int.from_bytes(b"train", "little")  # separates this random stream from others
 
 
 @dataclass
 class Experiment:
-    """The parts of a run.
+    """The components of a run.
 
-    shards: each worker's samples, as indices into `task.train`.
-    matchings: who meets whom in an asynchronous method.
-    validation: the samples that are held out of the shards.
-    topology_of: see `topology_of_members`.
-    clock: the keyword arguments of the run's `Clock`; empty on workers.
-    batch_s: seconds that the first batch took here, forward and backward.
+    Attributes:
+        matchings: The pairs of workers that meet in an asynchronous method.
+        shards: Each worker's samples, as indices into `task.train`.
+        validation: The indices of the samples that are held out of the shards.
+        clock: The keyword arguments of the run's `Clock`. Empty on workers.
+        batch_s: Seconds that the forward and backward pass of the first batch took on this machine.
+        topology_of: Returns the topology for a set of members; see `topology_of_members`.
     """
 
     config: Config
@@ -107,7 +109,7 @@ class Experiment:
 
     @property
     def plan(self) -> Plan:
-        """The method of workers that exchange through a bucket."""
+        """The method's exchange plan, for workers that exchange through a bucket."""
         assert isinstance(self.algorithm.rule, Alone)
         model = self.task.model
         layout, matrices = Layout(trained_parts(model)), places_of_matrices(model)
@@ -115,13 +117,13 @@ class Experiment:
 
     @property
     def bucket(self) -> Bucket:
-        """Their options."""
+        """The options of the simulated bucket, from `config.over`."""
         assert self.config.over is not None
         return Bucket("", **self.config.over.model_dump(exclude={"format"}))
 
     @property
     def message_size(self) -> int:
-        """Bytes of a model, with the buffers that are averaged."""
+        """The size of a model in bytes, including the buffers that are averaged."""
         model = self.task.model
         tensors = [p for p in model.parameters() if p.requires_grad]
         if self.config.buffers == "average":
@@ -137,25 +139,29 @@ class Experiment:
 
     @property
     def label_counts(self) -> tuple[Tensor, Tensor] | None:
-        """How many samples of each class each worker has, see `tasks.label_counts`."""
+        """The number of samples per worker and class; see `tasks.label_counts`."""
         classes = known_labels(self.task.train)
         return None if classes is None else label_counts(classes, self.shards)
 
     @cached_property
     def own_test(self) -> Sequence[Tensor] | None:
-        """Test samples of each worker, as indices. None if all workers have similar data, or if
-        nobody knows the classes."""
+        """The indices of each worker's test samples.
+
+        None if the workers' data is identically distributed, or if the classes are unknown.
+        """
         task, partition = self.task, self.config.task.partition
         if task.test_shards is not None:
             return task.test_shards
         are_similar = task.shards is None and (partition is None or partition.kind == "iid")
         if task.test is None or are_similar:
             return None
-        labels, counted = known_labels(task.test), self.label_counts
-        if labels is None or counted is None:
+        labels, counts = known_labels(task.test), self.label_counts
+        if labels is None or counts is None:
             return None
-        most = worker_test_size(self.config)
-        return select_worker_test_samples(labels, counted[1], counted[0], self.config.seed, most)
+        max_samples = worker_test_size(self.config)
+        return select_worker_test_samples(
+            labels, counts[1], counts[0], self.config.seed, max_samples
+        )
 
     @property
     def knows_optimum(self) -> bool:
@@ -166,14 +172,16 @@ class Experiment:
 
     @cached_property
     def train_samples(self) -> Tensor:
-        """The workers' samples that give the training loss of the averaged model, as indices: all,
-        or always the same draw from them. A stream has none."""
+        """The indices of the samples on which the averaged model's training loss is computed.
+
+        These are all samples of the workers, or a fixed random subset. Empty for a stream.
+        """
         samples, test = torch.cat(self.shards), self.task.test
-        most = max(MIN_TRAIN_SAMPLES, 0 if test is None else length(test))
-        most = self.config.record.train_samples or most
-        if len(samples) > most and not self.knows_optimum:
-            drawn = np.random.default_rng([self.config.seed, _TRAIN_SAMPLES])
-            samples = samples[drawn.choice(len(samples), most, replace=False)]
+        max_samples = max(MIN_TRAIN_SAMPLES, 0 if test is None else length(test))
+        max_samples = self.config.record.train_samples or max_samples
+        if len(samples) > max_samples and not self.knows_optimum:
+            rng = np.random.default_rng([self.config.seed, _TRAIN_SAMPLES])
+            samples = samples[rng.choice(len(samples), max_samples, replace=False)]
         return samples.sort().values
 
     @property
@@ -184,11 +192,18 @@ class Experiment:
     def replica(
         self, gradient: Gradient, comm: Comm, workers: Tensor, members: Sequence[int] | None = None
     ) -> SynchronousReplica:
-        """The replica of `workers`, int64 [n], or of one of them, int64 [], while only `members`
-        are present."""
+        """Build a synchronous replica.
+
+        Args:
+            gradient: Computes the gradients of the workers.
+            comm: The connection to the other workers.
+            workers: The indices of stacked workers, int64 [n], or of a single worker, int64 [].
+            members: The workers that are currently present. Defaults to all.
+        """
         algorithm = self.algorithm
         assert not isinstance(algorithm.rule, AsynchronousRule)
-        layout, limit = Layout(trained_parts(self.task.model)), algorithm.clip_changes
+        layout = Layout(trained_parts(self.task.model))
+        limit = algorithm.clip_changes
         options = AveragingOptions(
             outer=algorithm.outer and algorithm.outer.for_model(self.task.model),
             wire=algorithm.wire,
@@ -209,7 +224,7 @@ class Experiment:
         )
 
     def weighting(self, workers: Tensor, members: Sequence[int] | None = None) -> Weighting | None:
-        """The weights of `workers` in means of the `members`; None if all are equal."""
+        """Return the weights of `workers` in means over `members`, or None if all are equal."""
         by_samples = self.config.weighting == "samples" and self.algorithm.takes_weights
         participation = participation_of(self.config, self.algorithm)
         if not by_samples and participation is None:
@@ -230,21 +245,23 @@ class Experiment:
         return weighting.sample_weights.to(accumulation_dtype(self.dtype)).unsqueeze(-1)
 
     def _shards_of(self, members: Sequence[int] | None) -> dict[int, Tensor]:
-        """The samples of each member: its own, and its part of those of absent workers."""
+        """Return each member's samples, with the shards of absent workers dealt out in turn."""
         if members is None or len(members) == len(self.shards):
             return dict(enumerate(self.shards))
-        own = {worker: [self.shards[worker]] for worker in members}
+        assigned = {worker: [self.shards[worker]] for worker in members}
         absent = sorted(set(range(len(self.shards))) - set(members))
         for place, worker in enumerate(absent):
-            own[members[place % len(members)]].append(self.shards[worker])
-        return {worker: torch.cat(parts) for worker, parts in own.items()}
+            assigned[members[place % len(members)]].append(self.shards[worker])
+        return {worker: torch.cat(parts) for worker, parts in assigned.items()}
 
     def mixing(
         self, topology: Topology | None = None, members: Sequence[int] | None = None
     ) -> Mixing | None:
-        """Who of `members` averages with whom at each step; by default all workers.
+        """Return the mixing weights for each step, or None if there is no topology.
 
-        topology: that of the members, by default the run's. Without one the result is None.
+        Args:
+            topology: The topology of the members. Defaults to the run's topology.
+            members: The workers that are currently present. Defaults to all.
         """
         return self.algorithm.mixing(topology or self.topology, self.faults, members)
 
@@ -254,9 +271,14 @@ class Experiment:
         members: Sequence[int] | None = None,
         local_rank: tuple[int, int] = (0, 1),
     ) -> Sampler:
-        """Draws the batches of `workers`, while only `members` are present. The members also train
-        on the data of absent workers, which is dealt out among them, except for streams.
-        `local_rank`: see `Sampler`."""
+        """Return a sampler for the batches of `workers`.
+
+        Args:
+            workers: The workers to draw batches for.
+            members: The workers that are currently present. Defaults to all. The data of absent
+                workers is distributed among them, unless it is a stream.
+            local_rank: See `Sampler`.
+        """
         task = self.config.task
         if isinstance(self.task.train, Stream):
             return StreamSampler(task.batch_size, self.config.seed, workers, local_rank)
@@ -273,12 +295,16 @@ class Experiment:
 
 
 def build(config: Config, topology: Topology | None = None, *, check: bool = True) -> Experiment:
-    """Build the parts of the run that `config` describes.
+    """Build the components of the run that `config` describes.
 
-    topology: the run's, if it has been built already.
-    check: whether to check that the parts fit each other. Workers on Ray need not: the driver has.
+    Args:
+        config: The config of the run.
+        topology: The run's topology, if it has already been built.
+        check: Whether to verify that the components are compatible. Ray workers skip this, because
+            the driver has done it.
 
-    Raises UserError, naming the key, if a part is wrong or parts do not fit each other.
+    Raises:
+        UserError: If a component is invalid, or components are incompatible. It names the key.
     """
     refuse(engine_errors(config))
     algorithm = choose_algorithm(config)
@@ -316,7 +342,7 @@ def build(config: Config, topology: Topology | None = None, *, check: bool = Tru
 
     matchings = None
     if isinstance(algorithm.rule, AsynchronousRule) and config.over is None:
-        assert topology is not None, "asynchronous methods need one"
+        assert topology is not None, "asynchronous methods require a topology"
         matchings = Matchings(topology.graphs[0], config.seed)
         algorithm = replace(algorithm, rule=algorithm.rule.prepared(matchings))
     return Experiment(

@@ -1,4 +1,4 @@
-"""Makes imports faster, and tells users how to install a package that is missing."""
+"""Speeds up imports, and tells users how to install a missing package."""
 
 import gc
 import shlex
@@ -10,35 +10,36 @@ from pathlib import Path
 
 @contextmanager
 def without_garbage_collection() -> Iterator[None]:
-    """Importing torch takes a fifth longer with garbage collection, which finds next to nothing."""
-    was_on = gc.isenabled()
+    """Disable garbage collection, which slows importing torch by a fifth and frees very little."""
+    was_enabled = gc.isenabled()
     gc.disable()
     try:
         yield
     finally:
         if not gc.get_freeze_count():
-            # This makes all objects old. As young ones, the next collections would look at them.
+            # Move all objects to the oldest generation, so that the next collections skip them.
             gc.freeze()
             gc.unfreeze()
-        if was_on:
+        if was_enabled:
             gc.enable()
 
 
 def install_command(extra: str) -> str:
-    """The command that installs the packages of one of decentral's extras for this Python.
+    """Return the pip command that installs the packages of an extra for the running Python.
 
-    It does not name decentral itself, because pip may then ask the index for that name.
+    The command does not name decentral itself, because pip might then query the index for it.
     """
     return shlex.join([sys.executable, "-m", "pip", "install", *_requirements(extra)])
 
 
 def _requirements(extra: str) -> list[str]:
+    """Return the arguments of `pip install` for the packages of `extra`."""
     from importlib import metadata  # slow to import
 
     try:
         lines = metadata.requires("decentral") or []
-    except metadata.PackageNotFoundError:  # a checkout that is only on the path
+    except metadata.PackageNotFoundError:  # a checkout that is on the path but not installed
         return ["-e", f"{Path(__file__).parents[1]}[{extra}]"]
-    # The build has replaced an extra that names another one by the packages of that.
+    # An extra that refers to another extra was expanded into its packages at build time.
     pairs = (line.partition(";") for line in lines)
     return [name.strip() for name, _, marker in pairs if f"extra == '{extra}'" in marker]

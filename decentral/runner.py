@@ -1,4 +1,4 @@
-"""A run from config to result: what `decentral run` and `decentral.run` call."""
+"""Executes a run from config to result, for `decentral run` and `decentral.run`."""
 
 import os
 import time
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
 MAX_WARNINGS = 100  # in summary.json
 
-# The config keys that may have another value in a resumed run.
+# The config keys that may change when a run is resumed.
 MAY_CHANGE = (
     "workers",
     "min_workers",
@@ -56,11 +56,15 @@ MAY_CHANGE = (
 
 @dataclass(frozen=True, repr=False)
 class Result:
-    """What a run gave. A notebook shows it as a table with the loss.
+    """The result of a run. A notebook displays it as a table with the loss.
 
-    `metrics` has a row for each record, with the columns of metrics.jsonl. `model` is the averaged
-    model, `summary` the content of summary.json. `directory` is None if nothing was written.
-    `workers` has a row for each worker at each evaluation, with the metrics of its own model.
+    Attributes:
+        config: The config of the run.
+        metrics: One row per record, with the columns of metrics.jsonl.
+        model: The averaged model.
+        summary: The content of summary.json.
+        directory: The run directory, or None if nothing was written.
+        workers: One row per worker and evaluation, with the metrics of that worker's local model.
     """
 
     config: Config
@@ -87,17 +91,24 @@ def run(
     watcher: Watcher | None = None,
     **overrides: Any,
 ) -> Result:
-    """Run a config: a Config, a mapping or a YAML file, with overrides such as `task=moons` or
-    `**{"algorithm.period": 4}`.
+    """Train as a config describes, and return the result.
 
-    out: the run directory to create; without it nothing is written.
-    callbacks: functions that are called with a `Progress` at each record. They may return metrics,
-        which are recorded with the others, and may stop the run.
-    watcher: shows the progress. By default a notebook shows a bar and the loss, and a script
-        nothing.
+    Args:
+        config: A `Config`, a mapping, or the path of a YAML file.
+        out: The run directory to create. If None, nothing is written.
+        callbacks: Functions that are called with a `Progress` at each record. They may return
+            additional metrics to record, and may stop the run.
+        watcher: Displays the progress. By default, a notebook shows a progress bar and the loss,
+            and a script shows nothing.
+        **overrides: Config keys to override, such as `task=moons` or `**{"algorithm.period": 4}`.
 
-    Raises UserError, before anything starts, if the input is wrong. Raises WorkerError if a worker
-    fails, and RunError if the run cannot continue for another reason.
+    Returns:
+        The metrics, the averaged model and the summary.
+
+    Raises:
+        UserError: If the input is invalid. It is raised before anything starts.
+        WorkerError: If a worker fails.
+        RunError: If the run cannot continue for another reason.
     """
     checked = load(config, overrides)
     return execute(checked, Path(out) if out else None, watcher or default_watcher(), callbacks)
@@ -112,10 +123,24 @@ def resume(
 ) -> Result:
     """Continue a run from its newest undamaged checkpoint, in the same directory.
 
-    Overrides and changes of its config.yaml may only concern the keys in MAY_CHANGE, or UserError
-    is raised. A data file may also have moved: `**{"task.file": path}`. Give objects that cannot be
-    imported again, with `**{"task.name": moons}`. A Ray cluster
-    is joined only if an override or the environment variable RAY_ADDRESS names it.
+    A Ray cluster is joined only if an override or the environment variable RAY_ADDRESS names it.
+
+    Args:
+        directory: The run directory.
+        callbacks: As in `run`.
+        watcher: As in `run`.
+        **overrides: Config keys to override. Only the keys in MAY_CHANGE may change, here or in the
+            run's config.yaml. Also pass the new path of a data file that has moved, as in
+            `**{"task.file": path}`, and any object that cannot be imported, as in `**{"task.name":
+            moons}`.
+
+    Returns:
+        The result of the run, as `run` returns it.
+
+    Raises:
+        UserError: If `directory` is not a run directory, or another key has changed.
+        WorkerError: If a worker fails.
+        RunError: If the run cannot continue for another reason.
     """
     directory = Path(directory)
     if not os.path.isfile(directory / "config.yaml"):
@@ -135,15 +160,15 @@ def resume(
         same_files = data_files.check_unchanged(files, config)
         _check_unchanged(load(before or directory / "config.yaml", changes), config, same_files)
         if config.steps < newest.step:
-            told = f"a resumed run needs at least the {newest.step} steps that it has taken"
-            raise UserError(f"{told}; got {config.steps}", "steps")
+            message = f"a resumed run needs at least the {newest.step} steps that it has taken"
+            raise UserError(f"{message}; got {config.steps}", "steps")
         return _execute(config, directory, watcher or default_watcher(), callbacks, resumes=True)
 
 
 def _check_unchanged(before: Config, now: Config, same_files: Mapping[str, str]) -> None:
-    """Raise UserError if a key differs that a resumed run may not change.
+    """Raise UserError if the configs differ in a key that a resumed run must keep.
 
-    same_files: what `data_files.check_unchanged` returns.
+    `same_files` is the result of `data_files.check_unchanged`.
     """
     old, new = (
         data_files.replace(
@@ -170,7 +195,7 @@ def _check_unchanged(before: Config, now: Config, same_files: Mapping[str, str])
 def execute(
     config: Config, out: Path | None, watcher: Watcher, callbacks: Sequence[Callback] = ()
 ) -> Result:
-    """Run a checked config in the run directory `out`, if there is to be one."""
+    """Run a validated config, and write to the run directory `out` unless it is None."""
     with nullcontext() if out is None else run_directory.locked(out):
         return _execute(config, out, watcher, callbacks, resumes=False)
 
@@ -198,11 +223,11 @@ def _execute(
             f"warning: {config.algorithm.name} turns from fast learning to a slow average over"
             f" algorithm.steps={steps}, but the run has {config.steps}; set them to the same number"
         )
-    found = against_defaults(config.algorithm.model_dump(), config.steps, config.workers)
-    if found and resumes:  # a resumed run keeps its settings, so only its summary says it
-        warnings.append(f"{found.reason}; set {found.keys}")
-    elif found:
-        notify(f"warning: {found.reason}; set {found.keys}")
+    advice = against_defaults(config.algorithm.model_dump(), config.steps, config.workers)
+    if advice and resumes:  # a resumed run cannot change these keys, so warn only in the summary
+        warnings.append(f"{advice.reason}; set {advice.keys}")
+    elif advice:
+        notify(f"warning: {advice.reason}; set {advice.keys}")
     if experiment.topology is not None and not experiment.algorithm.needs_topology:
         watcher.say(
             f"{config.algorithm.name} does not use the topology; {experiment.topology.name} is only"
@@ -240,8 +265,8 @@ def _execute(
     output.writer.finish(summary)
     import pandas  # slow to import
 
-    own = [pandas.DataFrame(row) for row in output.worker_rows]  # a row for each worker
-    workers = pandas.concat(own, ignore_index=True) if own else pandas.DataFrame()
+    frames = [pandas.DataFrame(row) for row in output.worker_rows]  # one row per worker in each
+    workers = pandas.concat(frames, ignore_index=True) if frames else pandas.DataFrame()
     return Result(
         experiment.config,
         pandas.DataFrame(output.writer.records),
@@ -277,8 +302,11 @@ def _engine(experiment: Experiment, watcher: Watcher) -> Engine:
 
 @contextmanager
 def _completing_checkpoint(output: Output, engine: Engine) -> Iterator[None]:
-    """At the end, wait for the checkpoint that is being written. Also after an error, unless a
-    worker has failed or the run directory is gone."""
+    """Wait on exit for the checkpoint that is being written.
+
+    This also happens after an error, except after a RunError, such as a failed worker or a deleted
+    run directory.
+    """
     try:
         yield
     except Exception as error:
@@ -295,16 +323,17 @@ def _take_steps(
     watcher: Watcher,
     callbacks: Sequence[Callback],
 ) -> str:
-    """Run to the end, or until the user or a callback stops the run. Returns the status."""
-    config, is_enough = coordinator.config, False
+    """Train until the end, or until the user or a callback stops the run. Return the status."""
+    config = coordinator.config
+    callback_stops = False
     if callbacks:
         coordinator.pause_at_records()
     for record in coordinator.run():
         if record is not None:
             if callbacks:
                 with coordinator.evaluation():
-                    is_enough = call_callbacks(callbacks, record, coordinator.average_model)
-            if is_enough and "eval_loss" not in record:
+                    callback_stops = call_callbacks(callbacks, record, coordinator.average_model)
+            if callback_stops and "eval_loss" not in record:
                 coordinator.evaluate(record)
             output.add(record, coordinator.worker_metrics)
             coordinator.worker_metrics = None
@@ -314,11 +343,11 @@ def _take_steps(
             output.complete_checkpoint(engine)
             raise RunError(f"{coordinator.not_finite}; stopped after {coordinator.step} steps")
         is_done = coordinator.step == config.steps
-        wants_stop = is_enough or watcher.wants_stop()
+        wants_stop = callback_stops or watcher.wants_stop()
         stops = coordinator.may_stop and wants_stop and not is_done
         every = config.checkpoint.every
         is_due = every is not None and coordinator.step % every == 0
-        # Without one at its end, a run that is resumed again would lose what it has done since.
+        # Save at the end of a resumed run, or resuming it again would lose the steps since then.
         is_last = is_done and every is None and output.resumes
         if stops or is_due or is_last:
             output.save_checkpoint(coordinator, engine)

@@ -1,7 +1,7 @@
-"""Copies, saves and loads the states of models, optimizers and the like.
+"""Copies, saves and loads the states of models, optimizers and similar objects.
 
-Loading never runs code. torch itself opens tensors and plain data. Here numpy's numbers are added,
-because the state of a scheduler that computes with numpy has some.
+Loading never runs code. torch's safe loader accepts tensors and plain data. This module also allows
+numpy scalars, which occur in the state of a scheduler that computes with numpy.
 """
 
 import copy
@@ -15,11 +15,11 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_map
 
-SHARED = 10  # how many tensors of a state may share memory, as tied parameters do
+MAX_SHARING = 10  # maximum number of tensors that may share memory, as tied parameters do
 
 
 def copy_to_host(state: Any) -> Any:
-    """A copy of a state that stays as it is while training goes on, with tensors on the CPU."""
+    """Return a deep copy of `state` with tensors on the CPU, which training does not modify."""
 
     def copied(value: Any) -> Any:
         if isinstance(value, Tensor):
@@ -30,20 +30,28 @@ def copy_to_host(state: Any) -> Any:
 
 
 def save_state(state: Any, file: IO[bytes]) -> None:
-    """Write a state. Raises the error of the file, where torch.save itself would raise another."""
+    """Write `state` to `file`. If writing fails, raise the file's error instead of torch's."""
     try:
         torch.save(state, file)
     except RuntimeError as error:
         raise error.__context__ or error from None
 
 
-def load_safely(file: IO[bytes], shared: float = SHARED) -> Any:
-    """The state in a file, with tensors on the CPU.
+def load_safely(file: IO[bytes], shared: float = MAX_SHARING) -> Any:
+    """Load a state without running code, with tensors on the CPU.
 
-    Raises pickle.UnpicklingError if it has anything else than tensors, numbers, texts, and lists
-    and dictionaries of them. Raises ValueError if the state needs more than `shared` times as much
-    memory as the file has bytes: a forged file can be compressed, or repeat one number in a huge
-    tensor. For other wrong files, torch raises many kinds of errors.
+    For malformed files, torch raises many other types of errors besides those below.
+
+    Args:
+        file: A seekable file written by `torch.save`.
+        shared: The maximum ratio of the state's size in memory to the file's size.
+
+    Raises:
+        pickle.UnpicklingError: If the file contains anything but tensors, numbers, strings, and
+            lists and dictionaries of them.
+        ValueError: If the file is compressed, or the state exceeds the ratio `shared`. A forged
+            file could otherwise exhaust memory, for example by repeating one number in a huge
+            tensor.
     """
     size = file.seek(0, os.SEEK_END)
     with zipfile.ZipFile(file) as archive:
@@ -51,22 +59,24 @@ def load_safely(file: IO[bytes], shared: float = SHARED) -> Any:
     if unpacked > size:
         raise ValueError(f"its {size} bytes unpack to {unpacked}")
     state = _load(file)
-    waiting, seen = [state], 0
-    while waiting:
-        item = waiting.pop()
+    pending = [state]
+    total_bytes = 0
+    while pending:
+        item = pending.pop()
         if isinstance(item, Tensor):
-            seen += item.numel() * item.element_size()
+            total_bytes += item.numel() * item.element_size()
         elif isinstance(item, dict | list | tuple):
-            seen += len(item)
-            waiting += item.values() if isinstance(item, dict) else item
+            total_bytes += len(item)
+            pending += item.values() if isinstance(item, dict) else item
         elif isinstance(item, _DType):
-            raise pickle.UnpicklingError("numpy.dtype is no number")
-        if seen > shared * size:
+            raise pickle.UnpicklingError("numpy.dtype is not a number")
+        if total_bytes > shared * size:
             raise ValueError(f"its {size} bytes stand for more than {shared} times as many")
     return state
 
 
 def _load(file: IO[bytes]) -> Any:
+    """Load with `weights_only`, and retry with numpy scalars allowed if that fails."""
     file.seek(0)
     try:
         return torch.load(file, map_location="cpu", weights_only=True)
@@ -78,7 +88,7 @@ def _load(file: IO[bytes]) -> Any:
 
 
 class _DType:
-    """Stands for a numpy.dtype, which would take over memory sizes from the file unchecked."""
+    """A safe replacement for numpy.dtype, which would accept unchecked item sizes from the file."""
 
     def __init__(self, name: str, align: bool, copy: bool):
         self.real = np.dtype(name)
@@ -89,5 +99,5 @@ class _DType:
 
 def _scalar(dtype: _DType, data: bytes) -> np.generic:
     if dtype.real.kind not in "biufc":
-        raise pickle.UnpicklingError(f"numpy.{dtype.real} is no number")
+        raise pickle.UnpicklingError(f"numpy.{dtype.real} is not a number")
     return np.frombuffer(data, dtype.real)[0]

@@ -1,11 +1,11 @@
-"""Which options cannot be combined, and why.
+"""Checks which options cannot be combined, and explains why.
 
-Each rule is an `if` and the error that follows: the config key, the rule and the remedy. To add
-one, write it into the function below that gets what it is about. It then needs a row in
-tests/test_combinations.py. At the end are checks that must try something first.
+Each rule is an `if` that yields an error with the config key, the rule and the remedy. Add a new
+rule to the function that receives the objects it concerns, and add a row to
+tests/test_combinations.py. The checks at the end of the file have to run something first.
 
-Elsewhere are rules for single values, which stand where the value is declared, and those for the
-topology that a method needs (algorithms/selection.py), which hold again when workers have left.
+Rules for a single value are next to its declaration. Rules for the topology that a method needs are
+in algorithms/selection.py, because they are checked again when workers leave.
 """
 
 import itertools
@@ -36,14 +36,14 @@ from decentral.topology import Topology
 
 
 def refuse(errors: Iterator[str]) -> None:
-    """Raise UserError for the first of the errors, if there is one."""
+    """Raise UserError for the first of `errors`, if any. Each has the form "key: message"."""
     for error in errors:
         key, _, message = error.partition(": ")
         raise UserError(message, key)
 
 
 def engine_errors(config: Config) -> Iterator[str]:
-    """An error if the config only describes a loop of the user's own."""
+    """Yield an error if the config belongs to a user's training loop (`decentral launch`)."""
     if config.engine == "launch":
         yield (
             f"engine: launch means that this run calls {config.task.name}, a loop of your own;"
@@ -55,9 +55,12 @@ def engine_errors(config: Config) -> Iterator[str]:
 def method_errors(
     config: Config | Choices, algorithm: Algorithm, in_wrap: bool = False
 ) -> Iterator[str]:
-    """Errors in the parts of the method, and in what it needs.
+    """Yield errors in the components of the method, and in its requirements.
 
-    in_wrap: whether the user has called `decentral.wrap`, and so has no config to change.
+    Args:
+        config: The run's config, or the arguments of `decentral.wrap`.
+        algorithm: The selected method.
+        in_wrap: Whether remedies should refer to arguments of `decentral.wrap`, not config keys.
     """
     name, rule, schedule = algorithm.name, algorithm.rule, algorithm.schedule
     gossips, options = algorithm.needs_topology, config.algorithm.options
@@ -129,36 +132,37 @@ def method_errors(
 
 
 def weighting_errors(config: Config, algorithm: Algorithm) -> Iterator[str]:
-    """Errors where workers count by their samples, or only some take part in a round."""
-    name, by_samples, draws = (
-        algorithm.name,
-        config.weighting == "samples",
-        config.participation < 1,
-    )
+    """Yield errors related to `weighting=samples` and partial participation."""
+    name = algorithm.name
+    by_samples = config.weighting == "samples"
+    is_partial = config.participation < 1
     scales_losses = by_samples and not algorithm.takes_weights
     if scales_losses and algorithm.evaluations:
         yield (
             f"weighting: {name} only compares losses, and has no gradient that a weight could"
             " scale; set weighting=equal, or use a method that takes gradients"
         )
-    if draws and not algorithm.may_idle:
+    if is_partial and not algorithm.may_idle:
         yield (
-            f"participation: {name} needs all workers, or has no rounds of one length; set"
+            f"participation: {name} needs all workers, or has no fixed-length rounds; set"
             " participation=1, or use local_sgd, scaffold, fedprox, slowmo or diloco with a period"
         )
-    key = "participation" if draws else "weighting"
+    key = "participation" if is_partial else "weighting"
     for is_chosen, what in (
         (config.over is not None, "over"),
         (config.norm_test is not None, "norm_test"),
-        (draws and config.pace == "by_speed", "pace"),
-        ((draws or scales_losses) and algorithm.clip_changes is not None, "algorithm.clip_changes"),
+        (is_partial and config.pace == "by_speed", "pace"),
+        (
+            (is_partial or scales_losses) and algorithm.clip_changes is not None,
+            "algorithm.clip_changes",
+        ),
     ):
-        if is_chosen and (by_samples or draws):
+        if is_chosen and (by_samples or is_partial):
             yield f"{key}: does not work with {what}, which counts all workers alike; remove one"
 
 
 def config_errors(config: Config, algorithm: Algorithm, topology: Topology | None) -> Iterator[str]:
-    """Errors between the sections of a config, the method and its topology."""
+    """Yield conflicts between the sections of a config, the method and its topology."""
     name, rule = algorithm.name, algorithm.rule
     gradient, norm_test, diagnostics = config.gradient, config.norm_test, config.diagnostics
 
@@ -243,7 +247,7 @@ def config_errors(config: Config, algorithm: Algorithm, topology: Topology | Non
 
 
 def _processes_errors(config: Config, algorithm: Algorithm) -> Iterator[str]:
-    """Errors where several processes share the model of a worker."""
+    """Yield errors for workers whose model is sharded over several processes."""
     name, rule, outer = algorithm.name, algorithm.rule, algorithm.outer
     processes, batch_size = config.ray.processes_per_worker, config.task.batch_size
     if rule.asynchronous or rule.evaluations:
@@ -286,7 +290,7 @@ def _processes_errors(config: Config, algorithm: Algorithm) -> Iterator[str]:
 
 
 def _fault_errors(config: Config, algorithm: Algorithm, topology: Topology | None) -> Iterator[str]:
-    """Errors in the simulated faults."""
+    """Yield errors in the simulated faults."""
     name, rule = algorithm.name, algorithm.rule
     existing = f"must be one of the workers 0 to {config.workers - 1}"
     changes: dict[tuple[int, int], str] = {}
@@ -337,7 +341,7 @@ def _fault_errors(config: Config, algorithm: Algorithm, topology: Topology | Non
 
 
 def pace_errors(algorithm: Algorithm) -> Iterator[str]:
-    """Errors where slow workers skip steps."""
+    """Yield errors related to `pace=by_speed`, in which slow workers skip steps."""
     name, rule = algorithm.name, algorithm.rule
     has_local_steps = algorithm.between is Averaging.NOBODY or algorithm.gossip_period > 1
     only_averages = rule.plain_average or rule.has_schedule
@@ -355,7 +359,7 @@ def pace_errors(algorithm: Algorithm) -> Iterator[str]:
 
 
 def task_errors(config: Config, task: Task) -> Iterator[str]:
-    """Errors between the config and the task's model and data."""
+    """Yield conflicts between the config and the task's model and data."""
     if task.metrics and task.test is None and config.task.validation is None:
         yield (
             f"task: the task's metrics ({', '.join(task.metrics)}) need samples to be computed on;"
@@ -365,7 +369,7 @@ def task_errors(config: Config, task: Task) -> Iterator[str]:
         yield "record.train_samples: the gap to the task's optimum needs all samples; remove it"
     averages = config.over is not None and config.buffers != "local"
     if averages and any(buffer.is_floating_point() for buffer in task.model.buffers()):
-        yield "buffers: stay at each worker if workers have a bucket; set buffers=local"
+        yield "buffers: stay at each worker in a run with a bucket (over); set buffers=local"
     if isinstance(task.train, Stream):
         in_order = "does not work with a stream, which is read in order"
         if config.task.sampling != "shuffle":
@@ -373,7 +377,7 @@ def task_errors(config: Config, task: Task) -> Iterator[str]:
         if config.record.train_samples is not None:
             yield f"record.train_samples: {in_order}; remove it"
         if config.weighting == "samples":
-            yield "weighting: nobody knows how many samples a stream has; use equal"
+            yield "weighting: the number of samples in a stream is unknown; use equal"
         if config.buffers == "recalibrate":
             yield f"buffers: {in_order}; use average"
         if config.diagnostics is not None and config.diagnostics.of_the_model:
@@ -403,20 +407,20 @@ def wrap_errors(
     outer_device: object,
     is_schedule_free: bool,
 ) -> Iterator[str]:
-    """Errors between the method and the other arguments of `decentral.wrap`.
+    """Yield conflicts between the method and the other arguments of `decentral.wrap`.
 
-    processes: how many share the model of a worker.
+    `processes` is the number of processes that share the model of a worker.
     """
     name, rule, outer = algorithm.name, algorithm.rule, algorithm.outer
     if rule.asynchronous:
         yield (
-            f"algorithm.name: in {name} workers exchange while they compute, which a loop of one's"
-            " own cannot; take gossip_sgd, or `decentral run`"
+            f"algorithm.name: in {name} workers exchange while they compute, which a custom"
+            " training loop cannot do; use gossip_sgd, or `decentral run`"
         )
     if rule.evaluations or rule.moves_before_gradient:
         yield (
             f"algorithm.name: {name} chooses the point where it needs a loss or gradient, but your"
-            " loop computes them for the present model; take another method, or `decentral run`"
+            " loop computes them for the present model; use another method, or `decentral run`"
         )
     if is_schedule_free and not (rule.averages_gradients or (rule.plain_average and outer is None)):
         yield (
@@ -447,8 +451,10 @@ def wrap_errors(
 def site_errors(
     config: Config | Choices, algorithm: Algorithm, given: Mapping[str, object]
 ) -> Iterator[str]:
-    """Errors where sites exchange through a bucket. `given`: arguments of `wrap` that are for
-    workers with connections."""
+    """Yield errors for sites that exchange through a bucket.
+
+    `given` holds the options that apply only to directly connected workers. All must be None.
+    """
     name, rule, schedule = algorithm.name, algorithm.rule, algorithm.schedule
     takes_rounds = rule.sends_changes or (
         rule.plain_average and not algorithm.needs_topology and type(schedule) is Every
@@ -470,18 +476,18 @@ def site_errors(
         )
     for key, value in given.items():
         if value is not None:
-            yield f"{key}: sites that exchange through a bucket have none; remove it"
+            yield f"{key}: does not apply to sites that exchange through a bucket; remove it"
     if config.pace == "by_speed":
         yield "pace: sites do not wait for each other, so slow ones skip no steps; remove it"
 
 
 def simulated_site_errors(config: Config) -> Iterator[str]:
-    """Errors where the simulator has workers that exchange through a bucket."""
+    """Yield errors for simulated workers that exchange through a bucket."""
     assert config.over is not None
     if config.engine != "sim":
         yield (
-            "over: only the simulator has it; set engine=sim, or use decentral.wrap(..., over=URL)"
-            " to train through a bucket"
+            "over: only the simulator supports this key; set engine=sim, or use"
+            " decentral.wrap(..., over=URL) to train through a bucket"
         )
     if config.over.quorum > config.workers:
         yield (
@@ -493,12 +499,17 @@ def simulated_site_errors(config: Config) -> Iterator[str]:
 def check_learning_rates(
     make_scheduler: MakeScheduler, make_optimizer: MakeOptimizer, steps: int, algorithm: Algorithm
 ) -> None:
-    """Raise UserError if torch refuses the schedule, or the method cannot follow it. Tell the
-    method when the learning rate is highest."""
+    """Validate the learning rate schedule, and tell an adaptive method the step of its peak.
+
+    Raises:
+        UserError: If torch rejects the schedule, or if the method follows the learning rate and the
+            rate rises again after its peak.
+    """
     rates = check_schedule(make_scheduler, make_optimizer, steps)
     if not algorithm.schedule.follows_lr:
         return
-    highest, rounding = max(rates), 1 + 1e-9
+    highest = max(rates)
+    rounding = 1 + 1e-9
     peak = next((step for step, rate in enumerate(rates) if rate * rounding >= highest), 0)
     algorithm.schedule.peak = peak
     for step, (rate, following) in enumerate(itertools.pairwise(rates[peak:]), start=peak + 1):
@@ -514,17 +525,25 @@ def check_learning_rates(
 def check_may_skip(
     make_optimizer: Callable[[list[Any]], torch.optim.Optimizer], from_first_step: bool
 ) -> None:
-    """Raise UserError if the optimizer remembers other numbers than a count of steps, which a
-    worker that skips steps could not know. If workers skip the first step too, all else that it
-    remembers must start from 0."""
+    """Verify that the optimizer supports workers that skip steps.
+
+    Args:
+        make_optimizer: Builds the optimizer from parameter groups.
+        from_first_step: Whether workers may also skip the first step.
+
+    Raises:
+        UserError: If the optimizer's state has a scalar other than the step count, which a worker
+            that skips steps could not reconstruct. With `from_first_step`, also if other state does
+            not start at 0.
+    """
     x = torch.zeros(1)
     x.grad = torch.zeros(1)
     optimizer = make_optimizer([{"params": [x], "shape": (1, 1)}])  # Muon needs a shape
     optimizer.step()
-    held = [item for state in optimizer.state.values() for item in state.items()]
-    other = [name for name, value in held if torch.is_tensor(value) and not value.dim()]
+    entries = [item for state in optimizer.state.values() for item in state.items()]
+    other = [name for name, value in entries if torch.is_tensor(value) and not value.dim()]
     if from_first_step:
-        other += [name for name, value in held if torch.is_tensor(value) and value.any()]
+        other += [name for name, value in entries if torch.is_tensor(value) and value.any()]
     if set(other) - {"step"}:
         who = "workers that may be idle" if from_first_step else "workers of unequal pace"
-        raise UserError(f"{who} need another one, such as adamw", "optimizer.name")
+        raise UserError(f"{who} need another optimizer, such as adamw", "optimizer.name")

@@ -127,7 +127,7 @@ class Simulator(Engine):
             return self.replica.run(segment.of_workers(self.members))
 
     def regroup(self, members: Sequence[int], new: Sequence[int] = ()) -> None:
-        assert isinstance(self.replica, SynchronousReplica), "asynchronous methods have fixed members"
+        assert isinstance(self.replica, SynchronousReplica), "asynchronous members are fixed"
         before = self.members
         state = self.replica.state_dict()
         device = self.replica.x.device

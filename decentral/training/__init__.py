@@ -1,1 +1,1 @@
-"""One worker's training: the replica, gradients, optimizers and batches."""
+"""The training of a worker: the replica, gradients, optimizers and batches."""

@@ -1,8 +1,8 @@
-"""Asynchronous methods: workers compute without a pause, and average with a neighbour meanwhile.
+"""Asynchronous methods: workers compute continuously, and average with neighbours meanwhile.
 
-This is what replica.py is for synchronous methods. A rule is written for the model of one worker,
-and both engines run it: `StackedReplicas` in the simulator, and `PeerReplica`, in
-asynchronous_peer.py, on a worker of a cluster.
+This is the asynchronous counterpart of replica.py. A rule is written for the model of one worker,
+and both engines run it: `StackedReplicas` in the simulator, and `PeerReplica`
+(cluster/asynchronous_peer.py) on a worker of a cluster.
 """
 
 from collections.abc import Callable
@@ -26,33 +26,41 @@ from decentral.training.weighting import scaled_step
 
 
 class AsynchronousRule(Rule):
-    """What a worker does with a gradient, and what it does when it meets a neighbour."""
+    """The rule of an asynchronous method: how a worker applies a gradient and how it averages."""
 
     asynchronous = True
     sends_models = False
     survives = frozenset()
     exchanges = 1.0
-    """Rounds of exchanges per step. In each round a worker meets one random neighbour that is free,
-    if there is one."""
+    """Rounds of exchanges per step. In each round, a worker meets one random neighbour that is not
+    busy, if there is one."""
 
     def prepared(self, matchings: Matchings) -> "AsynchronousRule":
-        """The rule with those options filled in that depend on who meets whom."""
+        """Return the rule with the options filled in that depend on `matchings`."""
         return self
 
     def state(self, x: Tensor) -> dict[str, Tensor]:
-        """The initial state of the rule for models x [..., D]: tensors [..., *]."""
+        """Return the rule's initial state, tensors [..., *], for the models `x`, [..., D]."""
         return {}
 
     def adapt(self, own: "OwnModel", gradient: Tensor, time: float) -> None:
-        """Take a step along `gradient`, [D]. The model may have changed since it was computed.
+        """Apply a gradient. The model may have changed since the gradient was computed.
 
-        `time` is the number of gradients started so far, per worker. Step with `own.descend`, which
-        applies the worker's weight.
+        Args:
+            own: The worker's model. Step with `own.descend`, which applies the worker's weight.
+            gradient: The gradient, [D].
+            time: The number of gradients started so far, per worker.
         """
         raise NotImplementedError
 
     def meet(self, own: "OwnModel", difference: Tensor, time: float) -> None:
-        """Average with a neighbour. `difference`, [D]: its x minus the own x when they met."""
+        """Average with a neighbour.
+
+        Args:
+            own: The worker's model.
+            difference: The neighbour's x minus this worker's x at the start of the exchange, [D].
+            time: The number of gradients started so far, per worker.
+        """
         raise NotImplementedError
 
 
@@ -76,10 +84,10 @@ class OwnModel:
 
 
 class Settings:
-    """The options of the optimizer, such as its learning rate, at any step of the run.
+    """The optimizer's hyperparameters, such as its learning rate, at any step of the run.
 
-    torch's schedulers only move forward, one step at a time, but here each worker is at its own
-    step.
+    torch's schedulers only advance one step at a time, but asynchronous workers are at different
+    steps, so the values of all steps are cached.
     """
 
     def __init__(
@@ -89,32 +97,32 @@ class Settings:
     ):
         self._optimizer = make_optimizer([torch.zeros(1)])
         self._scheduler = make_scheduler(self._optimizer) if make_scheduler else None
-        self._steps = [self._now()]
+        self._steps = [self._current_groups()]
 
     def at(self, step: int) -> list[dict[str, Any]]:
-        """The options of each parameter group at `step`."""
+        """Return the hyperparameters of each parameter group at `step`."""
         if self._scheduler is None:
             return self._steps[0]
         while len(self._steps) <= step:
             self._optimizer.step()
             self._scheduler.step()
-            self._steps.append(self._now())
+            self._steps.append(self._current_groups())
         return self._steps[step]
 
     def lr(self, step: int) -> float:
-        """The learning rate of `step`."""
+        """Return the learning rate at `step`."""
         return float(self.at(step)[0]["lr"])
 
-    def _now(self) -> list[dict[str, Any]]:
+    def _current_groups(self) -> list[dict[str, Any]]:
         groups = self._optimizer.param_groups
         return [{k: v for k, v in group.items() if k != "params"} for group in groups]
 
 
 class AsynchronousReplica:
-    """What both engines have in common: all workers of the simulator, [n, D], or one worker, [D].
+    """The base class for all workers of the simulator, [n, D], or one worker of a cluster, [D].
 
-    `x` and `buffers` are the models. The gradient has its own copy of them, because a model may
-    change while its gradient is computed.
+    `x` and `buffers` hold the models. The gradient object has a separate copy of them, because a
+    model may change while its gradient is computed.
     """
 
     def __init__(
@@ -139,7 +147,7 @@ class AsynchronousReplica:
         self.step = 0
         self._gradient = gradient
         self._rule = rule
-        self._shared = self.buffers.shape[-1] if average_buffers else 0  # averaged buffers
+        self._shared = self.buffers.shape[-1] if average_buffers else 0  # averaged buffer elements
         self._settings = Settings(make_optimizer, make_scheduler)
         self._finished = torch.zeros(self.x.shape[:-1], dtype=torch.int64)  # gradients, per worker
         self._measured = Measurements(self.x)
@@ -164,24 +172,31 @@ class AsynchronousReplica:
         number: int,
         time: float,
     ) -> None:
-        """Let the rule use a worker's gradient; `number` counts the gradients of all workers.
+        """Apply a worker's finished gradient through the rule.
 
-        buffers: before and after the gradient's forward pass.
+        Args:
+            worker: The row of the worker.
+            loss: The loss of the batch.
+            gradient: The gradient, [D].
+            buffers: The float buffers before and after the gradient's forward pass.
+            number: The index of this gradient among the gradients of all workers.
+            time: The number of gradients started so far, per worker.
         """
-        own, finished = self._own[worker], self._finished.view(-1)
+        own = self._own[worker]
+        finished = self._finished.view(-1)
         self._measured.add_loss_of(worker, int(finished[worker]), loss)
         options = self._settings.at(number // self.comm.n)
-        for group, now in zip(own.optimizer.param_groups, options, strict=True):
-            group.update(now)
+        for group, values in zip(own.optimizer.param_groups, options, strict=True):
+            group.update(values)
         self._rule.adapt(own, gradient, time)
         if own.buffers.numel():
             own.buffers.copy_(with_change(own.buffers, *buffers))
         finished[worker] += 1
 
     def meet(self, own: OwnModel, difference: Tensor, time: float) -> None:
-        """Let the rule average; `difference` is the difference between two messages.
+        """Average through the rule, given the `difference` between two workers' messages.
 
-        Where a number of one of them is not finite, the other worker keeps its own.
+        Non-finite elements of the difference count as 0, so each worker keeps its value there.
         """
         difference = difference.nan_to_num(0.0, 0.0, 0.0)
         x, buffers = difference.split([len(own.x), self._shared])
@@ -189,11 +204,11 @@ class AsynchronousReplica:
         own.buffers[: self._shared].add_(buffers, alpha=0.5)
 
     def message(self, own: OwnModel) -> Tensor:
-        """What a worker sends to a neighbour: its parameters and the averaged buffers."""
+        """Return the message for a neighbour: the parameters and the buffers that are averaged."""
         return torch.cat([own.x, own.buffers[: self._shared]])
 
     def report(self, segment: Segment) -> Report:
-        """Take the global average of `segment`, if it has one, and report what was measured."""
+        """Take the global average of `segment`, if it has one, and return the measurements."""
         self.step = segment.stop
         self._measured.choose(segment, last=True)
         if segment.record or segment.global_average:
@@ -204,12 +219,12 @@ class AsynchronousReplica:
                 self.x.copy_(mean)
                 if self.anchor is not None:
                     self.anchor.copy_(mean)
-                of_all = partial(self.comm.mean, step=segment.stop - 1)
+                global_mean = partial(self.comm.mean, step=segment.stop - 1)
                 shared = self.buffers[..., : self._shared]
-                shared.copy_(self.buffer_averages.average(shared, of_all, self.comm.n))
+                shared.copy_(self.buffer_averages.average(shared, global_mean, self.comm.n))
                 for value in self.state.values():
                     if value.numel():
-                        value.copy_(of_all(value))
+                        value.copy_(global_mean(value))
         report = self._measured.report(
             stop=segment.stop,
             bytes_sent=self.comm.bytes_sent,
@@ -221,7 +236,7 @@ class AsynchronousReplica:
         return report
 
     def state_dict(self) -> dict[str, Any]:
-        """All that `load_state_dict` needs to go on: tensors and plain numbers."""
+        """Return the state for `load_state_dict`, as tensors and plain numbers."""
         return {
             "x": self.x,
             "buffers": self.buffers,
@@ -234,8 +249,8 @@ class AsynchronousReplica:
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Continue from a state. All tensors change in place."""
-        for mine, saved in (
+        """Restore the state, modifying all tensors in place."""
+        for tensor, saved in (
             (self.x, state["x"]),
             (self.buffers, state["buffers"]),
             *([] if self.anchor is None else [(self.anchor, state["anchor"])]),
@@ -243,18 +258,18 @@ class AsynchronousReplica:
             *((value, state["counters"][name]) for name, value in self.counters.items()),
             *((value, state["state"][name]) for name, value in self.state.items()),
         ):
-            mine.copy_(saved)
+            tensor.copy_(saved)
         for own, saved in zip(self._own, state["optimizers"], strict=True):
             own.optimizer.load_state_dict(saved)
         self.comm.continue_from(state["bytes_sent"])
 
 
 class StackedReplicas(AsynchronousReplica):
-    """All workers of the simulator. It carries out the events of a segment, in order.
+    """All asynchronous workers of the simulator. Executes the events of a segment in order.
 
-    A gradient belongs to the model at its start, and is applied at its finish. So the gradients in
-    progress are computed together, when the first of them finishes. Gradients and exchanges that
-    are not finished at the end of a segment continue in the next one.
+    A gradient is evaluated at the model of its start event, and applied at its finish event. All
+    gradients in progress can therefore be computed together when the first of them finishes.
+    Gradients and exchanges that are unfinished at the end of a segment continue in the next one.
     """
 
     comm: StackedComm
@@ -263,9 +278,9 @@ class StackedReplicas(AsynchronousReplica):
     def __init__(self, *args: Any, **options: Any):
         super().__init__(*args, **options)
         self._waiting: list[int] = []  # workers whose gradient is still to be computed
-        self._differences: dict[int, Tensor] = {}  # of pairs that have met, by their first worker
+        self._differences: dict[int, Tensor] = {}  # of exchanges in progress, by first worker
         self._losses = torch.zeros(len(self.x), dtype=torch.float64)  # of the gradients in progress
-        self._before = self.buffers.clone()  # the buffers where they started
+        self._before = self.buffers.clone()  # the buffers at the start of these gradients
 
     def run(self, segment: Segment) -> Report:
         with torch.no_grad():
@@ -279,7 +294,7 @@ class StackedReplicas(AsynchronousReplica):
         return self.report(segment)
 
     def exchange(self, event: AsyncEvent) -> None:
-        """Let two workers meet, or part."""
+        """Start ("meet") or complete ("part") an exchange between two workers."""
         _, worker, other, time, _ = event
         own = self._own[worker]
         if event.kind == "meet":
@@ -326,11 +341,11 @@ class StackedReplicas(AsynchronousReplica):
         under_way = data.under_way(state, self)
         self._waiting = list(under_way["waiting"])
         self._differences = {i: t.to(self.x.device) for i, t in under_way["differences"].items()}
-        for mine, saved in (
+        for tensor, saved in (
             (self._losses, under_way["losses"]),
             (self._before, under_way["before"]),
             (self._gradient.buffers, under_way["buffers"]),
             (self._gradient.parameters, under_way["gradient"]),
             (self._gradient.value, under_way["gradient"]),
         ):
-            mine.copy_(saved)
+            tensor.copy_(saved)

@@ -1,4 +1,4 @@
-"""Scales down what one worker changes far more than the others."""
+"""Scales down a worker's update if it is far larger than the updates of the other workers."""
 
 import math
 from collections.abc import Sequence
@@ -9,69 +9,72 @@ from torch import Tensor
 from decentral.network.comm import Comm
 from decentral.training.flat_model import Layout
 
-BROKEN = 1e3  # data alone does not do this
+BROKEN_RATIO = 1e3  # differences in the data alone do not cause this ratio to the median norm
 
 
 class Clipping:
-    """For each tensor of the model, a change whose norm is more than `limit` times the median of
-    all workers is scaled down to the median.
+    """Clips each tensor's change to the median norm of all workers, above `limit` times the median.
 
-    All workers tell each other these norms before an average. So one whose memory is broken does
-    not spoil the model of the others. If it is more than BROKEN times the median, the change counts
-    as not finite: the worker is left out, and its optimizer starts from the state of the others.
+    The workers exchange these norms before an average, so a worker with corrupted memory cannot
+    spoil the others' model. A change of more than BROKEN_RATIO times the median is treated as
+    non-finite: the worker is excluded, and its optimizer restarts from the state of the others.
     """
 
     def __init__(self, limit: float, layout: Layout):
-        self._limit, self._layout = limit, layout
+        self._limit = limit
+        self._layout = layout
 
     def __call__(self, change: Tensor, start: int, comm: Comm, step: int) -> None:
-        """Scale `change`, [..., M], in place. It is of the flat model from place `start` on."""
+        """Clip `change`, [..., M], in place. It begins at index `start` of the flat model."""
         norms = self._norms(change, start)
         self._scale(change, start, norms, comm.start_gather(norms, step)())
 
     def together(self, changes: Sequence[Tensor], start: int) -> None:
-        """Scale the changes of all workers, [M] each, in place."""
+        """Clip the changes of all workers, [M] each, in place and without communication."""
         norms = torch.stack([self._norms(change, start) for change in changes])
-        for change, own in zip(changes, norms, strict=True):
-            self._scale(change, start, own, norms)
+        for change, local_norms in zip(changes, norms, strict=True):
+            self._scale(change, start, local_norms, norms)
 
     def _parts(self, change: Tensor, start: int) -> Sequence[Tensor]:
         return change.split(self._layout.sizes(start, start + change.shape[-1]), dim=-1)
 
     def _norms(self, change: Tensor, start: int) -> Tensor:
-        """Of each tensor, [..., T]."""
+        """Return the norm of each tensor's part of `change`, [..., T]."""
         parts = self._parts(change, start)
         return torch.stack([torch.linalg.vector_norm(part, dim=-1) for part in parts], dim=-1)
 
-    def _scale(self, change: Tensor, start: int, norms: Tensor, of_all: Tensor) -> None:
-        factors = self.factors(norms, of_all)
+    def _scale(self, change: Tensor, start: int, norms: Tensor, all_norms: Tensor) -> None:
+        factors = self.factors(norms, all_norms)
         for part, factor in zip(self._parts(change, start), factors.unbind(-1), strict=True):
             part.mul_(factor.unsqueeze(-1))
 
-    def factors(self, norms: Tensor, of_all: Tensor) -> Tensor:
-        """By what to scale tensors with these norms, [..., T]; NaN for one that is broken.
+    def factors(self, norms: Tensor, all_norms: Tensor) -> Tensor:
+        """Return the scale factor of each tensor, [..., T], or NaN if its change is corrupted.
 
-        of_all: the norms of all workers, [..., n, T].
+        Args:
+            norms: The norms of the local changes, [..., T].
+            all_norms: The norms of all workers, [..., n, T].
         """
-        median = of_all.nanmedian(dim=-2).values
+        median = all_norms.nanmedian(dim=-2).values
         factors = torch.where((norms > self._limit * median) & (median > 0), median / norms, 1)
-        factors[factors < 1 / BROKEN] = math.nan
+        factors[factors < 1 / BROKEN_RATIO] = math.nan
         return factors
 
-    # For a change that comes in pieces, each [M] from place `start` on.
+    # The following methods handle a change in pieces, each [M] and beginning at index `start`.
 
     @property
     def tensors(self) -> int:
-        """How many tensors of the model have numbers."""
+        """The number of non-empty tensors in the model."""
         return len(self._layout.sizes(0, self._layout.size))
 
     def squares(self, piece: Tensor, start: int) -> Tensor:
-        """The squared norm of what a piece has of each tensor, float64 [tensors]."""
-        own, first = self._norms(piece.double(), start).square(), self._tensor_at(start)
-        return torch.nn.functional.pad(own, (first, self.tensors - first - len(own)))
+        """Return the squared norm of each tensor's part of `piece`, float64 [tensors]."""
+        squares = self._norms(piece.double(), start).square()
+        first = self._tensor_at(start)
+        return torch.nn.functional.pad(squares, (first, self.tensors - first - len(squares)))
 
     def scaled(self, piece: Tensor, start: int, factors: Sequence[float]) -> Tensor:
-        """A copy of a piece, in which each tensor of the model is scaled by its factor."""
+        """Return a copy of `piece` in which each tensor of the model is scaled by its factor."""
         pairs = zip(self._parts(piece, start), factors[self._tensor_at(start) :], strict=False)
         return torch.cat([part * factor for part, factor in pairs])
 

@@ -1,4 +1,4 @@
-"""A module whose parameters and float buffers lie in flat vectors."""
+"""A module whose parameters and float buffers are stored in flat vectors."""
 
 import copy
 import itertools
@@ -18,14 +18,14 @@ Tensors: TypeAlias = tuple[Tensor, ...]
 
 
 class Layout:
-    """The places of named tensors in a flat vector, one after another."""
+    """The positions of named tensors that are concatenated into a flat vector."""
 
     def __init__(self, tensors: Mapping[str, Tensor]):
         self.shapes = {name: tensor.shape for name, tensor in tensors.items()}
         self.size = sum(tensor.numel() for tensor in tensors.values())
 
     def views(self, flat: Tensor) -> dict[str, Tensor]:
-        """Views of `flat`, [..., D], by name, [..., *shape]."""
+        """Return a view [..., *shape] of `flat`, [..., D], for each name."""
         views, start = {}, 0
         for name, shape in self.shapes.items():
             stop = start + math.prod(shape)
@@ -36,12 +36,12 @@ class Layout:
         return views
 
     def name_at(self, place: int) -> str:
-        """The tensor that has a place in the flat vector."""
+        """Return the name of the tensor that contains index `place` of the flat vector."""
         stops = itertools.accumulate(map(math.prod, self.shapes.values()))
         return next(name for name, stop in zip(self.shapes, stops, strict=True) if place < stop)
 
     def sizes(self, start: int, stop: int) -> list[int]:
-        """How much of [start, stop) each tensor has, without those that have nothing of it."""
+        """Return the number of elements of each tensor in [start, stop), omitting zeros."""
         ends = itertools.accumulate(map(math.prod, self.shapes.values()))
         cuts = [start, *(end for end in ends if start < end < stop), stop]
         return [after - before for before, after in itertools.pairwise(cuts) if before < after]
@@ -57,9 +57,13 @@ class Layout:
 class FlatModel:
     """A module whose trainable parameters and float buffers can be replaced by flat vectors.
 
-    `parameters` and `buffers` are their layouts. A shared parameter is in the layout once, a frozen
-    one is not in it. Integer buffers, which are mostly counters, are never averaged. `caller` is a
-    module that calls functions of the module.
+    Integer buffers, which are mostly counters, are never averaged.
+
+    Attributes:
+        parameters: The layout of the trainable parameters. A shared parameter appears once, and
+            frozen parameters are omitted.
+        buffers: The layout of the float buffers.
+        caller: A wrapper module through which `functional_call` runs any function of the module.
     """
 
     def __init__(self, module: nn.Module, dtype: torch.dtype, device: str = "cpu"):
@@ -69,10 +73,10 @@ class FlatModel:
         self.reshaped: set[str] = set()  # caches that the module has replaced by larger ones
         self.dtype = dtype
         self.device = device
-        self.takes_vmap: bool | None = None  # None until stacking_check.py has tried
-        self.evaluates_stacked = True  # whether vmap takes the task's metrics too
-        # Bytes that autograd keeps for one stacked worker: all, the largest tensor, and per sample.
-        # stacking_check.py measures them.
+        self.takes_vmap: bool | None = None  # None until stacking_check.py has tested vmap
+        self.evaluates_stacked = True  # whether vmap also supports the task's metrics
+        # Bytes that autograd saves for one stacked worker: in total, in the largest tensor, and per
+        # sample. stacking_check.py measures them.
         self.pass_bytes = self.tensor_bytes = self.sample_bytes = 0
         trainable = trained_parts(module)
         floating = {name: b for name, b in module.named_buffers() if b.is_floating_point()}
@@ -87,10 +91,10 @@ class FlatModel:
         buffers: dict[str, Tensor],
         function: Callable[[nn.Module], T],
     ) -> T:
-        """function(module), where the module has these parameters and buffers, not its own."""
+        """Return `function(module)`, with the module's tensors replaced by the given ones."""
         given = parameters | {name: b for name, b in buffers.items() if name not in self.reshaped}
         tensors = {slot: given[name] for slot, name in self._slots.items() if name in given}
-        # With tie_weights, torch replaces the tensors of a shared layer twice, and loses its own.
+        # With tie_weights, torch swaps a shared layer's tensors twice, and loses the originals.
         return functional_call(self.caller, tensors, (function,), tie_weights=False)
 
     def cast(self, batch: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
@@ -105,49 +109,50 @@ class FlatModel:
         )
 
     def counters(self) -> dict[str, Tensor]:
-        """The module's own integer buffers."""
+        """Return the module's integer buffers by name."""
         return {n: b for n, b in self.module.named_buffers() if not b.is_floating_point()}
 
     def assigned_buffers(self, given: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """The buffers that a forward pass has put in the place of the `given` ones, by name."""
-        now = {name: self.module.get_buffer(name) for name in given}
-        return {name: buffer for name, buffer in now.items() if buffer is not given[name]}
+        """Return the buffers that a forward pass has assigned in place of the `given` ones."""
+        current = {name: self.module.get_buffer(name) for name in given}
+        return {name: buffer for name, buffer in current.items() if buffer is not given[name]}
 
     def copy(self, shared: Iterable[Tensor] = ()) -> "FlatModel":
-        """A copy for another thread or worker, whose module has the same `shared` tensors.
+        """Return a copy for another thread or worker, without copying the `shared` tensors.
 
-        A call replaces the tensors of the module, so two threads cannot call one model at once.
+        A call swaps the tensors of the module, so two threads cannot call one model concurrently.
         """
         copied = copy.copy(self)
         copied.module = copy_module(self.module, shared)
-        copied.caller, copied.reshaped = _Caller(copied.module), {*self.reshaped}
+        copied.caller = _Caller(copied.module)
+        copied.reshaped = {*self.reshaped}
         return copied
 
     def sum_shards(self, values: Tensor) -> Tensor:
-        """The sum over the processes that share the model. Here it is one process alone."""
+        """Sum `values` over the processes that share the model. This class has only one process."""
         return values
 
     def state_dict(self, x: Tensor, buffers: Tensor, counters: dict[str, Tensor]) -> dict[str, Any]:
-        """The module's state_dict on the CPU, with the values of x, buffers and counters."""
+        """Return the module's state_dict on the CPU, filled with the given values."""
         views = self.parameters.views(x) | self.buffers.views(buffers) | counters
         named = *self.module.named_parameters(), *self.module.named_buffers()
         tied = {id(tensor): views[name] for name, tensor in named if name in views}
         state = {}
-        for name, own in self.module.state_dict(keep_vars=True).items():
-            value = views[name] if name in views else tied.get(id(own))
-            state[name] = copy_to_host(own if value is None else value)
+        for name, original in self.module.state_dict(keep_vars=True).items():
+            value = views[name] if name in views else tied.get(id(original))
+            state[name] = copy_to_host(original if value is None else value)
         return state
 
 
 def trained_parts(module: nn.Module) -> dict[str, Tensor]:
-    """The parameters that train: of sharded ones, the shards of this process."""
+    """Return the trainable parameters by name, or their local shards if they are sharded."""
     return {name: local(p) for name, p in module.named_parameters() if p.requires_grad}
 
 
 def _slots(module: nn.Module) -> dict[str, str]:
     """Map each attribute of `_Caller` that holds a parameter or buffer to that tensor's first name.
 
-    Layers may share a tensor. A layer that is in the module several times counts once.
+    Layers may share a tensor. A layer that occurs several times in the module counts once.
     """
     names = {id(t): name for name, t in (*module.named_parameters(), *module.named_buffers())}
     return {
@@ -170,26 +175,26 @@ class _Caller(nn.Module):
 
 
 def local(tensor: Tensor) -> Tensor:
-    """The shard of a tensor that this process has. It shares the memory of `tensor`."""
+    """Return this process's shard of `tensor`, or all of a plain tensor, without a copy."""
     shard = _shard(tensor)
     return shard.detach() if shard is tensor else shard
 
 
 def _shard(tensor: Tensor) -> Tensor:
-    # Only a DTensor has this attribute. It takes more than a second to import that class.
+    # Only a DTensor has this attribute. Importing DTensor for isinstance takes over a second.
     shard = getattr(tensor, "_local_tensor", None)
     return tensor if shard is None else shard
 
 
 @torch.no_grad()
 def copy_tensors(tensors: Sequence[Tensor], into: Sequence[Tensor]) -> None:
-    """Copy tensors into others of the same shapes; of sharded ones, the shards of this process."""
+    """Copy `tensors` to `into`, pairwise. For sharded tensors, copy the local shards."""
     if into:
         torch._foreach_copy_([_shard(t) for t in into], [_shard(t) for t in tensors])
 
 
 def copy_gradients(parameters: Sequence[Tensor], into: Sequence[Tensor]) -> None:
-    """Copy the gradients of parameters. Where there is none, `into` stays as it is."""
+    """Copy the gradients of `parameters` to `into`, skipping parameters without a gradient."""
     pairs = zip(parameters, into, strict=True)
-    found = [(_shard(p.grad).to_dense(), place) for p, place in pairs if p.grad is not None]
-    copy_tensors([gradient for gradient, _ in found], [place for _, place in found])
+    copies = [(_shard(p.grad).to_dense(), place) for p, place in pairs if p.grad is not None]
+    copy_tensors([gradient for gradient, _ in copies], [place for _, place in copies])

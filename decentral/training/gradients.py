@@ -1,11 +1,10 @@
-"""What the gradients of one worker (module_gradient.py) and of all workers (stacked_gradient.py)
-have in common.
+"""Code shared by the gradient of one worker and the stacked gradient of all workers.
 
-Both take these options:
+Both classes (module_gradient.py, simulator/stacked_gradient.py) take these options:
 
 - `accumulate`: micro-batches per step. Loss and gradient are means over them. Micro-batch m of
   step k is the sampler's batch k * accumulate + m.
-- `clip_norm`: the largest norm of a gradient, see `clip_`.
+- `clip_norm`: the maximum norm of a gradient, see `clip_`.
 - `autocast`: a lower precision for the forward pass and the loss. Parameters, gradients and the
   optimizer's state keep the precision of the run.
 """
@@ -20,10 +19,10 @@ from decentral.training.measurements import squared_norm
 
 
 def lower_precision(autocast: str | None, device: str) -> torch.autocast:
-    """A context in which torch computes products in the dtype of this name, or in none for None.
+    """Return an autocast context for the dtype named `autocast`, disabled if that is None.
 
-    The cache of converted weights is off. It would work for a single worker only, and it adds the
-    gradients of a shared weight in another order, so engines would round differently.
+    The cache of converted weights is off. It would work only for a single worker, and it sums the
+    gradients of a shared weight in a different order, so the engines would round differently.
     """
     dtype = None if autocast is None else getattr(torch, autocast)
     return torch.autocast(device, dtype, enabled=dtype is not None, cache_enabled=False)
@@ -32,11 +31,14 @@ def lower_precision(autocast: str | None, device: str) -> torch.autocast:
 def clip_(
     gradient: Tensor, max_norm: float, sum_shards: Callable[[Tensor], Tensor] | None = None
 ) -> None:
-    """Scale the gradient of each worker, [..., D], so that its norm is at most `max_norm`.
+    """Scale each worker's gradient in place, so that its norm is at most `max_norm`.
 
-    g_i <- g_i min(1, max_norm / (||g_i|| + 1e-6)), as torch.nn.utils.clip_grad_norm_ does.
+    g_i <- g_i min(1, max_norm / (||g_i|| + 1e-6)), as in torch.nn.utils.clip_grad_norm_.
 
-    sum_shards: adds up a number of all processes, if each has a shard of the gradient.
+    Args:
+        gradient: The gradients, [..., D].
+        max_norm: The maximum Euclidean norm.
+        sum_shards: Sums a value over all processes, if each holds a shard of the gradient.
     """
     dtype = accumulation_dtype(gradient.dtype)
     norm = torch.linalg.vector_norm(gradient, dim=-1, keepdim=True, dtype=dtype)
@@ -46,7 +48,13 @@ def clip_(
 
 
 def gradient_variance(square: Tensor | float, total: Tensor, batches: int) -> Tensor:
-    """1/(M-1) sum_m ||g_m - gbar||^2, from sum_m ||g_m||^2 and the sum of all M gradients."""
+    """Return the sample variance 1/(M-1) sum_m ||g_m - gbar||^2 of M gradients.
+
+    Args:
+        square: sum_m ||g_m||^2.
+        total: sum_m g_m, [..., D].
+        batches: The number of gradients, M.
+    """
     return (square - squared_norm(total) / batches) / (batches - 1)
 
 
@@ -56,7 +64,7 @@ def average_and_clip(
     clip_norm: float | None,
     sum_shards: Callable[[Tensor], Tensor] | None = None,
 ) -> Tensor:
-    """Turn a sum of gradients into their mean, clipped as by `clip_`. Returns the mean loss."""
+    """Turn a sum of gradients into their clipped mean, in place, and return the mean loss."""
     if len(losses) > 1:
         gradient.div_(len(losses))
     if clip_norm is not None:

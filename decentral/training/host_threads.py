@@ -1,4 +1,4 @@
-"""How many cores of the host a process uses for its own work."""
+"""Controls the number of CPU threads that torch uses in this process."""
 
 import os
 from collections.abc import Iterator
@@ -9,7 +9,10 @@ import torch
 
 @contextmanager
 def host_threads(count: int | None) -> Iterator[None]:
-    """Inside, torch uses so many threads on the host; None: as many as before."""
+    """Raise torch's number of CPU threads to `count` within the context.
+
+    Nothing changes if `count` is None or not above the current number.
+    """
     before = torch.get_num_threads()
     if count is None or count <= before:
         yield
@@ -22,7 +25,10 @@ def host_threads(count: int | None) -> Iterator[None]:
 
 
 def own_cores() -> int | None:
-    """This process's share of the cores, if torchrun has started it, which allows one thread."""
+    """Return this process's share of the CPU cores under torchrun, or None without torchrun.
+
+    torchrun limits each process to one thread by default.
+    """
     processes = os.environ.get("LOCAL_WORLD_SIZE")
     if processes is None or "TORCHELASTIC_RUN_ID" not in os.environ:
         return None

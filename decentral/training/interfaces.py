@@ -1,4 +1,4 @@
-"""What a replica is built from: a gradient, an outer optimizer, and a codec for messages."""
+"""The interfaces of a replica's components: the gradient, the outer optimizer and the codec."""
 
 from collections.abc import Sequence
 from typing import Protocol
@@ -12,9 +12,9 @@ from decentral.training.segment import Batches
 
 
 class Gradient(Protocol):
-    """Losses and gradients at `parameters`, each worker's on its own batch.
+    """Computes losses and gradients at `parameters`, on a separate batch for each worker.
 
-    See module_gradient.py for one worker, and stacked_gradient.py for all workers at once.
+    See module_gradient.py for one worker, and simulator/stacked_gradient.py for all workers.
     """
 
     parameters: Tensor  # [..., D], trained in place
@@ -33,12 +33,12 @@ class Gradient(Protocol):
     def __call__(self, step: int) -> Tensor:
         """Compute the gradient on the batch of `step`, and return the losses, [...].
 
-        The gradient is in `value` and in `parameters.grad`.
+        The gradient is stored in `value` and in `parameters.grad`.
         """
         ...
 
     def losses(self, step: int) -> Tensor:
-        """The losses of the same batch, [...], without a gradient."""
+        """Return the losses on the batch of `step`, [...], without computing a gradient."""
         ...
 
 
@@ -46,55 +46,68 @@ class GradientOfSome(Gradient, Protocol):
     """The gradient of stacked workers that are at different steps."""
 
     def for_workers(self, rows: Sequence[int], steps: Sequence[int]) -> Tensor:
-        """Compute only these rows of `value`, each at its own step. Returns their losses."""
+        """Compute only `rows` of `value`, each at its step in `steps`, and return their losses."""
         ...
 
 
 class Outer:
-    """What turns a global average into the next model: see algorithms/outer.py.
+    """An outer optimizer, which turns a global average into the next model (algorithms/outer.py).
 
-    Its state is in tensors like x, and in counts, which are the same for all workers.
+    Its state consists of tensors with the shape of x, and of counters that are equal on all
+    workers.
     """
 
     equation: str
     uses_lr = False
     """Whether `step` depends on the local learning rate."""
     needs_matrices = False
-    """Whether it needs whole matrices, so that `for_model` must tell it where they are."""
+    """Whether the optimizer needs whole matrices, whose positions `for_model` must provide."""
     remembers: tuple[str, ...] = ("outer_model", "outer_momentum")
-    """Names of the tensors in its state that have the shape of x."""
+    """Names of the state tensors that have the shape of x."""
     counts: tuple[str, ...] = ()
-    """Names of the single numbers in its state."""
+    """Names of the scalar counters in the state."""
 
     def for_model(self, model: nn.Module) -> "Outer":
-        """The optimizer for the flat parameters of `model`."""
+        """Return the optimizer configured for the flat parameters of `model`."""
         return self
 
     def for_matrices(self, places: Sequence[tuple[slice, torch.Size]]) -> "Outer":
-        """The same, where only the places and shapes of the hidden matrices are known."""
+        """Return the optimizer configured for hidden matrices with these slices and shapes."""
         return self
 
     def start(self, x: Tensor, fragments: int = 1) -> dict[str, Tensor]:
-        """The first state, where x is the initial model. So many `fragments` of x take
-        their steps in turn."""
+        """Return the initial state.
+
+        Args:
+            x: The initial model, [..., D].
+            fragments: The number of fragments of x that take their outer steps in turn. Each has
+                separate counters.
+        """
         zeros = {name: torch.zeros_like(x) for name in self.remembers}
         counts = x.new_zeros((*x.shape[:-1], fragments), dtype=torch.float32)
         return zeros | {"outer_model": x.clone()} | {name: counts.clone() for name in self.counts}
 
     def message(self, x: Tensor, state: dict[str, Tensor]) -> Tensor:
-        """What neighbours are sent, where x is a worker's own model."""
+        """Return the tensor to send to neighbours, given a worker's local model `x`."""
         return x
 
     def step(self, x: Tensor, state: dict[str, Tensor], lr: float) -> None:
-        """Replace the global average in x by the next model; `lr` is the local learning rate."""
+        """Replace the global average in `x` by the next model, in place.
+
+        Args:
+            x: The global average, [..., D].
+            state: The state from `start`, which is updated in place.
+            lr: The learning rate of the local optimizer.
+        """
         raise NotImplementedError
 
     def apply(
         self, average: Tensor, state: dict[str, Tensor], lr: float, threads: int | None = None
     ) -> Tensor:
-        """Take `step` where the state is, with so many threads, and return the next model.
+        """Run `step` on the device of the state, with `threads` threads, and return the next model.
 
-        If `average` has the device and dtype of the outer model, no copy is made: it is the result.
+        If `average` has the device and dtype of the outer model, it is updated in place and
+        returned.
         """
         new = average.to(state["outer_model"])
         with host_threads(threads):
@@ -106,17 +119,33 @@ class Compressor:
     """A codec for messages: see algorithms/compression.py."""
 
     sparse = False
-    """Whether only a few numbers are sent. Workers then gather whole messages, and do not each add
-    up one piece."""
+    """Whether only a few elements are sent. Workers then gather whole messages, instead of each
+    reducing one slice."""
 
     def encode(self, x: Tensor, key: Tensor) -> Tensor:
-        """[..., D] to bytes, uint8 [..., M]; `key` [...] holds random bits."""
+        """Encode a tensor as bytes.
+
+        Args:
+            x: The values, [..., D].
+            key: Random bits for stochastic codecs, int64 [...].
+
+        Returns:
+            The message, uint8 [..., M].
+        """
         raise NotImplementedError
 
     def decode(self, message: Tensor, like: Tensor) -> Tensor:
-        """The floats of a message, with the dtype and the last axis of `like`."""
+        """Decode a message.
+
+        Args:
+            message: The result of `encode`, uint8 [..., M].
+            like: A tensor with the dtype and the last dimension of the result.
+
+        Returns:
+            The decoded values, [..., D].
+        """
         raise NotImplementedError
 
     def size(self, like: Tensor) -> int:
-        """Bytes of the message for a tensor like this one, [D]."""
+        """Return the size in bytes of the message for a tensor like `like`, [D]."""
         return self.encode(like, torch.zeros((), dtype=torch.int64)).numel()

@@ -1,4 +1,4 @@
-"""What is measured while a segment runs: losses, norms and distances, for its `Report`."""
+"""Measures losses, norms and distances during a segment, for its `Report`."""
 
 import math
 from collections import deque
@@ -11,13 +11,13 @@ from torch import Tensor
 from decentral.network.comm import BLOCK_BYTES, accumulation_dtype
 from decentral.training.segment import Report, Segment
 
-CHECK_EVERY = 32  # steps between two checks whether losses are finite
+CHECK_EVERY = 32  # steps between two checks for non-finite losses
 
 
 class Measurements:
-    """What a replica measures during a segment; tensors have one element per worker, [...].
+    """The measurements of a replica during a segment. Tensors have one element per worker, [...].
 
-    `wants_*` say what to measure in the present step.
+    The `wants_*` flags select what to measure in the current step.
     """
 
     def __init__(self, x: Tensor):
@@ -39,7 +39,7 @@ class Measurements:
         self.deviation = self.drift = self.moved = self.gradient_square = None
 
     def choose(self, segment: Segment, last: bool) -> None:
-        """Choose what to measure in a step; `last`: whether it is the last one of `segment`."""
+        """Set the `wants_*` flags for a step. `last` says whether the step ends `segment`."""
         self.wants_distances = last and segment.record
         self.wants_drift = last and segment.drift
         self.wants_movement = last and segment.watch
@@ -51,11 +51,11 @@ class Measurements:
         self._last = losses
 
     def repeat_losses(self) -> None:
-        """Count the last losses again, for a step that has computed none."""
+        """Add the most recent losses again, for a step that has not computed any."""
         self._loss += self._last
 
     def add_loss_of(self, worker: int, step: int, loss: Tensor) -> None:
-        """Add the loss of one worker, which is at its own `step`."""
+        """Add the loss of one asynchronous worker at its local `step`."""
         self._loss.view(-1)[worker] += loss
         if not loss.isfinite():
             self._not_finite_at[worker] = min(self._not_finite_at[worker], step)
@@ -63,9 +63,9 @@ class Measurements:
     def add_distances(
         self, x: Tensor, mean: Tensor, anchor: Tensor | None, activity: Tensor | None = None
     ) -> None:
-        """Measure how far x is from its mean over all workers, and from `anchor`.
+        """Measure the squared distances of `x` from the mean over all workers and from `anchor`.
 
-        activity: see `Weighting.activity`. Idle workers do not count in the consensus distance.
+        `activity` (see `Weighting.activity`) excludes idle workers from the consensus distance.
         """
         self.deviation = squared_distance(x, mean)
         if activity is not None:
@@ -74,9 +74,9 @@ class Measurements:
             self.drift = squared_distance(x, anchor)
 
     def check_losses(self) -> np.ndarray:
-        """Find the first loss that is not finite, and return the sums of all losses so far.
+        """Note each worker's first non-finite loss, and return its sum of losses in this segment.
 
-        The host waits for the GPU here, so this is not done in every step.
+        This synchronizes with the GPU, so it is not called in every step.
         """
         total = self._loss.cpu().numpy().reshape(-1).copy()
         if not np.isfinite(total).all():
@@ -88,7 +88,7 @@ class Measurements:
         return total
 
     def report(self, **others: Any) -> Report:
-        """The report of the segment; `others` are the fields that are not measured here."""
+        """Return the segment's report. `others` supplies the fields that are not measured here."""
         return Report(
             loss=self.check_losses(),
             not_finite_at=self._not_finite_at.copy(),
@@ -101,19 +101,21 @@ class Measurements:
 
 
 def mean_of_finite(values: np.ndarray) -> float:
-    """The mean over the workers whose value is finite, as their averages have it; of all if none
-    is."""
+    """Return the mean of the finite values, or of all values if none is finite.
+
+    This matches model averages, which also exclude non-finite workers.
+    """
     finite = values[np.isfinite(values)]
     return float(np.mean(finite if finite.size else values))
 
 
 def consensus_distance(deviation: np.ndarray) -> float:
-    """sqrt((1/n) sum_i ||x_i - xbar||^2) from the squared distances (Kong et al. 2021)."""
+    """Return sqrt((1/n) sum_i ||x_i - xbar||^2) from the squared distances (Kong et al. 2021)."""
     return math.sqrt(mean_of_finite(deviation))
 
 
 def squared_distance(x: Tensor, other: Tensor) -> Tensor:
-    """||x_i - other_i||^2 over the last axis, [...], in float64. `other` broadcasts against x."""
+    """Return ||x_i - other_i||^2 over the last axis, float64 [...]. `other` is broadcast to x."""
     dtype = accumulation_dtype(x.dtype)
     if x.dim() == 1:
         return _squared_length(x.to(dtype) - other.to(dtype))
@@ -121,8 +123,8 @@ def squared_distance(x: Tensor, other: Tensor) -> Tensor:
     rows = max(1, BLOCK_BYTES[x.device.type] // max(1, x.shape[1] * dtype.itemsize))
     others = other.expand_as(x)
     distances = [
-        _squared_length(mine.to(dtype) - theirs.to(dtype))
-        for mine, theirs in zip(x.split(rows), others.split(rows), strict=True)
+        _squared_length(block.to(dtype) - other_block.to(dtype))
+        for block, other_block in zip(x.split(rows), others.split(rows), strict=True)
     ]
     return torch.cat(distances)
 
@@ -132,10 +134,10 @@ def _squared_length(x: Tensor) -> Tensor:
 
 
 def squared_norm(x: Tensor) -> Tensor:
-    """||x||^2 over the last axis, in float64."""
+    """Return ||x||^2 over the last axis, in float64."""
     return x.to(accumulation_dtype(x.dtype)).square().sum(dim=-1, dtype=torch.float64)
 
 
 def per_worker(values: Tensor | None) -> np.ndarray | None:
-    """Values of all workers, [n], or of one, [], as an array of length n or 1."""
+    """Convert the values of all workers, [n], or of one, [], to an array of length n or 1."""
     return None if values is None else values.cpu().numpy().reshape(-1)

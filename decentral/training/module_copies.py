@@ -1,4 +1,4 @@
-"""Copies a user's module and casts it, without losing what it carries."""
+"""Copies and casts a user's module without losing its hooks, attributes or complex buffers."""
 
 import copy
 from collections.abc import Iterable
@@ -11,10 +11,10 @@ from decentral.training.snapshot import Snapshot
 
 
 def copy_module(module: nn.Module, shared: Iterable[Tensor] = ()) -> nn.Module:
-    """A deep copy that has the same `shared` tensors as `module`.
+    """Return a deep copy of `module`, without copying the `shared` tensors.
 
-    copy.deepcopy alone drops the hooks and attributes of parameters. It also refuses a tensor that
-    was computed from parameters, as weight normalisation and pruning keep one.
+    copy.deepcopy alone drops the hooks and attributes of parameters. It also rejects tensors that
+    were computed from parameters, which weight normalisation and pruning store.
     """
     memo: dict[int, Any] = {id(tensor): tensor for tensor in shared}
     for value in Snapshot(module.parameters(), module=module).values():
@@ -33,13 +33,13 @@ def copy_module(module: nn.Module, shared: Iterable[Tensor] = ()) -> nn.Module:
 
 
 def hooks_of(parameter: Tensor) -> tuple[list[Any], list[Any]]:
-    """The hooks that run before and after the gradient of a parameter is accumulated."""
+    """Return the hooks that run before and after the gradient of `parameter` is accumulated."""
     before, after = parameter._backward_hooks, parameter._post_accumulate_grad_hooks
     return [*(before or {}).values()], [*(after or {}).values()]
 
 
 def cast_module(module: nn.Module, dtype: torch.dtype) -> nn.Module:
-    """Cast the real floats of a module in place. `module.to` would make complex buffers real."""
+    """Cast a module's real float tensors in place. `module.to` would make complex buffers real."""
     casts = {
         torch.float64: module.double,
         torch.float32: module.float,

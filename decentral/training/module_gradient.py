@@ -19,16 +19,20 @@ from decentral.training.segment import Batches
 class ModuleGradient:
     """The gradient of one worker at `parameters` [D], with the float buffers `buffers` [B].
 
-    The module keeps its own tensors: each call copies the parameters into it, and the gradients out
-    of it. See interfaces.py for the attributes that all gradients have, and gradients.py for the
-    options that are not listed here.
+    The module keeps separate tensors: each call copies the parameters in and the gradients out.
+    interfaces.py describes the common attributes. `batches` and `sampler` may be replaced between
+    steps. Set `slowdown` to simulate a slow worker: a call at step k then takes slowdown(k) times
+    as long.
 
     Args:
-        compiled: compile the module with torch.compile.
-        readers: the number of processes that read batches in advance.
-
-    `batches` and `sampler` may change between two steps. Set `slowdown` to simulate a slow worker:
-    a call at step k then takes slowdown(k) times as long.
+        model: The model to train.
+        task: The task that provides the data and the loss.
+        sampler: Draws the worker's batches.
+        clip_norm: The maximum norm of the gradient, or None.
+        accumulate: The number of micro-batches per step.
+        autocast: The autocast dtype, or None.
+        compiled: Whether to compile the module with torch.compile.
+        readers: The number of processes that prefetch batches.
     """
 
     def __init__(
@@ -42,13 +46,15 @@ class ModuleGradient:
         compiled: bool = False,
         readers: int = 0,
     ):
-        self._model, self._task = model, task
+        self._model = model
+        self._task = task
         self._readers = readers
         self.sampler = sampler
         forward = torch.compile(model.module) if compiled else None
         self._module = ModulePass(model, task, autocast, forward)
         self._clip_norm = clip_norm
-        self.batches, self.measures = Batches(accumulate), False
+        self.batches = Batches(accumulate)
+        self.measures = False
         self.slowdown: Callable[[int], float] | None = None
         self.variance: Tensor | None = None
         self.stopwatch = Stopwatch(model.device)
@@ -56,10 +62,10 @@ class ModuleGradient:
         self.layout = model.parameters
         self.buffers = model.b.clone()
         self.value = torch.zeros_like(self.parameters)
-        # Where the module's tensors are in the flat ones.
+        # Views of the flat tensors, one for each tensor of the module.
         views = model.parameters.views(self.parameters) | model.buffers.views(self.buffers)
-        self._places = [*views.values()]
-        self._gradient_at = [*model.parameters.views(self.value).values()]
+        self._views = [*views.values()]
+        self._gradient_views = [*model.parameters.views(self.value).values()]
         self.counters = model.counters()
 
     @property
@@ -78,8 +84,9 @@ class ModuleGradient:
     def _gradient(self, step: int) -> Tensor:
         self.parameters.grad = self.value
         self.value.zero_()
-        losses, square = [], 0.0
-        self._module.load(self._places)
+        losses = []
+        square = 0.0
+        self._module.load(self._views)
         for micro in self.batches.of(step):
             before = self.value.clone() if self.measures else None
             with torch.enable_grad():
@@ -87,25 +94,25 @@ class ModuleGradient:
                 loss.backward()
             losses.append(loss.detach())
             if before is not None:
-                copy_gradients(self._module.parameters, self._gradient_at)
+                copy_gradients(self._module.parameters, self._gradient_views)
                 square += squared_norm(self.value - before)
         if not self.measures:
-            copy_gradients(self._module.parameters, self._gradient_at)
-        self._module.store(self._places)
+            copy_gradients(self._module.parameters, self._gradient_views)
+        self._module.store(self._views)
         if self.measures:
             self.variance = gradient_variance(square, self.value, len(losses))
         return average_and_clip(losses, self.value, self._clip_norm, self._model.sum_shards)
 
     def losses(self, step: int) -> Tensor:
         with self.stopwatch, self._slowed(step), torch.no_grad():
-            self._module.load(self._places)
+            self._module.load(self._views)
             losses = [self._loss(micro) for micro in self.batches.of(step)]
-            self._module.store(self._places)
+            self._module.store(self._views)
             return torch.stack(losses).mean(0)
 
     @contextlib.contextmanager
     def _slowed(self, step: int) -> Iterator[None]:
-        """Make the code inside take `slowdown` times as long."""
+        """Sleep after the block, so that it takes `slowdown(step)` times as long."""
         factor = 1.0 if self.slowdown is None else self.slowdown(step)
         began = self._now_s() if factor > 1 else 0.0
         yield
@@ -113,7 +120,7 @@ class ModuleGradient:
             time.sleep((factor - 1) * (self._now_s() - began))
 
     def _now_s(self) -> float:
-        """The time, after the GPU has finished its work."""
+        """Wait for the GPU to finish its work, and return the time in seconds."""
         if self._model.device != "cpu":
             torch.cuda.synchronize()
         return time.perf_counter()

@@ -14,12 +14,16 @@ from decentral.training.gradients import lower_precision
 
 
 class ModulePass:
-    """Calls a module as a plain training loop does. Workers of a cluster and simulated ones use it.
+    """Calls a module as a plain training loop does, for cluster workers and simulated workers.
 
-    The module keeps its own tensors. `load` and `store` take values for them in this order:
-    the parameters that train, the float buffers and, optionally, the other buffers.
+    The module keeps separate tensors. `load` and `store` take their values in this order: the
+    trainable parameters, the float buffers and, optionally, the other buffers.
 
-    forward: what is called in place of the module, such as its compiled form.
+    Args:
+        model: The model whose module is called.
+        task: The task that computes the loss.
+        autocast: The autocast dtype, or None.
+        forward: A callable to use instead of the module, such as its compiled form.
     """
 
     def __init__(
@@ -29,7 +33,9 @@ class ModulePass:
         autocast: str | None = None,
         forward: Callable[..., Any] | None = None,
     ):
-        self.model, self._task, self._autocast = model, task, autocast
+        self.model = model
+        self._task = task
+        self._autocast = autocast
         self._forward = model.module if forward is None else forward
         self.parameters = [model.module.get_parameter(name) for name in model.parameters.shapes]
         names = *model.buffers.shapes, *model.counters()
@@ -44,49 +50,50 @@ class ModulePass:
             parameter.grad = None
 
     def loss(self, batch: Sequence[Tensor], seed: int) -> Tensor:
-        """The loss of a batch. All random numbers follow from `seed`."""
+        """Return the loss of `batch`, with all random number generators seeded by `seed`."""
         seed_generators(seed, self.model.device)
         with lower_precision(self._autocast, self.model.device):
             return self._task.compute(self._forward, batch)[0]
 
     def store(self, places: Sequence[Tensor]) -> None:
-        """Copy the module's values to `places`. A forward pass may change parameters too.
+        """Copy the module's values to `places`, including parameters, which a pass may modify.
 
-        Raises UserError if a buffer of the module's state_dict has another shape now.
+        Raises:
+            UserError: If a buffer in the module's state_dict has changed its shape.
         """
         model = self.model
-        # Copies, because one buffer may have been assigned to another.
+        # Clone, because one buffer may have been assigned to another.
         assigned = {
             name: value if value is None else value.detach().clone()
             for name, value in model.assigned_buffers(self._buffers).items()
         }
-        for name, own in self._buffers.items():
-            value = assigned.get(name, own)
+        for name, original in self._buffers.items():
+            value = assigned.get(name, original)
             if value is None or value.shape != self._shapes[name]:
                 self._note_reshaped(name, is_assigned=name in assigned)
             elif name in assigned:
-                own.detach().copy_(value)
+                original.detach().copy_(value)
                 layer, _, attribute = name.rpartition(".")
-                setattr(model.module.get_submodule(layer), attribute, own)
+                setattr(model.module.get_submodule(layer), attribute, original)
         copy_tensors(self.tensors[: len(places)], places)
 
     def of_row(self, models: Tensors, batch: Tensors, seed: int, differentiates: bool) -> Tensors:
-        """A whole pass with arguments and results like those of `StackedPass`, for one worker.
+        """Run a complete pass for one worker, with the arguments and results of `StackedPass`.
 
-        It changes `models` in place.
+        `models` is modified in place.
         """
-        own = [tensor[0] for tensor in models]
-        self.load(own)
+        values = [tensor[0] for tensor in models]
+        self.load(values)
         with torch.set_grad_enabled(differentiates):
             loss = self.loss([tensor[0] for tensor in batch], seed)
             if differentiates:
                 loss.backward()
-        self.store(own)
+        self.store(values)
         gradients = map(_gradient, self.parameters if differentiates else ())
         return loss.detach().unsqueeze(0), *models[len(self.parameters) :], *gradients
 
     def _note_reshaped(self, name: str, is_assigned: bool) -> None:
-        """Leave a cache to the module. Raises UserError for a buffer that must be averaged."""
+        """Stop tracking a resized cache, or raise UserError if the buffer must be averaged."""
         if name not in self.model.reshaped:
             if not is_assigned or name in self.model.module.state_dict():
                 raise UserError(
@@ -98,6 +105,6 @@ class ModulePass:
 
 
 def _gradient(parameter: Tensor) -> Tensor:
-    """The dense gradient with a first axis for one worker; zero if there is none."""
-    found = parameter.grad
-    return (torch.zeros_like(parameter) if found is None else found.to_dense()).unsqueeze(0)
+    """Return the dense gradient, or zeros if there is none, with a leading axis of size 1."""
+    grad = parameter.grad
+    return (torch.zeros_like(parameter) if grad is None else grad.to_dense()).unsqueeze(0)

@@ -1,7 +1,7 @@
-"""Workers of unequal speed: slow ones take fewer steps between two exchanges, so nobody waits.
+"""Lets slow workers take fewer steps between two exchanges, so that no worker has to wait.
 
-The steps of a run are common to all workers. A worker with pace 0.5 trains in every second of them,
-and skips the others: its model stays as it is.
+All workers share the step count of the run. A worker with pace 0.5 trains in every second step, and
+leaves its model unchanged in the other steps.
 
 Dynamic local updates: Liu et al. 2024, arXiv 2401.09135.
 """
@@ -10,18 +10,18 @@ from collections.abc import Sequence
 
 import numpy as np
 
-MIN_PACE = 0.01  # of a worker that has batches
-ROUNDING = 1e-6  # 100 steps with pace 0.29 are 29, and not 29 and a bit
+MIN_PACE = 0.01  # for a worker that has batches
+ROUNDING = 1e-6  # tolerance, so that 100 steps at pace 0.29 count as exactly 29
 
 
 def pace_of(step_s: np.ndarray) -> tuple[float, ...]:
-    """The share of steps in which each worker trains, from the seconds that it needs for one."""
+    """Return the fraction of steps in which each worker trains, given its seconds per step."""
     fastest = float(min(step_s))
     shares = (fastest / float(seconds) if seconds > 0 else 1.0 for seconds in step_s)
     return tuple(max(MIN_PACE, round(share, 2)) for share in shares)
 
 
 def trains(pace: Sequence[float], step: int) -> np.ndarray:
-    """Which workers train in `step`, bool [n]. All do in the first, except those with pace 0."""
+    """Return which workers train in `step`, bool [n]. In step 0, all with a positive pace do."""
     share = np.array(pace)
     return np.ceil((step + 1) * share - ROUNDING) > np.ceil(step * share - ROUNDING)

@@ -1,4 +1,4 @@
-"""The forward and backward passes of a replica, with the losses and the work that they count."""
+"""Runs the forward and backward passes of a replica, and accounts for their losses and work."""
 
 import numpy as np
 import torch
@@ -12,29 +12,32 @@ from decentral.training.segment import Segment
 
 
 class Passes:
-    """Computes gradients, and counts the first loss of each step as its training loss.
+    """Computes gradients, and records the first loss of each step as its training loss.
 
-    counted: the part of x that norms are taken of. If several processes share a worker's model,
-        each number of it is counted by one of them.
-
-    `load` is the work of a pass for the simulated clock. `weights` are those of the workers'
-    losses, [...], if some skip steps: 0 for a worker that skips this one.
+    Attributes:
+        counted: The slice of x that enters norms. If several processes share a worker's model,
+            exactly one of them counts each element.
+        load: The work of one pass, for the simulated clock.
+        weights: The weights of the workers' losses, [...], if some workers skip steps. The weight
+            is 0 for a worker that skips the current step.
     """
 
     def __init__(self, gradient: Gradient, counted: slice):
-        self.gradient, self.counted = gradient, counted
+        self.gradient = gradient
+        self.counted = counted
         self.measured = Measurements(gradient.parameters)
         self.load = 1.0
         self.weights: Tensor | None = None
-        self.has_loss = False  # whether the present step has one
+        self.has_loss = False  # whether a loss has been recorded in the current step
 
     def prepare(self, segment: Segment, step: int, activity: Tensor | None) -> None:
-        """Choose what to measure in a step of `segment`, and who skips it.
+        """Select the measurements for `step`, and the workers that skip it.
 
-        activity: see `Weighting.activity`.
+        `activity` is the result of `Weighting.activity`.
         """
         self.measured.choose(segment, step == segment.stop - 1)
-        self.weights, x = activity, self.gradient.parameters
+        self.weights = activity
+        x = self.gradient.parameters
         if segment.pace is not None:
             pace = np.maximum(segment.pace, MIN_PACE)
             weights = torch.from_numpy(trains(segment.pace, step) / pace)
@@ -47,6 +50,7 @@ class Passes:
             self.measured.gradient_square = squared_norm(self.gradient.value[..., self.counted])
 
     def count(self, losses: Tensor, step: int, comm: Comm) -> None:
+        """Count one pass for the clock, and record `losses` if they are the first of the step."""
         if not self.has_loss:
             self.measured.add_losses(step, losses)
             self.has_loss = True

@@ -1,6 +1,6 @@
-"""Gives a worker a state to go on from: when it joins, and when its model is not finite.
+"""Provides a state for a worker that joins a run, or whose model is no longer finite.
 
-Both take the mean of the other workers.
+In both cases the worker takes the mean of the other workers.
 """
 
 import logging
@@ -20,13 +20,15 @@ log = logging.getLogger(__name__)
 
 
 class Repair:
-    """Lets workers train on whose model was not finite, and so was left out of an average.
+    """Recovers workers that were excluded from an average because their model was not finite.
 
-    After an average of all, everyone knows it, and they go on from the mean of the others, as new
-    workers do. After one of neighbours, they have a model again, and what is not finite in the
-    state of their optimizer starts from 0.
+    After a global average, all workers know who was excluded, and the excluded workers continue
+    from the mean of the others, as new workers do. After an average with neighbours, they already
+    have a finite model again, and the non-finite values in their optimizer state are reset to 0.
 
-    workers: their numbers, for warnings. `name_at`: the parameter that has a place in x.
+    Args:
+        workers: The indices of the replica's workers, for warnings.
+        name_at: Returns the name of the parameter at an index of x, for warnings.
     """
 
     def __init__(
@@ -34,23 +36,24 @@ class Repair:
         workers: Sequence[int] = (),
         name_at: Callable[[int], str] = "number {} of the model".format,
     ):
-        self._workers, self._name_at = workers, name_at
-        self._named: set[int] = set()  # workers that a warning has named
+        self._workers = workers
+        self._name_at = name_at
+        self._warned: set[int] = set()  # rows that have already caused a warning
 
     def __call__(self, replica: SynchronousReplica) -> None:
-        """Call this after each step."""
+        """Recover the workers that the last step excluded. Call this after each step."""
         comm = replica.comm
         if comm.left_out is None and comm.masked is None:
             return
-        left_out, masked, found = comm.take_not_finite()
-        for row in found.keys() - self._named:
-            self._named.add(row)
-            place, size = found[row]
+        left_out, masked, locations = comm.take_not_finite()
+        for row in locations.keys() - self._warned:
+            self._warned.add(row)
+            place, size = locations[row]
             worker = self._workers[row if replica.x.dim() > 1 else 0] if self._workers else row
             where = f", first in {self._name_at(place)}" if size == replica.x.shape[-1] else ""
             log.warning(
-                "Worker %d is not finite after step %d%s. Averages are taken without it, and it"
-                " goes on from that of the others. Look at its data, GPU and learning rate.",
+                "Worker %d is not finite after step %d%s. Averages exclude it, and it continues"
+                " from the average of the other workers. Check its data, GPU and learning rate.",
                 worker,
                 replica.step + 1,
                 where,
@@ -66,12 +69,16 @@ class Repair:
 
 
 def change_workers(replica: SynchronousReplica, comm: Comm, new: Tensor | None) -> None:
-    """Continue over `comm`, which connects other workers than before.
+    """Switch the replica to a new set of workers.
 
-    `new`, bool [...], says which workers have just joined; None if nobody has. They start from the
-    mean of the others: of their models, and of the state of their optimizers and step rules. If the
-    method keeps all models equal, every worker takes this mean, because a failure may have moved
-    some of them apart.
+    New workers start from the mean of the others' models, optimizer states and rule states. If the
+    method keeps all models equal, every worker takes this mean, because a failure may have made the
+    models diverge.
+
+    Args:
+        replica: The replica to update.
+        comm: The connection between the new set of workers.
+        new: Which workers have just joined, bool [...], or None if no worker has.
     """
     comm.continue_from(replica.comm.bytes_sent)
     replica.comm = comm
@@ -90,12 +97,16 @@ def change_workers(replica: SynchronousReplica, comm: Comm, new: Tensor | None) 
 
 
 def take_mean_of_others(replica: SynchronousReplica, new: Tensor) -> None:
-    """Give `new` workers, bool [...], the mean of the others: of their models, and of the state of
-    their optimizers and step rules. If the method keeps all models equal, all take it."""
-    comm, takes_mean = replica.comm, (new | replica.rule.one_model).unsqueeze(-1)
-    own = [t for t in (replica.x, replica.buffers, replica.anchor) if t is not None and t.numel()]
-    for tensor in [*own, *_remembered(replica)]:
-        flat = tensor.flatten(replica.x.dim() - 1)  # an optimizer may remember whole matrices
+    """Give the `new` workers, bool [...], the mean of the other workers' models and states.
+
+    The states are those of the optimizer and the step rule. If the method keeps all models equal,
+    every worker takes the mean.
+    """
+    comm = replica.comm
+    takes_mean = (new | replica.rule.one_model).unsqueeze(-1)
+    model = [t for t in (replica.x, replica.buffers, replica.anchor) if t is not None and t.numel()]
+    for tensor in [*model, *_state_tensors(replica)]:
+        flat = tensor.flatten(replica.x.dim() - 1)  # an optimizer's state may contain matrices
         of_others = partial(comm.mean_of_others, new=new.to(flat.device))
         if tensor is replica.buffers:
             mean = replica.buffer_averages.mean(flat, of_others, comm.n)
@@ -105,16 +116,16 @@ def take_mean_of_others(replica: SynchronousReplica, new: Tensor) -> None:
 
 
 def forget_not_finite(replica: SynchronousReplica) -> None:
-    """Let what is not finite in the state of the optimizer and the method start from 0."""
-    for tensor in _remembered(replica):
+    """Reset the non-finite values in the state of the optimizer and the step rule to 0."""
+    for tensor in _state_tensors(replica):
         tensor.nan_to_num_(0.0, 0.0, 0.0)
 
 
-def _remembered(replica: SynchronousReplica) -> list[Tensor]:
-    """The floats that the method and the optimizer keep for each worker, [..., *]."""
-    remembered = [replica.state, *replica.optimizer.state.values()]
+def _state_tensors(replica: SynchronousReplica) -> list[Tensor]:
+    """Return the per-worker float tensors, [..., *], of the step rule and the optimizer."""
+    states = [replica.state, *replica.optimizer.state.values()]
     # Workers may have created their state in a different order.
-    state = [values[name] for values in remembered for name in sorted(values)]
+    state = [values[name] for values in states for name in sorted(values)]
     tensors = [local(tensor) for tensor in state if isinstance(tensor, Tensor)]
     return [
         tensor
@@ -124,10 +135,11 @@ def _remembered(replica: SynchronousReplica) -> list[Tensor]:
 
 
 def blank_state(replica: SynchronousReplica) -> dict[str, Any]:
-    """The state that a joining worker loads before it takes the mean of the others.
+    """Return the state that a joining worker loads before it takes the mean of the others.
 
-    Its tensors have a shape and a dtype, but no values: they are on the device "meta". Only single
-    numbers have their values, and buffers: no mean gives those of integers, nor constants exactly.
+    Its tensors are on the "meta" device, so they have a shape and a dtype but no values. Only
+    scalars and buffers keep their values, because a mean cannot restore integer buffers, and does
+    not reproduce constants exactly.
     """
     state = replica.state_dict() | {"bytes_sent": 0}
     blank = tree_map_only(Tensor, lambda t: t.to("meta") if t.dim() else t, state)
@@ -135,12 +147,12 @@ def blank_state(replica: SynchronousReplica) -> dict[str, Any]:
 
 
 def with_zeros(blank: dict[str, Any]) -> dict[str, Any]:
-    """A `blank_state` with zeros where it has no values."""
+    """Return a `blank_state` with its meta tensors replaced by zeros on the CPU."""
     return tree_map_only(
         Tensor, lambda t: torch.zeros_like(t, device="cpu") if t.is_meta else t, blank
     )
 
 
 def rows_of(state: dict[str, Any], rows: Tensor, n: int) -> dict[str, Any]:
-    """The state of some of n stacked workers; `rows`, int64 [m], are their numbers."""
+    """Select `rows`, int64 [m], from the state of `n` stacked workers."""
     return tree_map_only(Tensor, lambda t: t[rows] if t.dim() and len(t) == n else t, state)

@@ -1,8 +1,8 @@
-"""What a step rule declares about itself.
+"""The base classes of step rules, with the properties that a rule declares.
 
-A step rule is the heart of a method: see algorithms/, one file each. Whatever the rest of the
-package needs to know about a rule is declared here, so nobody asks for a rule's class, and your own
-rule can do all that a built-in one can.
+A step rule defines the training step of a method; algorithms/rules/ has one file per rule. The rest
+of the package reads these properties and never checks a rule's class, so a custom rule can do
+everything that a built-in one can.
 """
 
 from typing import TYPE_CHECKING, Literal
@@ -24,93 +24,96 @@ Requirement = Literal[
 
 
 class Rule:
-    """What holds for synchronous and asynchronous rules. A subclass sets what differs."""
+    """The properties of synchronous and asynchronous rules. A subclass overrides the defaults."""
 
     requires: Requirement | None
-    """What the mixing matrix W must be; None if neighbours do not average."""
+    """The condition that the mixing matrix W must meet, or None if neighbours do not average."""
     equation = ""
-    """What a step does, for people."""
+    """The equation of one step, for display."""
     source = ""
     """The paper that the equation is from."""
     sends = ""
-    """Floats that a worker sends in a step; D is the number of parameters."""
+    """The number of floats that a worker sends per step, as text; D is the number of parameters."""
     remembers: tuple[str, ...] = ()
     """Names of the tensors in `replica.state` that have the shape of x."""
     holds = ""
-    """Floats that a worker keeps from step to step, beside the model and the optimizer's state, if
-    they are not just those of `remembers`."""
+    """The number of floats that a worker keeps between steps besides the model and the optimizer's
+    state, as text. Needed only if `remembers` does not cover them."""
 
     asynchronous = False
     """Whether workers compute at their own pace, without common steps."""
     plain_sgd = False
     """Whether the local optimizer must be SGD without momentum."""
     uses_lr = False
-    """Whether the rule itself uses the local learning rate, so that there must be one for all."""
+    """Whether the rule itself uses the local learning rate, which requires a single rate for all
+    parameters."""
     evaluations = 0
-    """Losses that a step computes in place of a gradient."""
+    """The number of loss evaluations that a step uses instead of a gradient."""
     needs_precise_losses = False
-    """Whether bfloat16 would ruin the losses that a step compares."""
+    """Whether the rule compares losses, and bfloat16 is too imprecise for that."""
     averages_gradients = False
     """Whether all workers average their gradients in every step."""
     one_model = False
     """Whether all workers have the same model after every step."""
     plain_average = False
-    """Whether a step is a local step and then an average of the models, and nothing more. An outer
-    optimizer and consensus control need this."""
+    """Whether a step consists only of a local step followed by an average of the models. Outer
+    optimizers and consensus control require this."""
     takes_weights = False
-    """Whether a rule without neighbours is right if `average` and `mean_` weigh workers by their
-    samples. A `plain_average` is. For other rules, `weighting: samples` scales the result of
-    `replica.gradient` and the step of `replica.local_step` instead."""
+    """Whether a rule without neighbours stays correct if `average` and `mean_` weight workers by
+    their number of samples. A `plain_average` rule does. For other rules, `weighting: samples`
+    scales the result of `replica.gradient` and the step of `replica.local_step` instead."""
     may_idle = False
-    """Whether such a rule is right if only some workers take part in a round: `local_step` then
-    does nothing on the others. A `plain_average` is."""
+    """Whether a rule without neighbours stays correct if only some workers participate in a round.
+    `local_step` then does nothing on idle workers. A `plain_average` rule stays correct."""
     exact_when_idle = False
-    """Whether such a rule converges to the optimum of all workers, whichever of them are drawn."""
+    """Whether the rule converges to the optimum of all workers' data even if only some workers
+    participate in each round."""
     overlaps = False
-    """Whether the exchange of a step needs nothing that the step computes, so both can run at the
-    same time: see `Replica.start_average`."""
+    """Whether a step's exchange is independent of its computation, so that both can run at the same
+    time: see `Replica.start_average`."""
     every_step = False
     """Whether neighbours must average in every step."""
     sends_models = True
     """Whether messages are models, which a wire format may round."""
     sends_changes = False
-    """Whether the rule itself sends what has changed since the last average of all workers. It must
-    then call `replica.clip_`."""
+    """Whether the rule itself sends the change since the last global average. Such a rule must call
+    `replica.clip_`."""
     survives: frozenset[Literal["lost", "late"]] = frozenset({"lost", "late"})
-    """Which messages between neighbours may fail: lost ones, late ones, both or none."""
+    """The faults that the rule tolerates in messages between neighbours: "lost", "late", both or
+    neither."""
     has_schedule = False
-    """Whether the rule itself says when workers exchange, so that it takes no schedule."""
+    """Whether the rule itself decides when workers exchange, and therefore accepts no schedule."""
     keeps_schedule = False
-    """Whether the rule is made for the schedule of its method, so that no other may replace it."""
+    """Whether the rule works only with its method's schedule, which users then cannot replace."""
     period: int | None = None
-    """Steps between two exchanges of the same parameters, if the rule has a schedule."""
+    """The number of steps between two exchanges of the same parameters, if `has_schedule`."""
     delay = 0
-    """For how many steps workers may train on while an exchange is in flight."""
+    """The number of steps for which workers may keep training while an exchange is in flight."""
     common: tuple[str, ...] = ()
-    """Names of the tensors in `replica.state` that are the same on all workers. When workers leave
-    or join, all take the mean of these."""
+    """Names of the tensors in `replica.state` that are equal on all workers. When workers leave or
+    join, these tensors are averaged over the remaining workers."""
     starts_anew = False
-    """Whether `replica.state` holds for one set of workers only. It is then cleared when workers
+    """Whether `replica.state` is valid for only one set of workers. It is then cleared when workers
     leave or join."""
     of_place: tuple[str, ...] = ()
-    """Names in the state that depend on a worker's place among the others. They are forgotten when
-    workers leave or join."""
+    """Names of the entries in `replica.state` that depend on a worker's position among the workers.
+    They are removed when workers leave or join."""
     remembers_averages = False
-    """Whether the state has a momentum that contains what averaging did to the models, without a
-    `mixing_momentum` that describes it. On some topologies such a momentum drives workers apart. So
-    the rule is tried there before the run: see algorithms/stability.py."""
+    """Whether the state has a momentum that includes the effect of averaging, and that
+    `mixing_momentum` does not describe. On some topologies such a momentum makes workers diverge,
+    so the rule is tested on the topology before the run: see algorithms/stability.py."""
     moves_before_gradient = False
-    """Whether gradients are taken at another point than x. A loop of the user's own cannot do
-    that."""
+    """Whether gradients are computed at a point other than x. `decentral.wrap` does not support
+    such rules."""
     mixing_momentum: tuple[float, float, float] | None = None
-    """(lr, momentum, keep) of a momentum that contains the mixing itself. Such a momentum can drive
-    workers apart: see `momentum_growth` in topology/theory.py."""
+    """(lr, momentum, keep) of a momentum that includes the mixing step. Such a momentum can make
+    workers diverge: see `momentum_growth` in topology/theory.py."""
 
     def start(self, replica: "Replica") -> None:
-        """Fill `replica.state` for a model that has not been trained yet."""
+        """Initialize `replica.state` before the first training step."""
 
     def is_local(self, step: int) -> bool:
-        """Whether `step` is only a local step, whatever the schedule says."""
+        """Return whether `step` is a purely local step, regardless of the schedule."""
         return False
 
 

@@ -1,4 +1,4 @@
-"""A `Segment` is what workers are asked to do, and a `Report` is what they measured."""
+"""`Segment`, a range of steps for workers to run, and `Report`, their measurements of it."""
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
@@ -11,7 +11,7 @@ import numpy as np
 from decentral.network.comm import Event
 
 PER_WORKER = ("loss", "not_finite_at", "compute_s", "wait_s")  # arrays in a report
-# Others, with sums of squares, to which each process of a worker adds its part.
+# Further arrays in a report: sums of squares, to which each process of a worker adds its part.
 SQUARES = ("deviation", "moved", "gradient_square", "variance", "drift")
 
 
@@ -25,20 +25,23 @@ class Averaging(Enum):
 
     @property
     def is_exact(self) -> bool:
-        """Whether those who average have the same model afterwards."""
+        """Whether the workers that average have identical models afterwards."""
         return self in (Averaging.GROUP, Averaging.EVERYONE)
 
 
 class AsyncEvent(NamedTuple):
     """One event of an asynchronous method in the simulator.
 
-    `kind` says what `worker` does: "start" or "finish" a gradient, "meet" worker `other`, or
-    "part" from it, which is when both models are averaged. At a "finish", `other` is the number of
-    the gradient: gradients of all workers are numbered from 0 in the order in which they finish.
-    `time` is the number of gradients started so far, per worker.
-
-    With a bucket, a worker can also "exchange". In runs of format 1 it can "send", "count" and
-    "take" instead; then `other` is the fragment, and `round` its round.
+    Attributes:
+        kind: "start" or "finish" for a gradient; "meet" to begin an exchange; "part" to end it,
+            which averages both models. With a bucket there is also "exchange", or in format 1
+            "send", "count" and "take".
+        worker: The worker that acts.
+        other: For "meet" and "part", the other worker. For "finish", the index of the gradient
+            among those of all workers, counted from 0 in order of completion. For the events of
+            format 1, the fragment.
+        time: The number of gradients started so far, per worker.
+        round: For the events of format 1, the round of the fragment.
     """
 
     kind: str
@@ -50,9 +53,12 @@ class AsyncEvent(NamedTuple):
 
 @dataclass(frozen=True)
 class Batches:
-    """Which of the sampler's batches belong to which step: `count` batches to each step.
+    """Assigns the sampler's batches to steps.
 
-    Valid from `step` on, whose first batch has the number `first`.
+    Attributes:
+        count: The number of batches per step.
+        step: The first step to which this assignment applies.
+        first: The index of the first batch of that step.
     """
 
     count: int
@@ -60,17 +66,17 @@ class Batches:
     first: int = 0
 
     def of(self, step: int) -> range:
-        """The numbers of the batches of `step`."""
+        """Return the indices of the batches of `step`."""
         start = self.first + (step - self.step) * self.count
         return range(start, start + self.count)
 
 
 @dataclass(frozen=True)
 class Segment:
-    """Steps `start` to `stop - 1`, and what to do at the last of them.
+    """The steps from `start` to `stop - 1`, and the actions at the last of them.
 
-    A segment without steps completes a step that was cut short because a worker died: it takes the
-    records and the global average of that step.
+    An empty segment completes a step that a worker failure interrupted: it takes the records and
+    the global average of that step.
     """
 
     start: int
@@ -87,7 +93,7 @@ class Segment:
     async_events: Iterable[AsyncEvent] = ()  # only for an asynchronous method in the simulator
 
     def of_workers(self, workers: Sequence[int]) -> "Segment":
-        """The segment for a replica of these workers, with their pace only."""
+        """Return the segment with `pace` restricted to `workers`."""
         if self.pace is None:
             return self
         return replace(self, pace=tuple(self.pace[worker] for worker in workers))
@@ -95,9 +101,9 @@ class Segment:
 
 @dataclass(frozen=True)
 class Report:
-    """What a segment gave.
+    """The measurements of a segment.
 
-    Arrays have one element per worker: n in the simulator, and 1 from a worker of a cluster.
+    Arrays have one element per worker: n in the simulator, and 1 on a worker of a cluster.
     """
 
     stop: int  # the step after the last finished one: before Segment.stop if an exchange failed
@@ -105,7 +111,7 @@ class Report:
     not_finite_at: np.ndarray  # the first step whose loss is not finite, or inf
     deviation: np.ndarray | None  # ||x_i - xbar||^2 before the last averaging, if recorded
     bytes_sent: int  # by these workers, since the start of the run
-    events: list[Event]  # what a worker did, in order; it is the same for all workers
+    events: list[Event]  # a worker's actions in order, which are the same for all workers
     lr: float  # at the last step
     next_lr: float  # at the step after it
     moved: np.ndarray | None = None  # ||(W x)_i - x_i||^2 of the last averaging, if watched
@@ -114,11 +120,11 @@ class Report:
     drift: np.ndarray | None = None  # ||x_i - anchor_i||^2 before the last averaging, if measured
     compute_s: np.ndarray | None = None  # seconds in gradients; only on a cluster
     wait_s: np.ndarray | None = None  # seconds in exchanges; only on a cluster
-    ended: float | None = None  # when it ended, by the driver's clock; only on a cluster
+    ended: float | None = None  # end of the segment, by the driver's clock; only on a cluster
 
 
 def combine_reports(first: Report, second: Report) -> Report:
-    """One report for two segments, of which `second` came right after `first`."""
+    """Merge the reports of two consecutive segments."""
     return replace(
         second,
         loss=first.loss + second.loss,
@@ -128,22 +134,23 @@ def combine_reports(first: Report, second: Report) -> Report:
 
 
 def joined(reports: Sequence[Report]) -> Report:
-    """One report of the same segment over all workers, from the reports of each, in their order."""
-    first, arrays = reports[0], {}
+    """Concatenate the workers' reports of one segment, in the given order."""
+    first = reports[0]
+    arrays = {}
     for name in (*PER_WORKER, *SQUARES):
         values = [getattr(report, name) for report in reports]
-        whole = all(value is not None for value in values)  # a step may have been cut short
-        arrays[name] = np.concatenate(values) if whole else None
+        complete = all(value is not None for value in values)  # a step may have been interrupted
+        arrays[name] = np.concatenate(values) if complete else None
     sent = sum(report.bytes_sent for report in reports)
     ended = max((report.ended for report in reports if report.ended is not None), default=None)
     return replace(first, bytes_sent=sent, ended=ended, **arrays)
 
 
 def of_worker(parts: Sequence[Report]) -> Report:
-    """One report of the same segment for a worker, from those of the processes that share it."""
+    """Merge the reports of one segment from the processes that make up a worker."""
 
-    def together(one: Report, other: Report) -> Report:
-        # One may have an exchange that failed for the other.
+    def merge(one: Report, other: Report) -> Report:
+        # One process may have completed an exchange that failed for the other.
         events = zip(one.events, other.events, strict=False)
         sums = {name: getattr(one, name) for name in SQUARES}
         return replace(
@@ -155,5 +162,5 @@ def of_worker(parts: Sequence[Report]) -> Report:
             **{name: v + getattr(other, name) for name, v in sums.items() if v is not None},
         )
 
-    whole = reduce(together, parts)
-    return replace(whole, loss=whole.loss / len(parts))
+    merged = reduce(merge, parts)
+    return replace(merged, loss=merged.loss / len(parts))

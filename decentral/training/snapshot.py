@@ -1,7 +1,7 @@
-"""Finds out what a pass has changed in the Python objects of a model or a loss, and undoes it.
+"""Detects and undoes the changes that a pass makes to the Python objects of a model or a loss.
 
-Parameters and buffers are in flat tensors. This is for all else that such objects hold: counters,
-lists, cached tensors, frozen parameters, generators of their own.
+Parameters and buffers are stored in flat tensors. This module covers all other state: counters,
+lists, cached tensors, frozen parameters and private random number generators.
 """
 
 import pickle
@@ -21,77 +21,79 @@ from torch import Tensor, nn
 PLAIN = (bool, int, float, complex, str, bytes, type(None))
 GENERATORS = (random.Random, np.random.Generator, np.random.RandomState, torch.Generator)
 NOT_STATE = (type, FunctionType, ModuleType)
-OF_A_MODULE = ("_modules", "_parameters", "_buffers")  # their entries count as its attributes
-# A snapshot stays quick: it looks into no longer containers, and copies no larger arrays.
+MODULE_DICTS = ("_modules", "_parameters", "_buffers")  # their entries count as attributes
+# To stay fast, a snapshot does not descend into longer containers or copy larger arrays.
 MAX_ITEMS, MAX_BYTES = 2**10, 2**20
 _ABSENT = object()
 
 
 class Snapshot:
-    """What some objects hold at present, and all objects in them.
+    """The current state of some objects and, recursively, of the objects that they contain.
 
-    roots: by the name with which the names of their attributes begin, such as `model=`.
-    ignored: tensors that may change in place.
+    Args:
+        ignored: Tensors that may be modified in place.
+        **roots: The objects. Each keyword, such as `model`, is the prefix of the reported names.
     """
 
     def __init__(self, ignored: Iterable[Tensor] = (), **roots: object):
         self._seen = {id(tensor) for tensor in ignored}
-        self._mappings: list[tuple[str, dict[Any, Any], dict[Any, Any]]] = []  # with a copy
-        self._contents: list[tuple[str, Any, Any]] = []  # with what `_content` has returned
+        # (name, dictionary, shallow copy) and (name, object, result of `_content`)
+        self._mappings: list[tuple[str, dict[Any, Any], dict[Any, Any]]] = []
+        self._contents: list[tuple[str, Any, Any]] = []
         for name, root in roots.items():
             self._visit(root.__self__ if isinstance(root, MethodType) else root, name)
 
     def changes(self) -> list[str]:
-        """The names of what has another value now, such as `model.encoder.calls`."""
+        """Return the names of the values that have changed, such as `model.encoder.calls`."""
         assigned = [name for name, _, _, _ in self._assigned()]
-        return assigned + [name for name, held, old in self._contents if _differs(held, old)]
+        return assigned + [name for name, obj, old in self._contents if _differs(obj, old)]
 
     def restore(self, only: Collection[str] | None = None) -> None:
-        """Undo all changes, or those with these names, but for writes into large arrays."""
+        """Undo all changes, or those named in `only`. Writes into large arrays cannot be undone."""
         for name, mapping, key, old in [*self._assigned()]:
             if only is None or name in only:
                 if old is _ABSENT:
                     del mapping[key]
                 else:
                     mapping[key] = old
-        for name, held, old in self._contents:
-            if (only is None or name in only) and _differs(held, old):
-                _put_back(held, old)
+        for name, obj, old in self._contents:
+            if (only is None or name in only) and _differs(obj, old):
+                _restore_content(obj, old)
 
     def values(self) -> Iterator[object]:
-        """The values of all attributes and dictionaries."""
+        """Iterate over the saved values of all attributes and dictionaries."""
         return (value for _, _, copied in self._mappings for value in copied.values())
 
     def _assigned(self) -> Iterator[tuple[str, dict[Any, Any], Any, Any]]:
-        """The name, dictionary, key and old value of each entry that has another value."""
+        """Yield the name, dictionary, key and old value of each entry that has changed."""
         for name, mapping, copied in self._mappings:
             for key in copied | mapping:
                 old = copied.get(key, _ABSENT)
                 if not _same(mapping.get(key, _ABSENT), old):
                     yield f"{name}.{key}", mapping, key, old
 
-    def _visit(self, thing: Any, name: str) -> None:
-        if isinstance(thing, PLAIN + NOT_STATE) or id(thing) in self._seen:
+    def _visit(self, obj: Any, name: str) -> None:
+        if isinstance(obj, PLAIN + NOT_STATE) or id(obj) in self._seen:
             return
-        self._seen.add(id(thing))
-        if isinstance(thing, dict):
-            self._mappings.append((name, thing, copied := dict(thing)))
-            for key, value in copied.items() if len(thing) <= MAX_ITEMS else ():
-                self._visit(value, name if key in OF_A_MODULE else f"{name}.{key}")
-        elif isinstance(thing, (Tensor, np.ndarray, *GENERATORS)):
-            self._contents.append((name, thing, _content(thing)))
-        elif isinstance(thing, list | deque | set | tuple):
-            if not isinstance(thing, tuple):
-                self._contents.append((name, thing, _content(thing)))
-            for number, value in enumerate(thing if len(thing) <= MAX_ITEMS else ()):
+        self._seen.add(id(obj))
+        if isinstance(obj, dict):
+            self._mappings.append((name, obj, copied := dict(obj)))
+            for key, value in copied.items() if len(obj) <= MAX_ITEMS else ():
+                self._visit(value, name if key in MODULE_DICTS else f"{name}.{key}")
+        elif isinstance(obj, (Tensor, np.ndarray, *GENERATORS)):
+            self._contents.append((name, obj, _content(obj)))
+        elif isinstance(obj, list | deque | set | tuple):
+            if not isinstance(obj, tuple):
+                self._contents.append((name, obj, _content(obj)))
+            for number, value in enumerate(obj if len(obj) <= MAX_ITEMS else ()):
                 self._visit(value, f"{name}.{number}")
-        elif isinstance(thing, nn.Module) or not _is_of_a_library(type(thing)):
-            self._visit(getattr(thing, "__dict__", None), name)
+        elif isinstance(obj, nn.Module) or not _is_library_class(type(obj)):
+            self._visit(getattr(obj, "__dict__", None), name)
 
 
 @contextmanager
 def restoring(**roots: object) -> Iterator[None]:
-    """Afterwards these objects are as they were before: for passes that are only a trial."""
+    """Restore the state of `roots` on exit. Use this around trial passes."""
     snapshot = Snapshot((), **roots)
     try:
         yield
@@ -100,8 +102,8 @@ def restoring(**roots: object) -> Iterator[None]:
 
 
 @cache
-def _is_of_a_library(kind: type) -> bool:
-    """Whether objects of this class are a library's own business, as loggers and files are."""
+def _is_library_class(kind: type) -> bool:
+    """Return whether a class belongs to a library, like loggers and files, and is not tracked."""
     if kind.__module__.partition(".")[0] in sys.stdlib_module_names:
         return kind is not SimpleNamespace
     return "-packages" in (getattr(sys.modules.get(kind.__module__), "__file__", None) or "")
@@ -111,52 +113,53 @@ def _same(new: object, old: object) -> bool:
     return new is old or (type(new) is type(old) and isinstance(old, PLAIN) and new == old)
 
 
-def _content(thing: Any) -> Any:
-    """What `_differs` and `_put_back` need to know of an object that can change in place."""
-    if isinstance(thing, Tensor):
-        # The version counts writes, but not those through `.data`. Reading a GPU would wait for it.
-        is_plain = type(thing) in (Tensor, nn.Parameter) and thing.layout is torch.strided
-        is_cheap = is_plain and thing.is_cpu and thing.nbytes <= MAX_BYTES
-        version = 0 if thing.is_inference() else thing._version
-        return version, thing.detach().clone() if is_cheap else None
-    if isinstance(thing, np.ndarray):
-        return thing.copy() if thing.nbytes <= MAX_BYTES else None
-    if isinstance(thing, torch.Generator):
-        return thing.get_state().numpy().tobytes()
-    return pickle.dumps(thing) if isinstance(thing, GENERATORS) else [*thing]
+def _content(obj: Any) -> Any:
+    """Capture the state of a mutable object, for `_differs` and `_restore_content`."""
+    if isinstance(obj, Tensor):
+        # The version counts writes, except through `.data`. Reading a GPU tensor would synchronize.
+        is_plain = type(obj) in (Tensor, nn.Parameter) and obj.layout is torch.strided
+        is_cheap = is_plain and obj.is_cpu and obj.nbytes <= MAX_BYTES
+        version = 0 if obj.is_inference() else obj._version
+        return version, obj.detach().clone() if is_cheap else None
+    if isinstance(obj, np.ndarray):
+        return obj.copy() if obj.nbytes <= MAX_BYTES else None
+    if isinstance(obj, torch.Generator):
+        return obj.get_state().numpy().tobytes()
+    return pickle.dumps(obj) if isinstance(obj, GENERATORS) else [*obj]
 
 
-def _differs(thing: Any, old: Any) -> bool:
-    if isinstance(thing, Tensor):
+def _differs(obj: Any, old: Any) -> bool:
+    if isinstance(obj, Tensor):
         version, values = old
-        if not thing.is_inference() and thing._version != version:
+        if not obj.is_inference() and obj._version != version:
             return True
-        return values is not None and not _equal(thing, values)
-    if isinstance(thing, np.ndarray):
-        return old is not None and thing.tobytes() != old.tobytes()
-    if isinstance(thing, GENERATORS):
-        return _content(thing) != old
-    return len(thing) != len(old) or not all(map(_same, thing, old))
+        return values is not None and not _equal(obj, values)
+    if isinstance(obj, np.ndarray):
+        return old is not None and obj.tobytes() != old.tobytes()
+    if isinstance(obj, GENERATORS):
+        return _content(obj) != old
+    return len(obj) != len(old) or not all(map(_same, obj, old))
 
 
 def _equal(a: Tensor, b: Tensor) -> bool:
+    """Return whether two tensors are equal, treating NaNs as equal to each other."""
     return torch.equal(a, b) or (a.shape == b.shape and bool((a.ne(a) & b.ne(b) | a.eq(b)).all()))
 
 
-def _put_back(thing: Any, old: Any) -> None:
-    if isinstance(thing, Tensor):
-        if old[1] is not None and old[1].shape == thing.shape:
-            thing.detach().copy_(old[1])
-    elif isinstance(thing, np.ndarray):
-        thing[...] = old
-    elif isinstance(thing, torch.Generator):
-        thing.set_state(torch.frombuffer(bytearray(old), dtype=torch.uint8))
-    elif isinstance(thing, np.random.Generator):
-        thing.bit_generator.state = pickle.loads(old).bit_generator.state
-    elif isinstance(thing, np.random.RandomState):
-        thing.set_state(pickle.loads(old).get_state())
-    elif isinstance(thing, random.Random):
-        thing.setstate(pickle.loads(old).getstate())
+def _restore_content(obj: Any, old: Any) -> None:
+    if isinstance(obj, Tensor):
+        if old[1] is not None and old[1].shape == obj.shape:
+            obj.detach().copy_(old[1])
+    elif isinstance(obj, np.ndarray):
+        obj[...] = old
+    elif isinstance(obj, torch.Generator):
+        obj.set_state(torch.frombuffer(bytearray(old), dtype=torch.uint8))
+    elif isinstance(obj, np.random.Generator):
+        obj.bit_generator.state = pickle.loads(old).bit_generator.state
+    elif isinstance(obj, np.random.RandomState):
+        obj.set_state(pickle.loads(old).get_state())
+    elif isinstance(obj, random.Random):
+        obj.setstate(pickle.loads(old).getstate())
     else:
-        thing.clear()
-        (thing.update if isinstance(thing, set) else thing.extend)(old)
+        obj.clear()
+        (obj.update if isinstance(obj, set) else obj.extend)(old)

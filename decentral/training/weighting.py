@@ -1,7 +1,7 @@
-"""Global averages with unequal weights: by the workers' samples, and of a drawn share of them.
+"""Weighted global averages: by the workers' numbers of samples, and with partial participation.
 
-Both are the rules of FedAvg (McMahan et al. 2017, arXiv 1602.05629). `Replica` takes its means
-through a `Weighting`, and the simulated clock asks `Participation` who works. Methods whose
+Both follow FedAvg (McMahan et al. 2017, arXiv 1602.05629). `Replica` computes its means through a
+`Weighting`, and the simulated clock asks `Participation` which workers are active. Methods whose
 averages cannot be weighted, such as gossip, scale each worker's step instead: see `scaled_step`.
 """
 
@@ -21,24 +21,24 @@ _STREAM = int.from_bytes(b"drawn", "little")
 
 @dataclass(frozen=True)
 class Participation:
-    """In each round of `period` steps, a `share` of the workers is drawn. The others are idle."""
+    """Draws a fraction `share` of the workers for each round of `period` steps. The rest idle."""
 
     share: float
     period: int
     seed: int
 
     def count(self, workers: int) -> int:
-        """How many of so many workers are drawn: at least one."""
+        """Return the number of drawn workers out of `workers`, which is at least 1."""
         return max(1, round(self.share * workers))
 
     def drawn(self, step: int, members: Sequence[int]) -> np.ndarray:
-        """Which of the workers `members` train in `step`, bool [n]."""
+        """Return which of `members` train in `step`, bool [n]."""
         return _drawn(self.seed, step // self.period, tuple(members), self.count(len(members)))
 
 
 @lru_cache(maxsize=4)
 def _drawn(seed: int, number: int, members: tuple[int, ...], count: int) -> np.ndarray:
-    """The workers with the smallest random bits: a draw without replacement."""
+    """Draw `count` members without replacement, by selecting those with the smallest hashes."""
     bits = hash64(_STREAM, seed, number, torch.tensor(members)).numpy()
     drawn = np.zeros(len(members), dtype=bool)
     drawn[np.argsort(bits)[:count]] = True
@@ -46,10 +46,13 @@ def _drawn(seed: int, number: int, members: tuple[int, ...], count: int) -> np.n
 
 
 class Weighting:
-    """The weights of a replica's workers in the means of all `members`.
+    """The weights of a replica's workers in means over all members.
 
-    workers: the numbers of the replica's own, int64 [...].
-    samples: how many each member has; None for equal weights.
+    Args:
+        members: The indices of all present workers, in ascending order.
+        workers: The indices of the replica's workers, int64 [...].
+        samples: The number of samples of each member, or None for equal weights.
+        participation: Draws the active workers of each round, or None if all are active.
     """
 
     def __init__(
@@ -59,18 +62,23 @@ class Weighting:
         samples: Sequence[int] | None,
         participation: Participation | None,
     ):
-        self._members, self._participation = tuple(members), participation
-        self._rows, self._device = np.searchsorted(members, workers.cpu().numpy()), workers.device
+        self._members = tuple(members)
+        self._participation = participation
+        self._rows = np.searchsorted(members, workers.cpu().numpy())
+        self._device = workers.device
         sizes = np.ones(len(members)) if samples is None else np.array(samples, dtype=float)
-        self._weights = self._own(sizes / sizes.mean())
+        self._weights = self._select_local(sizes / sizes.mean())
 
     def activity(self, step: int) -> Tensor | None:
-        """0 for workers that are idle in `step`, and n / m for the m drawn ones, float64 [...]. So
-        the mean of all workers' products with it is that of the drawn ones. None if all train."""
+        """Return 0 for workers that are idle in `step` and n / m for the m active ones, or None.
+
+        The result is float64 [...], or None without partial participation. Multiplying by it turns
+        a mean over all n workers into the mean over the active workers.
+        """
         if self._participation is None:
             return None
         drawn = self._participation.drawn(step, self._members)
-        return self._own(drawn / drawn.mean())
+        return self._select_local(drawn / drawn.mean())
 
     @property
     def sample_weights(self) -> Tensor:
@@ -91,11 +99,10 @@ class Weighting:
         of_group: bool = False,
         include_idle: bool = False,
     ) -> PendingMean:
-        """Start `Comm.start_mean` with the weights of `step`, or with `sample_weights` if
-        `include_idle` is set.
+        """Start `Comm.start_mean` with the weights of `step` (`sample_weights` if `include_idle`).
 
-        With participation, it counts as an all-reduce of the m drawn workers and a server. These
-        are 2 m messages, as FedAvg's papers count them.
+        With partial participation, the traffic is counted as an all-reduce of the m active workers
+        and a server. That is 2 m messages, as in the FedAvg papers.
         """
         among = None
         if self._participation is not None:
@@ -103,8 +110,9 @@ class Weighting:
         weights = self._weights if include_idle else self.weights(step)
         return start_weighted_mean(comm, v, weights, step, counted, of_group, among)
 
-    def _own(self, of_members: np.ndarray) -> Tensor:
-        return torch.as_tensor(of_members[self._rows], device=self._device)
+    def _select_local(self, values: np.ndarray) -> Tensor:
+        """Select the values of the replica's workers from an array over all members."""
+        return torch.as_tensor(values[self._rows], device=self._device)
 
 
 def scaled_step(x: Tensor, step: Callable[[], object], scale: Tensor) -> None:
@@ -127,21 +135,21 @@ def start_weighted_mean(
     of_group: bool = False,
     among: int | None = None,
 ) -> PendingMean:
-    """Start sum_j w_j v_j / sum_j w_j, for v [..., *] and `weights` [...].
+    """Start computing sum_j w_j v_j / sum_j w_j, for `v` [..., *] and `weights` [...].
 
-    Each worker sends its weight too, so the sums are right if one is left out. If no worker with a
-    weight is left, each keeps its own v.
+    Each worker also sends its weight, so the result stays correct if a worker is excluded. If the
+    remaining weights are all zero, each worker keeps its local `v`.
     """
-    own = v.reshape(*weights.shape, -1)
+    flat = v.reshape(*weights.shape, -1)
     weight = weights.to(accumulation_dtype(v.dtype)).unsqueeze(-1)
-    message = torch.cat([own, torch.ones_like(weight)], dim=-1).mul_(weight)
+    message = torch.cat([flat, torch.ones_like(weight)], dim=-1).mul_(weight)
     pending = comm.start_mean(message, step, counted, of_group, among)
 
     def finish(into: Tensor | None = None) -> Tensor:
         sums = pending()
         mean, total = sums[..., :-1] / sums[..., -1:], sums[..., -1:]
         if (total == 0).any():
-            mean = torch.where(total == 0, own, mean)
+            mean = torch.where(total == 0, flat, mean)
         mean = mean.reshape(*mean.shape[:-1], *v.shape[weights.dim() :]).to(v.dtype)
         return mean if into is None else into.copy_(mean)
 
