@@ -1,4 +1,4 @@
-"""The callback for Lightning's Trainer. It wraps the optimizer when the training starts."""
+"""The callback for Lightning's Trainer, which wraps the optimizer when training starts."""
 
 import logging
 import math
@@ -35,18 +35,23 @@ log = logging.getLogger(__name__)
 
 
 class Average(Callback):
-    """Averages the workers' models as a method says, in place of their gradients at every step.
+    """A callback that averages the workers' models, replacing DDP's gradient averaging.
 
-    The arguments are those of `decentral.wrap`. Lightning opens the process group in `fit`, so
-    `mesh` may be a function that returns one. Validation and checkpoints have the mean of all
-    models, and so has the module after `fit`. The folder `decentral` beside a checkpoint has the
-    state of every worker, from which `trainer.fit(ckpt_path=...)` goes on.
+    Validation and checkpoints use the mean of all workers' models, and the module holds that mean
+    after `fit`. The folder `decentral` next to a checkpoint stores the state of every worker, from
+    which `trainer.fit(ckpt_path=...)` resumes.
 
-    With several optimizers, all their steps in one batch are one step of the method.
+    With several optimizers, all their steps in one batch count as one step of the method.
 
-    With `over`, the model of all sites stands for the mean, and a resumed trainer takes the newest
-    one from the bucket. If the run has `total_steps` or `total_tokens`, it also deals out the
-    batches, sets the learning rate and ends the training, as `optimizer.batches` does.
+    With `over`, the sites' shared model takes the place of the mean, and a resumed trainer loads
+    its newest version from the bucket. If the run has `total_steps` or `total_tokens`, the callback
+    also selects the batches, sets the learning rate and ends training, as `optimizer.batches` does.
+
+    Args:
+        algorithm: The method, as in `decentral.wrap`.
+        topology: The communication graph, as in `decentral.wrap`.
+        **options: The other arguments of `decentral.wrap`. Lightning creates the process group only
+            in `fit`, so `mesh` may also be a function that returns the mesh.
     """
 
     def __init__(
@@ -56,12 +61,17 @@ class Average(Callback):
         **options: Any,
     ):
         self._arguments = Arguments.checked(algorithm, topology, options)
-        self._replaced, self._workers = Replaced(), None
+        self._replaced = Replaced()
+        self._folder_name = None  # name of the folder with the workers' states, from a checkpoint
         self._fit: _Fit | None = None
 
     @property
     def optimizer(self) -> AveragingOptimizer:
-        """What `wrap` has returned, once the training has started: for `bytes_sent` and so on."""
+        """The optimizer that `wrap` returned, with statistics such as `bytes_sent`.
+
+        Raises:
+            AttributeError: If training has not started.
+        """
         if self._fit is None:
             raise AttributeError("Average has an optimizer once the training has started")
         return self._fit.training.optimizer
@@ -70,17 +80,17 @@ class Average(Callback):
         if stage != "fit":
             return
         self._replaced.release()
-        self._fit = self._workers = None
+        self._fit = self._folder_name = None
         check_trainer(trainer, self._arguments.is_site)
         if not self._arguments.is_site:
             stop_broadcasts(trainer, self._replaced)
 
     def on_load_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
-        self._workers = checkpoint.get(KEY)
+        self._folder_name = checkpoint.get(KEY)
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
         check_optimizers(trainer, pl_module)
-        self._fit = _Fit(self._arguments, trainer, self._replaced, self._workers)
+        self._fit = _Fit(self._arguments, trainer, self._replaced, self._folder_name)
 
     def on_train_batch_start(
         self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int
@@ -98,26 +108,33 @@ class Average(Callback):
         self._replaced.release()
 
     def __getstate__(self) -> dict[str, Any]:
-        """Without the last training: Lightning may send the callback to new processes."""
+        """Omit the last `fit`, because Lightning may pickle the callback for new processes."""
         return vars(self) | {"_replaced": Replaced(), "_fit": None}
 
 
 class _Fit:
-    """One call of `trainer.fit`. The trainer keeps the user's optimizers, for its schedulers and
-    its other callbacks; their steps go through the wrapped one."""
+    """The state of one call of `trainer.fit`.
 
-    def __init__(self, arguments: Arguments, trainer: Any, replaced: Replaced, workers: str | None):
-        self._trainer, strategy, module = trainer, trainer.strategy, trainer.lightning_module
+    The trainer keeps the user's optimizers, for its schedulers and other callbacks, but their steps
+    are routed through the wrapped optimizer.
+    """
+
+    def __init__(
+        self, arguments: Arguments, trainer: Any, replaced: Replaced, folder_name: str | None
+    ):
+        self._trainer = trainer
+        strategy = trainer.strategy
+        module = trainer.lightning_module
         self._optimizers = optimizers = [*trainer.optimizers]
         steps = trainer.estimated_stepping_batches
         self._steps = math.inf if steps < 0 else steps
-        folder = folder_of(trainer.ckpt_path, workers)
+        folder = folder_of(trainer.ckpt_path, folder_name)
         self.training = training = Training(
             arguments, module, optimizers, trainer.global_step, self._steps, folder
         )
         check_wrapped(training.optimizer, module, len(optimizers))
         self._is_in_step = self._has_stepped = False
-        self._hooks = [each.register_step_pre_hook(self._notice_step) for each in optimizers]
+        self._hooks = [each.register_step_pre_hook(self._on_optimizer_step) for each in optimizers]
         self._follows_loop = len(optimizers) > 1
         if self._follows_loop:
             training.optimizer.follow_loop()
@@ -126,7 +143,7 @@ class _Fit:
         replaced.add(strategy, "optimizer_step", self._step)
         replaced.add(strategy, "pre_backward", self._before_backward)
         replaced.add(trainer.fit_loop.epoch_loop.val_loop, "run", self._validate)
-        # These two run the hooks of all callbacks, including those that come before `Average`.
+        # These two methods run the hooks of all callbacks, including those before `Average`.
         replaced.add(trainer.fit_loop, "on_advance_end", self._end_epoch)
         replaced.add(trainer.fit_loop, "on_run_end", self._end)
         others: dict[str, Any] = {}
@@ -141,28 +158,29 @@ class _Fit:
             self._follow_job(training.site, replaced)
         training.optimizer.train()
 
-    # A step.
+    # Training steps.
 
     def begin_batch(self, batch: Any) -> None:
         if self._job is not None:
             self.training.optimizer.add_batch(tokens=self._job.tokens_in(batch))
 
-    def _before_backward(self, before: Callable[[Tensor], None], loss: Tensor) -> None:
-        self.training.optimizer.add_batch(loss)  # a GradScaler has not scaled it yet
-        before(loss)
+    def _before_backward(self, pre_backward: Callable[[Tensor], None], loss: Tensor) -> None:
+        self.training.optimizer.add_batch(loss)  # the loss is not yet scaled by a GradScaler
+        pre_backward(loss)
 
-    def _step(self, step: Callable[..., Any], optimizer: Any, *more: Any, **named: Any) -> Any:
+    def _step(self, step: Callable[..., Any], optimizer: Any, *args: Any, **kwargs: Any) -> Any:
         if optimizer not in self._optimizers:
             raise optimizer_was_replaced()
         self._is_in_step = self._has_stepped = True
         try:
             return step(
-                optimizer if self._follows_loop else self.training.optimizer, *more, **named
+                optimizer if self._follows_loop else self.training.optimizer, *args, **kwargs
             )
         finally:
             self._is_in_step = False
 
-    def _notice_step(self, *_: Any) -> None:
+    def _on_optimizer_step(self, *_: Any) -> None:
+        """Record a step of a user's optimizer, or raise if the only one has bypassed Lightning."""
         if self._follows_loop:
             self._has_stepped = True
         elif not self._is_in_step:
@@ -187,25 +205,26 @@ class _Fit:
             self._trainer.should_stop |= not self._job.follow_run()
 
     def _end(self, run_hooks: Callable[[], None]) -> None:
+        """Average the models at the end of `fit`, and then run the `on_train_end` hooks."""
         for hook in self._hooks:
             hook.remove()
         if self._job and not (self.training.optimizer.is_finished or self._trainer.should_stop):
             log.warning(
                 "This trainer has reached its own max_steps or max_epochs, but the run is not over."
-                " To train on, start it again without ckpt_path."
+                " To continue, start it again without ckpt_path."
             )
         self.training.end(copies=self._copies)
         run_hooks()
         self._checkpoints.follow_first()
 
-    # The mean.
+    # Hooks that run with the averaged model.
 
     def _validate(self, run: Callable[[], Any]) -> Any:
         with self._averaged():
             return run()
 
     def _end_epoch(self, run_hooks: Callable[[], None]) -> None:
-        """Run `on_train_epoch_end` with the mean, if one of the hooks may use the weights."""
+        """Run the `on_train_epoch_end` hooks, on the averaged model if any may use weights."""
         callbacks = self._trainer.callbacks
         owners = [self._trainer.lightning_module, *callbacks]
         uses_weights = has_user_hook(owners, "on_train_epoch_end") or any(
@@ -215,7 +234,9 @@ class _Fit:
             run_hooks()
 
     def _averaged(self) -> AbstractContextManager[None]:
-        trainer, loop = self._trainer, self._trainer.fit_loop
+        """Return a context manager in which the module holds the mean of all workers."""
+        trainer = self._trainer
+        loop = trainer.fit_loop
         is_over = (
             (trainer.should_stop and loop._can_stop_early)
             or 0 <= trainer.max_steps <= trainer.global_step
@@ -225,19 +246,21 @@ class _Fit:
 
     @property
     def _copies(self) -> list[Any]:
-        """The moving averages of other callbacks. Each site keeps its own."""
+        """The models of WeightAveraging callbacks, to average too. Sites keep their own."""
         averaging = [each for each in self._trainer.callbacks if is_a(each, "WeightAveraging")]
         return [] if self.training.site else [each._average_model for each in averaging]
 
-    # A run through a bucket that has an end.
+    # Runs through a bucket with `total_steps` or `total_tokens`.
 
     def _follow_job(self, site: SiteStrategy, replaced: Replaced) -> None:
-        trainer, configs = self._trainer, self._trainer.lr_scheduler_configs
+        """Let the run across sites control the trainer's batches, learning rate and end."""
+        trainer = self._trainer
+        configs = trainer.lr_scheduler_configs
         is_automatic = trainer.lightning_module.automatic_optimization
         if is_automatic and any((c.interval, c.frequency) != ("step", 1) for c in configs):
             raise UserError(
                 "the learning rate follows the steps of all sites, but a scheduler counts epochs or"
-                ' has a frequency; make it for all steps, with "interval": "step"'
+                ' has a frequency; configure it to run at every step, with "interval": "step"'
             )
         if configs and self._steps == math.inf:
             raise UserError("a schedule needs the steps of all sites; set Trainer(max_steps=...)")
@@ -251,13 +274,13 @@ class _Fit:
             raise not_dealt(f"has a {type(loader.batch_sampler or loader.sampler).__name__}")
         batches = job.batches(loader, loader.batch_size)
 
-        def dealt(fetcher: Any) -> Iterator[tuple[Any, int, int]]:
+        def assigned_batches(fetcher: Any) -> Iterator[tuple[Any, int, int]]:
             while fetcher.fetched < fetcher.length:
                 yield next(batches), fetcher.fetched, 0
 
         def begin_epoch(begin: Callable[[Any], None], fetcher: Any) -> None:
             begin(fetcher)
-            fetcher.iterator = dealt(fetcher)
+            fetcher.iterator = assigned_batches(fetcher)
 
         replaced.add(trainer.fit_loop.epoch_loop, "on_run_start", begin_epoch)
         replaced.add(trainer.fit_loop.epoch_loop, "update_lr_schedulers", lambda *_, **__: None)

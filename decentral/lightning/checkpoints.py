@@ -1,10 +1,11 @@
-"""The workers' states beside a checkpoint of Lightning, whose file has the mean.
+"""Saves the workers' states next to a Lightning checkpoint, which itself holds the mean model.
 
-    checkpoints/last.ckpt                        names its folder
-    checkpoints/decentral/last.ckpt-3f9ac10d/    as `decentral.save` writes it
+    checkpoints/last.ckpt                        records the name of its folder
+    checkpoints/decentral/last.ckpt-3f9ac10d/    in the format of `decentral.save`
 
-The folder comes first, then the file, and then older folders go. So a file always has its own
-workers, also if it is a link or was renamed. The first process on each disk writes the file.
+The folder is written first, then the file, and then older folders are removed. A file therefore
+always has matching worker states, even if it is a link or was renamed. The first process on each
+disk writes the file.
 """
 
 import glob
@@ -23,11 +24,14 @@ from decentral.wrapper.trainers.training import Training
 
 log = logging.getLogger(__name__)
 
-KEY = "decentral_workers"  # in the file
+KEY = "decentral_workers"  # the checkpoint's entry that holds the name of the folder
 
 
 def folder_of(path: Any, name: str | None) -> Path | None:
-    """Where the workers of the checkpoint at `path` should be. name: what the file has as KEY."""
+    """Return the expected folder of the workers' states for the checkpoint file at `path`.
+
+    `name` is the checkpoint's `KEY` entry, if it has one.
+    """
     if path is None:
         return None
     file = Path(os.path.realpath(path))
@@ -35,10 +39,14 @@ def folder_of(path: Any, name: str | None) -> Path | None:
 
 
 class Checkpoints:
-    """Takes over how `trainer` saves and removes checkpoints.
+    """Overrides how `trainer` saves and removes checkpoints.
 
-    averaged: makes a block in which the model is the mean.
-    others: objects of which each process saves its own state.
+    Args:
+        trainer: Lightning's Trainer.
+        training: The current training.
+        replaced: Records the overridden methods, so that they can be restored.
+        averaged: Returns a context manager in which the model holds the mean of all workers.
+        others: Objects whose state each process saves separately, by name.
     """
 
     def __init__(
@@ -49,11 +57,15 @@ class Checkpoints:
         averaged: Callable[[], AbstractContextManager[None]],
         others: Mapping[str, Any],
     ):
-        self._trainer, self.strategy, self._training = trainer, trainer.strategy, training
-        self._averaged, self._others = averaged, others
+        self._trainer = trainer
+        self.strategy = trainer.strategy
+        self._training = training
+        self._averaged = averaged
+        self._others = others
         self._folder: Path | None = None  # of the checkpoint that is being saved
-        self._is_keeper = self._has_warned = False
-        self._removed: list[str] = []  # by rank 0, since it has last told the others
+        self._is_keeper = False  # whether this is the first process on its disk
+        self._has_warned = False
+        self._removed: list[str] = []  # checkpoints that rank 0 removed since its last broadcast
         replaced.add(trainer, "save_checkpoint", self._save)
         replaced.add(self.strategy, "save_checkpoint", self._write)
         replaced.add(self.strategy, "remove_checkpoint", self._remove)
@@ -66,19 +78,19 @@ class Checkpoints:
         storage_options: Any = None,
     ) -> None:
         path = os.fspath(filepath)
-        # After an error, or a signal of SLURM, workers may be at different steps.
+        # After an error or a SLURM signal, the workers may be at different steps.
         if self._trainer.interrupted or os.path.basename(path).startswith("hpc_ckpt_"):
-            log.warning("The workers cannot average now, so %s has the model of the first.", path)
+            log.warning("The workers cannot average now, so %s has the first worker's model.", path)
             save(path, weights_only, storage_options)
             return
-        path = self.follow_first(path)  # a name with a metric in it may differ between ranks
+        path = self.follow_first(path)  # a name that contains a metric may differ between ranks
         with self._averaged():
             try:
                 if not weights_only and self._training.site is None:
                     self._save_workers(path)
-                save(path, weights_only, storage_options)  # it ends with a barrier
+                save(path, weights_only, storage_options)  # ends with a barrier
                 if self._is_keeper and _is_local(path):
-                    _remove_workers(path, but=self._folder)
+                    _remove_workers(path, keep=self._folder)
             finally:
                 self._folder = None
 
@@ -86,7 +98,7 @@ class Checkpoints:
         if not _is_local(path):
             if self._trainer.is_global_zero and not self._has_warned:
                 log.warning(
-                    "Workers save their own states only on a disk, so %s has their mean alone. A"
+                    "Worker states can be saved only to a file system, so %s has only their mean. A"
                     " run that resumes from it is not exactly the same.",
                     path,
                 )
@@ -105,6 +117,7 @@ class Checkpoints:
         filepath: Any,
         storage_options: Any = None,
     ) -> None:
+        """Add the folder's name to the checkpoint, and write the file on every disk."""
         if self._folder is not None:
             checkpoint[KEY] = self._folder.name
             if self._is_keeper and not self._trainer.is_global_zero:
@@ -112,18 +125,23 @@ class Checkpoints:
         write(checkpoint, filepath, storage_options=storage_options)
 
     def _remove(self, remove: Callable[[Any], None], filepath: Any) -> None:
-        """Rank 0 decides, as in Lightning. Other disks follow at the next checkpoint."""
+        """Remove a checkpoint on rank 0. Other disks remove it at the next checkpoint."""
         remove(filepath)
         if self._trainer.is_global_zero and _is_local(path := os.fspath(filepath)):
             _remove_workers(path)
             self._removed.append(path)
 
     def follow_first(self, path: str = "") -> str:
-        """Remove what rank 0 has removed, and return its `path`. All processes must call this."""
-        (path, removed), self._removed = self.strategy.broadcast((path, self._removed)), []
-        for each in removed if self._is_keeper and not self._trainer.is_global_zero else ():
-            self.strategy.checkpoint_io.remove_checkpoint(each)
-            _remove_workers(each)
+        """Repeat rank 0's removals on the other disks, and return rank 0's `path`.
+
+        All processes must call this method.
+        """
+        path, removed = self.strategy.broadcast((path, self._removed))
+        self._removed = []
+        if self._is_keeper and not self._trainer.is_global_zero:
+            for file in removed:
+                self.strategy.checkpoint_io.remove_checkpoint(file)
+                _remove_workers(file)
         return path
 
 
@@ -131,8 +149,9 @@ def _is_local(path: str) -> bool:
     return "://" not in path
 
 
-def _remove_workers(path: str, but: Path | None = None) -> None:
+def _remove_workers(path: str, keep: Path | None = None) -> None:
+    """Remove the folders of worker states that belong to the checkpoint `path`, except `keep`."""
     file = Path(path)
     for folder in (file.parent / FOLDER).glob(f"{glob.escape(file.name)}-{'[0-9a-f]' * 8}"):
-        if folder != but:
+        if folder != keep:
             shutil.rmtree(folder, ignore_errors=True)

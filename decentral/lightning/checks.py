@@ -1,4 +1,4 @@
-"""The settings of Lightning's Trainer with which workers would train wrongly."""
+"""Rejects settings of Lightning's Trainer with which the workers would train incorrectly."""
 
 import re
 import sys
@@ -13,9 +13,12 @@ from decentral.wrapper import AveragingOptimizer
 from decentral.wrapper.peers.uneven_inputs import only_averages_models
 
 
-def is_a(thing: Any, name: str) -> bool:
-    """Whether it is of the class of this name, in `lightning.pytorch` or in `pytorch_lightning`."""
-    return any(kind.__name__ == name for kind in type(thing).__mro__)
+def is_a(obj: Any, name: str) -> bool:
+    """Return whether `obj` is an instance of a class called `name`.
+
+    Comparing names works for both `lightning.pytorch` and `pytorch_lightning`.
+    """
+    return any(kind.__name__ == name for kind in type(obj).__mro__)
 
 
 def lightning_version(trainer: Any) -> tuple[int, ...]:
@@ -25,7 +28,7 @@ def lightning_version(trainer: Any) -> tuple[int, ...]:
 
 
 def check_trainer(trainer: Any, is_site: bool) -> None:
-    """Raise UserError for what is known before the model is set up."""
+    """Raise UserError for unsupported settings that are known before the model is set up."""
     strategy = trainer.strategy
     name = type(strategy).__name__
     if is_a(strategy, "SingleDeviceStrategy") and not is_a(strategy, "SingleDeviceXLAStrategy"):
@@ -48,7 +51,7 @@ def check_trainer(trainer: Any, is_site: bool) -> None:
             " ddp_comm_hook and ddp_comm_state from DDPStrategy"
         )
     has_timed_validation = (
-        lightning_version(trainer) >= (2, 6)  # which introduced it
+        lightning_version(trainer) >= (2, 6)  # introduced validation by elapsed time
         and require_attribute(trainer, "_val_check_time_interval") is not None
     )
     if has_timed_validation and not is_site:
@@ -72,6 +75,7 @@ def check_trainer(trainer: Any, is_site: bool) -> None:
 
 
 def check_optimizers(trainer: Any, module: Any) -> None:
+    """Raise UserError for a wrapped optimizer, or for manual optimization with static_graph."""
     if any(isinstance(optimizer, AveragingOptimizer) for optimizer in trainer.optimizers):
         raise UserError("Average wraps the optimizer itself; remove wrap from configure_optimizers")
     if not module.automatic_optimization and getattr(trainer.model, "static_graph", False):
@@ -82,7 +86,13 @@ def check_optimizers(trainer: Any, module: Any) -> None:
 
 
 def check_wrapped(optimizer: AveragingOptimizer, module: nn.Module, optimizers: int) -> None:
-    """Raise UserError for what depends on the method and on the processes of a worker."""
+    """Raise UserError for settings that conflict with the method or the replica groups.
+
+    Args:
+        optimizer: The optimizer that `wrap` returned.
+        module: The LightningModule.
+        optimizers: The number of the user's optimizers.
+    """
     check_batch_norms(module, optimizer.strategy.replica_groups.own)
     peers = optimizer.peers
     if optimizers > 1 and peers is not None and not only_averages_models(peers.algorithm):

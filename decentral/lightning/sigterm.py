@@ -6,11 +6,11 @@ from decentral.errors import set_existing
 from decentral.lightning.checks import lightning_version
 from decentral.wrapper.replaced import Replaced
 
-FIRST_VERSION = (2, 5, 2)  # of Lightning with this broadcast
+FIRST_VERSION = (2, 5, 2)  # the first Lightning version with this broadcast
 
 
 def stop_broadcasts(trainer: Any, replaced: Replaced) -> None:
-    """Let a process that receives SIGTERM exit after its batch, without telling the others."""
+    """Make a process that receives SIGTERM exit after its batch, without notifying other ranks."""
     if lightning_version(trainer) < FIRST_VERSION:
         return
     signals = trainer._signal_connector

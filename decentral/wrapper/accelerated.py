@@ -1,8 +1,10 @@
-"""Lets Accelerate's `save_state` and `load_state` keep the state of every worker.
+"""Makes Accelerate's `save_state` and `load_state` preserve the state of every worker.
 
-By themselves they save the first process, and load it into all. So each process also writes its own
-part into the folder `decentral`. It asks no other for that, because many scripts call `save_state`
-on the first process alone. `load_state` takes the parts if all are there.
+By default they save the first process's state and load it into all processes. With these hooks,
+each
+process also writes its own part into the subfolder `decentral`. It does so without communicating,
+because many scripts call `save_state` on the first process only. `load_state` uses the parts if all
+of them exist.
 """
 
 import gc
@@ -30,20 +32,27 @@ log = logging.getLogger(__name__)
 
 
 def follow_accelerators(optimizer: AveragingOptimizer, given: list[Any]) -> None:
-    """Hook into each Accelerator there is. given: the optimizers that `wrap` has got."""
-    kind = getattr(sys.modules.get("accelerate"), "Accelerator", None)
+    """Register the hooks on every existing Accelerator.
+
+    Args:
+        optimizer: The optimizer that `wrap` returns.
+        given: The user's optimizers, as passed to `wrap`.
+    """
+    accelerator_class = getattr(sys.modules.get("accelerate"), "Accelerator", None)
     peers = optimizer.peers
-    if kind is None or peers is None or not peers.has_one_group or peers.comm.n == 1:
+    if accelerator_class is None or peers is None or not peers.has_one_group or peers.comm.n == 1:
         return
     is_prepared = any(hasattr(each, "gradient_state") for each in given)
     if is_prepared and peers.is_new and peers.optimizers.state and dist.get_rank() == 0:
         log.warning(
             "The optimizer has a state already, and the method starts anew. If that state is from"
-            " accelerator.load_state, call it after wrap: then every worker goes on from its own."
+            " accelerator.load_state, call it after wrap, so that each worker resumes from its own."
         )
-    # By `type`, because isinstance fails for a weak reference to what is gone.
-    for accelerator in [each for each in gc.get_objects() if issubclass(type(each), kind)]:
-        if "_load_model_state_pre_hook" in vars(accelerator):  # its constructor has not failed
+    # Use `type`, because isinstance raises for a proxy of a dead weak reference.
+    for accelerator in [
+        obj for obj in gc.get_objects() if issubclass(type(obj), accelerator_class)
+    ]:
+        if "_load_model_state_pre_hook" in vars(accelerator):  # its constructor has completed
             if "decentral_workers" not in vars(accelerator):
                 accelerator.decentral_workers = Workers(accelerator)
             if accelerator.decentral_workers is not None:
@@ -51,26 +60,28 @@ def follow_accelerators(optimizer: AveragingOptimizer, given: list[Any]) -> None
 
 
 def leave_alone(accelerator: Any) -> None:
-    """Keep `wrap` from hooking into the Accelerator of a trainer, which saves in its own way."""
+    """Prevent `wrap` from hooking into the Accelerator of a trainer that has its own saving."""
     accelerator.decentral_workers = None
 
 
 class Workers:
-    """Saves and loads the workers of the newest `wrap` whose model the accelerator has prepared."""
+    """Checkpoint hooks for the most recent wrapped optimizer whose model `accelerator` prepared."""
 
     def __init__(self, accelerator: Any):
         self._accelerator = accelerator
-        # Each optimizer, with the fingerprints of its frozen parameters at the start.
+        # Maps each optimizer to the fingerprints of its frozen parameters at the time of `wrap`.
         self._frozen: Any = weakref.WeakKeyDictionary()
         self._loaded: Path | None = None
         accelerator.register_save_state_pre_hook(self._save)
-        accelerator.register_load_state_pre_hook(self._note_folder)
-        Replaced().add(accelerator, "load_state", self._load)  # it has no hook that comes after
+        accelerator.register_load_state_pre_hook(self._record_folder)
+        Replaced().add(accelerator, "load_state", self._load)  # Accelerate has no post-load hook
 
     def follow(self, optimizer: AveragingOptimizer) -> None:
-        self._frozen[optimizer] = _fingerprints(optimizer.checkpoint_peers())
+        """Register a wrapped optimizer, and record the fingerprints of its frozen parameters."""
+        self._frozen[optimizer] = _frozen_fingerprints(optimizer.checkpoint_peers())
 
     def _optimizer(self) -> AveragingOptimizer | None:
+        """Return the most recently registered optimizer whose model the accelerator prepared."""
         prepared = {id(p) for model in self._accelerator._models for p in model.parameters()}
         for optimizer in reversed([*self._frozen]):
             if any(id(p) in prepared for p in optimizer.strategy.model.module.parameters()):
@@ -78,7 +89,7 @@ class Workers:
         return None
 
     def _others(self) -> dict[str, Any]:
-        """What may differ between workers, such as a registered moving average."""
+        """Return the objects whose state may differ by worker: registered ones, and the scaler."""
         others = {f"custom {n}": each for n, each in enumerate(self._accelerator._custom_objects)}
         scaler = self._accelerator.scaler
         return others if scaler is None else others | {"scaler": scaler}
@@ -86,35 +97,36 @@ class Workers:
     def _save(self, models: Any, weights: Any, folder: str) -> None:
         if (optimizer := self._optimizer()) is None:
             return
-        peers, others = optimizer.checkpoint_peers(), {}
+        peers = optimizer.checkpoint_peers()
+        others = {}
         with optimizer.unaveraged():
             for name, other in self._others().items():
-                with suppress(UserError):  # Accelerate pickles that of the first process
+                with suppress(UserError):  # Accelerate still pickles the first process's state
                     check_states({name: other.state_dict()})
                     others[name] = other
-            # What has not changed since `wrap` is the same on all workers, and Accelerate saves it.
-            same = dict(_fingerprints(peers).items() & self._frozen[optimizer].items())
+            # Tensors unchanged since `wrap` are equal on all workers, and Accelerate saves them.
+            unchanged = dict(_frozen_fingerprints(peers).items() & self._frozen[optimizer].items())
             try:
-                part = Part(unwrapped(peers.model.module), peers, others, [*same], same)
+                part = Part(unwrapped(peers.model.module), peers, others, [*unchanged], unchanged)
             except UserError as error:
                 log.warning("save_state keeps only the first worker, because %s", error)
                 return
             write_part = part.copy(with_common=False)
         groups = peers.replica_groups
-        about = {"workers": len(groups.workers), "processes": groups.processes}
-        write_alone(Path(folder, FOLDER), about, peers.steps, groups.number, write_part)
+        metadata = {"workers": len(groups.workers), "processes": groups.processes}
+        write_alone(Path(folder, FOLDER), metadata, peers.steps, groups.number, write_part)
 
-    def _note_folder(self, models: Any, folder: str) -> None:
+    def _record_folder(self, models: Any, folder: str) -> None:
         self._loaded = Path(folder, FOLDER)
 
-    def _load(self, load: Callable[..., None], *arguments: Any, **named: Any) -> None:
-        load(*arguments, **named)
+    def _load(self, load: Callable[..., None], *arguments: Any, **keywords: Any) -> None:
+        load(*arguments, **keywords)
         if (optimizer := self._optimizer()) is None or self._loaded is None:
             return
         peers = optimizer.checkpoint_peers()
         if (source := find_source(self._loaded, peers, needs_all=True)) is None:
             log.warning(
-                "%s does not have all workers, so they go on from the one model that Accelerate has"
+                "%s does not have all workers, so they resume from the single model that Accelerate"
                 " loaded. To resume exactly, call save_state on every process, after wrap.",
                 self._loaded,
             )
@@ -125,7 +137,8 @@ class Workers:
                 other.load_state_dict(states[name])
 
 
-def _fingerprints(peers: Peers) -> dict[str, int]:
+def _frozen_fingerprints(peers: Peers) -> dict[str, int]:
+    """Return the fingerprints of the parameters that are not in the optimizer, by name."""
     frozen = never_trained(unwrapped(peers.model.module), peers)
-    marks = peers.model.whole_fingerprints([*frozen.values()]).tolist()
-    return dict(zip(frozen, marks, strict=True))
+    hashes = peers.model.whole_fingerprints([*frozen.values()]).tolist()
+    return dict(zip(frozen, hashes, strict=True))

@@ -1,14 +1,14 @@
-"""Checkpoints of a training loop of your own: `decentral.save` and `decentral.load`.
+"""Checkpoints for custom training loops: `decentral.save` and `decentral.load`.
 
-    worker-3/part-0.safetensors    what process 0 of worker 3 has of model and optimizer
-    worker-3/process-0.pt          the other state of that process
+    worker-3/part-0.safetensors    the model and optimizer shards of process 0 of worker 3
+    worker-3/process-0.pt          the remaining state of that process
 
-Only the first worker on each disk writes frozen parameters and buffers that all workers have alike.
-`common` in the other state names them. If frozen parameters are left out, `left_out` has their
-fingerprints. checkpoint_folder.py says where these files are.
+Frozen parameters and buffers that are identical on all workers are written only by the first worker
+on each disk, and listed under `common` in the .pt file. If frozen parameters are omitted,
+`left_out` holds their fingerprints. saving/folder.py describes the enclosing folders.
 
-The safetensors files are what torch.distributed.checkpoint's HuggingFaceStorageReader reads, so
-that another number of processes can load them. Loading a checkpoint cannot run code from it.
+The safetensors files use the format of torch.distributed.checkpoint's HuggingFaceStorageReader, so
+a different number of processes can load them. Loading a checkpoint never runs code from it.
 """
 
 import json
@@ -54,11 +54,11 @@ from decentral.wrapper.saving.state import (
 log = logging.getLogger(__name__)
 
 _writer = ThreadPoolExecutor(1, "decentral-save")
-_last: Future[None] | None = None
+_last_save: Future[None] | None = None
 
 
 class Stateful(Protocol):
-    """What can be saved beside the model: a scheduler, a GradScaler, a StatefulDataLoader."""
+    """An object saved alongside the model, such as a scheduler, GradScaler or data loader."""
 
     def state_dict(self) -> dict[str, Any]: ...
 
@@ -73,22 +73,30 @@ def save(
     frozen: bool = True,
     **others: Stateful,
 ) -> Future[None]:
-    """Save all workers, and all that the run needs to continue, in the folder `path`.
+    """Save the state of all workers in the folder `path`, so that the run can be resumed.
 
-    Call it on every process. It returns when the state has been copied to the host's memory. Then a
-    thread writes it while training goes on; `result()` of what this returns waits for the whole
-    checkpoint. An older checkpoint at `path` is replaced once the new one is complete.
+    Call this function on every process. It returns once the state has been copied to CPU memory,
+    and a background thread writes the files while training continues. An existing checkpoint at
+    `path` is replaced only when the new one is complete. The states of the random generators are
+    always saved.
 
-    path: on storage that all machines share, or on each machine's own disk, which then gets the
-        parts of its own workers.
-    optimizer: what `wrap` has returned, or what Accelerate or Lightning Fabric has made of it.
-    frozen: False leaves out the layers that `optimizer` does not have, if they are the same on all
-        workers. `load` then needs a model that has them already, such as a pretrained one.
-    others: objects with `state_dict` and `load_state_dict`, for example a learning rate scheduler
-        or a data loader. Each process saves its own. Random states are always saved.
+    Args:
+        path: A folder on storage that all machines share, or on each machine's local disk. A local
+            disk receives only the parts of that machine's workers.
+        model: The model that was passed to `wrap`.
+        optimizer: The optimizer that `wrap` returned, which Accelerate or Lightning Fabric may have
+            wrapped again.
+        frozen: If False, omit the parameters that are not in `optimizer` and are identical on all
+            workers. `load` then requires a model that already has them, such as a pretrained one.
+        **others: Objects with `state_dict` and `load_state_dict`, such as a learning rate scheduler
+            or a data loader. Each process saves its own state of them.
 
-    Raises UserError, before it writes, if workers are at different steps, or if `load` could not
-    open one of these states without running code.
+    Returns:
+        A future whose `result()` waits until the whole checkpoint is written.
+
+    Raises:
+        UserError: Before anything is written, if the workers differ in step or path, if no worker's
+            model is finite, or if a state could not be loaded without running code.
     """
     return save_peers(path, model, _peers_of(optimizer), frozen, others)
 
@@ -100,12 +108,13 @@ def save_peers(
     frozen: bool,
     others: Mapping[str, Stateful],
 ) -> Future[None]:
-    """`save`, for the strategy of an optimizer."""
-    global _last
-    if _last is not None:  # wait, so that the host's memory has one copy at a time
-        last, _last = _last, None
+    """Implement `save`, given the optimizer's strategy `peers`."""
+    global _last_save
+    if _last_save is not None:  # wait, so that CPU memory holds only one copy at a time
+        last, _last_save = _last_save, None
         peers.wait_for(last)
-    timeout_s, mark = peers.timeout_s, peers.shared(secrets.token_hex(4))
+    timeout_s = peers.timeout_s
+    checkpoint_id = peers.shared(secrets.token_hex(4))
     call = {"the number of steps": peers.steps, "the path": str(path)}
     if (difference := find_disagreement(call, timeout_s)) is not None:
         raise UserError(
@@ -113,27 +122,27 @@ def save_peers(
             f" {difference}. If some workers have more batches than others, put the loop over the"
             " batches into `with optimizer.join():`, and call save after it"
         )
-    _repair(peers)
+    _replace_non_finite_models(peers)
     module = unwrapped(model)
-    named = module.named_parameters(remove_duplicate=False)  # tied ones have several names
+    named = module.named_parameters(remove_duplicate=False)  # tied parameters have several names
     parameters = {f"model/{plain_name(name)}": parameter for name, parameter in named}
     trained = {name for name, parameter in parameters.items() if parameter.requires_grad}
     fixed = {name: t for name, t in split_state(module)[0].items() if name not in trained}
     common = _equal_on_all(peers, fixed)
-    never = {} if frozen else never_trained(module, peers)
-    left_out = {name: mark for name, mark in common.items() if name in never}
-    replica_groups = peers.replica_groups  # now, because exchanges may change them
+    omittable = {} if frozen else never_trained(module, peers)
+    left_out = {name: fingerprint for name, fingerprint in common.items() if name in omittable}
+    replica_groups = peers.replica_groups  # read only now, because exchanges may change the workers
     part = Part(module, peers, others, [*common], left_out)
     folder = Path(path).absolute()
     if peers.has_one_group:
-        mark, disks = find_disks(folder, (replica_groups.number, part.process), timeout_s)
+        checkpoint_id, disks = find_disks(folder, (replica_groups.number, part.process), timeout_s)
     else:
-        [mark], *_ = gather([mark], timeout_s)
+        [checkpoint_id], *_ = gather([checkpoint_id], timeout_s)
         disks = Disks()
     write_part = part.copy(with_common=replica_groups.number in disks.common_in)
     unfinished = Unfinished(
         folder,
-        mark,
+        checkpoint_id,
         len(replica_groups.workers),
         replica_groups.processes,
         peers.steps,
@@ -141,23 +150,33 @@ def save_peers(
         timeout_s,
         has_changed=lambda: peers.replica_groups is not replica_groups,
     )
-    _last = _writer.submit(unfinished.write, replica_groups.number, part.process, write_part)
-    _last.add_done_callback(_tell_failure)
-    return _last
+    _last_save = _writer.submit(unfinished.write, replica_groups.number, part.process, write_part)
+    _last_save.add_done_callback(_log_failure)
+    return _last_save
 
 
 def never_trained(module: nn.Module, peers: Peers) -> dict[str, Tensor]:
-    """The parameters that the optimizer does not have. Others may have trained before."""
+    """Return the parameters that are not in the optimizer, keyed as in a checkpoint.
+
+    Frozen parameters in the optimizer are excluded, because they may have been trained earlier.
+    """
     known = {id(p) for group in peers.optimizers.param_groups for p in group["params"]}
     named = module.named_parameters(remove_duplicate=False)
     return {f"model/{plain_name(name)}": p for name, p in named if id(p) not in known}
 
 
 class Part:
-    """What this process writes. Raises UserError if `load` could not open it.
+    """The part of a checkpoint that this process writes.
 
-    common: the names of the tensors that all workers have alike.
-    left_out: the fingerprints of those of them that nobody writes.
+    Args:
+        module: The model, without a DDP wrapper.
+        peers: The optimizer's strategy.
+        others: Further objects to save, by name.
+        common: The names of the tensors that are identical on all workers.
+        left_out: The fingerprints of the `common` tensors that no worker writes, by name.
+
+    Raises:
+        UserError: If the state could not be loaded without running code.
     """
 
     def __init__(
@@ -168,28 +187,32 @@ class Part:
         common: list[str],
         left_out: Mapping[str, int],
     ):
-        self._own = peers.replica_groups.own
-        self.process = self._own.index(dist.get_rank())
+        self._local_ranks = peers.replica_groups.own
+        self.process = self._local_ranks.index(dist.get_rank())
         self._tensors, rest = state_of(module, peers)
         rest["others"] = {name: other.state_dict() for name, other in others.items()}
         rest["nested"] = peers.optimizers.nested_state()
-        of_optimizer = rest["state"], rest["param_groups"], rest["nested"]
-        check_states(rest["others"] | {"model": rest["model"], "optimizer": of_optimizer})
+        optimizer_state = rest["state"], rest["param_groups"], rest["nested"]
+        check_states(rest["others"] | {"model": rest["model"], "optimizer": optimizer_state})
         self._rest = rest | {"common": common, "left_out": {**left_out}, "random": random_state()}
 
     def copy(self, with_common: bool) -> Callable[[Path], None]:
-        """Copy it to the host's memory. Returns what writes the copy into the worker's folder."""
-        elsewhere = {*self._rest["left_out" if with_common else "common"]}
+        """Copy the part to CPU memory, and return a function that writes it to a folder.
+
+        The `common` tensors are included only if `with_common` is True.
+        """
+        excluded = {*self._rest["left_out" if with_common else "common"]}
         parts = {
             name: tensor
             for name, tensor in self._tensors.items()
-            if name not in elsewhere
-            and is_counted_here(tensor, self._own)
+            if name not in excluded
+            and is_counted_here(tensor, self._local_ranks)
             and local(tensor).numel()
         }
         offsets = {name: {"saved_offsets": offset_of(tensor)} for name, tensor in parts.items()}
         copies = {name: local(t).to("cpu", copy=True).contiguous() for name, t in parts.items()}
-        rest, process = copy_to_host(self._rest), self.process
+        rest = copy_to_host(self._rest)
+        process = self.process
 
         def write(folder: Path) -> None:
             header = {"format": "pt", "DCP_SHARDING_INFO": json.dumps(offsets)}
@@ -209,23 +232,33 @@ def load(
     missing_ok: bool = False,
     **others: Stateful,
 ) -> None:
-    """Continue from a checkpoint of `save`.
+    """Resume from a checkpoint that `save` wrote.
 
-    Call it on every process, after `wrap`. There may be other numbers of workers, and of processes
-    for each. New workers start from the mean of the others. It first waits for a `save` that is
-    still being written.
+    Call this function on every process, after `wrap`. It first waits for any `save` that is still
+    being written. The number of workers, and of processes per worker, may differ from the saved
+    run. Additional workers start from the mean of the saved workers.
 
-    If machines have disks of their own, all take the newest checkpoint that one of them has
-    completed, and send each other the parts that they lack. A worker whose part no machine has is
-    a new one, with a warning.
+    If the machines have separate disks, all of them load the newest checkpoint that any machine has
+    completed, and send each other the parts that they lack. A worker whose part is on no machine
+    starts from the mean of the other workers, with a warning.
 
-    missing_ok: do nothing if no machine has a checkpoint at `path`.
+    Args:
+        path: The folder that was passed to `save`.
+        model: The model that was passed to `wrap`.
+        optimizer: The optimizer that `wrap` returned, which Accelerate or Lightning Fabric may have
+            wrapped again.
+        missing_ok: If True, do nothing when no machine has a checkpoint at `path`.
+        **others: Objects to restore with `load_state_dict`, under the names given to `save`.
+
+    Raises:
+        UserError: If there is no checkpoint and `missing_ok` is False, if the checkpoint does not
+            match the model or the method, or if it has no state for one of `others`.
     """
     peers = _peers_of(optimizer)
-    if _last is not None:
+    if _last_save is not None:
         # A failed save has been logged, and leaves the previous checkpoint, which can be loaded.
         with suppress(NotWrittenError, TimeoutError):
-            peers.wait_for(_last)
+            peers.wait_for(_last_save)
     load_peers(path, model, peers, others, missing_ok)
 
 
@@ -236,93 +269,101 @@ def load_peers(
     others: Mapping[str, Stateful],
     missing_ok: bool = False,
 ) -> None:
-    """`load`, for the strategy of an optimizer."""
+    """Implement `load`, given the optimizer's strategy `peers`."""
     source = find_source(Path(path), peers)
     if source is None:
         if missing_ok:
             return
         raise UserError(f"there is no checkpoint at {path}; give a folder that save has written")
-    states, drawn = load_source(source, model, peers), random_state()
+    states = load_source(source, model, peers)
+    rng_state = random_state()
     for name, other in others.items():
         if name not in states:
             raise UserError(f"{path} has no state of {name}; save it too", name)
-        other.load_state_dict(states[name])  # which may draw random numbers
-    set_random_state(drawn)
+        other.load_state_dict(states[name])  # may draw random numbers
+    set_random_state(rng_state)
 
 
 def load_source(source: Source, model: nn.Module, peers: Peers) -> dict[str, Any]:
-    """Load model, optimizer and random states. Returns the states of the other objects."""
-    path, about, replica_groups = source.path, source.about, peers.replica_groups
+    """Load the model, optimizer and random states, and return the states of the other objects."""
+    path = source.path
+    metadata = source.about
+    replica_groups = peers.replica_groups
     if source.lost:
         log.warning(
-            "No machine has all that the workers %s have saved at %s. They start from the mean of"
-            " the others.",
+            "No machine has all the files that the workers %s saved at %s. They start from the mean"
+            " of the others.",
             source.lost,
             path,
         )
     process = replica_groups.own.index(dist.get_rank())
     is_new = replica_groups.number != source.worker
-    worker, processes = source.worker, about["processes"]
+    worker = source.worker
+    processes = metadata["processes"]
     is_sharded_alike = processes == replica_groups.processes
-    if isinstance(processes, list):  # idle ones do not know all that the method remembers
+    if isinstance(processes, list):  # idle processes do not hold all of the method's state
         processes = processes[worker] if is_sharded_alike else min(processes)
     file = source.folder / f"worker-{worker}/process-{process % processes}.pt"
     with file.open("rb") as opened:
         rest = load_safely(opened)
     module = unwrapped(model)
     weights = {plain_name(name): value for name, value in module.state_dict().items()}
-    own, first = (_Tensors(source.folder / f"worker-{w}") for w in (worker, source.common_in))
-    into = {}
+    worker_files = _TensorReader(source.folder / f"worker-{worker}")
+    common_files = _TensorReader(source.folder / f"worker-{source.common_in}")
+    targets = {}
     for name, value in weights.items():
         key = f"model/{name}"
         if isinstance(value, Tensor) and value.dim() and name not in rest["model"]:
-            saved = first if key in rest.get("common", ()) else own
+            saved = common_files if key in rest.get("common", ()) else worker_files
             shape = saved.shapes.get(key, value.shape)
-            if shape != value.shape:  # the module's own `load_state_dict` may take that
+            if shape != value.shape:  # a custom `load_state_dict` may accept the saved shape
                 value = weights[name] = torch.empty(shape, dtype=value.dtype, device=value.device)
             if value.numel():
-                into[key] = value
-    common = {name: into.pop(name) for name in rest.get("common", ()) if name in into}
-    for name, mark in rest.get("left_out", {}).items():
+                targets[key] = value
+    common = {name: targets.pop(name) for name in rest.get("common", ()) if name in targets}
+    for name, fingerprint in rest.get("left_out", {}).items():
         frozen = common.pop(name, None)
         if frozen is None or (
-            is_sharded_alike and int(peers.model.whole_fingerprints([frozen])) != mark
+            is_sharded_alike and int(peers.model.whole_fingerprints([frozen])) != fingerprint
         ):
             raise UserError(
-                f"{path} has no frozen layers, and {name[6:]} is not as it was when it was saved;"
+                f"{path} omits frozen layers, and {name[6:]} is not as it was when it was saved;"
                 " load the same pretrained model first"
             )
-    for tensors, wanted in ((own, into), (first, common)):
+    for tensors, wanted in ((worker_files, targets), (common_files, common)):
         if missing := [name for name in wanted if name not in tensors.dtypes]:
-            raise UserError(f"{path} is of another model: it has no {missing[0][6:]}")
-    own.read(into | add_tensors(rest["state"], own.dtypes, module))
-    first.read(common)
+            raise UserError(f"{path} is from another model: it has no {missing[0][6:]}")
+    worker_files.read(targets | add_tensors(rest["state"], worker_files.dtypes, module))
+    common_files.read(common)
     module.load_state_dict(
         dict(zip(module.state_dict(), (weights | rest["model"]).values(), strict=True))
     )
-    of_optimizer = {"state": rest["state"], "param_groups": rest["param_groups"]}
-    peers.load_state_dict(of_optimizer | rest.get("nested", {}))
-    if len(replica_groups.workers) > about["workers"] or source.lost:
+    optimizer_state = {"state": rest["state"], "param_groups": rest["param_groups"]}
+    peers.load_state_dict(optimizer_state | rest.get("nested", {}))
+    if len(replica_groups.workers) > metadata["workers"] or source.lost:
         peers.take_mean_of_others(is_new)
     if is_new:
-        peers.comm.continue_from(0)  # it had the bytes of the worker whose state it has loaded
+        peers.comm.continue_from(0)  # discard the byte count loaded from another worker
     if not is_new and process < processes:
         set_random_state(rest["random"])
     return rest["others"]
 
 
 def _peers_of(optimizer: torch.optim.Optimizer) -> Peers:
-    found = innermost(optimizer)
-    if not isinstance(found, AveragingOptimizer):
-        raise UserError(f"must be what wrap has returned; got {type(found).__name__}", "optimizer")
-    return found.checkpoint_peers()
+    inner = innermost(optimizer)
+    if not isinstance(inner, AveragingOptimizer):
+        raise UserError(f"must be what wrap has returned; got {type(inner).__name__}", "optimizer")
+    return inner.checkpoint_peers()
 
 
 @torch.no_grad()
-def _repair(peers: Peers) -> None:
-    """Let workers whose model is not finite go on from the mean of the others.
+def _replace_non_finite_models(peers: Peers) -> None:
+    """Replace each worker's model that is not finite by the mean of the finite ones.
 
-    All workers must call this. Raises UserError if there are no others.
+    All workers must call this function.
+
+    Raises:
+        UserError: If no worker's model is finite.
     """
     peers.model.gather()
     device = peers.replica.x.device
@@ -330,33 +371,35 @@ def _repair(peers: Peers) -> None:
     is_broken = bool(peers.replica_groups.sum(broken) > 0)
     broken = torch.tensor(float(is_broken), device=device)
     mean = peers.together("save", lambda: peers.comm.mean(broken, peers.steps, False))
-    share = float(peers.replica_groups.share(mean))
-    if share == 1:
+    broken_fraction = float(peers.replica_groups.share(mean))
+    if broken_fraction == 1:
         raise UserError(
             f"the model is not finite after {peers.steps} steps, so it is not saved; continue"
-            " from the last checkpoint, with a smaller learning rate or without the wrong data"
+            " from the last checkpoint, with a smaller learning rate or without the faulty data"
         )
-    if share:
+    if broken_fraction:
         peers.take_mean_of_others(is_broken)
 
 
 @torch.no_grad()
 def _equal_on_all(peers: Peers, tensors: Mapping[str, Tensor]) -> dict[str, int]:
-    """The tensors that all workers have, bit for bit: the fingerprint of each by its name. All
-    must call this."""
+    """Return the fingerprints, by name, of the tensors that are bitwise equal on all workers.
+
+    All workers must call this function.
+    """
     if not tensors:
         return {}
-    marks = peers.model.whole_fingerprints([*tensors.values()])
-    same = peers.together("saving", lambda: same_on_all(marks, peers.comm, peers.steps))
-    if peers.comm.failure is not None:  # it has compared nothing
+    hashes = peers.model.whole_fingerprints([*tensors.values()])
+    same = peers.together("saving", lambda: same_on_all(hashes, peers.comm, peers.steps))
+    if peers.comm.failure is not None:  # the comparison did not complete
         same = torch.zeros_like(same)
     differ = peers.replica_groups.sum((~same).double()).tolist()  # on any process of this worker
-    marked = zip(tensors, marks.tolist(), differ, strict=True)
-    return {name: mark for name, mark, differs in marked if not differs}
+    results = zip(tensors, hashes.tolist(), differ, strict=True)
+    return {name: fingerprint for name, fingerprint, differs in results if not differs}
 
 
-class _Tensors:
-    """Those that the processes of a worker have saved in `folder`."""
+class _TensorReader:
+    """Reads the tensors that the processes of one worker saved in `folder`."""
 
     def __init__(self, folder: Path):
         self._reader = dcp.HuggingFaceStorageReader(str(folder))
@@ -365,14 +408,14 @@ class _Tensors:
         self.dtypes = {name: tensor.properties.dtype for name, tensor in tensors.items()}
         self.shapes = {name: tensor.size for name, tensor in tensors.items()}
 
-    def read(self, into: dict[str, Tensor]) -> None:
-        """Read tensors by name, of sharded ones this process's part."""
-        with warnings.catch_warnings():  # each process reads what it needs, without the others
+    def read(self, targets: dict[str, Tensor]) -> None:
+        """Fill `targets` in place by name. For a sharded tensor, only the local shard is read."""
+        with warnings.catch_warnings():  # each process reads independently, without collectives
             warnings.filterwarnings("ignore", "torch.distributed is disabled")
-            dcp.load(into, storage_reader=self._reader, no_dist=True)
+            dcp.load(targets, storage_reader=self._reader, no_dist=True)
 
 
-def _tell_failure(saving: Future[None]) -> None:
+def _log_failure(saving: Future[None]) -> None:
     error = saving.exception()
     if error is not None:
         log.error("A checkpoint was not written: %s", error)
