@@ -42,7 +42,8 @@ from decentral.records.budget import Budget
 from decentral.runs.coordinator import Coordinator, clock_of
 from decentral.simulator.engine import Simulator
 from decentral.tools.compare.budget import estimate_steps
-from decentral.tools.compare.one_machine import NAME, length_for
+from decentral.tools.compare.one_machine import NAME
+from decentral.tools.compare.worth import length_for
 from decentral.tools.plan.candidates import Candidate
 from decentral.tools.plan.options import checked_options
 from decentral.tools.plan.planning import Plan, plan

@@ -260,6 +260,7 @@ def compare(
         changes |= {"compare.on": "ray", "ray.address": None if ray == "local" else ray}
     with without_garbage_collection():
         from decentral.tools.compare import driver, show_sweep
+        from decentral.tools.compare.comparison import failures_table, results_table
         from decentral.tools.compare.spec import read_sweep
 
     assert config is not None
@@ -273,11 +274,11 @@ def compare(
         print_line(console, "stopped; the same command continues, and keeps the finished runs")
         raise typer.Exit(130) from None
     if len(comparison.failed) < len(comparison.table):
-        console.print(show_sweep.results_table(comparison))
+        console.print(results_table(comparison))
         print_line(console, f"report in {comparison.report(figures=figures, say=print_to_stderr)}")
     print_line(console, f"written to {comparison.directory}")
     if len(comparison.failed):
-        console.print(show_sweep.failures_table(comparison))
+        console.print(failures_table(comparison))
         raise typer.Exit(1)
 
 

@@ -5,10 +5,7 @@ from argparse import ArgumentParser
 from collections.abc import Callable, Sequence
 from importlib import import_module
 from types import ModuleType
-from typing import TYPE_CHECKING, Any
-
-if TYPE_CHECKING:
-    from decentral.experiment import Experiment
+from typing import Any
 
 # The current module of each documented name that has moved.
 MOVED = {
@@ -86,7 +83,7 @@ def make_step_rule(rule: Any, base: type) -> None:
         object.__setattr__(rule, "__class__", type(rule_class.__name__, (rule_class, base), texts))
 
 
-def steps_of(experiment: "Experiment") -> int:
+def steps_of(experiment: Any) -> int:
     """Return the run's number of steps as an int that also has the attributes of `experiment`.
 
     `Watcher.begin` receives this value; in earlier releases it received the experiment itself.

@@ -18,10 +18,10 @@ from decentral.errors import RunError
 from decentral.records.budget import Budget, read_budget
 from decentral.records.progress import Watcher
 from decentral.tools.compare import budget, driver, job
+from decentral.tools.compare.comparison import results_table
 from decentral.tools.compare.length import with_steps
-from decentral.tools.compare.one_machine import add_worth, length_for
-from decentral.tools.compare.show_sweep import results_table
 from decentral.tools.compare.spec import read_sweep
+from decentral.tools.compare.worth import add_worth, length_for
 from decentral.tools.report import curves, groups, runs
 
 pytestmark = pytest.mark.slow

@@ -32,7 +32,7 @@ from decentral.clock.clock import Clock
 from decentral.clock.links import AllReduce
 from decentral.config.reading import load
 from decentral.errors import RunError
-from decentral.tools.compare.one_machine import length_for
+from decentral.tools.compare.worth import length_for
 from decentral.tools.plan import search
 from decentral.tools.plan.advice import advise_diloco
 from decentral.tools.plan.candidates import HOST_METHODS, Candidate, candidates

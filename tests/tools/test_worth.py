@@ -11,8 +11,8 @@ from command_line import ROOT
 
 from decentral.config.reading import parse_overrides
 from decentral.experiment import build
-from decentral.tools.compare.one_machine import length_for
 from decentral.tools.compare.spec import read_sweep
+from decentral.tools.compare.worth import length_for
 from decentral.tools.plan.worth import KEPT, WORTH_OF_TWO, Range, ddp_worth
 
 WORKERS = {"gpt_2": 2, "gpt_2_short": 2, "cnn": 2, "lora": 2, "gpt_8": 8}

@@ -8,12 +8,9 @@ so repeating the command continues a sweep that was interrupted or extended.
 
 import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
-
-import pandas as pd
 
 from decentral.config import own_code
 from decentral.config.reading import Source, to_yaml
@@ -26,14 +23,15 @@ from decentral.records.run_directory import GAP, TRAIN_LOSS, locked, read_code, 
 from decentral.runs.preflight import prepare
 from decentral.tasks import Stream, length
 from decentral.tasks.build import build_task
+from decentral.tools.compare.comparison import Comparison
 from decentral.tools.compare.job import Job, run_jobs, summary_of
 from decentral.tools.compare.observer import Observer
-from decentral.tools.compare.one_machine import add_worth, loss_column
-from decentral.tools.compare.pick import Picked, pick, results
+from decentral.tools.compare.pick import pick, results
 from decentral.tools.compare.places import find, remove_outdated, update
 from decentral.tools.compare.processes import Processes
-from decentral.tools.compare.show_sweep import Notebook, results_table
+from decentral.tools.compare.show_sweep import Notebook
 from decentral.tools.compare.spec import PickConfig, Point, Sweep, read_sweep
+from decentral.tools.compare.worth import add_worth, loss_column
 
 if TYPE_CHECKING:
     from decentral.tools.compare.on_ray import Cluster
@@ -41,62 +39,6 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 MAX_CLOSING_SHARE = 0.05  # warn if a final average would cost more than this fraction of the budget
-
-
-@dataclass(frozen=True, repr=False)
-class Comparison:
-    """The result of a sweep. In a notebook, it displays the table that `decentral compare` prints.
-
-    Attributes:
-        sweep: The sweep that was run.
-        directory: The directory of the sweep.
-        table: One row per point with the method, the grid values, the seed, the status (`done` or
-            `failed`), the last record, the error and the run directory. With `compare.one_machine`,
-            it also has the worth.
-        picked: The best values of the keys in `compare.pick`.
-    """
-
-    sweep: Sweep
-    directory: Path
-    table: pd.DataFrame
-    picked: list[Picked]
-
-    def __repr__(self) -> str:
-        return f"{len(self.table)} runs in {self.directory}, of which {len(self.failed)} failed"
-
-    def _repr_html_(self) -> str:
-        return results_table(self)._repr_mimebundle_(["text/html"], [])["text/html"]
-
-    @property
-    def failed(self) -> pd.DataFrame:
-        """The rows of the points that have failed."""
-        return self.table.loc[self.table.status != "done"]
-
-    @property
-    def best(self) -> pd.DataFrame:
-        """The rows of the points with the picked values, or all rows without `compare.pick`."""
-        if self.sweep.compare.pick is None:
-            return self.table
-        chosen = {point.identity for picked in self.picked for point in picked.points}
-        return self.table.loc[[point.identity in chosen for point in self.sweep.points]]
-
-    def report(self, *, figures: bool = True, say: Callable[[str], None] = print) -> Path:
-        """Write a report on the `best` runs to `directory / "report"`, like `decentral report`.
-
-        Args:
-            figures: Whether to also write PNG and SVG files.
-            say: Called with each warning, and with a message for everything that is left out.
-
-        Returns:
-            The path of `report.html`.
-        """
-        from decentral.tools.report import write  # slow to import
-
-        done = self.best[self.best.status == "done"]
-        out = self.directory / "report"
-        budget = self.sweep.compare.budget
-        x = "step" if budget is None else "bytes" if budget.seconds is None else "time"
-        return write(list(done.directory), out, x=x, figures=figures, say=say, runs_code=True)
 
 
 def compare(

@@ -1,26 +1,12 @@
-"""Compare the methods of a sweep with training on one machine.
+"""Names and configs of the one-machine runs from which worth.py computes each method's worth."""
 
-The *worth* of a run is the factor by which one machine must train longer, with a complete
-learning-rate schedule, to reach the same final loss. It is interpolated between one-machine runs of
-several lengths, and never extrapolated.
-"""
-
-import itertools
-import json
 import math
 import re
-from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any
-
-import numpy as np
-import pandas as pd
+from collections.abc import Mapping
+from typing import Any
 
 from decentral.config.reading import override
 from decentral.records.budget import KEPT_NETWORK_KEYS, REMOVED_KEYS
-from decentral.records.run_directory import GAP, TRAIN_LOSS
-
-if TYPE_CHECKING:
-    from decentral.tools.compare.spec import CompareConfig, Point
 
 NAME = "One-machine"
 
@@ -46,71 +32,3 @@ def without_other_workers(raw: Mapping[str, Any]) -> dict[str, Any]:
     network = {key: value for key, value in raw["network"].items() if key in KEPT_NETWORK_KEYS}
     changes = {"workers": 1, "algorithm": {"name": "parallel_sgd"}, "network": network}
     return override(raw, dict.fromkeys(REMOVED_KEYS) | changes)
-
-
-def length_for(loss: float, losses: Mapping[float, float]) -> float | None:
-    """Return the training length that reaches `loss`, given the final `losses` by length.
-
-    The interpolation is linear in the logarithm of the length, and ends at the first length that
-    reaches `loss`. Returns None if no length reaches `loss`, or if the shortest length is already
-    below it.
-    """
-    points = sorted(losses.items())
-    if points and points[0][1] <= loss:
-        return points[0][0] if points[0][1] == loss else None
-    for (short, high), (long, low) in itertools.pairwise(points):
-        if low <= loss:
-            return short * (long / short) ** ((high - loss) / (high - low))
-    return None
-
-
-def loss_column(compare: "CompareConfig", table: pd.DataFrame) -> str:
-    """Return the column by which runs are compared with one machine."""
-    if compare.pick is not None and not compare.pick.by.startswith("validation"):
-        return compare.pick.by
-    held_out = ("eval_loss", "validation_loss")
-    return next((name for name in (*held_out, GAP, TRAIN_LOSS) if name in table), "loss")
-
-
-def add_worth(
-    table: pd.DataFrame, points: Sequence["Point"], is_best: Sequence[bool], column: str
-) -> None:
-    """Add the columns `length`, `worth`, `worth_bound` and `worth_by` to the table of a sweep.
-
-    All seeds of a config get the worth of their mean loss. If that loss is outside the range of one
-    machine's losses, `worth` is empty and `worth_bound` is a text such as `> 8`.
-
-    Args:
-        table: A row for each point.
-        points: The points of the sweep.
-        is_best: For each point, whether it has the picked values. Other points get no worth.
-        column: The column with the final loss. `worth_by` records its name.
-    """
-    losses = np.array(table.reindex(columns=[column])[column].where(table.status == "done"), float)
-    if column == GAP:  # the gap falls by orders of magnitude, so interpolate its logarithm
-        losses = np.log(losses.clip(min=1e-300))
-    rows_of: dict[str, list[int]] = {}
-    for row, point in enumerate(points):
-        if is_best[row]:
-            rows_of.setdefault(json.dumps([point.method, point.values]), []).append(row)
-    groups = [(points[rows[0]], rows, float(losses[rows].mean())) for rows in rows_of.values()]
-    groups = [group for group in groups if math.isfinite(group[2])]
-    table["length"] = [point.length for point in points]
-    table["worth"] = math.nan
-    table["worth_bound"] = None
-    table["worth_by"] = column
-    for point, rows, loss in groups:
-        curve = {
-            other.length: other_loss
-            for other, _, other_loss in groups
-            if other.length is not None and other.reference == point.reference
-        }
-        if point.length is not None:
-            table.loc[rows, "worth"] = point.length
-        elif (worth := length_for(loss, curve)) is not None:
-            table.loc[rows, "worth"] = worth
-        elif curve:
-            is_better = loss < min(curve.values())
-            table.loc[rows, "worth_bound"] = (
-                f"> {max(curve):g}" if is_better else f"< {min(curve):g}"
-            )
