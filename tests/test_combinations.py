@@ -106,7 +106,7 @@ REFUSED = {
     | BY_SAMPLES,
     "weighting: does not work with over": OVER | BY_SAMPLES,
     "weighting: does not work with norm_test": method("parallel_sgd") | BY_SAMPLES | NORM_TEST,
-    "weighting: nobody knows how many samples": method("parallel_sgd") | BY_SAMPLES | STREAM,
+    "weighting: the number of samples in a": method("parallel_sgd") | BY_SAMPLES | STREAM,
     "participation: proxskip needs all workers": HALF | method("proxskip", probability=0.2),
     "participation: qsr needs all workers, or": HALF | method("qsr", base_period=2, alpha=0.1),
     "participation: gossip_pga needs all workers": HALF | gossip("gossip_pga", period=4),
@@ -216,7 +216,7 @@ REFUSED_BY_WRAP = {
     "pace: in parallel_sgd workers exchange": ("parallel_sgd", {"pace": "by_speed"}),
     "pace: needs a method": ("gossip_sgd", {"pace": "by_speed", "gossip_period": 2}),
     "over: gossip_sgd cannot": ("gossip_sgd", {"over": "memory://run"}),
-    "topology: sites that exchange": ("diloco", {"over": "memory://run"}),
+    "topology: does not apply to sites": ("diloco", {"over": "memory://run"}),
     "pace: sites do not wait": (
         "diloco",
         {"over": "memory://run", "topology": None, "pace": "by_speed"},

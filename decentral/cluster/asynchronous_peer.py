@@ -111,7 +111,7 @@ class PeerReplica(AsynchronousReplica):
         """Exchange with a partner in each round that starts during `segment`."""
         n = self.comm.n
         exchanges = self._rule.exchanges
-        (own,) = self._own
+        (own,) = self._local_models
         first, last = (rounds(n * step, n, exchanges) for step in (segment.start, segment.stop))
         try:
             stream = nullcontext() if self._stream is None else torch.cuda.stream(self._stream)

@@ -77,8 +77,8 @@ class SiteReplicas(StackedReplicas):
         self._folders: Folders = {}
         self._run = Run(id=NOBODY, same={}, parameters=[])
         self._has_warned: set[int] = set()
-        self.stores = [SimulatedStore(self._folders) for _ in self._own]
-        self.sites = [self._site(worker, plan, over) for worker in range(len(self._own))]
+        self.stores = [SimulatedStore(self._folders) for _ in self._local_models]
+        self.sites = [self._site(worker, plan, over) for worker in range(len(self._local_models))]
         first = self.sites[0]
         create(first.store, RUN, self._run)
         for rounds in first.rounds:
@@ -90,7 +90,7 @@ class SiteReplicas(StackedReplicas):
 
     def _site(self, worker: int, plan: Plan, over: Bucket) -> Site:
         """Create the `Site` of `worker`, whose initial outer model is the worker's model."""
-        x = self._own[worker].x
+        x = self._local_models[worker].x
         store = self.stores[worker]
         fragments = [Fragment(plan, place, x.dtype, self._run.piece) for place in plan.places]
         for fragment in fragments:
@@ -124,7 +124,7 @@ class SiteReplicas(StackedReplicas):
         site = self.sites[event.worker]
         before = site.bytes_sent
         if not site.exchange():
-            for state in self._own[event.worker].optimizer.state.values():
+            for state in self._local_models[event.worker].optimizer.state.values():
                 for value in filter(torch.is_tensor, state.values()):
                     value.nan_to_num_(0.0, 0.0, 0.0)
         self.comm.count_sent(site.bytes_sent - before)

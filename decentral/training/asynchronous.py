@@ -158,9 +158,9 @@ class AsynchronousReplica:
                 (x, buffers, {name: value[i] for name, value in self.state.items()})
                 for i, (x, buffers) in enumerate(zip(self.x, self.buffers, strict=True))
             ]
-        self._own = [OwnModel(*row, make_optimizer([row[0]])) for row in rows]
+        self._local_models = [OwnModel(*row, make_optimizer([row[0]])) for row in rows]
         if loss_scale is not None:
-            for own, scale in zip(self._own, loss_scale.reshape(-1, 1), strict=True):
+            for own, scale in zip(self._local_models, loss_scale.reshape(-1, 1), strict=True):
                 own.loss_scale = scale
 
     def finish(
@@ -182,7 +182,7 @@ class AsynchronousReplica:
             number: The index of this gradient among the gradients of all workers.
             time: The number of gradients started so far, per worker.
         """
-        own = self._own[worker]
+        own = self._local_models[worker]
         finished = self._finished.view(-1)
         self._measured.add_loss_of(worker, int(finished[worker]), loss)
         options = self._settings.at(number // self.comm.n)
@@ -244,7 +244,7 @@ class AsynchronousReplica:
             "counters": self.counters,
             "state": self.state,
             "finished": self._finished,
-            "optimizers": [own.optimizer.state_dict() for own in self._own],
+            "optimizers": [own.optimizer.state_dict() for own in self._local_models],
             "bytes_sent": self.comm.bytes_sent,
         }
 
@@ -259,7 +259,7 @@ class AsynchronousReplica:
             *((value, state["state"][name]) for name, value in self.state.items()),
         ):
             tensor.copy_(saved)
-        for own, saved in zip(self._own, state["optimizers"], strict=True):
+        for own, saved in zip(self._local_models, state["optimizers"], strict=True):
             own.optimizer.load_state_dict(saved)
         self.comm.continue_from(state["bytes_sent"])
 
@@ -296,17 +296,17 @@ class StackedReplicas(AsynchronousReplica):
     def exchange(self, event: AsyncEvent) -> None:
         """Start ("meet") or complete ("part") an exchange between two workers."""
         _, worker, other, time, _ = event
-        own = self._own[worker]
+        own = self._local_models[worker]
         if event.kind == "meet":
-            pair = self.message(own), self.message(self._own[other])
+            pair = self.message(own), self.message(self._local_models[other])
             self._differences[worker] = self.comm.difference(*pair)
             return
         difference = self._differences.pop(worker)
         self.meet(own, difference, time)
-        self.meet(self._own[other], -difference, time)
+        self.meet(self._local_models[other], -difference, time)
 
     def _begin(self, worker: int) -> None:
-        own, gradient = self._own[worker], self._gradient
+        own, gradient = self._local_models[worker], self._gradient
         gradient.parameters[worker] = own.x
         gradient.buffers[worker] = self._before[worker] = own.buffers
         self._waiting.append(worker)

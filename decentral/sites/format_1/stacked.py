@@ -26,7 +26,8 @@ class SiteReplicas1(StackedReplicas):
         start = self.x[0].cpu()
         self._outer = [OuterModel(plan, place, start) for place in plan.places]
         self._fragments = [
-            [LocalFragment(plan, fragment.phi) for fragment in self._outer] for _ in self._own
+            [LocalFragment(plan, fragment.phi) for fragment in self._outer]
+            for _ in self._local_models
         ]
         # By fragment and round: the outer model before the round, and the workers' messages.
         self._models = [{0: fragment.phi.clone()} for fragment in self._outer]
@@ -35,7 +36,7 @@ class SiteReplicas1(StackedReplicas):
         ]
         self._counted: list[dict[int, list[int]]] = [{} for _ in self._outer]
         self._taken: list[dict[int, int]] = [{} for _ in self._outer]  # workers that applied it
-        self._trained = torch.zeros(len(self._own), len(self._outer), dtype=torch.int64)
+        self._trained = torch.zeros(len(self._local_models), len(self._outer), dtype=torch.int64)
 
     @property
     def common(self) -> Tensor:
@@ -54,7 +55,7 @@ class SiteReplicas1(StackedReplicas):
 
     def _send(self, worker: int, fragment: int, number: int) -> None:
         """Encode and store the contribution of `worker` to round `number` of `fragment`."""
-        x = self._own[worker].x[self._plan.places[fragment]]
+        x = self._local_models[worker].x[self._plan.places[fragment]]
         local = self._fragments[worker][fragment]
         steps = int(self._finished[worker]) - int(self._trained[worker, fragment])
         self._trained[worker, fragment] += steps
@@ -77,7 +78,7 @@ class SiteReplicas1(StackedReplicas):
             contributions = [in_round[i][0] for i in counted]
             outer.step(number, contributions, [in_round[i][1] for i in counted])
             models[number + 1] = outer.phi.clone()
-        x = self._own[worker].x[self._plan.places[fragment]]
+        x = self._local_models[worker].x[self._plan.places[fragment]]
         local = self._fragments[worker][fragment]
         counts = worker in counted
         x.copy_(local.follow(x.cpu(), models[number], models[number + 1], counts))
@@ -85,7 +86,7 @@ class SiteReplicas1(StackedReplicas):
             self._trained[worker, fragment] -= in_round[worker][0].steps
         taken = self._taken[fragment]
         taken[number] = taken.get(number, 0) + 1
-        if taken[number] == len(self._own):
+        if taken[number] == len(self._local_models):
             for by_round in (taken, models, sent, self._counted[fragment]):
                 by_round.pop(number, None)
 
