@@ -83,7 +83,8 @@ class Checkpoints:
             log.warning("The workers cannot average now, so %s has the first worker's model.", path)
             save(path, weights_only, storage_options)
             return
-        path = self.follow_first(path)  # a name that contains a metric may differ between ranks
+        # A name that contains a metric may differ between ranks.
+        path = self.follow_first(path)
         with self._averaged():
             try:
                 if not weights_only and self._training.site is None:

@@ -41,7 +41,7 @@ class NotWrittenError(RuntimeError):
 
 
 class Disks(NamedTuple):
-    """The disks that the processes write to. The defaults describe one shared folder.
+    """The disks that the processes write to. The defaults stand for one shared folder.
 
     Attributes:
         keepers: The first rank on each disk.
