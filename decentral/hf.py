@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 from decentral.errors import UserError, set_existing
-from decentral.wrapper.accelerated import leave_alone
+from decentral.wrapper.accelerated import disable_accelerator_hooks
 from decentral.wrapper.replaced import Replaced
 from decentral.wrapper.saving.folder import FOLDER
 from decentral.wrapper.trainers.site_trainer import TrainerJob, not_dealt
@@ -93,7 +93,7 @@ class Average(TrainerCallback):
                 f" step {state.global_step} without one; use train(resume_from_checkpoint=PATH)"
             )
         folder = None if checkpoint is None else checkpoint / FOLDER
-        leave_alone(trainer.accelerator)
+        disable_accelerator_hooks(trainer.accelerator)
         self._optimizer = trainer.optimizer
         inner = optimizer.optimizer  # `optimizer` is that of Accelerate, around torch's
         steps = state.global_step, state.max_steps

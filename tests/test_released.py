@@ -42,6 +42,11 @@ assert decentral.replica.Replica is Replica
 assert isinstance(gossip_sgd().rule, AdaptThenCombine)
 assert load(QUICK).workers == 4
 """,
+    "hooks that were pickled with a wrapped model": """
+import pickle
+pickle.loads(b"cdecentral.wrapper.checks\\n_Hook\\n)R.")()
+assert pickle.loads(b"cdecentral.wrapper.site_weights\\nFirstBatch\\n)R.").take() is None
+""",
     "a step rule of no class": """
 from decentral.algorithms import Algorithm, Averaging
 from decentral.algorithms.schedules import Every

@@ -7,7 +7,7 @@ from its own offset. So no batch is used twice, even if workers fail or join.
 from collections.abc import Iterator
 from itertools import count
 
-from decentral.wrapper.core.loaders import Data, order_of_epoch
+from decentral.wrapper.core.loaders import Data, epoch_order
 
 
 def samples_of_batches(data: Data, first: int, stride: int, seed: int) -> Iterator[list[int]]:
@@ -23,6 +23,6 @@ def samples_of_batches(data: Data, first: int, stride: int, seed: int) -> Iterat
     for number in count(first, stride):
         epoch, position = divmod(number, data.samples // size)
         if order is None or epoch != order_epoch:
-            order = order_of_epoch(data.samples, seed if data.shuffles else None, epoch)
+            order = epoch_order(data.samples, seed if data.shuffles else None, epoch)
             order_epoch = epoch
         yield order[position * size : (position + 1) * size].tolist()

@@ -15,7 +15,7 @@ from decentral.launcher.batches import samples_of_batches
 from decentral.launcher.request import Request, to_config_value
 from decentral.wrapper.advice import warn_of_short_training
 from decentral.wrapper.checkpoint import Stateful, load_peers, save_peers
-from decentral.wrapper.core.loaders import IDLE, Data, Source
+from decentral.wrapper.core.loaders import MAX_IDLE_BATCHES, Data, Source
 from decentral.wrapper.elastic import ElasticPeers, Launched
 
 MAX_FOLDER_CHECKS = 10  # one per second: a shared file system may show new files with a delay
@@ -138,8 +138,10 @@ class Worker:
             idle = 0 if peers.steps > step else idle + 1
             if not idle and (peers.steps % config.record.every == 0 or peers.steps == steps):
                 self._record(peers)
-            if idle > IDLE:
-                raise UserError(f"no step in {IDLE} batches; call optimizer.step() in the loop")
+            if idle > MAX_IDLE_BATCHES:
+                raise UserError(
+                    f"no step in {MAX_IDLE_BATCHES} batches; call optimizer.step() in the loop",
+                )
             if not idle and saves_now():
                 saving = begin_saving()
         self._count_bytes(peers)  # a run that is stopped may end between two records

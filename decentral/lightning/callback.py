@@ -215,7 +215,7 @@ class _Fit:
             )
         self.training.end(copies=self._copies)
         run_hooks()
-        self._checkpoints.follow_first()
+        self._checkpoints.sync_with_rank_zero()
 
     # Hooks that run with the averaged model.
 

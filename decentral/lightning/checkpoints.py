@@ -84,7 +84,7 @@ class Checkpoints:
             save(path, weights_only, storage_options)
             return
         # A name that contains a metric may differ between ranks.
-        path = self.follow_first(path)
+        path = self.sync_with_rank_zero(path)
         with self._averaged():
             try:
                 if not weights_only and self._training.site is None:
@@ -132,7 +132,7 @@ class Checkpoints:
             _remove_workers(path)
             self._removed.append(path)
 
-    def follow_first(self, path: str = "") -> str:
+    def sync_with_rank_zero(self, path: str = "") -> str:
         """Repeat rank 0's removals on the other disks, and return rank 0's `path`.
 
         All processes must call this method.

@@ -93,7 +93,7 @@ def check_wrapped(optimizer: AveragingOptimizer, module: nn.Module, optimizers: 
         module: The LightningModule.
         optimizers: The number of the user's optimizers.
     """
-    check_batch_norms(module, optimizer.strategy.replica_groups.own)
+    check_batch_norms(module, optimizer.strategy.replica_groups.local_ranks)
     peers = optimizer.peers
     if optimizers > 1 and peers is not None and not only_averages_models(peers.algorithm):
         raise UserError(

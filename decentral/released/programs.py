@@ -23,6 +23,9 @@ MOVED = {
     "decentral.sweep.driver.compare": "decentral.tools.compare.driver",
     "decentral.training.lr_schedules.LR_SCHEDULES": "decentral.optim.lr_schedules",
     "decentral.training.optimizers.OPTIMIZERS": "decentral.optim.optimizers",
+    # `torch.save(model)` has pickled these hooks with a wrapped model.
+    "decentral.wrapper.checks._Hook": "decentral.wrapper.core.checks",
+    "decentral.wrapper.site_weights.FirstBatch": "decentral.wrapper.site.weights",
 }
 GONE = (
     "decentral.api",
@@ -35,6 +38,8 @@ GONE = (
     "decentral.sweep.driver",
     "decentral.training.lr_schedules",
     "decentral.training.optimizers",
+    "decentral.wrapper.checks",
+    "decentral.wrapper.site_weights",
 )
 # Modules that have moved, by the name under which configs store their classes.
 STORED_MODULES = {
@@ -51,7 +56,8 @@ def add_old_modules() -> None:
         vars(module)["__getattr__"] = moved_names(name)
         sys.modules[name] = module
         parent, _, child = name.rpartition(".")
-        setattr(import_module(parent), child, module)
+        if parent != "decentral.wrapper":  # slow to import, and pickle needs only `sys.modules`
+            setattr(import_module(parent), child, module)
 
 
 def moved_names(module: str) -> Callable[[str], Any]:

@@ -36,7 +36,7 @@ from decentral.wrapper.core.checks import replace_different
 from decentral.wrapper.core.ddp import turn_off
 from decentral.wrapper.core.model import UserModel
 from decentral.wrapper.core.replica_groups import (
-    comm_of,
+    create_comm,
     open_exchange_group,
     open_group,
     open_header_group,
@@ -179,7 +179,7 @@ def _connect(trained: UserModel, checked: Checked, timeout_s: float) -> PeerComm
         " batches, put the loop over them into `with optimizer.join():`. Call averaged(), save()"
         " and the like on all workers. For longer pauses, give wrap a larger timeout_s. Details: "
     )
-    comm = comm_of(replica_groups, chosen.mixing(graph), transport, own_group, advice=advice)
+    comm = create_comm(replica_groups, chosen.mixing(graph), transport, own_group, advice=advice)
     tensors = [*model.parameters(), *model.buffers()]
     if checked.resumes:  # each worker goes on from its own model
         tensors = [parameter for parameter in model.parameters() if not parameter.requires_grad]

@@ -59,7 +59,7 @@ def follow_accelerators(optimizer: AveragingOptimizer, given: list[Any]) -> None
                 accelerator.decentral_workers.follow(optimizer)
 
 
-def leave_alone(accelerator: Any) -> None:
+def disable_accelerator_hooks(accelerator: Any) -> None:
     """Prevent `wrap` from hooking into the Accelerator of a trainer that has its own saving."""
     accelerator.decentral_workers = None
 

@@ -113,7 +113,7 @@ def models_sent(algorithm: Algorithm, topology: Topology, dtype: torch.dtype) ->
 
 
 def _warn(replica_groups: ReplicaGroups, text: str) -> None:
-    if replica_groups.number == 0 and dist.get_rank() == replica_groups.own[0]:
+    if replica_groups.number == 0 and dist.get_rank() == replica_groups.local_ranks[0]:
         _log_once(text)
 
 

@@ -30,7 +30,7 @@ from decentral.validation import method_errors, refuse, site_errors, wrap_errors
 from decentral.wrapper.core.collectives import Collectives
 from decentral.wrapper.core.ddp import DataParallel
 from decentral.wrapper.core.model import averaged_buffers, plain_name, trained_parameters
-from decentral.wrapper.core.position import steps_of
+from decentral.wrapper.core.position import completed_steps
 from decentral.wrapper.core.replica_groups import (
     ReplicaGroups,
     find_replica_groups,
@@ -150,7 +150,9 @@ def check(
             refuse(method_errors(choices, chosen, in_wrap=True))
             schedule_free = any(map(is_schedule_free, inner_optimizers))
             refuse(
-                wrap_errors(choices, chosen, len(replica_groups.own), outer_device, schedule_free)
+                wrap_errors(
+                    choices, chosen, len(replica_groups.local_ranks), outer_device, schedule_free
+                )
             )
             if is_site and schedule_free:
                 raise UserError(
@@ -165,7 +167,9 @@ def check(
         except UnknownOption as error:
             raise _unknown_argument(error, options) from None
         same_model_ranks = (
-            range(dist.get_world_size()) if chosen.rule.averages_gradients else replica_groups.own
+            range(dist.get_world_size())
+            if chosen.rule.averages_gradients
+            else replica_groups.local_ranks
         )
         collectives = Collectives(same_model_ranks, device)
         for optimizer in inner_optimizers:
@@ -182,7 +186,7 @@ def check(
                     "decentral.launch manages the method's state, but the optimizer has loaded the"
                     " state of another run; continue with resume, or load only the model"
                 )
-            common["the step of the optimizer's state"] = steps_of(loaded)
+            common["the step of the optimizer's state"] = completed_steps(loaded)
         if chosen.needs_one_lr or chosen.schedule.uses_lr:
             common["the learning rate"] = float(groups[0]["lr"])
     except Exception as error:
@@ -278,14 +282,14 @@ def _check_sharding(model: nn.Module, replica_groups: ReplicaGroups) -> None:
         if isinstance(parameter, DTensor):
             sharding = [*parameter.placements]
             ranks = parameter.device_mesh.mesh.flatten().tolist()
-            if not {*ranks} <= {*replica_groups.own}:
+            if not {*ranks} <= {*replica_groups.local_ranks}:
                 spans_all_ranks = len(ranks) == dist.get_world_size()
                 raise UserError(
                     f"{name} is sharded over the ranks {ranks}, which are several workers; {remedy}"
                     + ', or if all are one worker, wrap(..., mesh=mesh["worker"])' * spans_all_ranks
                 )
             if replica_groups.sizes and (
-                ranks != sorted(replica_groups.own) or sharding != [Shard(0)]
+                ranks != sorted(replica_groups.local_ranks) or sharding != [Shard(0)]
             ):
                 raise UserError(
                     f"the workers have {replica_groups.processes} processes. If the numbers differ,"

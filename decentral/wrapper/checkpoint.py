@@ -36,7 +36,7 @@ from decentral.records.run_directory import atomic
 from decentral.states import copy_to_host, load_safely, save_state
 from decentral.training.flat_model import local
 from decentral.wrapper.core.checks import same_on_all
-from decentral.wrapper.core.model import is_counted_here, offset_of, plain_name, unwrapped
+from decentral.wrapper.core.model import is_counted_here, plain_name, shard_offset, unwrapped
 from decentral.wrapper.core.user_optimizers import innermost
 from decentral.wrapper.optimizer import AveragingOptimizer
 from decentral.wrapper.peers.peers import Peers
@@ -187,7 +187,7 @@ class Part:
         common: list[str],
         left_out: Mapping[str, int],
     ):
-        self._local_ranks = peers.replica_groups.own
+        self._local_ranks = peers.replica_groups.local_ranks
         self.process = self._local_ranks.index(dist.get_rank())
         self._tensors, rest = state_of(module, peers)
         rest["others"] = {name: other.state_dict() for name, other in others.items()}
@@ -209,7 +209,7 @@ class Part:
             and is_counted_here(tensor, self._local_ranks)
             and local(tensor).numel()
         }
-        offsets = {name: {"saved_offsets": offset_of(tensor)} for name, tensor in parts.items()}
+        offsets = {name: {"saved_offsets": shard_offset(tensor)} for name, tensor in parts.items()}
         copies = {name: local(t).to("cpu", copy=True).contiguous() for name, t in parts.items()}
         rest = copy_to_host(self._rest)
         process = self.process
@@ -287,7 +287,7 @@ def load_peers(
 def load_source(source: Source, model: nn.Module, peers: Peers) -> dict[str, Any]:
     """Load the model, optimizer and random states, and return the states of the other objects."""
     path = source.path
-    metadata = source.about
+    metadata = source.metadata
     replica_groups = peers.replica_groups
     if source.lost:
         log.warning(
@@ -296,7 +296,7 @@ def load_source(source: Source, model: nn.Module, peers: Peers) -> dict[str, Any
             source.lost,
             path,
         )
-    process = replica_groups.own.index(dist.get_rank())
+    process = replica_groups.local_ranks.index(dist.get_rank())
     is_new = replica_groups.number != source.worker
     worker = source.worker
     processes = metadata["processes"]

@@ -32,7 +32,7 @@ from decentral.training.segment import Segment
 from decentral.wrapper.checkpoint import Stateful
 from decentral.wrapper.core.checks import replace_different
 from decentral.wrapper.core.model import UserModel, averaged_buffers, unwrapped
-from decentral.wrapper.core.replica_groups import ReplicaGroups, comm_of
+from decentral.wrapper.core.replica_groups import ReplicaGroups, create_comm
 from decentral.wrapper.core.user_optimizers import UserOptimizers
 from decentral.wrapper.peers.pace import MeasuredPace
 from decentral.wrapper.peers.peers import Peers
@@ -229,7 +229,7 @@ class ElasticPeers(Peers):
         device = str(self.replica.x.device)
         transport = Transport(group, device, self._timeout, "gloo", owns_group=True)
         mixing = self.algorithm.mixing(self._topology)
-        comm = comm_of(replica_groups, mixing, transport, local, survives_failure=True)
+        comm = create_comm(replica_groups, mixing, transport, local, survives_failure=True)
         comm.continue_from(self.comm.bytes_sent)
         return comm
 

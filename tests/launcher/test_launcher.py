@@ -533,7 +533,7 @@ def test_a_launched_run_is_a_run(launch, tmp_path, capsys, monkeypatch):
     assert (runs.read(Path("run")).columns["bytes_sent"] / 64).tolist() == [1, 2, 3, 3, 4]
     Path("run/config.yaml").unlink()  # as the first release of `launch` left it
     assert "FILE.py:FUNCTION --workers 2 --resume run" in call("launch", "--resume=run")[1].err
-    assert "--workers: say how many" in call("launch", "own.py:train")[1].err
+    assert "--workers: is required" in call("launch", "own.py:train")[1].err
 
 
 HOW_IT_ENDS = """

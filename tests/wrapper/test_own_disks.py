@@ -119,7 +119,9 @@ def interrupted(rank, folder):
     run = Run().to(7)
     with suppress(NotWrittenError), working_in(disk):
         if rank == 0:
-            mock.patch("decentral.wrapper.saving.folder.describe", side_effect=OSError).start()
+            mock.patch(
+                "decentral.wrapper.saving.folder.write_metadata", side_effect=OSError
+            ).start()
         decentral.save("last", run.model, run.optimizer).result()
     mock.patch.stopall()
     assert Run(1).load(disk).to(9).weights == whole

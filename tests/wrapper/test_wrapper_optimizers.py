@@ -158,7 +158,7 @@ def test_fabric_unscales_gradients_if_it_has_the_optimizer(group_of_one):
     model = fabric.setup_module(module)
     wrapped = local_sgd(model, torch.optim.SGD(model.parameters(), lr=0.1))
     fabric.backward(model.weight.sum() * 1.0)
-    with pytest.raises(decentral.UserError, match="give what wrap returns to fabric"):
+    with pytest.raises(decentral.UserError, match="pass the result of wrap to fabric"):
         wrapped.step()
     fabric.setup_optimizers(wrapped).step()
     torch.testing.assert_close(module.weight, expected.weight - 0.1)

@@ -300,7 +300,7 @@ def test_a_launched_loop_cannot_take_the_state_of_another_run(group_of_one):
     state, launched = Loop(ROWS["diloco"]).train(5).state(), mock.Mock(worker=0, processes=[1])
     with (
         mock.patch.object(Launched, "current", launched),
-        pytest.raises(decentral.UserError, match="has loaded that of another run"),
+        pytest.raises(decentral.UserError, match="loaded the state of another run"),
     ):
         Loop(ROWS["diloco"], state)
 

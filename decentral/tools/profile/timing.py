@@ -89,7 +89,7 @@ class Timing:
         mesh = _mesh(device, machines, processes)
         replica_groups = find_replica_groups(mesh, model, TIMEOUT_S)
         ddp = _data_parallel(model, replica_groups)
-        watcher = Collectives(replica_groups.own, device)
+        watcher = Collectives(replica_groups.local_ranks, device)
         refusal = _diloco_refusal(model, hooks, trainer, mesh, replica_groups)
         loop = loop_of(trainer, self._steps, len(hooks.optimizers), hooks.has_scaler)
 
@@ -208,7 +208,7 @@ def _diloco_refusal(
 ) -> str | None:
     """Return the error that `wrap` or the trainer's callback would raise with DiLoCo, if any."""
     try:
-        check_trainer(trainer, replica_groups.own)
+        check_trainer(trainer, replica_groups.local_ranks)
         check(
             model,
             hooks.optimizers,

@@ -56,19 +56,19 @@ def check_first_step(model: UserModel, comm: PeerComm) -> None:
         )
 
 
-def trains_apart(model: UserModel, replica_groups: ReplicaGroups) -> bool:
+def lacks_gradient_sync(model: UserModel, replica_groups: ReplicaGroups) -> bool:
     """Return whether this worker's processes hold equal weights but do not average gradients.
 
     All processes of the worker must call this function. The result is False for a sharded model,
     whose processes always train together.
     """
     parameters, device = [*model.module.parameters()], model.parameters.device
-    if len(replica_groups.own) == 1 or any(isinstance(p, DTensor) for p in parameters):
+    if len(replica_groups.local_ranks) == 1 or any(isinstance(p, DTensor) for p in parameters):
         return False
     gradients = [p.grad if p.grad is None or p.grad.to_dense().any() else None for p in parameters]
     hashes = torch.stack([fingerprints(parameters, device), fingerprints(gradients, device)])
     minima = torch.stack([hashes, ~hashes])
-    dist.all_reduce(minima, dist.ReduceOp.MIN, group=replica_groups.own_group)
+    dist.all_reduce(minima, dist.ReduceOp.MIN, group=replica_groups.local_group)
     same_weights, same_gradients = minima[0] == ~minima[1]
     # Zero gradients are equal even without averaging, so they do not count.
     is_averaged = (same_gradients & (hashes[1] != 0)).any()

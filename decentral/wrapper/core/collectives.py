@@ -22,13 +22,13 @@ class Collectives:
         device: The device of the model.
 
     Attributes:
-        has_seen: Whether an optimizer has run a collective among `ranks`.
+        has_communicated: Whether an optimizer has run a collective among `ranks`.
     """
 
     def __init__(self, ranks: Sequence[int], device: torch.device):
         self._ranks = {*ranks}
         self._device = device
-        self.has_seen = False
+        self.has_communicated = False
 
     def check(self, optimizer: torch.optim.Optimizer) -> None:
         """Raise UserError if the optimizer holds a process group that spans several workers.
@@ -49,7 +49,7 @@ class Collectives:
         for group, count in self._counts().items():
             if count != before.get(group, 0):
                 self._check_group(group, optimizer)
-                self.has_seen = True
+                self.has_communicated = True
 
     def between_workers(self) -> int:
         """Count the collectives that this process has started with other workers' processes."""

@@ -32,7 +32,7 @@ class DataParallel:
         self._model = model
         self._replica_groups = replica_groups
         self._ddp_modules: list[DistributedDataParallel] = []
-        if len(replica_groups.own) == dist.get_world_size():
+        if len(replica_groups.local_ranks) == dist.get_world_size():
             return
         for module in model.modules():
             if isinstance(module, FullyShardedDataParallel) and self._spans_workers(module):
@@ -53,17 +53,20 @@ class DataParallel:
                     self._ddp_modules += [state._ddp] if self._spans_workers(state._ddp) else []
         self.check()
         for ddp in self._ddp_modules:
-            if self._replica_groups.own_group is None or len(self._replica_groups.own) == 1:
+            if (
+                self._replica_groups.local_group is None
+                or len(self._replica_groups.local_ranks) == 1
+            ):
                 turn_off(ddp)
             else:
-                ddp._update_process_group(self._replica_groups.own_group)
+                ddp._update_process_group(self._replica_groups.local_group)
 
     def check(self) -> None:
         """Raise UserError if a DDP module uses a feature that cannot be restricted to one worker.
 
         A training loop can enable such features after `wrap`, so every step calls this method.
         """
-        worker_ranks = self._replica_groups.own
+        worker_ranks = self._replica_groups.local_ranks
         for ddp in self._ddp_modules:
             if not {*worker_ranks} <= {*_ranks(ddp)}:
                 raise UserError(
@@ -90,7 +93,7 @@ class DataParallel:
                 )
 
     def _spans_workers(self, module: DistributedDataParallel | FullyShardedDataParallel) -> bool:
-        return not {*_ranks(module)} <= {*self._replica_groups.own}
+        return not {*_ranks(module)} <= {*self._replica_groups.local_ranks}
 
 
 def turn_off(model: DistributedDataParallel) -> None:

@@ -11,10 +11,10 @@ from decentral.counter_random import hash64
 from decentral.errors import UserError
 
 Source = DataLoader[Any] | Callable[[int], Any]
-IDLE = 10_000  # batches without a step before concluding that optimizer.step() is never called
+MAX_IDLE_BATCHES = 10_000  # consecutive batches without a call of optimizer.step()
 
 
-def order_of_epoch(samples: int, seed: int | None, epoch: int) -> Tensor:
+def epoch_order(samples: int, seed: int | None, epoch: int) -> Tensor:
     """Return the order of the sample indices in `epoch`, unshuffled if `seed` is None."""
     if seed is None:
         return torch.arange(samples)

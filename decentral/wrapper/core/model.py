@@ -80,7 +80,7 @@ class UserModel:
         ordered = {name: p for name, p in self.module.named_parameters() if name in parameters}
         # Exactly one process of the replica group counts each element of the model. This process's
         # counted parameters come first, so that a whole-model norm is a sum over slices.
-        ranks = self.replica_groups.own
+        ranks = self.replica_groups.local_ranks
         counted = {name: p for name, p in ordered.items() if is_counted_here(p, ranks)}
         self.named = counted | ordered
         self._parameters = [*self.named.values()]
@@ -162,7 +162,9 @@ class UserModel:
         device = self.parameters.device
         if groups.have_same_shards:
             return fingerprints(tensors, device)
-        counted = [t if t is not None and is_counted_here(t, groups.own) else None for t in tensors]
+        counted = [
+            t if t is not None and is_counted_here(t, groups.local_ranks) else None for t in tensors
+        ]
         return groups.sum(fingerprints(counted, device))
 
     def set_gradient(self, gradient: Tensor) -> None:
@@ -248,7 +250,7 @@ def trained_parameters(
     return parameters
 
 
-def number_of(parameters: Mapping[str, nn.Parameter]) -> int:
+def parameters_hash(parameters: Mapping[str, nn.Parameter]) -> int:
     """Return a 56-bit hash of the parameters' names and shapes, independent of their order."""
     shapes = sorted(f"{plain_name(name)} {[*p.shape]}" for name, p in parameters.items())
     return int.from_bytes(hashlib.sha256("\n".join(shapes).encode()).digest()[:7], "big")
@@ -304,7 +306,7 @@ def fingerprint(tensor: Tensor) -> Tensor:
     bits = flat.view(integers.get(flat.itemsize, torch.int64))
     block = BLOCK_BYTES[bits.device.type] // torch.int64.itemsize
     sums = []
-    first = next(iter(offset_of(tensor)), 0) * math.prod(tensor.shape[1:])
+    first = next(iter(shard_offset(tensor)), 0) * math.prod(tensor.shape[1:])
     for number, part in enumerate(bits.split(block)):
         start = first + number * block
         positions = torch.arange(start, start + len(part), device=bits.device)
@@ -312,7 +314,7 @@ def fingerprint(tensor: Tensor) -> Tensor:
     return torch.stack(sums).sum()
 
 
-def offset_of(tensor: Tensor) -> Sequence[int]:
+def shard_offset(tensor: Tensor) -> Sequence[int]:
     """Return the offset of the local shard within the full tensor, for each dimension."""
     if not isinstance(tensor, DTensor):
         return [0] * tensor.dim()

@@ -30,14 +30,14 @@ class Position:
         self._pending_average: tuple[int, float] | None = (-1, math.nan)
 
     @property
-    def has_news(self) -> bool:
+    def has_unreported_average(self) -> bool:
         """Whether a global average has not yet been reported to the schedule."""
         return self._pending_average is not None
 
     def add_loss(self, loss: float | Tensor) -> None:
         self._loss += loss.detach() if isinstance(loss, Tensor) else loss
 
-    def tell_schedule(self, lr: float) -> None:
+    def report_to_schedule(self, lr: float) -> None:
         """Report a pending global average to the schedule when a step with rate `lr` begins."""
         if self._pending_average is not None:
             self._schedule.observe(*self._pending_average, lr)
@@ -104,10 +104,10 @@ class Position:
 
 def has_begun(saved: Tensor) -> bool:
     """Return whether a `Position.tensor` records at least one completed step."""
-    return steps_of(saved) > 0
+    return completed_steps(saved) > 0
 
 
-def steps_of(saved: Tensor) -> int:
+def completed_steps(saved: Tensor) -> int:
     """Return the number of completed steps in a `Position.tensor`."""
     return int(saved[2].clamp(max=torch.finfo(saved.dtype).max))  # float16 may have overflowed
 
@@ -115,4 +115,4 @@ def steps_of(saved: Tensor) -> int:
 def survives_rounding(saved: Tensor) -> bool:
     """Return whether a `Position.tensor` cast below float64 is exact enough to resume from."""
     has_schedule = len(saved) > HEADER_LENGTH
-    return saved.dtype == torch.float32 and steps_of(saved) < 2**24 and not has_schedule
+    return saved.dtype == torch.float32 and completed_steps(saved) < 2**24 and not has_schedule

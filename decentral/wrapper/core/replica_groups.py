@@ -42,31 +42,31 @@ class ReplicaGroups(NamedTuple):
 
     Attributes:
         workers: The ranks that hold the same shard as this process, one per worker, in order.
-        own: The ranks of this process's replica group. Sums count replicated tensors on the first.
+        local_ranks: The ranks of this replica group. Sums count replicated tensors on the first.
         number: The index of this worker in `workers`.
         group: The process group of `workers`, or None for the default group.
-        own_group: The process group of this replica group, or None if it is a single process.
+        local_group: The process group of `local_ranks`, or None for a single process.
         sizes: The size of each replica group. Empty if all sizes are equal.
         leaders: The ranks that exchange with other workers, if the sizes differ or at a site.
     """
 
     workers: list[int]
-    own: list[int]
+    local_ranks: list[int]
     number: int
     group: dist.ProcessGroup | None
-    own_group: dist.ProcessGroup | None
+    local_group: dist.ProcessGroup | None
     sizes: tuple[int, ...] = ()
     leaders: LeaderRanks | None = None
 
     def sum(self, values: Tensor) -> Tensor:
         """Sum `values` in place over the processes of this replica group."""
-        if self.own_group is not None:
-            dist.all_reduce(values, group=self.own_group)
+        if self.local_group is not None:
+            dist.all_reduce(values, group=self.local_group)
         return values
 
     def mean(self, values: Tensor) -> Tensor:
         """Average `values` in place over the processes of this replica group."""
-        return self.sum(values).div_(len(self.own))
+        return self.sum(values).div_(len(self.local_ranks))
 
     def share(self, values: Tensor) -> Tensor:
         """Broadcast `values` in place from the first process, if this worker has idle processes.
@@ -88,7 +88,7 @@ class ReplicaGroups(NamedTuple):
     @property
     def processes(self) -> int | list[int]:
         """The number of processes per worker, or a list of these numbers if they differ."""
-        return [*self.sizes] or len(self.own)
+        return [*self.sizes] or len(self.local_ranks)
 
     @property
     def exchanges(self) -> bool:
@@ -175,14 +175,14 @@ def _groups_from_sharding(model: nn.Module, timeout_s: float) -> ReplicaGroups:
     count = min(sizes)
     workers = [ranks[local_ranks.index(rank) % count] for ranks in replica_groups]
     group = open_group(workers)
-    own_group = open_group(local_ranks)
+    local_group = open_group(local_ranks)
     if len({*sizes}) == 1:
-        return ReplicaGroups(workers, local_ranks, number, group, own_group)
-    leaders = LeaderRanks(count, local_ranks, number, own_group)
-    return ReplicaGroups(workers, local_ranks, number, group, own_group, sizes, leaders)
+        return ReplicaGroups(workers, local_ranks, number, group, local_group)
+    leaders = LeaderRanks(count, local_ranks, number, local_group)
+    return ReplicaGroups(workers, local_ranks, number, group, local_group, sizes, leaders)
 
 
-def comm_of(
+def create_comm(
     replica_groups: ReplicaGroups,
     mixing: Mixing | None,
     transport: Transport,
@@ -224,7 +224,7 @@ def launched_replica_groups(worker: int, processes: Sequence[int]) -> ReplicaGro
     )
     if len({*processes}) == 1:
         return replica_groups
-    leaders = LeaderRanks(min(processes), local_ranks, worker, replica_groups.own_group)
+    leaders = LeaderRanks(min(processes), local_ranks, worker, replica_groups.local_group)
     return replica_groups._replace(sizes=tuple(processes), leaders=leaders)
 
 

@@ -3,8 +3,8 @@
 The method's state is therefore saved, sharded and loaded together with the optimizer's.
 
 `Optimizer.load_state_dict` casts each tensor to the dtype of its parameter, but leaves Python
-numbers unchanged. The first parameter therefore also stores numbers, which `restored` uses to undo
-the cast.
+numbers unchanged. The first parameter therefore also stores numbers, from which
+`restore_dtypes` undoes the cast.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -66,7 +66,7 @@ def exact_numbers(
     }
 
 
-def restored(states: Sequence[State]) -> tuple[Tensor | None, dict[str, float], list[State]]:
+def restore_dtypes(states: Sequence[State]) -> tuple[Tensor | None, dict[str, float], list[State]]:
     """Undo the casts that an optimizer applied to the method's state when loading it.
 
     Args:
@@ -123,11 +123,11 @@ def loaded_progress(optimizers: Sequence[torch.optim.Optimizer]) -> Tensor | Non
         for optimizer in optimizers
         for state in optimizer.state.values()
     ]
-    progress, _, _ = restored(states)
+    progress, _, _ = restore_dtypes(states)
     return progress if progress is not None and has_begun(progress) else None
 
 
-def forget_method(optimizer: torch.optim.Optimizer) -> None:
+def clear_method_state(optimizer: torch.optim.Optimizer) -> None:
     """Remove the method's state from an unwrapped optimizer."""
     for state in optimizer.state.values():
         for key in [key for key in state if _is_method_key(key)]:

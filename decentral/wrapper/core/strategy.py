@@ -15,8 +15,8 @@ from decentral.wrapper.core.checks import (
     LoadedWeights,
     check_no_master_weights,
     check_scale,
+    lacks_gradient_sync,
     only_creates_state,
-    trains_apart,
 )
 from decentral.wrapper.core.model import UserModel
 from decentral.wrapper.core.replica_groups import ReplicaGroups
@@ -149,14 +149,15 @@ class Strategy(ABC):
         if not self._keeps_one_model:
             self.optimizers.after_first_step = check_no_master_weights
         gradients_differ = (
-            trains_apart(self.model, self.replica_groups) and not self._enable_gradient_sync()
+            lacks_gradient_sync(self.model, self.replica_groups)
+            and not self._enable_gradient_sync()
         )
         self._take_step(loss, tokens)
-        if gradients_differ and not self.optimizers.collectives.has_seen:
+        if gradients_differ and not self.optimizers.collectives.has_communicated:
             raise UserError(
-                f"the ranks {self.replica_groups.own} train one model together, but they have"
-                " different gradients; share the model by DistributedDataParallel or fully_shard"
-                " before wrap"
+                f"the ranks {self.replica_groups.local_ranks} train one model together, but they"
+                " have different gradients; share the model by DistributedDataParallel or"
+                " fully_shard before wrap"
             )
         self._has_stepped = True
 

@@ -27,7 +27,7 @@ from decentral.wrapper.core.state import (
     by_parameter,
     exact_numbers,
     load,
-    restored,
+    restore_dtypes,
     split,
 )
 from decentral.wrapper.core.user_optimizers import UserOptimizers
@@ -140,7 +140,7 @@ class MethodState:
         if saved and saved.keys() != model.named.keys():  # others trained then
             model.average_only(saved)
             self.renew_replica(comm)
-        progress, numbers, states = restored([of_method[p] for p in model.named.values()])
+        progress, numbers, states = restore_dtypes([of_method[p] for p in model.named.values()])
         if progress is None or not has_begun(progress):
             self.replica.reset_state()
             return False

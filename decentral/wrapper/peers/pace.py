@@ -52,7 +52,7 @@ class MeasuredPace:
     """
 
     def __init__(self, comm: PeerComm, replica_groups: ReplicaGroups, device: torch.device):
-        self.own = 1.0
+        self.fraction = 1.0
         self._comm = comm
         self._replica_groups = replica_groups
         # Total duration and number of the steps since the last call of `share`.
@@ -76,7 +76,7 @@ class MeasuredPace:
             self._start_exchange(step)
         if self._times is not None:
             times = self._replica_groups.share(self._times()).cpu().numpy() * self._comm.n
-            self.own = pace_of(times)[self._comm.rank]
+            self.fraction = pace_of(times)[self._comm.rank]
         if self._steps:  # a very slow worker may have skipped all steps
             self._step_s.fill_(self._seconds / self._steps)
             self._replica_groups.mean(self._step_s)
@@ -92,7 +92,7 @@ class MeasuredPace:
     def numbers(self) -> dict[str, float]:
         """Return the state to store in a checkpoint."""
         return {
-            "pace": self.own,
+            "pace": self.fraction,
             "pace_seconds": self._seconds,
             "pace_steps": self._steps,
             "pace_step_s": float(self._step_s),
@@ -113,9 +113,9 @@ class MeasuredPace:
         self._times = None
         self._has_sent = bool(numbers["pace_has_told"])
         self._step_s.fill_(numbers["pace_step_s"])
-        self.own = 1.0
+        self.fraction = 1.0
         self._seconds, self._steps = 0.0, 0
         if is_own:
-            self.own = numbers["pace"]
+            self.fraction = numbers["pace"]
             self._seconds = numbers["pace_seconds"]
             self._steps = int(numbers["pace_steps"])

@@ -25,7 +25,7 @@ from decentral.training.recovery import change_workers
 from decentral.training.segment import Averaging, Segment
 from decentral.training.synchronous import SynchronousReplica
 from decentral.wrapper.core.checks import check_arguments, check_first_step, find_different
-from decentral.wrapper.core.model import UserModel, number_of, trained_parameters
+from decentral.wrapper.core.model import UserModel, parameters_hash, trained_parameters
 from decentral.wrapper.core.state import State
 from decentral.wrapper.core.strategy import Strategy
 from decentral.wrapper.core.user_optimizers import UserOptimizers
@@ -153,7 +153,7 @@ class Peers(Strategy):
 
     def next_segment(self) -> Segment:
         """Return the segment that consists of the next step."""
-        self.position.tell_schedule(self.replica.common_lr)
+        self.position.report_to_schedule(self.replica.common_lr)
         return next_segment(self.algorithm, self.steps, stops=[self.steps + 1])
 
     def run_step(self, segment: Segment, skips: bool = False) -> None:
@@ -201,7 +201,7 @@ class Peers(Strategy):
         # After a global average, the schedule first needs the learning rate of the next step.
         # In `join`, nobody knows yet whether there is a next step.
         overlaps = self.algorithm.rule.overlaps and self._announce_batch is None
-        if overlaps and not self.position.has_news:
+        if overlaps and not self.position.has_unreported_average:
             self._started_segment = self.next_segment()
             self.replica.start_average_early(self._started_segment)
 
@@ -239,7 +239,7 @@ class Peers(Strategy):
         trained = [p for name, p in model.named.items() if starts_anew or name not in now]
         trained += self.optimizers.remembered_models(trained)
         new = [p for name, p in now.items() if name not in model.named]
-        self.comm.expect_parameters(number_of(now))
+        self.comm.expect_parameters(parameters_hash(now))
         self.together("parameters", lambda: make_equal(trained, new, self.comm, model, self.steps))
         parts = parts_by_parameter(old, model)
         model.average_only(now)
@@ -250,7 +250,7 @@ class Peers(Strategy):
     def _trains_next(self) -> bool:
         """Return whether this worker's pace lets it train in the next step."""
         pace = self.method.pace
-        return pace is None or self.is_new or bool(trains((pace.own,), self.steps)[0])
+        return pace is None or self.is_new or bool(trains((pace.fraction,), self.steps)[0])
 
     # Other calls of the loop: see `AveragingOptimizer`.
 

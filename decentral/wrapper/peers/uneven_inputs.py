@@ -100,7 +100,7 @@ def _gathers_status_at(peers: Peers, step: int) -> bool:
     They do so before each exchange, and after a global average, when the schedule may need the
     common learning rate.
     """
-    if peers.position.has_news:
+    if peers.position.has_unreported_average:
         return True
     return peers.exchanges(next_segment(peers.algorithm, step, stops=[step + 1]))
 

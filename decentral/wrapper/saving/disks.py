@@ -70,7 +70,7 @@ class Source(NamedTuple):
     Attributes:
         path: The checkpoint's folder.
         folder: The folder that contains one subfolder per worker.
-        about: The contents of checkpoint.json.
+        metadata: The contents of checkpoint.json.
         worker: The worker whose state to load. A new worker loads another worker's state.
         common_in: The worker that wrote the tensors that are identical on all workers.
         lost: The workers whose parts are on no machine.
@@ -78,7 +78,7 @@ class Source(NamedTuple):
 
     path: Path
     folder: Path
-    about: dict[str, Any]
+    metadata: dict[str, Any]
     worker: int
     common_in: int
     lost: list[int]

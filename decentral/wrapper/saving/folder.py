@@ -134,7 +134,7 @@ class Unfinished:
             self._wait_for_keepers(disks.store)
         metadata = {"workers": self.workers, "processes": self.processes, "id": self.id}
         metadata |= {"steps": self.steps, "number": disks.number, "common_in": [*disks.common_in]}
-        describe(self.path, metadata | {"keepers": [*disks.keepers]})
+        write_metadata(self.path, metadata | {"keepers": [*disks.keepers]})
         legacy = data.replaced(self.path), *self.path.glob("worker-*")
         for older in {*self.path.glob("parts-*"), *legacy} - {self._parts}:
             shutil.rmtree(older, ignore_errors=True)
@@ -206,7 +206,7 @@ def write_alone(
     parts = parts_of(path, metadata | {"format": FORMAT})
     (parts / f"worker-{worker}").mkdir(parents=True, exist_ok=True)
     write_part(parts / f"worker-{worker}")
-    describe(path, metadata)
+    write_metadata(path, metadata)
     for older in path.glob(f"parts-*/worker-{worker}"):
         if older.parent != parts:
             shutil.rmtree(older, ignore_errors=True)
@@ -214,7 +214,7 @@ def write_alone(
                 older.parent.rmdir()
 
 
-def describe(path: Path, metadata: Mapping[str, Any]) -> None:
+def write_metadata(path: Path, metadata: Mapping[str, Any]) -> None:
     """Atomically replace checkpoint.json with `metadata` and the format version."""
     write_atomically(path / "checkpoint.json", json.dumps({"format": FORMAT, **metadata}).encode())
 

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 
 from decentral.errors import UserError
-from decentral.wrapper.core.loaders import IDLE, Data, Source, order_of_epoch
+from decentral.wrapper.core.loaders import MAX_IDLE_BATCHES, Data, Source, epoch_order
 from decentral.wrapper.core.mean import Mean
 from decentral.wrapper.site.schedule import Follower, Scheduler
 from decentral.wrapper.site.site import SiteStrategy
@@ -17,7 +17,7 @@ from decentral.wrapper.site.site import SiteStrategy
 
 def samples_of_batches(site: SiteStrategy, data: Data, same_batch: bool) -> Iterator[list[int]]:
     """Yield the sample indices of this process's batches, from blocks that the site claims."""
-    ranks = site.replica_groups.own
+    ranks = site.replica_groups.local_ranks
     processes, process = (
         (1, 0) if same_batch else (len(ranks), ranks.index(torch.distributed.get_rank()))
     )
@@ -35,7 +35,7 @@ def samples_of_batches(site: SiteStrategy, data: Data, same_batch: bool) -> Iter
             assert data.samples is not None, "checked"
             epoch, place = divmod(place, data.samples)
             if order is None or epoch != known:
-                order, known = order_of_epoch(data.samples, seed, epoch).numpy(), epoch
+                order, known = epoch_order(data.samples, seed, epoch).numpy(), epoch
             batch[number] = int(order[place])
         yield batch
 
@@ -67,7 +67,9 @@ def _batches(
         steps = site.steps
         yield next(drawn)
         idle = 0 if site.steps > steps else idle + 1
-        if idle > IDLE:
-            raise UserError(f"no step in {IDLE} batches; call optimizer.step() in the loop")
+        if idle > MAX_IDLE_BATCHES:
+            raise UserError(
+                f"no step in {MAX_IDLE_BATCHES} batches; call optimizer.step() in the loop",
+            )
     site.close()
     Mean(site)

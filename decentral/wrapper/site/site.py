@@ -33,7 +33,7 @@ from decentral.wrapper.core.checks import check_not_replaced
 from decentral.wrapper.core.loaders import Data
 from decentral.wrapper.core.model import UserModel
 from decentral.wrapper.core.position import Position, has_begun
-from decentral.wrapper.core.state import State, by_parameter, exact_numbers, restored, split
+from decentral.wrapper.core.state import State, by_parameter, exact_numbers, restore_dtypes, split
 from decentral.wrapper.core.strategy import Strategy
 from decentral.wrapper.core.user_optimizers import UserOptimizers
 from decentral.wrapper.site.start import buffer_names, describe, join
@@ -335,7 +335,7 @@ class SiteStrategy(Strategy):
 
     def _sum(self, values: Sequence[float]) -> list[float]:
         """Sum each of `values` over the processes of the site."""
-        if self.replica_groups.own_group is None:
+        if self.replica_groups.local_group is None:
             return [float(value) for value in values]
         local = torch.tensor(values, dtype=torch.float64, device=self.model.parameters.device)
         return self.replica_groups.sum(local).tolist()
@@ -343,8 +343,8 @@ class SiteStrategy(Strategy):
     def _from_first(self, value: Any) -> Any:
         """Broadcast `value` from the site's first process."""
         values = [value]
-        if self.replica_groups.own_group is not None:
-            dist.broadcast_object_list(values, src=0, group=self.replica_groups.own_group)
+        if self.replica_groups.local_group is not None:
+            dist.broadcast_object_list(values, src=0, group=self.replica_groups.local_group)
         return values[0]
 
     def _wait_until(self, is_over: Callable[[], bool], checks: bool = False) -> None:
@@ -358,7 +358,7 @@ class SiteStrategy(Strategy):
 
     def _on_first(self, call: Callable[[], Site]) -> Site | None:
         """Run a slow `call` on the first process only. If it fails, raise on all processes."""
-        if self.replica_groups.own_group is None:
+        if self.replica_groups.local_group is None:
             return call()
         running = background(call) if self.replica_groups.exchanges else None
         self._wait_until(lambda: running is None or running.done())
@@ -415,7 +415,7 @@ class SiteStrategy(Strategy):
         of_optimizers, of_method = split(state_dict, self.optimizers.param_groups)
         self.optimizers.load_state_dict(of_optimizers)
         try:
-            progress, _, states = restored([*of_method.values()])
+            progress, _, states = restore_dtypes([*of_method.values()])
             if progress is None or not has_begun(progress):
                 return
             *_, self._bytes_before = self._position.load(progress)

@@ -79,7 +79,7 @@ class TrainerJob:
             raise not_dealt(f"has the batch sampler {type(batches).__name__}")
         sampler: Any = batches.sampler
         if type(sampler) is DistributedSampler:
-            if sampler.num_replicas > len(self._site.replica_groups.own):
+            if sampler.num_replicas > len(self._site.replica_groups.local_ranks):
                 raise not_dealt(f"has a DistributedSampler for {sampler.num_replicas} processes")
             samples: Any = sampler.dataset
             return RandomSampler(samples) if sampler.shuffle else SequentialSampler(samples)
@@ -98,7 +98,7 @@ class TrainerJob:
         mask, tokens = batch.get("attention_mask"), batch["input_ids"]
         has_mask = isinstance(mask, Tensor) and mask.shape == tokens.shape
         count = int(mask.sum()) if has_mask else tokens.numel()  # pyright: ignore
-        return count * len(self._site.replica_groups.own)
+        return count * len(self._site.replica_groups.local_ranks)
 
 
 def _is_of_accelerate(sampler: Any) -> bool:

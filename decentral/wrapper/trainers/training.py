@@ -20,7 +20,7 @@ from decentral.wrapper import AveragingOptimizer, wrap
 from decentral.wrapper.advice import warn_of_outer_defaults
 from decentral.wrapper.checkpoint import Stateful, load_source, save
 from decentral.wrapper.core.mean import Copy, Mean
-from decentral.wrapper.core.state import forget_method
+from decentral.wrapper.core.state import clear_method_state
 from decentral.wrapper.saving.disks import find_source
 from decentral.wrapper.saving.folder import find
 
@@ -92,7 +92,7 @@ class Training:
             wrapped.restart()
         else:
             for optimizer in optimizers if has_workers else ():
-                forget_method(optimizer)
+                clear_method_state(optimizer)
             self.optimizer = arguments.wrap(model, optimizers)
         self.strategy = strategy = self.optimizer.strategy
         self.site = self.optimizer.site
@@ -117,7 +117,7 @@ class Training:
         source = find_source(folder, peers)
         assert source is not None, "a machine has it"
         self.states = load_source(source, self._model, peers)
-        if source.lost or source.about["workers"] != len(peers.replica_groups.workers):
+        if source.lost or source.metadata["workers"] != len(peers.replica_groups.workers):
             return
         with self.optimizer.averaged():
             mean, *_ = peers.copy_model()
