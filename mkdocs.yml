@@ -114,5 +114,12 @@ nav:  # a page's own title is its name here
       - diagnostics.md
   - Background:
       - theory.md
-      - benchmarks/README.md
+      - Benchmarks:
+          - benchmarks/README.md
+          - benchmarks/methods/README.md
+          - benchmarks/correctness/README.md
+          - benchmarks/faults/README.md
+          - benchmarks/networks/README.md
+          - benchmarks/buckets/README.md
+          - benchmarks/simulator/README.md
       - design.md

@@ -2,7 +2,7 @@
 # Settings and figures are those of Ghaderyan and Werner 2026 (arXiv 2611.16871). Accuracy of the
 # workers' own models there, in the order below: 57.5, 70.3, 81.8, 79.8, 85.2, 86.1, 86.7.
 # 21 runs of 200 epochs, for a GPU: set sim.device=cuda. The first run downloads the images. All
-# rows are in benchmarks/README.md.
+# rows are in benchmarks/methods/README.md.
 name: resnet20_ring16-0.1
 workers: 16
 steps: 19600

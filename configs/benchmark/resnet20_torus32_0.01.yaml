@@ -3,7 +3,7 @@
 # workers' own models there, in the order below: 84.8, 85.9, 85.3, 86.4.
 # The papers' torus is a ring with links to the workers four places further.
 # 12 runs of 200 epochs, for a GPU: set sim.device=cuda. The first run downloads the images. All
-# rows are in benchmarks/README.md.
+# rows are in benchmarks/methods/README.md.
 name: resnet20_torus32-0.01
 workers: 32
 steps: 9800

@@ -1,7 +1,7 @@
 # How the time behind parallel SGD grows with the period H: the logistic regression of Gossip-PGA
 # (see logistic.yaml beside this file), 20 workers, H = 4, 8, 16 and 32. `decentral compare` runs one
 # trial of each; benchmarks/methods/transients.py reads this file and runs 50 at once:
-# benchmarks/README.md has the results.
+# benchmarks/methods/README.md has the results.
 # Expect: the longer the period, the longer behind. 18 runs of 10,000 steps.
 name: paper-logistic-periods
 workers: 20

@@ -2,7 +2,7 @@
 # small GPT on the characters of a text. All methods take the same steps, each with its best learning
 # rate, found in steps of a factor of 2. Run it from the root of the repository:
 #   decentral compare benchmarks/methods/quantized/gpt.yaml task.file=novels.txt
-# Expect: 27 runs; ten minutes on one core. See benchmarks/README.md for the text and the results.
+# Expect: 27 runs; ten minutes on one core. See ../README.md for the text and the results.
 #
 # Short, with a larger batch:
 #   decentral compare benchmarks/methods/quantized/gpt.yaml steps=300 lr_schedule.warmup=30 \
