@@ -173,7 +173,7 @@ def steer(
             began = time.perf_counter()
             report = engine.run(Segment(step, step + n, Averaging.NOBODY, False, False))
             told = time.perf_counter()
-            coordinator._count(step, report)
+            coordinator._apply_report(step, report)
             clock_s = time.perf_counter() - told
             step += n
             if turn:

@@ -2,8 +2,8 @@
 # Gossip-PGA has a smaller consensus distance than Gossip SGD, and is at least as accurate. Here 16
 # workers on a ring train on non-iid digits, with the same untuned settings for all methods.
 #   decentral compare compare/gossip_pga_digits
-# Expect: 20 runs. The test accuracy is 0.937 with Gossip-PGA, 0.918 with Gossip SGD, 0.906 with
-# Local SGD and 0.948 with Parallel SGD.
+# Expect: 20 runs. The test accuracy is 0.933 with Gossip-PGA, 0.907 with Gossip SGD, 0.891 with
+# Local SGD and 0.947 with Parallel SGD.
 name: compare-gossip-pga-digits
 workers: 16
 steps: 500

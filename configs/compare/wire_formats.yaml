@@ -2,8 +2,8 @@
 # SGD with float32 and with two wire formats, and CHOCO-SGD with five codecs and four consensus
 # steps. All runs have the same learning rate.
 #   decentral compare compare/wire_formats
-# Expect: 115 runs. The test accuracy is 0.933 with float32. With the best consensus step, the sign
-# loses 0.005 and the top 10% lose 0.051; all other formats are within 0.002.
+# Expect: 115 runs. With the best consensus step, only the top 10% lose much accuracy: see
+# benchmarks/methods/README.md.
 name: compare-wire-formats
 workers: 16
 steps: 400
