@@ -16,10 +16,7 @@ import torch
 import torch.distributed as dist
 import typer
 
-from tests import hosts
-
-sys.modules.setdefault("hosts", hosts)
-from tests import distance  # noqa: E402
+from tests import distance, hosts
 
 __all__ = ["distance", "hosts"]  # for the benchmarks, from the tests
 PORT = 5001

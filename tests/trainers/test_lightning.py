@@ -275,6 +275,8 @@ def two_by_two(folder):
         return init_device_mesh("cpu", (2, 2), mesh_dim_names=("worker", "inside"))["worker"]
 
     end, _, _ = plain_loop(DILOCO | {"mesh": mesh()}, ddp=True)
+    # Lightning validates through DDP, which gives all processes the buffers of the first.
+    dist.broadcast_object_list(end, 0)
     assert fitted(trainer(DILOCO | {"mesh": mesh}, every(folder)))[0] == same(end)
     resumed, _ = fitted(trainer(DILOCO | {"mesh": mesh}), resume=next(folder.glob("step=4.*")))
     assert resumed == same(end)

@@ -138,7 +138,10 @@ class Hooks:
             if optimizer not in self.optimizers and _trains(optimizer, self.ddp):
                 self.optimizers.append(optimizer)
             return
-        self._steps_without_ddp += 1
+        # `wrap` probes optimizers with steps on plain tensors, which are not training steps.
+        self._steps_without_ddp += any(
+            isinstance(p, torch.nn.Parameter) for p in _parameters(optimizer)
+        )
         if _is_sharded(optimizer):
             self._refuse(
                 "profile cannot measure a model that FSDP or tensor parallelism shards, because no"
