@@ -246,7 +246,7 @@ def test_files_without_a_header_need_the_same_number_of_columns(saved):
 @pytest.mark.parametrize("pack", [bytes, gzip.compress])
 def test_a_file_beyond_the_limit_is_refused_before_it_is_parsed(pack, saved, monkeypatch):
     monkeypatch.setattr(table_files, "MAX_BYTES", 1000)
-    monkeypatch.delattr(table_files, "_text")
+    monkeypatch.delattr(table_files, "_read_text")
     with pytest.raises(UserError, match="at most 1,000 bytes, unpacked"):
         table(2, 0, file=saved(pack(LIBSVM.encode() * 100)))
 

@@ -130,7 +130,8 @@ def evidence_in_words(workers: int) -> str:
     low, high = WORTH_OF_TWO
     return (
         "These estimates come from small models (benchmarks/README.md). There, one machine needed"
-        f" {low} to {high} times as many steps as two with DDP. Each method is discounted by the"
-        f" share of DDP's gain that it kept with up to {nearest_measured(workers)} machines."
-        " Papers find that DiLoCo keeps more with billions of parameters."
+        f" {low} to {high} times as many steps as two with DDP. The times include the extra"
+        " steps that each method needed to reach DDP's loss, measured with up to"
+        f" {nearest_measured(workers)} machines. Papers find that DiLoCo needs fewer extra steps"
+        " with billions of parameters."
     )

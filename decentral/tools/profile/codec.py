@@ -29,9 +29,11 @@ class _Echo:
         self.n = n
 
     def start_scatter(self, messages: Tensor, step: int) -> Pending:
+        """Mock an all-to-all exchange, in which this machine receives its own messages."""
         return messages.clone
 
     def start_gather(self, message: Tensor, step: int) -> Pending:
+        """Mock an all-gather, in which every machine contributes `message`."""
         return self.start_scatter(message.expand(self.n, -1), step)
 
 
@@ -57,7 +59,10 @@ def measure_codecs(shapes: Sequence[Shape], machines: int, device: torch.device)
 
 
 def _sample(shapes: Sequence[Shape]) -> Iterator[Shape]:
-    """Yield the first shapes, up to MAX_SAMPLE_SIZE elements. The last shape may lose rows."""
+    """Yield a prefix of `shapes` with at most MAX_SAMPLE_SIZE elements, to keep timing short.
+
+    The first dimension of the last shape is reduced if the shape does not fit.
+    """
     remaining = MAX_SAMPLE_SIZE
     for shape in shapes:
         if math.prod(shape) >= remaining > 0 and shape:

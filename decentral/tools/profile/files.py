@@ -58,7 +58,12 @@ class Files:
                 self._is_watching = False
 
     def _watched(self, save: Callable[..., Any], name: str) -> Callable[..., Any]:
-        """Wrap `save` to record the file in its second argument, whose keyword is `name`."""
+        """Wrap a function such as `torch.save`, so that each call records the file it writes.
+
+        Args:
+            save: A function whose second argument is the file.
+            name: The name of that argument, for calls that pass it by keyword.
+        """
 
         @wraps(save)
         def watched(*args: Any, **kwargs: Any) -> Any:
@@ -68,6 +73,7 @@ class Files:
         return watched
 
     def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
+        """Record the file or folder that a Python audit event writes, creates or removes."""
         if not self._is_watching:
             return
         if event == "open" and arguments[2] & (os.O_WRONLY | os.O_RDWR):

@@ -89,6 +89,7 @@ class Hooks:
             yield
 
     def _before_forward(self, ddp: DistributedDataParallel) -> None:
+        """Count a forward pass of `ddp`, and begin a new step if the optimizer has stepped."""
         if self._has_ended:  # the script has caught `Ended`
             raise Ended
         if self.ddp is not None and ddp is not self.ddp:
@@ -109,6 +110,7 @@ class Hooks:
         self.averages += ddp.require_backward_grad_sync
 
     def _next_step(self) -> None:
+        """Count a completed step and call `begin_step`. Stop the script if that returns False."""
         self._passes = 0
         self.steps += 1
         try:
@@ -122,6 +124,7 @@ class Hooks:
         self._has_stepped = False  # reset last: `begin_step` may step temporary optimizers
 
     def _before_step(self, optimizer: Optimizer, *_: Any) -> None:
+        """Record that `optimizer` starts a step. Stop the script if it already uses `wrap`."""
         if isinstance(optimizer, AveragingOptimizer):
             self._refuse(
                 "profile measures a script that trains with DDP, but this one averages with"
@@ -130,6 +133,7 @@ class Hooks:
         self._stepping.append(optimizer)
 
     def _after_step(self, optimizer: Optimizer, *_: Any) -> None:
+        """Record a completed optimizer step. Stop the script if it trains without DDP."""
         self._stepping.pop()
         if self._stepping:
             return

@@ -57,7 +57,14 @@ def find_trainer() -> Trainer:
 
 
 def loop_of(trainer: Trainer, steps: int | None, optimizers: int, has_scaler: bool) -> Loop:
-    """Describe the training loop. Its length is `steps` if given, and else the trainer's plan."""
+    """Build the description of the script's training loop.
+
+    Args:
+        trainer: The framework that runs the loop.
+        steps: The total number of steps, or None to read it from the trainer.
+        optimizers: The number of optimizers that the loop steps.
+        has_scaler: Whether the loop uses a GradScaler.
+    """
     planned = 0
     if trainer.kind == "transformers":
         planned = trainer.instance.state.max_steps
@@ -89,11 +96,8 @@ def stop_messages(trainer: Trainer) -> None:
 
 
 def name_of_wrapped(loop: Loop) -> str:
-    """Return the variable name for the result of `wrap` in the suggested code.
-
-    With a GradScaler, Accelerate and Fabric must wrap that result in turn, so it needs its own
-    name.
-    """
+    """Return the variable name that the suggested code gives to the result of `wrap`."""
+    # With a GradScaler, Accelerate and Fabric must wrap that result again, so it needs a new name.
     return "averaging" if loop.has_scaler and loop.kind != "plain" else "optimizer"
 
 

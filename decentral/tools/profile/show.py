@@ -116,8 +116,8 @@ def _one_machine_notice(measured: Measurements, verdict: Verdict) -> Iterator[st
 def _options(verdict: Verdict) -> str:
     """Format a table that compares DDP with each alternative."""
     rows = [
-        ("", "", "time to the same loss, as a share of", ""),
-        ("", "a step", "DDP's", "one machine's"),
+        ("", "", "time to reach the same loss", ""),
+        ("", "step time", "(DDP = 100%)", "(one machine = 100%)"),
     ]
     for option in (verdict.ddp, *verdict.remedies):
         times = _time(option.step_s), str(option.time_over_ddp), str(option.time_over_one)
@@ -126,6 +126,7 @@ def _options(verdict: Verdict) -> str:
 
 
 def _name(candidate: Candidate) -> str:
+    """Return the label of `candidate` in the report: "DDP", a bit width, or "DiLoCo"."""
     return "DDP" if candidate.is_ddp else candidate.precision or "DiLoCo"
 
 
@@ -264,10 +265,12 @@ def _short(path: Path) -> str:
 
 
 def _time(seconds: float) -> str:
+    """Format a duration with a unit and three significant digits."""
     return written(seconds, "seconds", 3)
 
 
 def _wrapped(text: str, indent: str = "") -> str:
+    """Wrap `text` to the width of the report, and indent all lines but the first."""
     return textwrap.fill(
         text, WIDTH, subsequent_indent=indent, break_on_hyphens=False, break_long_words=False
     )

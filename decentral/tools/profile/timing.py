@@ -191,6 +191,7 @@ def _mesh(device: torch.device, machines: int, processes: int) -> DeviceMesh | N
 
 
 def _data_parallel(model: nn.Module, replica_groups: ReplicaGroups) -> DataParallel:
+    """Find the DDP modules of `model`. Raise UserError if they cannot be turned off."""
     try:
         return DataParallel(model, replica_groups)
     except UserError as error:
@@ -228,7 +229,7 @@ def _diloco_refusal(
 
 
 def _codecs(ddp: DistributedDataParallel, machines: int, device: torch.device) -> tuple[Codec, ...]:
-    """Measure the codec on all processes, and return the times of the slowest."""
+    """Time gradient quantization at each bit width, and return the slowest process's times."""
     try:
         check_ddp(ddp)
     except UserError:
@@ -248,7 +249,7 @@ def _time(count: int, device: torch.device) -> Generator[None, None, list[float]
 
 
 def _all_gather(value: Any) -> list[Any]:
-    """Gather a value from every rank. Unlike `gather`, this fails at once if a rank has died."""
+    """Gather `value` from every rank. If a rank has died, fail without waiting for a timeout."""
     values = [None] * dist.get_world_size()
     dist.all_gather_object(values, value)
     return values

@@ -50,7 +50,10 @@ class Verdict(NamedTuple):
 
 
 def decide(measured: Measurements) -> Verdict:
-    """Recommend the option most similar to DDP that is within 5% of the shortest time to a loss."""
+    """Choose the option to recommend, from the estimated times to reach the same loss.
+
+    Among the options within 5% of the fastest, the one that differs least from DDP wins.
+    """
     local_s = max(measured.local_s)
     # Workers also wait for each other on a fast link, because their steps vary.
     sending_s = measured.averages * clock_of_hosts(_cluster(measured)).all_reduce_s(measured.size)
@@ -94,7 +97,10 @@ def _cluster(
 
 
 def _option(measured: Measurements, advice: Advice) -> Option:
-    """Convert the step time of `advice` into times to reach the same loss."""
+    """Estimate how long the method in `advice` needs to reach a given loss.
+
+    The result is relative to the times that DDP and a single machine need.
+    """
     candidate, step_s = advice
     over_ddp = extra_steps(candidate, measured.workers).times(step_s / measured.ddp_s)
     steps = steps_over_one_machine(candidate, measured.workers)
