@@ -1,10 +1,9 @@
 """Makes Accelerate's `save_state` and `load_state` preserve the state of every worker.
 
 By default they save the first process's state and load it into all processes. With these hooks,
-each
-process also writes its own part into the subfolder `decentral`. It does so without communicating,
-because many scripts call `save_state` on the first process only. `load_state` uses the parts if all
-of them exist.
+each process also writes its own part into the subfolder `decentral`. It does so without
+communicating, because many scripts call `save_state` on the first process only. `load_state` uses
+the parts if all of them exist.
 """
 
 import gc
@@ -32,7 +31,7 @@ log = logging.getLogger(__name__)
 
 
 def follow_accelerators(optimizer: AveragingOptimizer, given: list[Any]) -> None:
-    """Register the hooks on every existing Accelerator.
+    """Make `save_state` and `load_state` of each existing Accelerator cover all workers.
 
     Args:
         optimizer: The optimizer that `wrap` returns.
@@ -89,12 +88,13 @@ class Workers:
         return None
 
     def _others(self) -> dict[str, Any]:
-        """Return the objects whose state may differ by worker: registered ones, and the scaler."""
+        """Return the accelerator's GradScaler and objects registered for checkpointing, by name."""
         others = {f"custom {n}": each for n, each in enumerate(self._accelerator._custom_objects)}
         scaler = self._accelerator.scaler
         return others if scaler is None else others | {"scaler": scaler}
 
     def _save(self, models: Any, weights: Any, folder: str) -> None:
+        """Write this worker's state into the checkpoint `folder`. Runs before `save_state`."""
         if (optimizer := self._optimizer()) is None:
             return
         peers = optimizer.checkpoint_peers()
@@ -117,9 +117,11 @@ class Workers:
         write_alone(Path(folder, FOLDER), metadata, peers.steps, groups.number, write_part)
 
     def _record_folder(self, models: Any, folder: str) -> None:
+        """Remember the checkpoint `folder` for `_load`. Runs as a pre-hook of `load_state`."""
         self._loaded = Path(folder, FOLDER)
 
     def _load(self, load: Callable[..., None], *arguments: Any, **keywords: Any) -> None:
+        """Call `load`, Accelerate's original `load_state`, then restore this worker's own state."""
         load(*arguments, **keywords)
         if (optimizer := self._optimizer()) is None or self._loaded is None:
             return

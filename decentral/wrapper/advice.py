@@ -54,16 +54,19 @@ def warn_of_outer_defaults(
 def warn_of_short_training(
     method: Mapping[str, Any], steps: float, replica_groups: ReplicaGroups
 ) -> None:
-    """Warn like `warn_of_outer_defaults`, given the method's name and options as in a config."""
+    """Warn if DiLoCo's default outer settings do not suit a run of `steps` steps per worker.
+
+    `method` holds the method's name and options, as in a config.
+    """
     if advice := against_defaults(method, steps, len(replica_groups.workers)):
         _warn(replica_groups, f"In this run, {advice.reason}. Add {advice.arguments}")
 
 
 def warn_of_short_job(site: SiteStrategy, choices: Choices, over: Bucket) -> None:
-    """Warn like `warn_of_outer_defaults` for sites with `total_steps`, before any training.
+    """Warn if DiLoCo's default outer settings do not suit the `total_steps` of a run with sites.
 
-    The number of sites that will share the steps is not known yet. This assumes the minimum, which
-    gives the most rounds.
+    The warning is given only before any site has trained. The number of sites is not known by then,
+    so this assumes the minimum, which gives the most rounds.
     """
     if site.total_steps is None or site.machine is None or site.machine.trained()[0] > 0:
         return
@@ -113,6 +116,7 @@ def models_sent(algorithm: Algorithm, topology: Topology, dtype: torch.dtype) ->
 
 
 def _warn(replica_groups: ReplicaGroups, text: str) -> None:
+    """Log the warning `text` once, on the first process of the first worker only."""
     if replica_groups.number == 0 and dist.get_rank() == replica_groups.local_ranks[0]:
         _log_once(text)
 

@@ -219,7 +219,10 @@ def check(
 
 
 def _unknown_argument(error: UnknownOption, options: Mapping[str, Any]) -> UserError:
-    """Reword an unknown-option error, since the option may be a misspelt argument of `wrap`."""
+    """Reword `error`, about an unknown option of the method, to suggest arguments of `wrap` too.
+
+    `options` holds the extra keyword arguments that `wrap` received.
+    """
     if error.option not in options or error.key != f"algorithm.{error.option}":
         return UserError(error.rule, error.key)
     keywords = inspect.signature(check).parameters.keys() - POSITIONAL
@@ -231,7 +234,7 @@ def _unknown_argument(error: UnknownOption, options: Mapping[str, Any]) -> UserE
 
 
 def _common_settings(choices: Choices, topology: Topology | None) -> dict[str, Any]:
-    """Return the settings that must be equal on all processes, keyed by their names in errors."""
+    """Return the settings that must be equal on all processes, keyed by a label for errors."""
     settings: dict[str, Any] = {
         "decentral's version": importlib.metadata.version("decentral"),
         "seed": choices.seed,
@@ -323,6 +326,7 @@ def _check_gpus(device: torch.device, timeout_s: float) -> None:
 
 
 def _check_optimizer(given: torch.optim.Optimizer) -> None:
+    """Raise UserError if `wrap` does not support this optimizer, or has already wrapped it."""
     optimizer = innermost(given)
     if isinstance(optimizer, AveragingOptimizer):
         raise UserError("the optimizer is wrapped already; wrap it once")

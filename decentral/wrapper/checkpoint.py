@@ -108,7 +108,10 @@ def save_peers(
     frozen: bool,
     others: Mapping[str, Stateful],
 ) -> Future[None]:
-    """Implement `save`, given the optimizer's strategy `peers`."""
+    """Start saving all workers in `path`, and return a future for the background write.
+
+    `peers` is this worker's connection to the others. See `save` for the other arguments.
+    """
     global _last_save
     if _last_save is not None:  # wait, so that CPU memory holds only one copy at a time
         last, _last_save = _last_save, None
@@ -156,9 +159,9 @@ def save_peers(
 
 
 def never_trained(module: nn.Module, peers: Peers) -> dict[str, Tensor]:
-    """Return the parameters that are not in the optimizer, keyed as in a checkpoint.
+    """Return the parameters of `module` that no optimizer holds, keyed "model/NAME".
 
-    Frozen parameters in the optimizer are excluded, because they may have been trained earlier.
+    A frozen parameter that an optimizer holds is not returned: it may have been trained earlier.
     """
     known = {id(p) for group in peers.optimizers.param_groups for p in group["params"]}
     named = module.named_parameters(remove_duplicate=False)
@@ -197,9 +200,9 @@ class Part:
         self._rest = rest | {"common": common, "left_out": {**left_out}, "random": random_state()}
 
     def copy(self, with_common: bool) -> Callable[[Path], None]:
-        """Copy the part to CPU memory, and return a function that writes it to a folder.
+        """Copy this process's state to the CPU, and return a function that writes it to a folder.
 
-        The `common` tensors are included only if `with_common` is True.
+        `with_common` says whether to include the tensors that are identical on all workers.
         """
         excluded = {*self._rest["left_out" if with_common else "common"]}
         parts = {
@@ -269,7 +272,10 @@ def load_peers(
     others: Mapping[str, Stateful],
     missing_ok: bool = False,
 ) -> None:
-    """Implement `load`, given the optimizer's strategy `peers`."""
+    """Restore this worker, and the objects in `others`, from the checkpoint at `path`.
+
+    `peers` is this worker's connection to the others. See `load` for the other arguments.
+    """
     source = find_source(Path(path), peers)
     if source is None:
         if missing_ok:
@@ -285,7 +291,11 @@ def load_peers(
 
 
 def load_source(source: Source, model: nn.Module, peers: Peers) -> dict[str, Any]:
-    """Load the model, optimizer and random states, and return the states of the other objects."""
+    """Load the model, optimizer and random generator states from the checkpoint `source`.
+
+    Returns:
+        The saved states of the further objects passed to `save`, such as a scheduler, by name.
+    """
     path = source.path
     metadata = source.metadata
     replica_groups = peers.replica_groups
@@ -350,6 +360,11 @@ def load_source(source: Source, model: nn.Module, peers: Peers) -> dict[str, Any
 
 
 def _peers_of(optimizer: torch.optim.Optimizer) -> Peers:
+    """Return the connection to the other workers that a wrapped `optimizer` holds.
+
+    Raises:
+        UserError: If `optimizer` is not a result of `wrap`, or belongs to a site.
+    """
     inner = innermost(optimizer)
     if not isinstance(inner, AveragingOptimizer):
         raise UserError(f"must be what wrap has returned; got {type(inner).__name__}", "optimizer")
@@ -416,6 +431,7 @@ class _TensorReader:
 
 
 def _log_failure(saving: Future[None]) -> None:
+    """Log the error of the finished checkpoint write `saving`, if it has failed."""
     error = saving.exception()
     if error is not None:
         log.error("A checkpoint was not written: %s", error)

@@ -71,8 +71,12 @@ class Launched:
 class ElasticPeers(Peers):
     """The strategy for workers that may fail or join. The worker is unconnected until `start`.
 
-    `same` holds the arguments of `wrap` that must agree on all workers, and `choices` the options
-    that the loop has chosen. `topology_of` returns the topology for a given set of present workers.
+    Args:
+        launched: This process's connection to the `decentral.launch` run.
+        same: The arguments of `wrap` that must be equal on all workers.
+        choices: The user's settings for `wrap`, as config sections.
+        topology_of: Returns the topology for a given set of present workers.
+        **options: Keyword arguments for `MethodState`.
     """
 
     has_one_group: ClassVar[bool] = False
@@ -107,7 +111,11 @@ class ElasticPeers(Peers):
         launched.peers = self
 
     def start(self, others: Mapping[str, Stateful]) -> None:
-        """Hold the first rendezvous. New workers copy the state of `others` from an old one."""
+        """Join the other workers in this worker's first rendezvous.
+
+        `others` holds objects such as schedulers, whose state new workers copy from an existing
+        worker.
+        """
         self._others = others
         self._elastic.rendezvous(may_join=True)
 
@@ -116,6 +124,10 @@ class ElasticPeers(Peers):
         return self.model.module
 
     def run_step(self, segment: Segment, skips: bool = False) -> None:
+        """Run the one step in `segment`. Schedule a rendezvous after a failure or on request.
+
+        If `skips` is True, the worker takes part in the exchange but takes no local step.
+        """
         if not self._rendezvous.number:
             raise UserError(
                 "the worker has not joined the others; loop over worker.steps(...), which waits for"
@@ -131,12 +143,14 @@ class ElasticPeers(Peers):
             self._elastic.owes_average, self._is_due = segment.global_average, True
 
     def uneven_inputs(self, announce_batch: Callable[[], None]) -> NoReturn:
+        """Raise UserError, because `optimizer.join()` is unsupported under `decentral.launch`."""
         raise UserError(
             "under decentral.launch, join() does not work; loop over worker.steps(loader, steps),"
             " which gives all workers the same number of batches"
         )
 
     def _follow_changes(self) -> None:
+        """Adapt to newly frozen or unfrozen parameters. Raise UserError for an added group."""
         if added := len(self.optimizers.param_groups) - self._groups:
             raise UserError(
                 "with decentral.launch, all parameter groups must be there before wrap, or new"
@@ -156,16 +170,21 @@ class ElasticPeers(Peers):
             self._elastic.rendezvous(may_join=True)
 
     def together(self, purpose: str, exchange: Callable[[], T]) -> T:
+        """Return the result of the collective `exchange`, retrying if a worker fails.
+
+        `purpose` is a label that must be equal on all workers.
+        """
         result, is_of_all = self._elastic.together(purpose, exchange)
         if not is_of_all:
             log.warning("Without the others at step %d, the mean is this model alone.", self.steps)
         return result
 
     def shared(self, text: str) -> str:
+        """Broadcast the first worker's `text`, such as a checkpoint id, and return it."""
         return self.together("saving", lambda: self.comm.share(text, 0, self.steps))
 
     def wait_for(self, saving: Future[None]) -> None:
-        """Wait until a checkpoint is written. If a worker fails meanwhile, it is abandoned."""
+        """Wait until the checkpoint is written, or is abandoned because a worker failed."""
         while self.on_any_process(not _has_ended(saving)):
             has_failure = self.on_any_process(self._rendezvous.has_failure)
             if has_failure and not self._elastic.rendezvous(may_join=False):
@@ -216,7 +235,11 @@ class ElasticPeers(Peers):
         return bool(self.replica_groups.sum(torch.tensor(float(value))) > 0)
 
     def connect(self, assignment: Assignment) -> PeerComm | None:
-        """Connect to the same shard of the model on the other workers. Return None on failure."""
+        """Connect to the workers that a rendezvous lists in `assignment`. Return None on failure.
+
+        On each of these workers, this process connects to the process that has the same model
+        shard.
+        """
         members, replica_groups = assignment.members, self._replica_groups_of(assignment)
         groups = consecutive_groups(len(members), self.algorithm.schedule.groups)
         connected = group_of_one(), None
@@ -234,6 +257,7 @@ class ElasticPeers(Peers):
         return comm
 
     def _replica_groups_of(self, assignment: Assignment) -> ReplicaGroups:
+        """Return this process's `ReplicaGroups` for the workers that a rendezvous has assigned."""
         members, every = [*assignment.members], self._launched.processes
         sizes = tuple(every[member] for member in members) if self.replica_groups.sizes else ()
         number = members.index(self._launched.worker)
@@ -241,7 +265,11 @@ class ElasticPeers(Peers):
 
     @torch.no_grad()
     def transfer_state(self, assignment: Assignment, comm: PeerComm) -> None:
-        """Give new workers the mean of the others, and take a global average that is due."""
+        """Switch to the new connection `comm` after a rendezvous, and initialize joining workers.
+
+        Joining workers receive the mean model and state of the existing workers. If `assignment`
+        says that a global average is due, all workers then take it.
+        """
         self.comm, self.model.replica_groups = comm, self._replica_groups_of(assignment)
         self.stops = assignment.stops
         self._is_due = False
@@ -277,7 +305,11 @@ class ElasticPeers(Peers):
         self._loaded_weights.forget()
 
     def _take_blank_state(self, module: nn.Module, root: int, is_new: bool) -> None:
-        """Give new workers an existing worker's step counts, and a zero state of the same shape."""
+        """Initialize joining workers from the worker `root`, with zeroed optimizer tensors.
+
+        Step counts, parameter groups and the state of objects such as schedulers are copied. All
+        workers must call this. `is_new` says whether this worker is joining.
+        """
         blank = None
         if self.comm.rank == root:
             tensors, rest = state_of(module, self)
@@ -311,7 +343,10 @@ class ElasticPeers(Peers):
         return [tensor for tensor in tensors if id(tensor) not in averaged]
 
     def _take_tensors(self, tensors: Sequence[Tensor], root: int, is_new: bool) -> None:
-        """Copy `tensors` from the worker `root` to the new workers, where they differ."""
+        """Copy `tensors` from the worker `root` to joining workers, skipping those already equal.
+
+        All workers must call this. `is_new` says whether this worker is joining.
+        """
 
         def exchange(local: Tensor) -> Tensor:
             copy = self.comm.copy_of(local, root, self.steps)

@@ -53,7 +53,11 @@ class AveragingOptimizer(torch.optim.Optimizer):
             strategy.resume(super().state_dict())
 
     def checkpoint_peers(self) -> Peers:
-        """Return the strategy for saving or loading. Raises UserError for a site."""
+        """Return the `Peers` object through which checkpoints are saved and loaded.
+
+        Raises:
+            UserError: If this worker is a site, whose model is stored in the bucket instead.
+        """
         if self.peers is None:
             raise UserError(IN_BUCKET)
         return self.peers
@@ -75,28 +79,37 @@ class AveragingOptimizer(torch.optim.Optimizer):
 
     @property
     def _step_supports_amp_scaling(self) -> bool:
-        """True for a GradScaler, so that it calls `step` on every worker, even after an infinity.
+        """Whether `step` handles scaled gradients itself: True, unless Lightning is the caller.
 
-        Lightning takes the same attribute to mean that it must not unscale gradients, and then
-        refuses to clip them. `step` accepts scaled and unscaled gradients, so for Lightning the
-        value is False. Only the caller's module distinguishes the two readers.
+        True makes a GradScaler call `step` on every worker, even after an overflow. Lightning would
+        refuse to clip gradients if it read True. `step` accepts scaled and unscaled gradients, so
+        both answers are safe.
         """
         package = sys._getframe(1).f_globals.get("__name__", "").partition(".")[0]
         return package not in ("lightning", "lightning_fabric", "pytorch_lightning")
 
     def confine_ddp(self) -> None:
-        """Restrict a DDP applied after `wrap` to this worker. All workers must call this."""
+        """Stop a DDP module that was created after `wrap` from averaging gradients across workers.
+
+        All workers must call this.
+        """
         self._ddp = DataParallel(self.strategy.model.module, self.strategy.replica_groups)
         self._ddp.confine()
 
     def follow_loop(self) -> None:
-        """Let the loop step the user's optimizers itself from now on, so `step` only exchanges."""
+        """Declare that the training loop steps the user's original optimizers itself from now on.
+
+        `step` then only exchanges with the other workers.
+        """
         self._optimizers.are_stepped_by_loop = True
         self._optimizers.expect_steps()
         self.strategy.start_early()  # the first `step` is too late to see the initial weights
 
     def add_batch(self, loss: float | Tensor = 0.0, tokens: int = 0) -> None:
-        """Add a batch's loss and tokens to the next `step`, which a trainer calls without them."""
+        """Accumulate a batch's loss and token count for the next `step`.
+
+        This is for trainers, which call `step` without arguments.
+        """
         total_loss, total_tokens = self._pending or (0.0, 0)
         loss = loss.detach().mean() if isinstance(loss, Tensor) else loss
         self._pending = total_loss + loss, total_tokens + tokens
@@ -156,6 +169,7 @@ class AveragingOptimizer(torch.optim.Optimizer):
         return GradScaling(bool(found_inf > 0), getattr(self, "grad_scale", None))
 
     def zero_grad(self, set_to_none: bool = True) -> None:
+        """Reset the gradients, unless Accelerate is still accumulating them."""
         if not self._optimizers.accumulates:
             super().zero_grad(set_to_none)
 
@@ -253,7 +267,7 @@ class AveragingOptimizer(torch.optim.Optimizer):
 
     @property
     def is_finished(self) -> bool:
-        """With `over`, whether the run has reached its `total_steps` or `total_tokens`."""
+        """Whether a run with sites has reached its `total_steps` or `total_tokens`."""
         return self.site is not None and self.site.is_finished
 
     def close(self) -> None:
@@ -338,9 +352,10 @@ class AveragingOptimizer(torch.optim.Optimizer):
 
     @property
     def state(self) -> dict[Tensor, dict[str, Any]]:  # pyright: ignore
-        """The state of your optimizers and of the method, by parameter and sharded like it.
+        """The per-parameter state of your optimizers, merged with the state of the method.
 
-        Any tool that saves a torch optimizer therefore saves the method's state too.
+        The method's tensors are sharded like their parameters. Any tool that saves a torch
+        optimizer therefore saves the method's state too.
         """
         return self.strategy.state()
 

@@ -7,7 +7,7 @@ from decentral.errors import require_attribute
 
 
 class Replaced:
-    """A set of overridden methods, for information that hooks lack, such as the loss of a step."""
+    """Temporarily overrides (monkey-patches) methods of other libraries' objects."""
 
     def __init__(self) -> None:
         self._before: list[tuple[Any, str, Any]] = []

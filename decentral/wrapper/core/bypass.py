@@ -17,7 +17,7 @@ _hooks: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()  # by optimizer, which
 
 
 def watch(optimizers: Iterable[Any]) -> None:
-    """Warn about repeated direct steps of these optimizers, until `stop_watching` is called."""
+    """Add hooks that warn if the loop steps these optimizers instead of the result of `wrap`."""
     for optimizer in optimizers:
         stop_watching([optimizer])
         with suppress(AttributeError):  # not all call torch's __init__
@@ -25,16 +25,20 @@ def watch(optimizers: Iterable[Any]) -> None:
 
 
 def stop_watching(optimizers: Iterable[Any]) -> None:
+    """Remove the warning hooks that `watch` added to these optimizers."""
     for optimizer in optimizers:
         if (hook := _hooks.pop(optimizer, None)) is not None:
             hook.remove()
 
 
 class _Warning:
+    """A step hook that warns if the loop steps its original optimizer, not the wrapped one."""
+
     def __init__(self) -> None:
         self._steps = count(1)
 
     def __call__(self, *_: Any) -> None:
+        """Count a direct step of the unwrapped optimizer, and warn when the count is `STEPS`."""
         if next(self._steps) == STEPS:
             log.warning(
                 "The loop steps the optimizer that it has given to wrap, so the workers do not"

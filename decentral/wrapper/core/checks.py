@@ -94,9 +94,9 @@ def check_no_master_weights(states: Mapping[Tensor, Mapping[str, Any]]) -> None:
 
 
 def check_scale(module: nn.Module) -> None:
-    """Raise UserError if a GradScaler scales the module's gradients.
+    """Raise UserError if Lightning Fabric scales the module's gradients with a GradScaler.
 
-    Call this function for steps that no GradScaler has invoked, where nothing would unscale them.
+    Call this in steps that do not go through a GradScaler, where the gradients would stay scaled.
     """
     if scaler_of(module) is not None:
         raise UserError(
@@ -182,19 +182,20 @@ class LoadedWeights:
         model.module.register_load_state_dict_pre_hook(_Hook(self._record_fingerprints))
 
     def _record_fingerprints(self) -> None:
+        """Hash the weights before `load_state_dict` changes them, unless already hashed."""
         if self._before is None:
             self._before = self._model.fingerprints()
 
     def forget(self) -> None:
-        """Discard any recorded load, because the method's state matches the current weights."""
+        """Forget any earlier `load_state_dict` on the model, so that `check` does not report it."""
         self._before = None
 
     def expect(self) -> None:
-        """Accept loads until the next `check`: they bring the weights for a loaded method state."""
+        """Allow the model to load weights until the next `check`, as it does when a run resumes."""
         self._is_expected = True
 
     def check(self) -> None:
-        """Raise UserError if a load changed the weights, unless they have been restored since."""
+        """Raise UserError if `load_state_dict` has changed the weights since the last check."""
         if self._is_expected:
             self._before, self._is_expected = None, False
         if self._before is not None and not torch.equal(self._before, self._model.fingerprints()):

@@ -33,8 +33,7 @@ class Collectives:
     def check(self, optimizer: torch.optim.Optimizer) -> None:
         """Raise UserError if the optimizer holds a process group that spans several workers.
 
-        The optimizer's attributes and their attributes are searched. `step` detects such a group
-        only once it is used, which may be late in a run.
+        This searches the optimizer's attributes, two levels deep, to fail before the group is used.
         """
         parts = [*vars(optimizer).values()]
         parts += [inner for part in parts for inner in getattr(part, "__dict__", {}).values()]
@@ -69,6 +68,7 @@ class Collectives:
         return counts
 
     def _check_group(self, group: dist.ProcessGroup, optimizer: torch.optim.Optimizer) -> None:
+        """Raise UserError if the optimizer's `group` has a rank that trains another model."""
         ranks = dist.get_process_group_ranks(group)
         if not {*ranks} <= self._ranks:
             raise UserError(

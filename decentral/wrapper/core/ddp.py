@@ -93,6 +93,7 @@ class DataParallel:
                 )
 
     def _spans_workers(self, module: DistributedDataParallel | FullyShardedDataParallel) -> bool:
+        """Return whether the module's process group includes a rank outside this worker."""
         return not {*_ranks(module)} <= {*self._replica_groups.local_ranks}
 
 
@@ -130,5 +131,6 @@ def _find_ddp_modules(model: nn.Module) -> list[DistributedDataParallel]:
 
 
 def _ranks(module: DistributedDataParallel | FullyShardedDataParallel) -> list[int]:
+    """Return the global ranks of the module's process group."""
     group: Any = module.process_group
     return dist.get_process_group_ranks(group)

@@ -23,7 +23,10 @@ def epoch_order(samples: int, seed: int | None, epoch: int) -> Tensor:
 
 
 def check_plain_iteration(loader: DataLoader[Any], caller: str) -> None:
-    """Raise UserError if a subclass of DataLoader has its own `__iter__`, which would not run."""
+    """Raise UserError if `loader` overrides `__iter__`, which a rebuilt DataLoader would bypass.
+
+    `caller` names the API that rebuilds the loader, for the error message.
+    """
     package = type(loader).__iter__.__module__.partition(".")[0]
     if package not in ("torch", "torchdata", "accelerate"):
         raise UserError(
@@ -33,10 +36,11 @@ def check_plain_iteration(loader: DataLoader[Any], caller: str) -> None:
 
 
 def _inspect_sampler(sampler: Any, caller: str) -> tuple[int, bool]:
-    """Return how many leading samples of the dataset the sampler yields, and whether it shuffles.
+    """Return the number of samples that `sampler` yields per epoch, and whether it shuffles.
 
     Raises:
-        UserError: If an epoch of the sampler is anything but each of these samples once.
+        UserError: Unless it is a SequentialSampler, or a RandomSampler that yields each sample
+            once. The message names the API `caller`.
     """
     iterate = getattr(type(sampler), "__iter__", None)
     got = type(sampler).__name__
@@ -70,10 +74,11 @@ class Data(NamedTuple):
 
     @classmethod
     def of(cls, source: Source, caller: str) -> "Data":
-        """Validate `source` and describe it.
+        """Validate `source`, a DataLoader or a function from index to batch, and wrap it in `Data`.
 
         Raises:
-            UserError: If `source` cannot be partitioned among workers. The message names `caller`.
+            UserError: If `source` cannot be split among workers. The message names the API
+                `caller`.
         """
         if not isinstance(source, DataLoader):
             if callable(source):

@@ -37,21 +37,29 @@ class ModelAverager(Protocol):
         ...
 
     def mean_model(self, local: Sequence[Tensor], with_copies: bool) -> list[Tensor]:
-        """Return the common model of all workers.
+        """Return the mean of all workers' models, as flat tensors.
 
         Args:
-            local: The result of `copy_model`.
-            with_copies: Whether the user's copies of the model are averaged afterwards.
+            local: This worker's model, from `copy_model`.
+            with_copies: Whether the caller will also average copies of the model, such as an EMA.
         """
         ...
 
     def means_of_different(self, tensors: Sequence[Tensor]) -> tuple[list[Tensor], list[Tensor]]:
-        """Return the tensors that differ between workers, and this process's shard of each mean."""
+        """Average those of `tensors` that differ between workers, without modifying them.
+
+        Returns:
+            The tensors that differ, and the local shard of the mean of each.
+        """
         ...
 
 
 class Mean:
-    """Sets the model and its `copies` to the mean of all workers. All workers must create one."""
+    """Sets the model to the mean of all workers until `undo`. All workers must create one.
+
+    `strategy` computes the mean. `copies` are further modules or tensors to average, such as an
+    EMA.
+    """
 
     @torch.no_grad()
     def __init__(self, strategy: ModelAverager, copies: Sequence[Copy] = ()):
@@ -81,11 +89,10 @@ class Mean:
 
     @torch.no_grad()
     def undo(self, keep_modified: bool = False) -> None:
-        """Restore the worker's local values.
+        """Replace the mean in the model by the values that this worker had before averaging.
 
         Args:
-            keep_modified: Whether tensors that were modified since they were set to the mean keep
-                their current values.
+            keep_modified: If True, tensors that were modified after averaging keep their values.
         """
         kept = {}
         if keep_modified:
@@ -99,7 +106,10 @@ class Mean:
 
     @contextmanager
     def undone(self, keep_modified: bool = False) -> Iterator[None]:
-        """Restore the worker's local values, as `undo` does, for the duration of a block."""
+        """Put this worker's own values back into the model for a block, then restore the mean.
+
+        If `keep_modified` is True, tensors that were modified after averaging keep their values.
+        """
         present = self.strategy.copy_model(), self._copy_others()
         self.undo(keep_modified)
         try:
@@ -113,10 +123,11 @@ class Mean:
         return [*model.named.values(), *model.buffer_tensors(), *self._others]
 
     def _take_fingerprints(self) -> Tensor:
+        """Return a hash of each averaged tensor, to detect later modifications."""
         return fingerprints(self._tensors(), self.strategy.model.parameters.device)
 
     def _warn_of_added_buffers(self) -> None:
-        """Warn if buffers that were registered after `wrap`, such as pruning masks, differ."""
+        """Warn if a buffer added after `wrap`, such as a pruning mask, differs between workers."""
         model = self.strategy.model
         known = {*map(id, model.buffer_tensors())}
         added = {name: b for name, b in float_buffers(model.module).items() if id(b) not in known}
@@ -130,16 +141,18 @@ class Mean:
             )
 
     def _copy_others(self) -> list[Tensor]:
+        """Clone the local shards of the extra averaged tensors, such as those of an EMA."""
         return [local(tensor).detach().clone() for tensor in self._others]
 
     @torch.no_grad()
     def _set(self, flat: Sequence[Tensor], others: Sequence[Tensor]) -> None:
+        """Write `flat` into the model, and `others` into the extra tensors, such as an EMA."""
         self._reshard()
         self.strategy.set_model(flat)
         copy_tensors(others, self._others)
 
     def _reshard(self) -> None:
-        """Reshard FSDP copies, which may expose gathered parameters after a forward pass."""
+        """Call FSDP's `reshard` on the user's copies of the model, such as an EMA."""
         for copy in self._copies:
             for module in copy.modules() if isinstance(copy, nn.Module) else ():
                 if isinstance(module, FSDPModule):
@@ -149,7 +162,7 @@ class Mean:
 def _pruned_weights(model: nn.Module) -> list[Tensor]:
     """Return the masked weights that `torch.nn.utils.prune` has cached in the last forward pass.
 
-    Further pruning ranks these rather than the parameters, so they must hold the mean too.
+    They need averaging too, because further pruning reads them instead of the parameters.
     """
     cached = [
         vars(module).get(name.removesuffix("_mask"))

@@ -112,14 +112,14 @@ class UserModel:
         return not trained == {id(p) for p in self._all if p.requires_grad} == self._averaged_ids
 
     def gather(self, parameters: bool = True, buffers: bool = True) -> None:
-        """Copy the model into the flat tensors."""
+        """Copy the model's parameters and/or buffers into the flat tensors."""
         if parameters:
             self._shards.collect(self._parameters, self.parameters)
         if buffers:
             self._buffer_shards.collect(self.buffer_tensors(), self.buffers)
 
     def scatter(self, parameters: bool = True, buffers: bool = True) -> None:
-        """Copy the flat tensors into the model."""
+        """Copy the flat parameters and/or buffers back into the model."""
         if parameters:
             self._reshard()
             self._shards.distribute(self.parameters, self._parameters)
@@ -149,14 +149,14 @@ class UserModel:
         return [local(p.grad) for p in self._parameters if p.grad is not None]
 
     def fingerprints(self) -> Tensor:
-        """Return the `fingerprint` of the local shard of each averaged parameter, of shape [P]."""
+        """Return an int64 hash of the local shard of each averaged parameter, of shape [P]."""
         return fingerprints(self._parameters, self.parameters.device)
 
     def whole_fingerprints(self, tensors: Sequence[Tensor | None]) -> Tensor:
-        """Return one fingerprint per tensor (0 for None) that is comparable across workers.
+        """Return one int64 hash per tensor (0 for None) that is comparable across workers.
 
-        If workers may be sharded differently, this is the fingerprint of the full tensor, and
-        otherwise of the local shard. All processes of the worker must call this method.
+        The hash covers the local shard if all workers are sharded alike, and otherwise the full
+        tensor. All processes of the worker must call this method.
         """
         groups = self.replica_groups
         device = self.parameters.device
@@ -184,13 +184,13 @@ class UserModel:
                 parameter.grad = gradient
 
     def views(self, flat: Tensor) -> Iterable[Tensor]:
-        """Split `flat`, laid out like `parameters`, into one view per parameter of `named`."""
+        """Split `flat`, laid out like the flat parameters, into one view per averaged parameter."""
         return self._shards.views(flat)
 
     def shards(self, flat: Tensor) -> list[Tensor]:
-        """Convert `flat`, laid out like `parameters`, to the local shard of each parameter.
+        """Split `flat`, laid out like the flat parameters, into the local shard of each parameter.
 
-        Unlike `views`, this undoes resharding, so the shapes match the model's local tensors.
+        The shapes match the model's local tensors, even if workers exchange a different sharding.
         """
         return self._shards.shards(flat)
 
@@ -202,10 +202,15 @@ class UserModel:
         return self._shards.collect(tensors, flat).to(device)
 
     def __call__(self, step: int) -> Tensor:
+        """Stand in for a replica's gradient computation, which the user's `backward` has done.
+
+        This clears `.grad` of the flat parameters, and returns a dummy loss of 0.
+        """
         self.parameters.grad = None  # the gradient is in the model's own parameters
         return self._loss  # always 0, because the user's loop tracks the loss
 
     def losses(self, step: int) -> Tensor:
+        """Raise AssertionError: only gradient-free methods call this, and `wrap` rejects them."""
         raise AssertionError("wrap refuses methods without gradients")
 
     def _reshard(self) -> None:
@@ -278,14 +283,14 @@ def averaged_buffers(module: nn.Module) -> Iterator[tuple[nn.Module, str]]:
 
 
 def float_buffers(module: nn.Module) -> dict[str, Tensor]:
-    """Return the tensors of `averaged_buffers`, by their full names."""
+    """Return the module's persistent floating-point buffers, by their full names."""
     prefixes = {id(part): f"{name}." if name else "" for name, part in module.named_modules()}
     buffers = averaged_buffers(module)
     return {prefixes[id(part)] + name: part.get_buffer(name) for part, name in buffers}
 
 
 def fingerprints(tensors: Sequence[Tensor | None], device: torch.device) -> Tensor:
-    """Return the `fingerprint` of each tensor's local shard (0 for None), of shape [T]."""
+    """Return an int64 hash of each tensor's local shard (0 for None), of shape [T]."""
     hashes = torch.zeros(len(tensors), dtype=torch.int64, device=device)
     for entry, tensor in zip(hashes, tensors, strict=True):
         if tensor is not None:
@@ -337,7 +342,7 @@ def shaped_like(tensor: Tensor, shard: Tensor) -> Tensor:
 
 
 def is_counted_here(parameter: Tensor, replica_group: Sequence[int]) -> bool:
-    """Return whether this process is the first in the replica group to hold its parameter shard.
+    """Return whether this is the first rank in `replica_group` with its shard of `parameter`.
 
     Sums over the whole model use this to count replicated shards only once.
     """

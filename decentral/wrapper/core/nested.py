@@ -14,7 +14,10 @@ KEY = "decentral_nested"  # in a state dict
 
 
 def state_of_nested(optimizers: Sequence[Optimizer]) -> dict[str, Any]:
-    """Return the entries to add to the state dict of `optimizers`, if they have nested ones."""
+    """Return extra state dict entries for the inner optimizers of `optimizers`, or {} if none.
+
+    ZeroRedundancyOptimizer, for example, keeps its state in an inner optimizer.
+    """
     states = {
         name: {"parameters": places, "state": inner.state_dict()["state"]}
         for name, (inner, places) in _nested(optimizers).items()
@@ -24,7 +27,7 @@ def state_of_nested(optimizers: Sequence[Optimizer]) -> dict[str, Any]:
 
 
 def load_nested(optimizers: Sequence[Optimizer], state_dict: Mapping[str, Any]) -> None:
-    """Load the entries that `state_of_nested` added to a state dict."""
+    """Restore the inner optimizers of `optimizers` from the entries of `state_of_nested`."""
     nested = _nested(optimizers)
     for name, saved in state_dict.get(KEY, {}).items():
         inner, places = nested.get(name, (None, None))
@@ -40,7 +43,11 @@ def load_nested(optimizers: Sequence[Optimizer], state_dict: Mapping[str, Any]) 
 
 
 def _nested(optimizers: Sequence[Optimizer]) -> dict[str, tuple[Optimizer, list[int]]]:
-    """Map a name to each nested optimizer and the indices of its parameters in the outer one."""
+    """Find the optimizers that are attributes of `optimizers`, as in ZeroRedundancyOptimizer.
+
+    Returns:
+        By name, each inner optimizer and the indices of its parameters in the outer optimizer.
+    """
     found = {}
     for number, outer in enumerate(optimizers):
         for name, inner in vars(outer).items():

@@ -35,10 +35,14 @@ class Position:
         return self._pending_average is not None
 
     def add_loss(self, loss: float | Tensor) -> None:
+        """Add a step's `loss` to the sum of losses since the last global average."""
         self._loss += loss.detach() if isinstance(loss, Tensor) else loss
 
     def report_to_schedule(self, lr: float) -> None:
-        """Report a pending global average to the schedule when a step with rate `lr` begins."""
+        """Pass the step and loss of the last global average to the averaging schedule, only once.
+
+        `lr` is the learning rate of the step that is about to begin.
+        """
         if self._pending_average is not None:
             self._schedule.observe(*self._pending_average, lr)
             self._pending_average = None
@@ -66,7 +70,7 @@ class Position:
             self._steps_since_average = 0
 
     def tensor(self, workers: int, number: int, bytes_sent: int) -> Tensor:
-        """Pack the position into one float64 tensor, as torch.distributed.checkpoint requires.
+        """Pack the step counts, the schedule's state and the arguments into one float64 tensor.
 
         Args:
             workers: Number of workers.
@@ -82,7 +86,11 @@ class Position:
         )
 
     def load(self, saved: Tensor) -> tuple[int, int, int]:
-        """Restore the position from a packed `tensor`, and return (workers, number, bytes_sent)."""
+        """Restore the step counts and the schedule's state from `saved`, a result of `tensor`.
+
+        Returns:
+            The saved number of workers, index of the worker, and number of bytes sent.
+        """
         if len(saved) != HEADER_LENGTH + len(self._schedule.state):
             raise UserError(
                 "the optimizer's state is that of another averaging schedule; call wrap as in the"
@@ -94,7 +102,11 @@ class Position:
         return workers, number, sent
 
     def load_schedule(self, saved: Tensor, with_average: bool = True) -> None:
-        """Restore the schedule's state, and the pending global average if `with_average` is set."""
+        """Restore the averaging schedule's state from `saved`, a result of `tensor`.
+
+        `with_average` also restores the record of a global average not yet reported to the
+        schedule.
+        """
         step, loss, _, *schedule = saved.tolist()[5:]
         if with_average:
             self._pending_average = None if step == -2 else (int(step), loss)
@@ -103,16 +115,19 @@ class Position:
 
 
 def has_begun(saved: Tensor) -> bool:
-    """Return whether a `Position.tensor` records at least one completed step."""
+    """Return whether the progress tensor `saved` records at least one completed step."""
     return completed_steps(saved) > 0
 
 
 def completed_steps(saved: Tensor) -> int:
-    """Return the number of completed steps in a `Position.tensor`."""
+    """Return the number of completed steps in `saved`, a result of `Position.tensor`."""
     return int(saved[2].clamp(max=torch.finfo(saved.dtype).max))  # float16 may have overflowed
 
 
 def survives_rounding(saved: Tensor) -> bool:
-    """Return whether a `Position.tensor` cast below float64 is exact enough to resume from."""
+    """Return whether a run can resume from the progress tensor `saved` after a cast from float64.
+
+    That requires float32, fewer than 2**24 steps, and an averaging schedule without state.
+    """
     has_schedule = len(saved) > HEADER_LENGTH
     return saved.dtype == torch.float32 and completed_steps(saved) < 2**24 and not has_schedule

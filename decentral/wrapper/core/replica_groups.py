@@ -69,9 +69,10 @@ class ReplicaGroups(NamedTuple):
         return self.sum(values).div_(len(self.local_ranks))
 
     def share(self, values: Tensor) -> Tensor:
-        """Broadcast `values` in place from the first process, if this worker has idle processes.
+        """Broadcast `values` in place from this worker's first process to its idle processes.
 
-        Idle processes do not exchange with other workers, so they get the results this way.
+        Idle processes take no part in exchanges with other workers, so they receive the results
+        this way. Without idle processes, this does nothing.
         """
         return values if self.leaders is None else self.leaders.share(values)
 
@@ -102,7 +103,7 @@ class ReplicaGroups(NamedTuple):
 
     @property
     def reshards(self) -> bool:
-        """Whether this worker's processes move shards among themselves for each exchange."""
+        """Whether this worker must gather its shards onto fewer processes for each exchange."""
         return self.leaders is not None and self.leaders.has_idle
 
     def shards(self, tensors: Sequence[Tensor]) -> Shards:
@@ -191,7 +192,16 @@ def create_comm(
     survives_failure: bool = False,
     advice: str = "",
 ) -> PeerComm:
-    """Create the communicator between this process and its counterparts on the other workers."""
+    """Create the communicator between this process and its counterparts on the other workers.
+
+    Args:
+        replica_groups: The position of this process among the workers.
+        mixing: The mixing matrices, or None if neighbours do not average.
+        transport: Moves the tensors.
+        own_group: The process group of this worker's group, if the method averages in groups.
+        survives_failure: Whether a failed exchange is recorded instead of raising PeerError.
+        advice: Text to include in the message of a PeerError.
+    """
     leaders = replica_groups.leaders
     make = PeerComm
     if leaders is not None and leaders.has_idle:
@@ -200,7 +210,7 @@ def create_comm(
 
 
 def replica_group_of_site() -> ReplicaGroups:
-    """Return the replica group of a site: all processes train one model, which rank 0 sends."""
+    """Return the replica group of a site: all processes train one model, and rank 0 uploads it."""
     local_ranks = list(range(dist.get_world_size()))
     if len(local_ranks) == 1:
         return ReplicaGroups([0], local_ranks, 0, None, None)
@@ -229,6 +239,7 @@ def launched_replica_groups(worker: int, processes: Sequence[int]) -> ReplicaGro
 
 
 def _process_group(mesh: DeviceMesh | dist.ProcessGroup | None) -> dist.ProcessGroup | None:
+    """Return the process group of the `mesh` argument of `wrap`. A DeviceMesh must be 1-D."""
     if isinstance(mesh, DeviceMesh):
         if mesh.ndim != 1:
             raise UserError(
@@ -259,8 +270,8 @@ def open_exchange_group(
 ) -> dist.ProcessGroup | None:
     """Return the process group in which workers exchange tensors on `device`.
 
-    If the workers use gloo and the latency between them is high, this opens a dedicated group. None
-    stands for the default group, all of whose processes must call this function.
+    None stands for the default group. If the workers use gloo and the latency between them is high,
+    this opens a dedicated group. All processes must call this function.
     """
     group = replica_groups.group or dist.group.WORLD
     assert group is not None, "torch.distributed is initialised"
@@ -291,7 +302,7 @@ def open_exchange_group(
 
 
 def open_header_group(replica_groups: ReplicaGroups, timeout_s: float) -> dist.ProcessGroup | None:
-    """Open a gloo group for the headers of `Transport`, if the workers' group needs one.
+    """Open a gloo group for message headers, with which workers verify that exchanges match.
 
     All processes of the default group must call this function.
 

@@ -21,11 +21,12 @@ from decentral.training.flat_model import copy_tensors, local
 class Shards:
     """The layout, in one flat tensor, of the shards of `tensors` that this process exchanges.
 
-    If the worker has no idle process, these are the local shards of the tensors. Otherwise all
-    processes of the worker must call the methods together.
+    Usually these are the local shards of the tensors. If `leaders` says that only some processes of
+    the worker (the leader ranks) exchange with other workers, the data is resharded onto these
+    ranks. All processes of the worker must then call the methods together.
 
-    Every leader rank holds a full copy of an unsharded tensor, and idle processes receive it from a
-    leader rank.
+    Every leader rank holds a full copy of an unsharded tensor, and the other (idle) processes
+    receive it from a leader rank.
     """
 
     def __init__(self, tensors: Sequence[Tensor], leaders: LeaderRanks | None = None):
@@ -92,7 +93,10 @@ class Shards:
         return [tensor.to(flat.device) for tensor in local_tensors]
 
     def _shape(self, local_tensor: Tensor, rows: int | None) -> torch.Size:
-        """Return the shape of the shard that this process exchanges of a tensor."""
+        """Return the shape of the part of a tensor that this process exchanges with other workers.
+
+        `rows` is the first dimension of the full tensor, or None if the tensor is not sharded.
+        """
         leaders = self._leaders
         assert leaders is not None, "checked"
         if rows is None:
@@ -103,12 +107,15 @@ class Shards:
     def _pieces(
         self, tensors: Sequence[Tensor], are_shards: bool, distributing: bool
     ) -> list[list[Tensor]]:
-        """List, for each process of the worker, the slices of `tensors` exchanged with it.
+        """List the slices of `tensors` to send to, or receive from, each process of this worker.
+
+        Leader ranks are the processes that exchange with other workers.
 
         Args:
             tensors: One tensor for each tensor of the layout.
-            are_shards: True for the leader ranks' shards, False for the model's local tensors.
-            distributing: True when data moves from the leader ranks to all processes.
+            are_shards: True if `tensors` are a leader rank's shards, False if the model's local
+                ones.
+            distributing: True if data moves from the leader ranks to all processes, False if back.
         """
         leaders = self._leaders
         by_process = []

@@ -40,8 +40,8 @@ def by_parameter(
 ) -> dict[Tensor, State]:
     """Split the method's flat state tensors into one state dictionary per parameter.
 
-    Every parameter also stores `progress`. Tensors that are not shaped like the flat model are
-    stored unsplit with the first parameter.
+    Each dictionary also gets `progress`, the tensor of step counts. Tensors that are not shaped
+    like the flat model are stored unsplit with the first parameter.
     """
     states: dict[Tensor, State] = {p: {PREFIX + PROGRESS: progress} for p in model.named.values()}
     for name, tensor in sorted(method_state.items()):
@@ -56,7 +56,11 @@ def by_parameter(
 def exact_numbers(
     method_state: Mapping[str, Tensor], progress: Tensor, others: Mapping[str, float]
 ) -> State:
-    """Return `progress`, the state's dtypes and `others` as numbers, which loading preserves."""
+    """Return optimizer state entries that hold Python numbers, which `load_state_dict` never casts.
+
+    The entries record the values of the `progress` tensor, the dtype of each tensor in
+    `method_state`, and the named numbers in `others`.
+    """
     numbers = {f"{PROGRESS}_{index}": number for index, number in enumerate(progress.tolist())}
     for name, tensor in method_state.items():
         if tensor.dtype in DTYPES:
@@ -111,9 +115,9 @@ def restore_dtypes(states: Sequence[State]) -> tuple[Tensor | None, dict[str, fl
 
 
 def loaded_progress(optimizers: Sequence[torch.optim.Optimizer]) -> Tensor | None:
-    """Return the progress tensor that the user's optimizers loaded before `wrap`.
+    """Return the tensor of step counts from a state that `optimizers` loaded before `wrap`.
 
-    The result is None if they loaded none, or if it records no completed step.
+    The result is None if they loaded no such tensor, or if it records no completed step.
 
     Raises:
         UserError: If loading has rounded the method's state.
@@ -128,7 +132,7 @@ def loaded_progress(optimizers: Sequence[torch.optim.Optimizer]) -> Tensor | Non
 
 
 def clear_method_state(optimizer: torch.optim.Optimizer) -> None:
-    """Remove the method's state from an unwrapped optimizer."""
+    """Remove the entries that decentral has added from the state of a plain torch optimizer."""
     for state in optimizer.state.values():
         for key in [key for key in state if _is_method_key(key)]:
             del state[key]
@@ -136,10 +140,10 @@ def clear_method_state(optimizer: torch.optim.Optimizer) -> None:
 
 
 def add_step_zero(states: Collection[State]) -> None:
-    """Add `step = 0` to states that hold only method state, if any other state has a `step`.
+    """Add `step = 0` to each per-parameter state that holds only decentral's own entries.
 
-    Such states belong to parameters that have had no gradient yet. Adam and similar optimizers
-    require `step` in every non-empty state that they load before `wrap`.
+    Such a parameter has had no gradient yet, but optimizers like Adam require `step` in every
+    non-empty state that they load. Nothing is added if no state has a `step`.
     """
     if any("step" in state for state in states):
         for state in states:
@@ -148,12 +152,13 @@ def add_step_zero(states: Collection[State]) -> None:
 
 
 def _remove_step_zero(state: State) -> None:
-    """Undo `add_step_zero` in a state from which the method's entries have been removed."""
+    """Empty a parameter's `state` if its only entry is the placeholder `step = 0`."""
     if state.keys() == {"step"} and state["step"] == 0:
         state.clear()
 
 
 def _is_method_key(key: Any) -> bool:
+    """Return whether a key of an optimizer's per-parameter state was added by decentral."""
     return isinstance(key, str) and key.startswith(PREFIX)
 
 

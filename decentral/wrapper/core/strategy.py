@@ -87,26 +87,30 @@ class Strategy(ABC):
 
     @abstractmethod
     def resume(self, state_dict: dict[str, Any]) -> None:
-        """Continue from a state loaded before `wrap`. All workers must call this."""
+        """Resume from an optimizer state loaded before `wrap`. All workers must call this."""
 
     def state(self) -> dict[Tensor, State]:
-        """Return the state of the optimizers and the method, by parameter and sharded like it."""
+        """Return the per-parameter state of the user's optimizers and of the method."""
         state = self.optimizers.state
         for parameter, of_method in (self._method_state() if self._has_state else {}).items():
             state[parameter] = state.get(parameter, {}) | of_method
         return state
 
     def start_early(self) -> None:
-        """Begin the run at the current weights, for loops that change them before `step`."""
+        """Take the current weights as the run's initial model now, instead of in the first `step`.
+
+        This is for loops that update the weights before they call `step`.
+        """
         if self.is_new:
             self.restart()
             self._mark_started()
 
     def initialize_state(self) -> bool:
-        """Handle a dummy step that a library takes only to create the optimizers' state.
+        """Detect and run the dummy step with which torch's checkpointing creates optimizer state.
 
         Returns:
-            Whether the current step is such a step. If not, nothing is done.
+            True if this was such a step (zero learning rate and gradients). Otherwise nothing is
+            done.
         """
         if not (self.is_new and only_creates_state(self.model, self.optimizers.param_groups)):
             return False
@@ -141,11 +145,17 @@ class Strategy(ABC):
             self._take_first_step(loss, tokens)
 
     def _mark_started(self) -> None:
+        """Record that the run has begun, so that `state` includes the method's state."""
         self.is_new = False
         self._has_state = True
 
     def _take_first_step(self, loss: float | Tensor | None, tokens: float | Tensor) -> None:
-        """Take this process's first step, and verify what the user's optimizers do in it."""
+        """Take this process's first step, with one-time checks of the user's setup.
+
+        Raises:
+            UserError: If an optimizer keeps master weights that would overwrite averages, or if the
+                worker's processes do not synchronize their gradients.
+        """
         if not self._keeps_one_model:
             self.optimizers.after_first_step = check_no_master_weights
         gradients_differ = (
@@ -169,7 +179,10 @@ class Strategy(ABC):
 
     @abstractmethod
     def _skip_on_overflow(self, found_inf: bool) -> bool:
-        """Agree with the processes concerned whether to skip this step, and return the decision."""
+        """Return whether to skip this step because a GradScaler found an overflow on some process.
+
+        `found_inf` says whether this process's gradients have overflowed.
+        """
 
     @abstractmethod
     def _begin_run(self) -> None:

@@ -31,15 +31,16 @@ def scaler_of(wrapped: Any) -> Any:
 
 
 class UserOptimizers:
-    """One or several optimizers of a model.
+    """Presents the user's optimizers as one optimizer of the flat parameters x.
 
-    They use the gradients from `backward`, or x.grad if a step rule has set it.
+    They use the gradients from `backward`, or x.grad if the method has set it.
 
     Schedule-free optimizers train the parameters y and keep a second sequence z. The model to
-    evaluate is x, with y = b x + (1 - b) z; their `train` and `eval` put y or x into the
+    evaluate is w, with y = b w + (1 - b) z; their `train` and `eval` put y or w into the
     parameters. Averaging such models means averaging both the parameters and z.
 
-    `moves_x_first` says whether the step rule may change x before it calls `step`.
+    `collectives` checks that a step does not communicate with other workers. `moves_x_first` says
+    whether the method may change x before it calls `step`.
     """
 
     def __init__(
@@ -61,7 +62,7 @@ class UserOptimizers:
         bypass.watch(self._optimizers)
 
     def expect_steps(self) -> None:
-        """Stop warning about direct steps, because the loop does use the wrapped optimizer."""
+        """Disable the warning that the loop steps its original optimizer, not the wrapped one."""
         bypass.stop_watching(self._optimizers)
 
     @property
@@ -84,7 +85,10 @@ class UserOptimizers:
 
     @contextmanager
     def exchanging(self) -> Iterator[None]:
-        """Make `state` hold, for a block, the writable tensors that this process exchanges."""
+        """Expose the optimizers' state, within a block, in the sharding that workers exchange.
+
+        In-place changes to the tensors of `state` reach the optimizers by the end of the block.
+        """
         state, moved = self.state, []
         for of_parameter in state.values() if self._model.reshards else ():
             for name, tensor in sorted(of_parameter.items()):
@@ -145,10 +149,10 @@ class UserOptimizers:
             self.set_mode(trains)
 
     def remembered_models(self, parameters: Iterable[Tensor]) -> list[Tensor]:
-        """Return the sequence z of each of `parameters` that a schedule-free optimizer trains.
+        """Return z, a schedule-free optimizer's second copy of the weights, for `parameters`.
 
-        Each z is sharded like its parameter. Before z exists, a copy of the parameter is returned,
-        because z starts from it.
+        Parameters of other optimizers are omitted. Each z is sharded like its parameter. If z does
+        not exist yet, a copy of the parameter, its initial value, is returned.
         """
         free = [each for each in self._optimizers if is_schedule_free(each)]
         state_of = {p: each.state for each in free for g in each.param_groups for p in g["params"]}
@@ -157,7 +161,7 @@ class UserOptimizers:
 
     @torch.no_grad()
     def average_remembered(self, average: Callable[[Tensor], Any]) -> None:
-        """Apply the in-place `average` to the sequence z of schedule-free optimizers."""
+        """Call `average` in place on z, a schedule-free optimizer's second set of weights."""
         models = self.remembered_models(self._model.named.values())
         if models:
             shards = self._model.replica_groups.shards(models)
@@ -172,6 +176,7 @@ class UserOptimizers:
                 local(value).nan_to_num_(0.0, 0.0, 0.0)
 
     def add_param_group(self, group: dict[str, Any]) -> None:
+        """Add `group` to the user's optimizer. Raise UserError if there are several optimizers."""
         if len(self._optimizers) > 1:
             raise UserError(
                 "one of several optimizers must get the parameter group; call its own"
@@ -180,7 +185,7 @@ class UserOptimizers:
         self._optimizers[0].add_param_group(group)
 
     def nested_state(self) -> dict[str, Any]:
-        """Return the extra entries of a state dict for optimizers nested inside the user's."""
+        """Return extra state dict entries for inner optimizers, as ZeroRedundancyOptimizer has."""
         return state_of_nested(self._optimizers)
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:

@@ -34,7 +34,10 @@ def make_equal(
 def parts_by_parameter(
     replica: SynchronousReplica, model: UserModel
 ) -> dict[str, dict[Tensor, Tensor]]:
-    """Split each tensor of `replica.state` that is shaped like x into one view per parameter."""
+    """Split each of the method's model-sized state tensors into one view per parameter.
+
+    The result maps the name of the state tensor, and then the parameter, to the view.
+    """
     return {
         name: dict(zip(model.named.values(), model.views(tensor), strict=True))
         for name, tensor in replica.state.items()
@@ -50,7 +53,8 @@ def carry_over(
 ) -> None:
     """Copy the method's state from the `old` replica to the `new` one for their common parameters.
 
-    Other parameters keep the initial state. State that belongs to old messages is dropped.
+    `parts` is the old state, from `parts_by_parameter`. Added parameters keep their initial state.
+    State that is not model-sized is copied only if `new` already has an entry of that name.
     """
     for name, tensor in old.state.items():
         if name not in parts:

@@ -35,13 +35,20 @@ from decentral.wrapper.peers.pace import MeasuredPace
 
 
 class ReshardingRepair(Repair):
-    """A `Repair` for a worker that reshards, whose processes move the optimizer state together."""
+    """Recovers a worker whose model is not finite, if it reshards its state for exchanges.
+
+    `workers` holds the worker's index, for warnings.
+    """
 
     def __init__(self, workers: Sequence[int], model: UserModel, optimizers: UserOptimizers):
         super().__init__(workers, model.layout.name_at)
         self._sum, self._optimizers = model.replica_groups.sum, optimizers
 
     def __call__(self, replica: SynchronousReplica) -> None:
+        """Recover workers that the last average excluded because their models were not finite.
+
+        All processes of this worker must call this, because they reshard the optimizer state.
+        """
         found = replica.comm.left_out is not None or replica.comm.masked is not None
         if self._sum(torch.tensor(float(found), device=replica.x.device)) > 0:
             with self._optimizers.exchanging():
@@ -49,7 +56,9 @@ class ReshardingRepair(Repair):
 
 
 class MethodState:
-    """The replica of the averaged parameters, the position in the run, and the workers' pace.
+    """Holds the method's replica of the model, the step counts, and the measured worker speed.
+
+    The keyword arguments come from `wrap`. `by_speed` is True if slow workers skip steps.
 
     Attributes:
         has_moved: Whether the loaded state came from another worker. It is None once the workers
@@ -111,7 +120,10 @@ class MethodState:
         )
 
     def by_parameter(self, comm: PeerComm, is_new: bool) -> dict[Tensor, State]:
-        """Return the method's state in an optimizer's layout. `is_new` means before any step."""
+        """Return the method's state as one dictionary per parameter, like `Optimizer.state`.
+
+        `is_new` says that no step has been taken. Zeros then stand in for state that comes later.
+        """
         replica, rule = self.replica, self._algorithm.rule
         remembered = dict(replica.state)
         if is_new:  # what it will have, for torch.distributed.checkpoint to load into
@@ -157,7 +169,7 @@ class MethodState:
         return True
 
     def forget_place(self) -> None:
-        """Drop the state that depends on this worker's rank."""
+        """Drop the entries of the method's state that depend on this worker's rank."""
         rule, state = self._algorithm.rule, self.replica.state
         for name in [*state] if rule.starts_anew else rule.of_place:
             state.pop(name, None)

@@ -68,9 +68,10 @@ class MeasuredPace:
         self._steps += 1
 
     def share(self, step: int) -> None:
-        """Update the pace from the previous exchange of step times, and start a new exchange.
+        """Update the fraction of steps in which this worker trains, and send its latest step time.
 
-        Using the previous result avoids waiting. All workers must call this after the same step.
+        The update uses the step times that the workers sent in the previous call, to avoid waiting.
+        All workers must call this after the same step.
         """
         if self._times is None and self._has_sent:  # checkpoints omit the exchange in flight
             self._start_exchange(step)
@@ -84,6 +85,7 @@ class MeasuredPace:
         self._seconds, self._steps = 0.0, 0
 
     def _start_exchange(self, step: int) -> None:
+        """Start an asynchronous all-reduce that gives every worker all workers' step times."""
         times = self._step_s.new_zeros(self._comm.n)
         times[self._comm.rank] = self._step_s[0]
         self._times = self._comm.start_mean(times, step, counted=False)
@@ -100,11 +102,12 @@ class MeasuredPace:
         }
 
     def load(self, numbers: Mapping[str, float], is_own: bool) -> None:
-        """Restore the state from `numbers`, if they include a pace.
+        """Restore the measured step times, and the fraction of steps in which this worker trains.
 
         Args:
-            numbers: A checkpoint's numbers, which may include the result of `self.numbers()`.
-            is_own: Whether this worker saved them. If not, its pace restarts at 1.
+            numbers: Values from a checkpoint. Nothing is restored unless they include the result of
+                `self.numbers()`.
+            is_own: Whether this worker saved them. If not, the fraction is reset to 1.
         """
         if "pace" not in numbers:
             return

@@ -95,6 +95,7 @@ class Peers(Strategy):
             raise self.comm.failure
 
     def _begin_step(self, loss: float | Tensor | None) -> None:
+        """Validate the step, and adapt to changes that the loop has made to the model."""
         if not self._trains_next():
             raise UserError(
                 "this worker is slow and skips this step; put the gradient and optimizer.step()"
@@ -110,12 +111,21 @@ class Peers(Strategy):
             self._hooks.pop().remove()
 
     def _prepare_step(self) -> None:
+        """Check for weights loaded since the last step, and adapt to frozen or added parameters.
+
+        Inside `optimizer.join()`, also tell the other workers that this worker has a batch.
+        """
         self._loaded_weights.check()
         self._follow_changes()
         if self._announce_batch is not None:
             self._announce_batch()
 
     def _skip_on_overflow(self, found_inf: bool) -> bool:
+        """Return whether to skip the local step because a GradScaler found an overflow.
+
+        `found_inf` is this process's result. In the first step and in steps with an exchange, all
+        workers skip together. Otherwise only the affected worker skips, and the step still counts.
+        """
         if not self._any_overflows(found_inf):
             return False
         self.replica.has_mean_gradient = False
@@ -124,7 +134,10 @@ class Peers(Strategy):
         return True
 
     def _any_overflows(self, found_inf: bool) -> bool:
-        """Return whether any process that this step depends on has found an infinity."""
+        """Return whether `found_inf`, a GradScaler's overflow flag, is True on any process.
+
+        In a step without an exchange, only the processes of this worker are considered.
+        """
         flag = torch.tensor(float(found_inf), device=self.model.parameters.device)
         combine = self.replica_groups.sum if self._is_alone_in_step() else self.mean_of_all
         return bool(combine(flag) > 0)
@@ -136,11 +149,13 @@ class Peers(Strategy):
         return not self.exchanges(self.next_segment())
 
     def _begin_run(self) -> None:
+        """Compare the workers' first weights and gradients, and reset the method's state."""
         if not self.replica.has_mean_gradient:  # or `average_gradients` has checked it
             check_first_step(self.model, self.comm)
         self.restart()
 
     def _take_step(self, loss: float | Tensor | None, tokens: float | Tensor) -> None:
+        """Record `loss`, and run one step of the method with its exchanges. `tokens` is unused."""
         if loss is not None:
             self.position.add_loss(loss)
         if self._has_lost_average:  # resend it, with the buffers from before this forward pass
@@ -152,12 +167,15 @@ class Peers(Strategy):
         self._start_next_average()
 
     def next_segment(self) -> Segment:
-        """Return the segment that consists of the next step."""
+        """Return a one-step `Segment` that says how the workers average in the next step."""
         self.position.report_to_schedule(self.replica.common_lr)
         return next_segment(self.algorithm, self.steps, stops=[self.steps + 1])
 
     def run_step(self, segment: Segment, skips: bool = False) -> None:
-        """Run the single step of `segment`. With `skips`, exchange without taking a local step."""
+        """Run the one step that `segment` describes: the local update and any due exchange.
+
+        If `skips` is True, the worker takes part in the exchange but takes no local step.
+        """
         stopwatch = self.comm.transport.stopwatch
         stopwatch.reset()  # forget waits outside steps
         step = segment.start
@@ -169,8 +187,7 @@ class Peers(Strategy):
             if not skips:
                 self.optimizers.step_model()
         else:
-            # The local step gathers the parameters itself, but there is none if this worker skips
-            # it.
+            # The local step gathers the parameters itself, unless this worker skips it.
             self.model.gather(parameters=skips or not rule.plain_average)
             if segment.watch:
                 report = replica.run(segment)
@@ -191,7 +208,7 @@ class Peers(Strategy):
         self.position.end_step(not skips, segment.global_average, self.mean_of_all)
 
     def exchanges(self, segment: Segment) -> bool:
-        """Return whether workers communicate in the single step of `segment`."""
+        """Return whether workers communicate in the one step that `segment` describes."""
         step, rule = segment.start, self.algorithm.rule
         alone = self.replica.periods.averaging_at(step, segment) is Averaging.NOBODY
         return not (alone and (rule.plain_average or rule.is_local(step)))
@@ -211,7 +228,13 @@ class Peers(Strategy):
         self._started_segment = None
 
     def _update_schedule(self, step: int, moved: np.ndarray, square: np.ndarray | None) -> None:
-        """Pass the workers' mean movement and squared gradient norm to an adaptive schedule."""
+        """Average two measurements over all workers, and pass them to the adaptive schedule.
+
+        Args:
+            step: The step in which they were measured.
+            moved: The squared distance by which gossip moved this process's parameters.
+            square: The squared norm of this process's gradient.
+        """
         assert square is not None, "measured with `moved`"
         assert self._topology is not None, "the models moved along its links"
         of_this_process = torch.from_numpy(np.concatenate([moved, square]))
@@ -248,7 +271,7 @@ class Peers(Strategy):
             carry_over(parts, old, self.replica, model)
 
     def _trains_next(self) -> bool:
-        """Return whether this worker's pace lets it train in the next step."""
+        """Return whether this worker trains in the next step. Slow workers may skip steps."""
         pace = self.method.pace
         return pace is None or self.is_new or bool(trains((pace.fraction,), self.steps)[0])
 
@@ -256,6 +279,7 @@ class Peers(Strategy):
 
     @torch.no_grad()
     def average_gradients(self) -> None:
+        """Replace each gradient by its mean over all workers, if the method averages gradients."""
         if not self.algorithm.rule.averages_gradients or self.optimizers.accumulates:
             return
         self.check_ready()
@@ -277,11 +301,16 @@ class Peers(Strategy):
             self._hooks.append(hook)
 
     def _notice_backward(self, _: Tensor) -> None:
-        """Mark the gradient as local again. Averaging the accumulated sum is still correct."""
+        """Record that another `backward` has run, so the gradients need averaging again."""
+        # Averaging the accumulated sum again is correct: the mean of a mean is that mean.
         self.replica.has_mean_gradient = False
 
     @torch.no_grad()
     def rests(self) -> bool:
+        """Return whether this worker skips the next step because it is slower than the others.
+
+        If it does, this call also takes part in the exchange of that step.
+        """
         self.check_ready()
         if self._trains_next():
             return False
@@ -298,7 +327,10 @@ class Peers(Strategy):
 
     @contextmanager
     def uneven_inputs(self, announce_batch: Callable[[], None]) -> Iterator[None]:
-        """Allow workers to run out of batches. `announce_batch` is called before each step."""
+        """Allow unequal numbers of batches per worker within a block, for `optimizer.join()`.
+
+        Within the block, `announce_batch` is called before each step.
+        """
         self._agree_on_state()
         self._discard_started_average()
         self._announce_batch = announce_batch
@@ -310,6 +342,7 @@ class Peers(Strategy):
 
     @torch.no_grad()
     def restart(self) -> None:
+        """Reset the method's state, and continue from the model's current weights."""
         self._discard_started_average()
         self._loaded_weights.forget()
         self.model.gather()
@@ -317,6 +350,7 @@ class Peers(Strategy):
 
     @torch.no_grad()
     def consensus_distance(self) -> float:
+        """Return the root mean square distance of the workers' models from their mean."""
         self.model.gather()
 
         def measure() -> float:
@@ -342,7 +376,11 @@ class Peers(Strategy):
         self.model.scatter()
 
     def mean_model(self, local: Sequence[Tensor], with_copies: bool) -> list[Tensor]:
-        """Return the mean over all workers of `local`, the result of `copy_model`."""
+        """Return the mean over all workers of `local`, the flat tensors from `copy_model`.
+
+        `with_copies` says whether the caller will also average copies of the model, such as an EMA.
+        It must be equal on all workers.
+        """
 
         def exchange() -> list[Tensor]:
             mean = partial(self.comm.mean, step=self.steps, counted=False)
@@ -356,6 +394,12 @@ class Peers(Strategy):
         return self.together("copies" if with_copies else "averaged", exchange)
 
     def means_of_different(self, tensors: Sequence[Tensor]) -> tuple[list[Tensor], list[Tensor]]:
+        """Average those of `tensors` that differ between workers, without modifying them.
+
+        Returns:
+            The tensors that differ, and the local shard of the mean of each.
+        """
+
         def exchange() -> tuple[list[Tensor], list[Tensor]]:
             different = find_different(tensors, self.comm, self.model, self.steps)
             if not different:
@@ -373,13 +417,17 @@ class Peers(Strategy):
         return self.replica_groups.mean_of_all(value, of_workers)
 
     def together(self, purpose: str, exchange: Callable[[], T]) -> T:
-        """Run `exchange` and return its result. All workers must pass the same `purpose`."""
+        """Run the collective `exchange`, and return its result.
+
+        `purpose` is a label with which the workers verify that they all make the same call.
+        """
         with self.comm.doing(purpose):
             return exchange()
 
     # Saving and loading.
 
     def _method_state(self) -> dict[Tensor, State]:
+        """Return the method's state as one dictionary per parameter, like `Optimizer.state`."""
         return self.method.by_parameter(self.comm, self.is_new)
 
     @torch.no_grad()
@@ -392,14 +440,16 @@ class Peers(Strategy):
             self._has_lost_average = self.algorithm.rule.overlaps
 
     def resume(self, state_dict: dict[str, Any]) -> None:
+        """Resume from an optimizer state loaded before `wrap`. All workers must call this."""
         self.load_state_dict(state_dict)
         self._loaded_weights.expect()
         self._agree_on_state()
 
     def _agree_on_state(self) -> None:
-        """Drop rank-dependent state on all workers if any worker has loaded another's state.
+        """Drop rank-dependent state on all workers if any worker has loaded another worker's state.
 
-        Often all workers load the first worker's state, which the first cannot detect by itself.
+        This needs an all-reduce: if all load the first worker's state, that worker sees no
+        mismatch.
         """
         moved, self.method.has_moved = self.method.has_moved, None
         if moved is not None:
@@ -411,7 +461,7 @@ class Peers(Strategy):
     def take_mean_of_others(self, is_new: bool) -> None:
         """Give each new worker the other workers' mean model, optimizer state and method state.
 
-        All workers must call this.
+        All workers must call this. `is_new` says whether this worker receives the mean.
         """
         self.model.gather()
         new = torch.tensor(is_new, device=self.replica.x.device)
@@ -420,9 +470,9 @@ class Peers(Strategy):
         self.model.scatter()
 
     def shared(self, text: str) -> str:
-        """Wait until all workers call `save`, and return the text that all of them should use.
+        """Wait until all workers have called `save`, and return `text`, a checkpoint id, unchanged.
 
-        That is `text` itself, or the first worker's if the workers have no common process group.
+        `ElasticPeers` overrides this to return the first worker's id.
 
         Raises:
             UserError: If another worker makes a different call.
@@ -431,7 +481,11 @@ class Peers(Strategy):
         return text
 
     def meet(self, purpose: str, step: int) -> None:
-        """Wait for all workers at a barrier. Raises UserError if one makes a different call."""
+        """Wait for all workers at a barrier that is labelled with `purpose` and `step`.
+
+        Raises:
+            UserError: If another worker makes a different call.
+        """
         here = torch.zeros(1, device=self.replica.x.device)
         self.together(
             purpose, lambda: self.replica_groups.share(self.comm.mean(here, step, counted=False))

@@ -36,7 +36,10 @@ class JoinStatus(NamedTuple):
 
 
 def _gather_status(comm: PeerComm, step: int, has_batch: bool, steps: int, lr: float) -> JoinStatus:
-    """Combine the workers' reports before `step`. This worker has completed `steps` steps."""
+    """All-reduce the workers' reports of whether they still have a batch for `step`.
+
+    `has_batch`, `steps` (the number completed) and the learning rate `lr` are this worker's report.
+    """
     local = [-has_batch, has_batch, -steps, -lr if has_batch else 0.0]
     values = torch.tensor(local, dtype=torch.float64, device=comm.transport.device)
     with comm.doing("join"):
@@ -52,7 +55,9 @@ def only_averages_models(algorithm: Algorithm) -> bool:
 
 @contextmanager
 def join(peers: Peers) -> Iterator[None]:
-    """Let this worker take part in exchanges after the block, until no worker has a batch.
+    """Run a block in which workers may have unequal numbers of batches, like DDP's `join`.
+
+    At the end of the block, this worker keeps taking part in exchanges until no worker has a batch.
 
     Raises:
         UserError: If the method requires a gradient from each worker in each step.
@@ -80,7 +85,7 @@ def _announce_batch(peers: Peers) -> None:
 
 @torch.no_grad()
 def _take_part(peers: Peers) -> None:
-    """Take part in the remaining steps without a batch, until no worker has one."""
+    """Keep joining the exchanges after this worker's last batch, until no worker has a batch."""
     finished = peers.steps
     while True:
         step = next(step for step in count(peers.steps) if _gathers_status_at(peers, step))
@@ -95,10 +100,10 @@ def _take_part(peers: Peers) -> None:
 
 
 def _gathers_status_at(peers: Peers, step: int) -> bool:
-    """Return whether the workers exchange a `JoinStatus` before `step`.
+    """Return whether the workers tell each other, before `step`, who still has a batch.
 
-    They do so before each exchange, and after a global average, when the schedule may need the
-    common learning rate.
+    They do so before each exchange. They also do so after a global average, because the report
+    includes the learning rate, which the averaging schedule may need.
     """
     if peers.position.has_unreported_average:
         return True
@@ -106,5 +111,6 @@ def _gathers_status_at(peers: Peers, step: int) -> bool:
 
 
 def _check_first_batch(peers: Peers, status: JoinStatus) -> None:
+    """Raise UserError if only some of the workers have a batch for the run's first step."""
     if peers.is_new and status.anyone and not status.everyone:
         raise UserError("each worker needs at least one batch before the first step")

@@ -29,16 +29,18 @@ Place = tuple[int, int]  # identifies a part by the worker and the process that 
 
 
 def find_disks(path: Path, place: Place, timeout_s: float) -> tuple[str, Disks]:
-    """Return the id of a new checkpoint at `path`, and which processes share a disk.
+    """Agree on an id for a new checkpoint, and detect which processes share a disk at `path`.
 
     Each process creates an empty marker folder in `path` and checks which other markers it can see.
-    If a file system shows a marker late, its disk gets two keepers, which is harmless. All
-    processes must call this function.
+    All processes must call this function.
 
     Args:
         path: The checkpoint's folder.
         place: The index of this worker, and the index of this process within it.
         timeout_s: Maximum time to wait for the other processes.
+
+    Returns:
+        The checkpoint's id, and the assignment of processes to disks.
     """
     rank = dist.get_rank()
     mark = secrets.token_hex(4)
@@ -48,6 +50,7 @@ def find_disks(path: Path, place: Place, timeout_s: float) -> tuple[str, Disks]:
         number = _read_metadata(path).get("number", 0)
     try:
         marks, numbers, places = zip(*gather([mark, number, place], timeout_s), strict=True)
+        # If a file system shows a marker late, its disk gets two keepers, which is harmless.
         first = next((r for r in range(rank) if (path / f"parts-{marks[r]}").exists()), rank)
         keepers = gather(first, timeout_s)
     finally:
@@ -85,13 +88,13 @@ class Source(NamedTuple):
 
 
 def find_source(path: Path, peers: Peers, needs_all: bool = False) -> Source | None:
-    """Agree on the checkpoint at `path` to load, and fetch missing parts from other machines.
+    """Agree on the checkpoint at `path` to load, and fetch missing files from other machines.
 
     All processes must call this function.
 
     Returns:
-        What this process loads. None if no machine has a checkpoint, or if `needs_all` is set and
-        the parts of a worker are missing.
+        The location of the files that this process loads. None if no machine has a checkpoint, or
+        if `needs_all` is True and some worker's files are on no machine.
     """
     found = find(path)
     metadata = {} if found is None else found[1]
@@ -151,9 +154,10 @@ def _read_metadata(path: Path) -> dict[str, Any]:
 
 
 def _newest(path: Path, by_rank: list[dict[str, Any]]) -> dict[str, Any]:
-    """Return the newest of the checkpoint.json contents that the ranks see, or {} if all are empty.
+    """Return the newest checkpoint metadata in `by_rank`, or {} if no rank has a checkpoint.
 
-    A disk is one checkpoint behind if its machine stopped during a save.
+    `by_rank` holds the contents of checkpoint.json that each rank sees at `path`. They can differ
+    if a machine stopped during a save.
     """
     number = max((metadata.get("number", 0) for metadata in by_rank if metadata), default=0)
     newest = {r: a for r, a in enumerate(by_rank) if a and a.get("number", 0) == number}
@@ -170,7 +174,7 @@ def _newest(path: Path, by_rank: list[dict[str, Any]]) -> dict[str, Any]:
 
 
 def _places_of(metadata: Mapping[str, Any], *workers: int) -> set[Place]:
-    """Return the (worker, process) pairs of all parts of `workers`."""
+    """Return a (worker, process) pair for each process that `workers` had in a checkpoint."""
     processes = metadata["processes"]
     return {
         (w, p)
@@ -180,14 +184,15 @@ def _places_of(metadata: Mapping[str, Any], *workers: int) -> set[Place]:
 
 
 def _gather(places: set[Place], peers: Peers) -> list[list[Place]]:
-    """All-gather the `places` of each rank."""
+    """All-gather each rank's set of (worker, process) pairs, and return one list per rank."""
     return [[(w, p) for w, p in of_rank] for of_rank in gather(sorted(places), peers.timeout_s)]
 
 
 def _fetch(folder: Path, needed: set[Place], peers: Peers) -> None:
-    """Copy the `needed` parts into `folder` from other ranks. All processes must call this.
+    """Copy the checkpoint files of the `needed` (worker, process) pairs from other ranks.
 
-    Each round sends a part to the first rank that lacks it, and thereby to all ranks on that disk.
+    Files already in `folder` are not copied, and each is sent once per disk. All processes must
+    call this function.
     """
     rank = dist.get_rank()
     world = dist.group.WORLD

@@ -123,7 +123,7 @@ class Unfinished:
             raise WorkersChanged("other workers have written a newer one") from error
 
     def _complete(self) -> None:
-        """Wait for all parts, then commit the checkpoint and remove the older one."""
+        """Wait until all processes have written, commit the checkpoint, and remove older ones."""
         processes = self.processes
         disks = self.disks
         count = self.workers * processes if isinstance(processes, int) else sum(processes)
@@ -140,7 +140,7 @@ class Unfinished:
             shutil.rmtree(older, ignore_errors=True)
 
     def _wait_for_keepers(self, store: dist.Store) -> None:
-        """Report that this disk has all its parts, and wait until every disk has."""
+        """Report in `store` that this disk's files are written, and wait for all disks."""
         count = len(self.disks.keepers)
 
         def have_written() -> bool:
@@ -158,7 +158,11 @@ class Unfinished:
             acknowledged = store.add(f"{self._key}/know", 0)
 
     def _give_up(self, folder: Path, error: Exception, is_written: bool = False) -> NotWrittenError:
-        """Signal a failed write to the other processes, and return the error to raise."""
+        """Signal a failed write to the other processes, and return the error to raise.
+
+        The worker's `folder` is deleted. With several disks it is kept if `is_written` says that
+        this process had already written its files.
+        """
         # Keep a part that was reported as written: another disk may have committed the checkpoint.
         if self.disks.store is None or not is_written:
             shutil.rmtree(folder, ignore_errors=True)  # frees space for the marker file
@@ -170,6 +174,7 @@ class Unfinished:
         return NotWrittenError(f"cannot write {self.path}: {error}")
 
     def _wait(self, is_done: Callable[[], bool]) -> None:
+        """Poll until `is_done()`. Raise on a failed write, a change of workers, or a timeout."""
         deadline = time.monotonic() + self.timeout_s
         while not is_done():
             if self._failed.exists():
@@ -220,19 +225,23 @@ def write_metadata(path: Path, metadata: Mapping[str, Any]) -> None:
 
 
 def parts_of(path: Path, metadata: Mapping[str, Any]) -> Path:
-    """Return the folder with the workers' parts of the checkpoint that `metadata` describes."""
+    """Return the folder that has one subfolder per worker, for the checkpoint at `path`."""
     return path / f"parts-{metadata['id']}" if metadata["format"] >= 3 else path
 
 
 def places_in(parts: Path) -> set[tuple[int, int]]:
-    """Return the (worker, process) pair of each complete part in the folder `parts`."""
+    """Return the (worker, process) pairs that have complete checkpoint files in `parts`."""
     names = (f"{file.parent.name}/{file.name}" for file in parts.glob("*/process-*.pt"))
     matches = (re.fullmatch(r"worker-(\d+)/process-(\d+)\.pt", name) for name in names)
     return {(int(match[1]), int(match[2])) for match in matches if match}
 
 
 def find(path: Path) -> tuple[Path, dict[str, Any]] | None:
-    """Return the folder of parts and the contents of checkpoint.json, or None if there is none."""
+    """Locate the checkpoint at `path`, or return None if there is none.
+
+    Returns:
+        The folder that has one subfolder per worker, and the contents of checkpoint.json.
+    """
     for candidate in (path, data.replaced(path)):
         if metadata := _read(candidate):
             return parts_of(candidate, metadata), metadata

@@ -70,11 +70,12 @@ def check_states(states: Mapping[str, Any]) -> None:
 
 
 def state_of(module: nn.Module, peers: Peers) -> tuple[dict[str, Tensor], dict[str, Any]]:
-    """Collect the state of the model and the optimizers.
+    """Collect the state of the model and the optimizers for a checkpoint.
 
     Returns:
-        The tensors that are sharded like the model, keyed "model/NAME" or "optimizer/NAME/KEY", and
-        the remaining state under "model", "state" and "param_groups".
+        Two dictionaries. The first has the model's tensors and the parameter-shaped optimizer
+        tensors, keyed "model/NAME" or "optimizer/NAME/KEY". The second has everything else, under
+        "model", "state" and "param_groups".
     """
     tensors, model_rest = split_state(module)
     names = {parameter: plain_name(name) for name, parameter in module.named_parameters()}
@@ -121,7 +122,7 @@ def _is_bulk_tensor(value: Any) -> bool:
 
 
 def load_extra_state(module: nn.Module, model_rest: Mapping[str, Any]) -> None:
-    """Call `set_extra_state` on each submodule, from the "model" entry that `state_of` returns."""
+    """Call `set_extra_state` on each submodule that has an `_extra_state` key in `model_rest`."""
     for name, part in module.named_modules():
         key = f"{plain_name(name)}._extra_state".lstrip(".")
         if key in model_rest:

@@ -16,7 +16,11 @@ from decentral.wrapper.site.site import SiteStrategy
 
 
 def samples_of_batches(site: SiteStrategy, data: Data, same_batch: bool) -> Iterator[list[int]]:
-    """Yield the sample indices of this process's batches, from blocks that the site claims."""
+    """Yield the dataset indices of each of this process's batches, without end.
+
+    The site claims blocks of samples in the bucket, so that sites train on different data. If
+    `same_batch` is True, all processes of the site receive the same batches.
+    """
     ranks = site.replica_groups.local_ranks
     processes, process = (
         (1, 0) if same_batch else (len(ranks), ranks.index(torch.distributed.get_rank()))
@@ -56,6 +60,11 @@ def batches(
 def _batches(
     site: SiteStrategy, data: Data, follower: Follower | None, same_batch: bool
 ) -> Iterator[Any]:
+    """Yield batches until the run ends, then leave the run and load the sites' common model.
+
+    `follower` sets the learning rate before each batch. If `same_batch` is True, all processes of
+    the site receive the same batches.
+    """
     drawn = None
     idle = 0  # batches since the last step
     while (status := site.next_step()) is not None:

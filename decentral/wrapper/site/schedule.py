@@ -29,12 +29,12 @@ SNAPSHOT_EVERY = 200  # steps; limits the replay after the estimate has decrease
 
 
 class Follower:
-    """Keeps a scheduler at the progress of the run.
+    """Sets the learning rate from the combined progress of all sites, using a scheduler.
 
     Args:
-        scheduler: A scheduler of torch, or a function from the completed share of the run to a
+        scheduler: A torch scheduler, or a function from the completed fraction of the run to a
             factor of the initial learning rate.
-        groups: The parameter groups to which a function applies.
+        groups: The parameter groups whose learning rate is set if `scheduler` is a function.
 
     Raises:
         UserError: If the scheduler is not a function of the step.
@@ -65,7 +65,11 @@ class Follower:
     def of_each_optimizer(
         cls, schedulers: Sequence[Any], groups: list[dict[str, Any]]
     ) -> list["Follower"]:
-        """Create one follower per optimizer. Schedulers that share an optimizer are chained."""
+        """Create one `Follower` for each optimizer that `schedulers` control.
+
+        Schedulers of the same optimizer are chained. A plain function applies to the parameter
+        `groups`.
+        """
         chains: dict[int, list[Any]] = {}
         for scheduler in schedulers:
             _check_scheduler(scheduler)
@@ -82,7 +86,10 @@ class Follower:
             )
 
     def move(self, step: int, share: float) -> None:
-        """Set the learning rate for this step and completed share of the run."""
+        """Set the learning rate for the given progress of the run.
+
+        A torch scheduler is moved to `step`. A function receives `share`, the completed fraction.
+        """
         scheduler = self._scheduler
         if not isinstance(scheduler, LRScheduler):
             self._set_rates([rate * scheduler(share) for rate in self._initial])
@@ -101,6 +108,7 @@ class Follower:
         self._note_position()
 
     def _replay(self, scheduler: LRScheduler, step: int) -> None:
+        """Step `scheduler` up to `step`, first rewinding to a snapshot if it is past `step`."""
         if step < self._step:
             self._step = max(
                 (n for n in self._snapshots if n <= step), default=min(self._snapshots)
@@ -117,6 +125,7 @@ class Follower:
                 self._take_snapshot()
 
     def _take_snapshot(self) -> None:
+        """Store the scheduler's state at the current step, so that `_replay` can rewind to it."""
         if isinstance(self._scheduler, LRScheduler):
             options = [
                 {key: group[key] for key in _scheduled_keys(group)} for group in self._groups
@@ -124,6 +133,7 @@ class Follower:
             self._snapshots[self._step] = copy.deepcopy((self._scheduler.state_dict(), options))
 
     def _note_position(self) -> None:
+        """Record the scheduler's step count and learning rates, to notice outside changes."""
         self._last_epoch = _last_epoch(self._scheduler)
         self._rates = [float(group["lr"]) for group in self._groups]
 
@@ -136,6 +146,7 @@ class Follower:
 
 
 def _check_scheduler(scheduler: Any) -> None:
+    """Raise UserError unless `scheduler` is a step-based torch scheduler or a function."""
     if isinstance(scheduler, ReduceLROnPlateau) or not (
         isinstance(scheduler, LRScheduler) or callable(scheduler)
     ):
@@ -147,7 +158,7 @@ def _check_scheduler(scheduler: Any) -> None:
 
 
 def _scheduled_keys(group: dict[str, Any]) -> list[str]:
-    """List the options that a scheduler sets. OneCycleLR and CyclicLR also set the momentum."""
+    """List the keys of a parameter group that a scheduler sets: "lr", and any cycled momentum."""
     cycled = ["momentum", "betas"] if "max_momentum" in group else []
     return ["lr", *(key for key in cycled if key in group)]
 
@@ -160,14 +171,14 @@ def _last_epoch(scheduler: Scheduler) -> int:
 
 
 def _can_reset(scheduler: LRScheduler) -> bool:
-    """Return False if a custom `step` may keep counters that `_reset` does not know."""
+    """Return whether `scheduler` can be reset to step 0, which a custom `step` method rules out."""
     if isinstance(scheduler, ChainedScheduler | SequentialLR):
         return all(map(_can_reset, scheduler._schedulers))
     return type(scheduler).step in (LRScheduler.step, CosineAnnealingWarmRestarts.step)
 
 
 def _reset(scheduler: LRScheduler) -> None:
-    """Repeat the scheduler's construction. The optimizer must have its initial rates."""
+    """Reset `scheduler` to step 0. Its optimizer must already have the initial learning rates."""
     if not isinstance(scheduler, ChainedScheduler | SequentialLR):
         scheduler.last_epoch = -1
         scheduler._initial_step()

@@ -135,6 +135,7 @@ class SiteStrategy(Strategy):
     # A step.
 
     def check_ready(self) -> None:
+        """Raise UserError if the run has ended, the site has left, or weights were loaded."""
         if self.is_finished:
             raise UserError(
                 "the run has reached its end, so no more steps count; loop over"
@@ -148,6 +149,7 @@ class SiteStrategy(Strategy):
         self.restart()
 
     def _begin_step(self, loss: float | Tensor | None) -> None:
+        """Raise UserError if parameters were frozen, unfrozen or added since `wrap`."""
         if self.model.has_changed(self.optimizers.param_groups):
             raise UserError(
                 "all sites must train the same parameters from the first step to the last, but"
@@ -156,13 +158,16 @@ class SiteStrategy(Strategy):
             )
 
     def _skip_on_overflow(self, found_inf: bool) -> bool:
+        """Return whether the overflow flag `found_inf` is True on any process of the site."""
         flag = torch.tensor(float(found_inf), device=self.model.parameters.device)
         return bool(self.replica_groups.mean(flag) > 0)
 
     def _begin_run(self) -> None:
+        """Check that the model's parameters were not replaced after `wrap`."""
         check_not_replaced(self.model)
 
     def _enable_gradient_sync(self) -> bool:
+        """Average gradients over the site's processes from now on. Warn, and return True."""
         self._averages_gradients = True
         if self.machine is not None:
             log.warning(
@@ -173,6 +178,7 @@ class SiteStrategy(Strategy):
         return True
 
     def _take_step(self, loss: float | Tensor | None, tokens: float | Tensor) -> None:
+        """Step the user's optimizers, record `loss` and `tokens`, and run any due exchange."""
         count = self._check_tokens(tokens)
         for parameter in self.model.named.values() if self._averages_gradients else ():
             local = torch.zeros_like(parameter) if parameter.grad is None else parameter.grad
@@ -204,7 +210,7 @@ class SiteStrategy(Strategy):
 
     @torch.no_grad()
     def _synchronise(self) -> None:
-        """Apply and send the updates that are due, and block while the site must not train."""
+        """Apply finished rounds and send due updates. Block while a round must be awaited."""
         while (status := self._share_status()).has_news or status.waits:
             if not status.has_news:
                 time.sleep(PAUSE_S)
@@ -274,14 +280,15 @@ class SiteStrategy(Strategy):
         return None if self.is_finished else self._status
 
     def claim(self, data: Data, in_step: int) -> tuple[range, int | None]:
-        """Claim the next block of positions in the sequence of all epochs.
+        """Reserve the next block of samples for this site, so that no other site trains on them.
 
         Args:
             data: The data set.
             in_step: The number of samples that the site uses in one step.
 
         Returns:
-            The positions, and the seed that shuffles each epoch (None without shuffling).
+            The samples' positions in the concatenation of all epochs, and the seed that shuffles
+            each epoch (None without shuffling).
         """
         machine = self.machine
         if machine is not None and (machine.claims is None or self._claimed_for != data.samples):
@@ -307,12 +314,14 @@ class SiteStrategy(Strategy):
         self._set_leaving(False)
 
     def _set_leaving(self, is_leaving: bool) -> None:
+        """Set whether the site is sending its remaining steps in order to leave the run."""
         self._is_leaving = is_leaving
         if self.machine is not None and self._threads is not None:
             self.machine.set_leaving(is_leaving)
             self._threads.wake()
 
     def close(self) -> None:
+        """Contribute this site's remaining steps, leave the run, and stop its threads."""
         if self._is_closed:
             return
         self._contribute_all()
@@ -325,7 +334,7 @@ class SiteStrategy(Strategy):
         self._share_status()
 
     def restart(self) -> None:
-        """Raise UserError if other weights were loaded, because they would spread to all sites."""
+        """Raise UserError if other weights were loaded into the model, and else do nothing."""
         try:
             self._loaded_weights.check()
         except UserError:
@@ -348,7 +357,10 @@ class SiteStrategy(Strategy):
         return values[0]
 
     def _wait_until(self, is_over: Callable[[], bool], checks: bool = False) -> None:
-        """Poll until `is_over` holds on all processes. With `checks`, raise if the site fails."""
+        """Poll until `is_over()` is True on all processes of the site.
+
+        If `checks` is True, a failure of the site during the wait raises RunError.
+        """
         while self._sum([not is_over()])[0]:
             if checks:
                 self._share_status()
@@ -371,6 +383,7 @@ class SiteStrategy(Strategy):
 
     @torch.no_grad()
     def copy_model(self) -> list[Tensor]:
+        """Return a list of one tensor: a flat CPU copy of the trained parameters."""
         local = torch.empty_like(self.model.parameters, device="cpu")
         with self._weights.opened():
             self._weights.read(slice(0, len(local)), local)
@@ -378,7 +391,7 @@ class SiteStrategy(Strategy):
 
     @torch.no_grad()
     def set_model(self, copies: Sequence[Tensor]) -> None:
-        """Write flat copies of the whole model, or of each fragment in order, into the model."""
+        """Overwrite the trained parameters with the concatenation of the flat tensors `copies`."""
         start = 0
         with self._weights.opened():
             for copy in copies:
@@ -386,7 +399,11 @@ class SiteStrategy(Strategy):
                 start += len(copy)
 
     def mean_model(self, local: Sequence[Tensor], with_copies: bool) -> list[Tensor]:
-        """Return the outer model, which is the same at all sites, or `local` after a failure."""
+        """Return the sites' common model as flat tensors, or `local` if this site has failed.
+
+        Raises:
+            UserError: If `with_copies` is True. Sites cannot average model copies such as an EMA.
+        """
         if with_copies:
             raise UserError(
                 "sites exchange only the parameters that train, so a copy of the model has no mean;"
@@ -401,6 +418,7 @@ class SiteStrategy(Strategy):
         return [], []
 
     def _method_state(self) -> dict[Tensor, State]:
+        """Return the site's step and byte counts as per-parameter optimizer state."""
         progress = self._position.tensor(1, 0, self.bytes_sent)
         states = by_parameter({}, progress, self.model)
         if not self.is_new:
@@ -408,9 +426,10 @@ class SiteStrategy(Strategy):
         return states
 
     def resume(self, state_dict: dict[str, Any]) -> None:
-        """Keep the state that the user's optimizers loaded before `wrap`, and their step count.
+        """Resume from the optimizer state that was loaded before `wrap`, including its step count.
 
-        A site cannot load a state later, so it only warns where a connected worker would refuse.
+        Any state of the method in it is dropped with a warning, because the bucket holds that
+        state.
         """
         of_optimizers, of_method = split(state_dict, self.optimizers.param_groups)
         self.optimizers.load_state_dict(of_optimizers)
@@ -431,7 +450,10 @@ class SiteStrategy(Strategy):
 
 
 def _stop_threads(machine: Site, threads: Threads, process: int) -> None:
-    """Stop a site's threads when its optimizer is garbage collected or its process exits."""
+    """Stop a site's threads when its optimizer is garbage collected or its process exits.
+
+    `process` is the PID that started the threads. In a forked child, this does nothing.
+    """
     if os.getpid() != process or threads.is_stopped:
         return
     if steps := machine.open_steps:

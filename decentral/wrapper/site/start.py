@@ -38,7 +38,11 @@ def _bare(model: UserModel) -> torch.nn.Module:
 
 
 def describe(model: UserModel, same: Mapping[str, Any], over: Bucket) -> Run:
-    """Describe the run that this site would create. All processes of the site must call this."""
+    """Build the manifest of the run that this site would create if the bucket has no run yet.
+
+    `same` holds the arguments of `wrap` that must be equal on all sites. All processes of the site
+    must call this function.
+    """
     method = {key: value for key, value in same.items() if key.startswith("algorithm")}
     frozen = [p for p in model.module.parameters() if not p.requires_grad]
     method["the checksum of the frozen weights"] = int(model.whole_fingerprints(frozen).sum())
@@ -63,7 +67,7 @@ def describe(model: UserModel, same: Mapping[str, Any], over: Bucket) -> Run:
 
 
 def buffer_names(model: UserModel) -> list[str]:
-    """List the buffers in the model's `state_dict`. They stay at each site."""
+    """List the names of the model's persistent buffers, which sites do not exchange."""
     return [
         plain_name(name)
         for prefix, part in _bare(model).named_modules()
@@ -75,7 +79,10 @@ def buffer_names(model: UserModel) -> list[str]:
 def join(
     proposed: Run, buffers: list[str], algorithm: Algorithm, over: Bucket, weights: Weights
 ) -> Site:
-    """Create the run in the bucket or join it, and load its latest outer model into `weights`.
+    """Join the run in the bucket `over`, and load its latest outer model into `weights`.
+
+    If the bucket has no run yet, the run `proposed` is created. `buffers` lists the names of the
+    model's buffers, which are recorded in the bucket.
 
     Raises:
         UserError: If the bucket is unreachable or damaged, or holds an incompatible run.

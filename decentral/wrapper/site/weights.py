@@ -23,7 +23,7 @@ class SiteWeights:
 
     @contextmanager
     def opened(self) -> Iterator[None]:
-        """Make the parameters accessible for a block. All processes of the site must enter.
+        """Enable `read` and `write` within a block. All processes of the site must enter it.
 
         If the model is sharded, the first process works on a gathered copy.
         """
@@ -39,15 +39,21 @@ class SiteWeights:
             model.scatter(buffers=False)
 
     def read(self, place: slice, into: Tensor) -> None:
+        """Copy the slice `place` of the flattened parameters into the tensor `into`."""
         for weights, part in self._parts(place, into):
             part.copy_(weights)
 
     def write(self, place: slice, values: Tensor) -> None:
+        """Overwrite the slice `place` of the flattened parameters with `values`."""
         for weights, part in self._parts(place, values):
             weights.copy_(part)
 
     def _parts(self, place: slice, flat: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
-        """Yield each tensor's overlap with `place`, paired with the matching part of `flat`."""
+        """Split the slice `place` of the flattened parameters at the boundaries between tensors.
+
+        Each item is a view of the weights, and the matching view of `flat`, which is as long as the
+        slice.
+        """
         start, number = place.start, bisect.bisect_right(self._stops, place.start)
         while start < place.stop:
             tensor, end = self._tensors[number], self._stops[number]
@@ -69,6 +75,7 @@ class FirstBatch:
             self._handle = module.register_forward_pre_hook(self, with_kwargs=True)
 
     def __call__(self, _: nn.Module, arguments: tuple[Any, ...], named: dict[str, Any]) -> None:
+        """Hash the input tensors of a training forward pass. This is a forward pre-hook."""
         if torch.compiler.is_compiling() or self._handle is None or not torch.is_grad_enabled():
             return
         for value in (*arguments, *named.values()):
@@ -77,7 +84,7 @@ class FirstBatch:
                     self._marks.append(fingerprint(each.detach()).cpu())
 
     def take(self) -> int | None:
-        """Stop recording, and return the checksum, or None if the model received no tensors."""
+        """Stop recording, and return the first batch's checksum, or None if it had no tensors."""
         if self._handle is not None:
             self._handle.remove()
         return int(torch.stack(self._marks).sum()) if self._marks else None

@@ -49,7 +49,10 @@ class TrainerJob:
         return True
 
     def batches(self, loader: Any, size: int, same_batch: bool = False) -> Iterator[Any]:
-        """Return batches like those of the trainer's `loader`, of samples that the site claims."""
+        """Iterate over the samples of `loader` that this site claims, in batches of `size`.
+
+        If `same_batch` is True, all processes of the site receive the same batches.
+        """
         if isinstance(loader.dataset, IterableDataset):
             raise not_dealt("has no indices")
         check_plain_iteration(loader, "Average")
@@ -88,7 +91,10 @@ class TrainerJob:
         return sampler
 
     def tokens_in(self, batch: Any) -> int:
-        """Estimate the site's tokens from this process's `batch`; 0 if the run counts steps."""
+        """Return the number of tokens in `batch` times the number of processes of the site.
+
+        The result is 0 if the run has no `total_tokens`.
+        """
         if self._site.total_tokens is None:
             return 0
         if not isinstance(batch, Mapping) or "input_ids" not in batch:
@@ -106,7 +112,10 @@ def _is_of_accelerate(sampler: Any) -> bool:
 
 
 def not_dealt(why: str) -> UserError:
-    """Return the error for a loader whose samples the run cannot assign, for the reason `why`."""
+    """Return the error for a DataLoader whose samples cannot be divided among the sites.
+
+    `why` completes the message, such as "has no indices".
+    """
     return UserError(
         "a run with total_steps or total_tokens deals out the samples itself, so the trainer needs"
         " a data set with indices, and no grouping by length or sampler of its own, but its data"

@@ -39,12 +39,14 @@ class Arguments(NamedTuple):
 
     @classmethod
     def checked(cls, algorithm: Any, topology: Any, options: Mapping[str, Any]) -> "Arguments":
+        """Create the `Arguments`. Raise UserError if `options` lets slow workers skip steps."""
         if options.get("pace", "equal") != "equal":
             raise UserError("the trainer's loop cannot skip steps; remove it", "pace")
         return cls(algorithm, topology, options)
 
     @property
     def is_site(self) -> bool:
+        """Whether `over` is given, so that this worker exchanges through a bucket."""
         return self.options.get("over") is not None
 
     @property
@@ -52,6 +54,7 @@ class Arguments(NamedTuple):
         return {**(wrap.__kwdefaults__ or {}), **self.options}["timeout_s"]
 
     def wrap(self, model: nn.Module, optimizers: Sequence[Any]) -> AveragingOptimizer:
+        """Call `decentral.wrap` with these arguments, first calling `mesh` if it is callable."""
         options = {**self.options}
         if callable(options.get("mesh")):  # a trainer may open the process group late
             options["mesh"] = options["mesh"]()
@@ -111,7 +114,10 @@ class Training:
         self._in_lock_step = 0
 
     def _load_workers(self, folder: Path) -> None:
-        """Load the workers from `folder`. Warn if their mean differs from the trainer's model."""
+        """Load each worker's own state from the checkpoint `folder`.
+
+        Warn if the mean of the loaded models differs from the model that the trainer had loaded.
+        """
         peers = self.optimizer.checkpoint_peers()
         loaded, *_ = peers.copy_model()
         source = find_source(folder, peers)
@@ -132,7 +138,7 @@ class Training:
             )
 
     def restore(self, others: Mapping[str, Stateful]) -> None:
-        """Load this process's saved state into each of `others` that has one."""
+        """Restore each object in `others` whose name is in the checkpoint that was loaded."""
         for name, other in others.items():
             if self.states is not None and name in self.states:
                 other.load_state_dict(self.states[name])
@@ -140,7 +146,7 @@ class Training:
     # A step.
 
     def end_step(self) -> None:
-        """Warn once if other collectives make the workers wait for each other in every step."""
+        """Warn once if the trainer or the model keeps running collectives in purely local steps."""
         if not self.has_others or self._in_lock_step == IN_LOCK_STEP:
             return
         before, sent = self._collectives, self._sent
@@ -159,12 +165,19 @@ class Training:
     # The mean.
 
     def take_mean(self, is_over: bool) -> None:
-        """Set the model to the mean, unless it already is. `is_over` means that no step follows."""
+        """Set the model to the mean of all workers, unless it already holds the mean.
+
+        `is_over` says that training has ended. A site then first contributes its remaining steps.
+        """
         if self._mean is None:
             self.optimizer.eval()
             self._replace(is_over, ())
 
     def _replace(self, is_over: bool, copies: Sequence[Copy]) -> None:
+        """Set the model and its `copies`, such as an EMA, to the mean of all workers.
+
+        `is_over` says that training has ended. A site then first contributes its remaining steps.
+        """
         if is_over and self.site is not None:
             self.optimizer.close()  # so that the model of all sites has the last steps
         self._mean = Mean(self.strategy, copies)
@@ -177,9 +190,9 @@ class Training:
             mean.undo(keep_modified=True)
 
     def _adopt_changes(self, mean: Mean) -> None:
-        """Restart the method if user code has modified parameters while they held the mean.
+        """Restart the method if user code has modified the parameters since they were averaged.
 
-        An outer optimizer would otherwise take the change for progress, and add it to its momentum.
+        Otherwise an outer optimizer would treat the modification as a training update.
         """
         if not mean.has_modified_parameters():
             return
@@ -194,7 +207,10 @@ class Training:
 
     @contextmanager
     def averaged(self, is_over: bool, copies: Sequence[Copy]) -> Iterator[None]:
-        """Set the model to the mean for the duration of a block, as `take_mean` does."""
+        """Set the model and its `copies`, such as an EMA, to the mean of all workers for a block.
+
+        `is_over` says that training has ended. A site then first contributes its remaining steps.
+        """
         if self._mean is not None:
             yield
             return
@@ -210,14 +226,23 @@ class Training:
             self.restore_local()
 
     def save(self, folder: Path, others: Mapping[str, Any]) -> None:
-        """Save the workers' states while the model holds the mean, without the frozen layers."""
+        """Save each worker's own state, and the objects in `others`, in the checkpoint `folder`.
+
+        The model must hold the mean when this is called. Frozen parameters that no optimizer holds
+        are omitted if they are identical on all workers.
+        """
         assert self._mean is not None, "the trainer saves the mean"
         self._adopt_changes(self._mean)
         with self._mean.undone(keep_modified=True):
             save(folder, self._model, self.optimizer, frozen=False, **others).result()
 
     def end(self, keeps_model: bool = False, copies: Sequence[Copy] = ()) -> None:
-        """Leave the mean in the model, or with `keeps_model` the best model that was loaded."""
+        """Finish training, and leave the mean of all workers in the model.
+
+        Args:
+            keeps_model: Whether the trainer has loaded its best model, which then stays in place.
+            copies: Further modules or tensors to average, unless the model already holds the mean.
+        """
         if self._mean is None:
             self.optimizer.average(*copies)
         elif self.site is not None:  # it may have stopped early
@@ -232,7 +257,10 @@ class Training:
 
 
 def has_user_hook(owners: Iterable[Any], name: str) -> bool:
-    """Return whether any of `owners` has a hook `name` that is not from a trainer's own library."""
+    """Return whether any of `owners` has a method `name` that user code defines.
+
+    Methods from decentral, Lightning and transformers do not count.
+    """
     hooks = [getattr(owner, name, None) for owner in owners]
     modules = [getattr(hook, "__module__", None) or "" for hook in hooks if hook is not None]
     return any(module.partition(".")[0] not in TRAINER_PACKAGES for module in modules)

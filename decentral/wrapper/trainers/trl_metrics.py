@@ -22,10 +22,12 @@ ONLY_METRICS = "trl.trainer.sft_trainer", "trl.trainer.dpo_trainer"
 
 
 class LocalMetrics:
-    """Replaces `accelerator.gather` by copies of the local value while a training loss is computed.
+    """Stops a TRL trainer from gathering metrics across processes in every training step.
 
-    A mean of gathered values is then this process's mean. A sum of gathered values becomes the true
-    sum once `share` has averaged it over the processes.
+    While a training loss is computed, `accelerator.gather` returns copies of the local value. A
+    mean of gathered values is then this process's mean. A sum of gathered values becomes the true
+    sum once `share` has averaged it over the processes. `replaced` records the override of
+    `compute_loss`, so that it can be undone.
     """
 
     def __init__(self, trainer: Any, replaced: Replaced):
@@ -34,9 +36,10 @@ class LocalMetrics:
 
     @classmethod
     def of(cls, trainer: Any, replaced: Replaced) -> "LocalMetrics | None":
-        """Return an instance for `trainer`, or None if its loss may need what it gathers.
+        """Create an instance for `trainer` if it is an unmodified TRL SFT or DPO trainer.
 
-        That includes every subclass, and a trainer whose methods have been replaced.
+        Otherwise return None, because the loss of other trainers may depend on gathered values.
+        `replaced` records the overridden method, so that it can be restored.
         """
         kind = type(trainer)
         is_patched = any(inspect.isfunction(getattr(kind, name, None)) for name in vars(trainer))
@@ -46,6 +49,7 @@ class LocalMetrics:
         return cls(trainer, replaced)
 
     def _compute_loss(self, compute: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
+        """Call `compute`, the original `compute_loss`, with a local `gather` in training."""
         replaced = Replaced()
         if self._trainer.model.training:
             replaced.add(
@@ -68,7 +72,10 @@ class LocalMetrics:
 
 
 def _copies(processes: int, gather: Callable[[Any], Any], value: Any) -> Any:
-    """Imitate `gather` for a tensor by repeating it once per process."""
+    """Imitate the original `gather` without communication, by repeating `value` `processes` times.
+
+    A value that is not a tensor is passed to `gather`.
+    """
     if not isinstance(value, Tensor):
         return gather(value)
     return torch.cat([torch.atleast_1d(value.detach())] * processes)
