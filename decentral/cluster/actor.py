@@ -33,10 +33,11 @@ class DriverPaths:
 
     @classmethod
     def of_this_process(cls) -> "DriverPaths":
+        """Capture the working directory and `sys.path` of this process."""
         return cls(os.getcwd(), [os.path.abspath(path) for path in sys.path])
 
     def use(self) -> None:
-        """Adopt the import paths in this process, and the working directory if this node has it."""
+        """Add the driver's paths to `sys.path`, and enter its working directory if it exists."""
         if os.path.isdir(self.folder):
             os.chdir(self.folder)
         sys.path += [path for path in self.import_paths if path not in sys.path]
@@ -88,6 +89,7 @@ class Place(NamedTuple):
 
     @property
     def name(self) -> str:
+        """The name of the process that is unique within the run, such as `worker-3-7/0`."""
         return f"{self.incarnation}/{self.process}"
 
 
@@ -137,7 +139,11 @@ class Process:
             return Failure(f"failed: {traceback}", lost, missing=_missing_module(error))
 
     def connect(self) -> tuple[ControlChannel, RendezvousClient]:
-        """Connect to the driver and to the worker's other processes, unless already connected."""
+        """Connect to the driver and to the worker's other processes, unless already connected.
+
+        Returns:
+            The channel for messages to the driver, and the client for joining rendezvous.
+        """
         if self._channel is not None:
             return self._channel, self._rendezvous
         place = self.place

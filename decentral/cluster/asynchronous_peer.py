@@ -21,16 +21,13 @@ SWITCH_S = 1e-4  # with Python's default, 5 ms, exchanges would fall behind shor
 class PeerReplica(AsynchronousReplica):
     """The replica of one asynchronous worker. A shared `store` counts the gradients of all workers.
 
-    The main thread computes gradients on a copy of the model. The exchange thread communicates,
-    round
-    by round, with the partners that `matchings` draws. Both hold a lock while they update the
-    model,
-    which takes no longer than an addition. On a GPU each thread has its own stream, because
-    exchanges
-    would otherwise wait for the gradient. Computation waits only if exchanges are slower than
-    gradients: a worker starts no gradient while it is more than one round behind, as in the
-    simulator's
-    event queue. At the end of a segment all workers wait for each other.
+    The main thread computes gradients on a copy of the model. A second thread exchanges models in
+    rounds, with the partner that `matchings` draws for each round. Both threads hold a lock while
+    they update the model, which takes no longer than an addition. On a GPU each thread has its own
+    stream, because exchanges would otherwise wait for the gradient.
+
+    As in the simulator, a worker starts no gradient while its exchanges are more than one round
+    behind. At the end of a segment (a range of steps), all workers wait for each other.
     """
 
     comm: PeerComm
@@ -50,6 +47,7 @@ class PeerReplica(AsynchronousReplica):
         self._failure: Exception | None = None
 
     def run(self, segment: Segment) -> Report:
+        """Run the steps of `segment`, while a second thread exchanges models with peers."""
         self._failure = None
         self._is_stopped = False
         exchanging = threading.Thread(target=self._exchange, args=(segment,), daemon=True)
@@ -74,7 +72,7 @@ class PeerReplica(AsynchronousReplica):
 
     @contextmanager
     def _model_lock(self) -> Iterator[None]:
-        """Give this thread exclusive access to the model, and order its GPU work accordingly."""
+        """Lock the model. On a GPU, also make this thread's stream wait for the last update."""
         with self._lock:
             if self._changed is not None:
                 torch.cuda.current_stream(self.x.device).wait_event(self._changed)
@@ -83,7 +81,10 @@ class PeerReplica(AsynchronousReplica):
                 self._changed.record(torch.cuda.current_stream(self.x.device))
 
     def _compute(self, segment: Segment) -> None:
-        """Compute gradients until the workers together have started all gradients of `segment`."""
+        """Compute and apply local gradients until the step range `segment` is used up.
+
+        The workers draw from a shared budget of n gradients per step, so fast workers compute more.
+        """
         n = self.comm.n
         gradient = self._gradient
         key = _counter_key(segment)
@@ -108,7 +109,10 @@ class PeerReplica(AsynchronousReplica):
                 self._round_finished.clear()
 
     def _exchange(self, segment: Segment) -> None:
-        """Exchange with a partner in each round that starts during `segment`."""
+        """Run the communication thread: one pairwise exchange per gossip round of `segment`.
+
+        An error is stored for the main thread to raise.
+        """
         n = self.comm.n
         exchanges = self._rule.exchanges
         (own,) = self._local_models
@@ -140,12 +144,10 @@ class PeerReplica(AsynchronousReplica):
         """Return the number of gradients that all workers have started since the run began."""
         n = self.comm.n
         counted = self._store.add(_counter_key(segment), 0)
+        # The counter can exceed the total, because a worker detects the end by counting one more.
         return min(n * segment.start + counted, n * segment.stop)
 
 
 def _counter_key(segment: Segment) -> str:
-    """Return the store key that counts the gradients of `segment`.
-
-    The count can exceed the segment's total: a worker detects the end by counting one more.
-    """
+    """Return the store key of the shared counter of gradients started during `segment`."""
     return f"begun/{segment.start}"

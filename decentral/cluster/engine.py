@@ -103,18 +103,21 @@ class RayEngine(Engine):
 
     @property
     def members(self) -> tuple[int, ...]:
+        """The sorted ids of the workers that are training, without those still starting."""
         workers = self._worker_group.workers
         return tuple(worker for worker in sorted(workers) if workers[worker].has_state)
 
     @property
     def failures(self) -> list[dict[str, Any]]:
+        """One entry per recovery from a failure, with its step, cause and duration."""
         return self._worker_group.failures
 
     @property
     def absent(self) -> dict[str, int]:
-        """The counts of lost and waiting workers at the end of the last reported segment.
+        """The metrics `workers_lost` (failed so far) and `workers_waiting` (yet to join).
 
-        The workers may have run further; failures after that segment are not counted yet.
+        The counts refer to the last step that `run` has reported. Workers may have run ahead of
+        that step, and failures in those later steps are not counted yet.
         """
         absent = self._worker_group.absent
         if later := sum(step >= self._reported for step in self._missed_at):
@@ -128,17 +131,24 @@ class RayEngine(Engine):
         return absent
 
     def bytes_sent(self) -> int:
+        """Return the total bytes that all workers have sent, including failed workers."""
         by_worker = self._call_members("bytes_sent")
         self._sent |= {worker: sum(sent) for worker, sent in by_worker.items()}
         return self._sent_before + sum(self._sent.values())
 
     def step_seconds(self) -> np.ndarray:
+        """Measure each worker's seconds per local step, [n]. Absent workers get the mean."""
         by_worker = self._call_members("step_seconds")
         seconds = {worker: max(times) for worker, times in by_worker.items()}
         mean = float(np.mean([*seconds.values()]))  # stands in for workers that have not joined
         return np.array([seconds.get(i, mean) for i in range(self._experiment.config.workers)])
 
     def run(self, segment: Segment, ahead: Sequence[Segment] = ()) -> Report:
+        """Run the step range `segment` on all workers, and return their merged report.
+
+        The later step ranges in `ahead` run in the same remote call. Their reports are queued, and
+        the next calls of this method return them.
+        """
         if not self._reports and self._error is None:
             self._run_plan([segment, *ahead])
         if not self._reports:
@@ -148,7 +158,11 @@ class RayEngine(Engine):
         return self._reports.popleft()
 
     def _run_plan(self, plan: Sequence[Segment]) -> None:
-        """Run the segments of `plan`, and queue the reports of those that all workers finished."""
+        """Run the step ranges in `plan` in one remote call, and queue a report for each range.
+
+        A range gets no report unless all surviving workers finished it. An error in a worker's code
+        is stored for `run` to raise.
+        """
         began = time.perf_counter()
         steps = sum((segment.stop - segment.start) * segment.load for segment in plan)
         members = self.members
@@ -181,7 +195,17 @@ class RayEngine(Engine):
     def _replay_steps(
         self, worker: int, steps: Sequence[int], members: Sequence[int], batches: Batches
     ) -> int | None:
-        """Replay `steps` of `worker` in a spare process; return the step that kills it, or None."""
+        """Recompute a dead worker's gradients in a spare process, to find a sample that kills it.
+
+        Args:
+            worker: The worker that died.
+            steps: The steps to recompute, in order.
+            members: The workers that shared the data at those steps.
+            batches: Maps each step to its micro-batches.
+
+        Returns:
+            The step at which the spare process died, or None if it did not die in any step.
+        """
         self._notify(f"repeating the last steps of worker {worker}, to look for a poison sample")
         timeout_s = self._experiment.config.ray.timeout_s
         actor = self._worker_group.start_spare(worker)
@@ -200,6 +224,10 @@ class RayEngine(Engine):
         return None
 
     def regroup(self, members: Sequence[int], new: Sequence[int] = ()) -> None:
+        """Continue the run with the workers in `members`: start missing ones, then reconnect.
+
+        The members listed in `new` are initialized with the mean state of the other members.
+        """
         workers = self._worker_group.workers
         for worker in members:
             if worker not in workers:
@@ -211,6 +239,7 @@ class RayEngine(Engine):
         self._rendezvous([worker for worker in members if worker in workers])
 
     def renumber(self, members: Sequence[int]) -> None:
+        """Give the started workers the ids in `members`, before the first step of a resume."""
         spare = [worker for worker in self._worker_group.workers if worker not in members]
         missing = [worker for worker in members if worker not in self._worker_group.workers]
         names = dict(zip(spare, missing, strict=False))
@@ -220,6 +249,7 @@ class RayEngine(Engine):
         self.regroup(members)
 
     def replacements(self, absent: Sequence[int]) -> list[int]:
+        """Start any `absent` workers that are not running, and return those ready to join."""
         workers = self._worker_group.workers
         for worker in absent:
             if worker not in workers:
@@ -227,6 +257,10 @@ class RayEngine(Engine):
         return [worker for worker in absent if worker in workers and workers[worker].is_idle]
 
     def evaluate(self) -> tuple[dict[str, float], dict[str, list[float]]]:
+        """Return the averaged model's metrics, and per-worker lists of local model metrics.
+
+        The evaluation is repeated if a worker failure interrupts it.
+        """
         while True:
             began = self._clock.now()
             by_worker = self._call_members("evaluate", overdue_s=self._evaluation_s)
@@ -240,15 +274,18 @@ class RayEngine(Engine):
                 return averaged, {name: [each[name][0] for each in local] for name in local[0]}
 
     def diagnose(self, step: int) -> dict[str, float]:
+        """Return the configured diagnostics of the averaged model after `step` steps."""
         return self._first_result("diagnose", step)
 
     def average_model(self) -> dict[str, Tensor]:
+        """Return the state_dict of the mean of the workers' models, on the CPU."""
         return self._first_result("average_model")
 
     def _first_result(self, method: str, *arguments: Any) -> Any:
-        """Call `method` on all members and return the first result that is not None.
+        """Call a `ClusterWorker` method on all workers, and return the first worker's result.
 
-        Only the first member returns a value. If that member fails, the call is repeated.
+        This is for collective methods that return None on all other workers. The call is repeated
+        if a worker failure leaves it without a result.
         """
         while True:
             for answer in self._call_members(
@@ -258,6 +295,7 @@ class RayEngine(Engine):
                     return answer[0]
 
     def check_storage(self, storage: Storage) -> None:
+        """Raise UserError if a worker cannot read a test file that is written to `storage`."""
         with storage.probe() as name:
             reasons = self.ask(why_unreadable, storage.address, name)
         for worker, address, reason in zip(self.members, self.addresses, reasons, strict=True):
@@ -270,10 +308,15 @@ class RayEngine(Engine):
                 )
 
     def save(self, storage: Storage, folder: str) -> None:
+        """Make each worker start writing its state to `folder` in the background."""
         self._call_members("save", storage, folder)
         self._saving = self.members
 
     def saved(self, wait: bool) -> list[Written] | None:
+        """Return the files that the last `save` wrote, or None while writing is in progress.
+
+        If `wait` is true, block until writing ends. Raise StorageError if a file was not written.
+        """
         gone = sorted({*self._saving} - {*self.members})
         if gone:
             raise StorageError(f"worker {gone[0]} failed before it had written its file")
@@ -281,6 +324,10 @@ class RayEngine(Engine):
         return all_written([file for results in answers.values() for file in results])
 
     def load(self, storage: Storage, folder: str, files: Mapping[str, Written]) -> None:
+        """Make each worker load its state from the checkpoint in `folder`.
+
+        `files` holds the expected size and hash of each file. Raise StorageError if reading fails.
+        """
         for results in self._call_members("load", storage, folder, files).values():
             for error in results:
                 if error is not None:
@@ -341,14 +388,18 @@ class RayEngine(Engine):
         self._rendezvous(range(count))
 
     def _begin(self, handle: WorkerHandle) -> None:
-        """Issue a new worker's first call: build the worker, or before placement only connect."""
+        """Send a newly started worker its first remote call, which builds its `ClusterWorker`.
+
+        While worker numbers are not yet assigned to nodes, the call only reports the node's
+        address.
+        """
         if self._is_placed:
             handle.call(join, self._parts, handle.worker, bool(self.members))
         else:
             handle.call(report_node)
 
     def _rendezvous(self, members: Iterable[int]) -> None:
-        """Hold rendezvous until all `members` that have not failed are connected."""
+        """Repeat the rendezvous until all `members` that have not failed are connected."""
         workers, server = self._worker_group.workers, self._worker_group.server
         handles = [workers[worker] for worker in members]
         while True:
@@ -359,7 +410,11 @@ class RayEngine(Engine):
                 return
 
     def _call_members(self, method: str, *arguments: Any, **limits: float) -> dict[int, list[Any]]:
-        """Call a `ClusterWorker` method on all members; return each survivor's results."""
+        """Call the named `ClusterWorker` method on all training workers, and wait for them.
+
+        `limits` holds timeouts for `_ask`. The result maps each surviving worker to the return
+        values of its processes.
+        """
         if self._worker_group.server.has_ended:
             self._rendezvous(self.members)
         return self._ask(self.members, call_worker, method, *arguments, **limits)
@@ -372,7 +427,12 @@ class RayEngine(Engine):
         limit_s: float | None = None,
         overdue_s: float = OVERDUE_S,
     ) -> dict[int, list[Any]]:
-        """Call `WorkerGroup.ask` with the configured timeouts as defaults."""
+        """Run `function(process, *arguments)` on `workers`, and return the results by worker.
+
+        Each result is a list with one value per process. `limit_s` is the timeout for the first
+        answer; by default it is `LONG_CALL_FACTOR * ray.timeout_s`. After the first answer, the
+        other workers get at least `overdue_s` seconds.
+        """
         config = self._experiment.config.ray
         return self._worker_group.ask(
             workers,
@@ -384,9 +444,9 @@ class RayEngine(Engine):
         )
 
     def _limit_s(self, steps: float) -> float:
-        """Return the timeout for the first answer to a plan of `steps` steps.
+        """Return the timeout in seconds for the first worker to finish `steps` steps.
 
-        The timeout allows workers to wait for each other `patience` times as long as they compute.
+        The timeout is a fixed minimum plus `1 + ray.patience` times the expected duration.
         """
         work_s = max(self._max_plan_s, steps * self._step_s * self._experiment.faults.slowest)
         config = self._experiment.config.ray
@@ -401,10 +461,14 @@ class RayEngine(Engine):
             list(self._worker_group.poll())
 
     def _stop_message(self) -> str:
+        """Return the end of the error message for a worker failure that stops the run."""
         return f"stopped after {self._step} steps"
 
     def _merge_reports(self, by_worker: Mapping[int, Report], began: float) -> Report:
-        """Merge the workers' reports of one segment into one report, ordered by worker."""
+        """Merge the workers' reports on the same steps into one report, ordered by worker.
+
+        `began` is the driver's `perf_counter` time of the call. It makes the end time absolute.
+        """
         self._sent |= {worker: report.bytes_sent for worker, report in by_worker.items()}
         report = joined([by_worker[worker] for worker in sorted(by_worker)])
         ended = began + (report.ended or 0.0)
@@ -413,7 +477,10 @@ class RayEngine(Engine):
 
 
 def _needs_of(experiment: Experiment) -> Needs:
-    """Return the workers' requirements; a failure always stops an asynchronous method."""
+    """Return the workers' resource requirements and failure policy.
+
+    For an asynchronous method the policy is always "stop", because its set of workers is fixed.
+    """
     needs = needs_of(experiment.config)
     must_stop = experiment.algorithm.rule.asynchronous
     return replace(needs, on_failure="stop") if must_stop else needs
@@ -431,15 +498,15 @@ def _parts_of(experiment: Experiment) -> Parts:
 
 
 def report_node(process: Process) -> None:
-    """Connect to the driver, which reports the address of this process's node."""
+    """Connect `process` to the driver, so that the driver learns the address of its node."""
     process.connect()
 
 
 def join(process: Process, parts: Shipped, number: int, is_late: bool) -> None:
-    """Build worker `number` in this process from the pickled `Parts`.
+    """Build the `ClusterWorker` with id `number`, and store it in `process.state`.
 
-    A worker that joins a run in progress (`is_late`) also warms up, so that its peers need not
-    wait.
+    `parts` holds the pickled config and topology. `is_late` means that the run is in progress. The
+    worker then also runs a warm-up step, so that its peers need not wait for it later.
     """
     _, rendezvous = process.connect()
     process.number = number
@@ -462,7 +529,10 @@ def on_worker(process: Process, function: Callable[..., Any], *arguments: Any) -
 
 
 def why_unreadable(worker: ClusterWorker, address: str, name: str) -> str | None:
-    """Return why the worker cannot read the driver's probe file `name`, or None if it can."""
+    """Read the driver's test file `name` from the storage at `address`, on a worker's node.
+
+    Return None if the file is there with the expected content, and the reason otherwise.
+    """
     try:
         if Storage(address).read(name) == name.encode():
             return None

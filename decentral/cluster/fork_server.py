@@ -39,9 +39,9 @@ _early: dict[str, tuple[subprocess.Popen[bytes], socket.socket]] = {}
 
 
 def start_early(module: str = WORKER) -> None:
-    """Start the process for the next `fork_server(..., module)` ahead of time.
+    """Start a fork server now, so that it imports `module` while this process does other work.
 
-    The fork server then imports torch in parallel with this process.
+    The next `fork_server` context for the same module uses this server.
     """
     if sys.platform == "linux" and module not in _early:
         _early[module] = _start(module)
@@ -88,11 +88,10 @@ def fork_server(folder: str, module: str = WORKER) -> Iterator[str | None]:
 
 
 def _start(module: str) -> tuple[subprocess.Popen[bytes], socket.socket]:
-    """Start a fork server, and return its process and its still unbound socket.
+    """Start a fork server that imports `module`. Return its process and its unbound socket.
 
-    The server waits for one byte on its standard input before it accepts launchers. It exits when
-    its
-    standard input closes, that is, when this process exits.
+    The server waits for one byte on its standard input before it accepts requests. It exits when
+    its standard input closes, that is, when this process exits.
     """
     listener = socket.socket(socket.AF_UNIX)
     number = listener.fileno()
@@ -112,9 +111,8 @@ def _start(module: str) -> tuple[subprocess.Popen[bytes], socket.socket]:
 def signals_blocked(*signals: signal.Signals) -> Iterator[None]:
     """Block `signals` in this context. Processes started meanwhile keep them blocked.
 
-    This process receives pending signals when the context ends. A terminal sends Ctrl-C, and SIGHUP
-    when it closes, to all its processes. The driver handles these signals, and needs the other
-    processes for its last checkpoint.
+    This process receives pending signals when the context ends. Blocking protects child processes
+    from a terminal's SIGINT and SIGHUP, so that they survive until the last checkpoint is written.
     """
     before = signal.pthread_sigmask(signal.SIG_BLOCK, signals)
     try:
@@ -124,7 +122,7 @@ def signals_blocked(*signals: signal.Signals) -> Iterator[None]:
 
 
 def main() -> None:
-    """Import the requested module, serve launchers, and run a Ray worker in each forked process."""
+    """Run the fork server: import the module named in `sys.argv`, then fork workers on demand."""
     with socket.socket(fileno=int(sys.argv[1])) as listener:
         with without_garbage_collection():
             importlib.import_module(sys.argv[2])
@@ -141,7 +139,11 @@ def main() -> None:
 
 
 def _serve(listener: socket.socket) -> tuple[dict[str, Any], list[int]]:
-    """Fork a process for each launcher's request. Return only in the forked processes."""
+    """Accept requests for new workers on `listener`, and fork a process for each request.
+
+    The parent never returns. Each child returns its request, and the file descriptors that it
+    should use as stdin, stdout and stderr.
+    """
     while True:
         ready, _, _ = select.select([listener, sys.stdin], [], [])
         if sys.stdin in ready:  # the driver has died
@@ -183,7 +185,10 @@ def remove_folder(folder: str) -> None:
 
 
 def _receive(connection: socket.socket, files: list[int]) -> dict[str, Any]:
-    """Read a launcher's request, and append its stdin, stdout and stderr descriptors to `files`."""
+    """Read and return a JSON request for a new worker from `connection`.
+
+    The sender's stdin, stdout and stderr descriptors arrive with it, and are appended to `files`.
+    """
     connection.settimeout(REQUEST_S)
     message, received, _, _ = socket.recv_fds(connection, 2**16, 3)
     files += received
@@ -196,9 +201,9 @@ def _receive(connection: socket.socket, files: list[int]) -> dict[str, Any]:
 
 
 def _confirm(connection: socket.socket, group: int) -> None:
-    """Notify the launcher that this forked process has started, and wait for its acknowledgement.
+    """Join process group `group`, and tell the requesting script that the fork succeeded.
 
-    Exit if none arrives: the launcher has then timed out and becomes the worker itself.
+    Exit if the script does not acknowledge. It has then timed out, and starts the worker itself.
     """
     with suppress(OSError):
         os.setpgid(0, group)  # Ray kills the whole group when a worker ends
@@ -209,7 +214,10 @@ def _confirm(connection: socket.socket, group: int) -> None:
 
 
 def _run_worker(request: dict[str, Any], files: list[int]) -> None:
-    """Take over the launcher's environment and open files, and run Ray's worker script."""
+    """Run Ray's worker script in this forked process, with the environment in `request`.
+
+    The descriptors in `files` become stdin, stdout and stderr.
+    """
     for standard, file in enumerate(files):
         os.dup2(file, standard)
         os.close(file)

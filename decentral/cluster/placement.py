@@ -26,7 +26,12 @@ ROUND_OFF = 1e-9  # tolerance when comparing sums of traffic
 def choose_actors(
     algorithm: Algorithm, topology: Topology | None, nodes: Sequence[str]
 ) -> list[int]:
-    """Return the actor index for each worker, [n], given that actor i runs on `nodes[i]`."""
+    """Decide which Ray actor becomes which worker, so that little traffic crosses nodes.
+
+    Actor i runs on `nodes[i]`. The result is the actor index of each worker, [n]. If the topology's
+    graph file assigns the workers to these nodes, that assignment is used.
+    """
+    # Measured links are valid only if each worker runs on the node where it was measured.
     placed = nodes_in_file(topology, nodes)
     if placed is not None:
         return ranks(placed, nodes)
@@ -34,13 +39,13 @@ def choose_actors(
 
 
 def traffic(n: int, algorithm: Algorithm, topology: Topology | None) -> csr_array:
-    """Return the models per step that each pair of workers exchanges, [n, n] and symmetric.
+    """Return the traffic between each pair of workers in models per step, [n, n] and symmetric.
 
     T = (1/G) mean_k (A(k) + A(k)') / 2 + sum over rings of m workers of (m-1)/m / H on each hop
 
-    A(k)_ij = 1 if worker i receives from j, W(k)_ij > 0, and G is the gossip period. Group averages
-    and
-    global averages, every H steps, travel around a ring in the order of ranks, as in gloo.
+    The first term is gossip, every G steps: A(k)_ij = 1 if worker i receives from j under the
+    mixing matrix W(k). The second term is group averages and global averages, every H steps. They
+    travel around a ring in the order of ranks, as in gloo.
     """
     total = csr_array((n, n))
     if algorithm.needs_topology and topology is not None:
@@ -59,7 +64,11 @@ def traffic(n: int, algorithm: Algorithm, topology: Topology | None) -> csr_arra
 
 
 def _ring(n: int, members: np.ndarray) -> csr_array:
-    """Return the traffic of a ring all-reduce of m `members`: 2 (m-1)/m models per hop, one way."""
+    """Return the symmetric traffic matrix, [n, n], of one ring all-reduce among m `members`.
+
+    Each member sends 2 (m-1)/m models to the next. Entries (i, j) and (j, i) each hold half of
+    that.
+    """
     m = len(members)
     share = np.full(m, (m - 1) / m)
     hops = coo_array((share, (members, np.roll(members, -1))), shape=(n, n))
@@ -69,11 +78,9 @@ def _ring(n: int, members: np.ndarray) -> csr_array:
 def place(traffic: csr_array, slots: Mapping[Node, int]) -> list[Node]:
     """Choose a node for each worker so that little traffic crosses between nodes.
 
-    Bisects nodes and workers recursively, and improves each split by the exchanges of Kernighan and
-    Lin
-    (Bell Systems Technical Journal 49, 1970). The search starts from several orders of the workers
-    and
-    returns the best result, which is never worse than filling the nodes in worker order.
+    Nodes and workers are bisected recursively, and each split is improved by the exchanges of
+    Kernighan and Lin (Bell Systems Technical Journal 49, 1970). The search starts from several
+    orders of the workers. The result is never worse than filling the nodes in worker order.
 
     Args:
         traffic: The traffic between each pair of workers, [n, n].
@@ -113,7 +120,10 @@ def _bisect(
     slots: Mapping[Node, int],
     node_of: dict[int, Node],
 ) -> None:
-    """Distribute `workers` over `nodes`, and write each worker's node into `node_of`."""
+    """Distribute `workers` over `nodes` by recursive bisection of the traffic `graph`.
+
+    `slots` is the number of workers that fit on each node. The result is written into `node_of`.
+    """
     if len(nodes) == 1:
         node_of.update(dict.fromkeys(workers, nodes[0]))
         return
@@ -146,11 +156,9 @@ def order(traffic: csr_array, nodes: Sequence[Hashable]) -> list[int]:
 
 
 def nodes_in_file(topology: Topology | None, nodes: Sequence[str]) -> list[str] | None:
-    """Return each worker's node, [n], from the `node` attributes in the topology's graph file.
+    """Return the node that the topology's graph file records for each worker, [n].
 
-    Returns None unless those nodes are a permutation of `nodes`. Measured links are valid only if
-    each
-    worker runs on the node where it was measured.
+    Return None unless the recorded nodes are a permutation of `nodes`, the nodes of the actors.
     """
     if topology is None:
         return None
@@ -160,7 +168,10 @@ def nodes_in_file(topology: Topology | None, nodes: Sequence[str]) -> list[str] 
 
 
 def ranks(placed: Sequence[Hashable], nodes: Sequence[Hashable]) -> list[int]:
-    """Return the actor for each rank, [n]: rank r goes to `placed[r]`; actor i is on `nodes[i]`."""
+    """Return an actor index for each worker, such that worker r runs on the node `placed[r]`.
+
+    Actor i runs on `nodes[i]`. Each actor is used once.
+    """
     free: dict[Hashable, list[int]] = {}
     for actor in reversed(range(len(nodes))):
         free.setdefault(nodes[actor], []).append(actor)

@@ -22,8 +22,7 @@ class PoisonSamples:
     Args:
         experiment: The running experiment.
         repeat: `repeat(worker, steps, members, batches)` replays a worker's steps in another
-            process,
-            and returns the step that kills the process, or None.
+            process, and returns the step that kills the process, or None.
     """
 
     def __init__(self, experiment: Experiment, repeat: Repeat):
@@ -36,14 +35,14 @@ class PoisonSamples:
     ) -> None:
         """Raise WorkerError if a training sample killed `worker`.
 
-        If a worker that failed earlier read the same samples in its last steps, another process
-        replays
-        those steps. If that process survives, the samples are harmless.
+        A sample is suspect if both this worker and an earlier failed worker read it shortly before
+        they died. A spare process replays the suspect steps, and the error is raised if it dies
+        too.
 
         Args:
             worker: The worker that died.
             missed: The step at which its peers noticed the failure, or None if they did not.
-            plan: The segments during which the worker died.
+            plan: The step ranges that were running when the worker died.
             members: The workers that were training.
         """
         algorithm = self._experiment.algorithm

@@ -107,9 +107,8 @@ def connect(
 def private_folder() -> Iterator[str]:
     """Create a temporary folder for the files and sockets of a local cluster, and yield its path.
 
-    Other users of the machine cannot access the folder. They could write to Ray's default folder,
-    and
-    thereby run commands as this user.
+    Only this user can access the folder. Ray's default folder is writable by other users of the
+    machine, who could use it to run commands as this user.
 
     Raises:
         UserError: If no writable location has a path that is short enough for sockets.
@@ -209,10 +208,8 @@ def _kill_ray_processes(processes: Collection[psutil.Process]) -> None:
 def private_token() -> Iterator[None]:
     """Protect a cluster that is started in this context with an authentication token.
 
-    A new token is generated unless the user has set one in the environment. The token exists only
-    in
-    the environment of this process and Ray's processes; Ray itself would write it to the home
-    directory.
+    A new token is generated unless the user has set one in the environment. It is passed only
+    through environment variables, whereas Ray would write its own token to the home directory.
     """
     if os.environ.get("RAY_AUTH_MODE", "token").lower() not in ("token", ""):
         yield
@@ -243,11 +240,10 @@ def reread_token() -> None:
 
 @contextmanager
 def _keeping_signal_handlers() -> Iterator[None]:
-    """Preserve this process's signal handlers while it joins a cluster, and afterwards.
+    """Keep Ray from replacing this process's SIGTERM handler when it connects in this context.
 
-    Ray would replace the SIGTERM handler with one that exits with code 15, and with one that
-    aborts.
-    Signals are delayed while Ray connects, because Ray crashes if it is interrupted then.
+    Ray's own handlers would exit or abort the process. Signals are also delayed while Ray connects,
+    because Ray crashes if it is interrupted then.
     """
     connect = ray_worker.connect
 
@@ -271,7 +267,7 @@ def _start_nothing(self: Node, **options: Any) -> None:
 
 @contextmanager
 def _patched(part: ModuleType | type, **values: Any) -> Iterator[None]:
-    """Temporarily set attributes of a Ray module or class that Ray's API does not expose."""
+    """Set the attributes `values` on Ray's module or class `part`, and restore them on exit."""
     before = {name: require_attribute(part, name) for name in values}
     set_existing(part, **values)
     try:
@@ -359,11 +355,11 @@ class ClusterHead:
                 return done, waiting
 
     def check(self) -> None:
-        """Raise WorkerError if the head is gone.
+        """Raise WorkerError if the head node of the Ray cluster is gone.
 
         The head of a local cluster is gone when its process has exited. The head of a joined
-        cluster is
-        gone when it has not answered for `HEAD_TIMEOUT_S`, because a busy head may answer late.
+        cluster is gone when it has not answered for `HEAD_TIMEOUT_S`, because a busy head may
+        answer late.
         """
         self._checked_at = self._clock.now()
         if self._process is not None:
@@ -384,6 +380,7 @@ class ClusterHead:
 
     @property
     def _name(self) -> str:
+        """The head node and its address, worded as the subject of an error message."""
         return f"the head of the Ray cluster, at {self._address},"
 
 

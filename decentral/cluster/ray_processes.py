@@ -137,11 +137,17 @@ class RayProcesses:
         return [self._resources(worker) or {"CPU": 0.001}] * self._needs.processes[worker]
 
     def vanished(self) -> list[str]:
-        """Return the incarnations of workers whose machines fell silent since the last call."""
+        """Return the workers whose machines have become unreachable since the last call.
+
+        Each worker is identified by its incarnation, the unique name that was passed to `start`.
+        """
         return self._watcher.vanished()
 
     def start(self, worker: int, incarnation: str) -> list[Any]:
-        """Start the processes of a worker, and return their actors."""
+        """Start the processes of `worker`, and return their Ray actors.
+
+        `incarnation` is a unique name that distinguishes the worker from its later replacements.
+        """
         processes = self._needs.processes[worker]
         resources = self._resources(worker)
         if worker not in self._places:
@@ -159,7 +165,10 @@ class RayProcesses:
         ]
 
     def start_spare(self, worker: int, incarnation: str) -> Any:
-        """Start a process that reserves no resources, and return its actor."""
+        """Start an extra process for `worker` that reserves no resources; return its Ray actor.
+
+        `incarnation` is a unique name for the process.
+        """
         return self._actor(worker, incarnation, 0, {}, "DEFAULT")
 
     def _resources(self, worker: int) -> dict[str, float]:
@@ -177,7 +186,11 @@ class RayProcesses:
         resources: dict[str, float],
         strategy: Any,
     ) -> Any:
-        """Create the Ray actor for one process of `worker`."""
+        """Create the Ray actor for the process with index `process` of `worker`.
+
+        `incarnation` is the unique name of this start of the worker. `strategy` is the Ray
+        scheduling strategy.
+        """
         needs = self._needs
         place = Place(incarnation, process, needs.processes[worker], max(1, int(needs.cpus)))
         return (

@@ -14,12 +14,16 @@ KEYS = {"CPU": "ray.cpus_per_worker", "GPU": "ray.gpus_per_worker"}
 
 
 def unit_workers(config: RayConfig, workers: int) -> int:
-    """Return the total size of the largest `workers` workers, in workers of size 1."""
+    """Return how many standard workers need the same resources as `workers` actual workers.
+
+    `config.sizes` gives each worker's resources as a multiple of a standard worker's (default: 1).
+    The result is the sum of the `workers` largest sizes.
+    """
     return sum(sorted(config.sizes or [1] * workers, reverse=True)[:workers])
 
 
 def needs_of_worker(config: RayConfig) -> dict[str, float]:
-    """Return the resources that a worker of size 1 requires, keyed by Ray's resource names."""
+    """Return the Ray resources that one worker requires, before scaling by `config.sizes`."""
     needs = {"CPU": config.cpus_per_worker, "GPU": config.gpus_per_worker}
     return {name: need for name, need in (needs | (config.resources or {})).items() if need}
 
@@ -40,7 +44,10 @@ def count_slots(needs: Resources, nodes: Sequence[Resources]) -> float:
 
 
 def _capacity(config: RayConfig, needs: Resources, nodes: Sequence[Resources]) -> float:
-    """Return how many workers of size 1 that each require `needs` fit on `nodes`."""
+    """Return how many workers fit on `nodes` if each worker requires the resources `needs`.
+
+    The resources are divided evenly among a worker's processes, which may be on different nodes.
+    """
     processes = config.processes_per_worker
     return count_slots({name: need / processes for name, need in needs.items()}, nodes) / processes
 
@@ -78,7 +85,9 @@ def check_resources(
 
 
 def workers_to_start(config: Config, nodes: Sequence[Resources] | None = None) -> int:
-    """Return the number of workers to start: all, or with `min_workers` as many as fit.
+    """Return the number of workers to start on `nodes` (default: the cluster's nodes).
+
+    This is `config.workers`. If `config.min_workers` is set, it is reduced to the number that fit.
 
     Raises:
         UserError: If the cluster is too small.

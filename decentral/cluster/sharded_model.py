@@ -42,6 +42,7 @@ class ShardedModel(FlatModel):
         buffers: dict[str, Tensor],
         function: Callable[[nn.Module], T],
     ) -> T:
+        """Load `parameters` and `buffers` into the FSDP module, and return `function(module)`."""
         self._fill(parameters, buffers)
         try:
             return function(self.module)
@@ -49,7 +50,10 @@ class ShardedModel(FlatModel):
             self._root.reshard()  # otherwise the next forward pass would reuse these parameters
 
     def state_dict(self, x: Tensor, buffers: Tensor, counters: dict[str, Tensor]) -> dict[str, Any]:
-        """Gather the full state_dict on the first process; return an empty dict on the others."""
+        """Gather the full state_dict on the first process; return an empty dict on the others.
+
+        `x` and `buffers` are this process's flat parameter shard and buffers. `counters` is unused.
+        """
         self._fill(self.parameters.views(x), self.buffers.views(buffers))
         state = {}
         for name, value in self.module.state_dict().items():
@@ -59,6 +63,7 @@ class ShardedModel(FlatModel):
         return state
 
     def sum_shards(self, values: Tensor) -> Tensor:
+        """Sum `values` in place over the processes that share the model, and return it."""
         dist.all_reduce(values)
         return values
 

@@ -124,7 +124,11 @@ class ClusterWorker:
     def dry_run(
         self, step: int = 0, members: Sequence[int] | None = None, batches: Batches | None = None
     ) -> None:
-        """Compute and discard the gradient of `step`; see `WorkerParts`. Needs no rendezvous."""
+        """Compute the gradient of `step` and discard it. This needs no other worker.
+
+        `members` (the workers that share the data) and `batches` (the micro-batches of each step)
+        determine the samples. They default to their values at the start of the run.
+        """
         self._parts.dry_run(step, members, batches)
 
     def prepare(self) -> None:
@@ -147,7 +151,10 @@ class ClusterWorker:
         self._writing = Writing(storage, f"{folder}/{self._file}", self._trained.state_dict())
 
     def saved(self, wait: bool) -> Written | StorageError | None:
-        """Return the file that the last `save` wrote, its error, or None while it is writing."""
+        """Return the result of the last `save`: the written file, or the error that occurred.
+
+        If writing is still in progress, block if `wait` is true, and return None otherwise.
+        """
         if self._writing is None:
             return StorageError(f"{self._file} was not begun by this process")
         return self._writing.result(wait)
@@ -169,10 +176,10 @@ class ClusterWorker:
     # Collective methods, which all workers call together.
 
     def run(self, plan: Sequence[Segment]) -> tuple[list[Report], StepError | None]:
-        """Run the segments of `plan` in order, without a barrier between them.
+        """Run the step ranges in `plan` in order, without a barrier between them.
 
         Returns:
-            The reports of the finished segments, and the error that ended the run or None.
+            One report per finished range, and the error that ended the run or None.
         """
         self._plan = plan
         self.steps = plan[0].start
@@ -190,7 +197,12 @@ class ClusterWorker:
         return reports, error
 
     def evaluate(self) -> tuple[dict[str, float] | None, dict[str, list[float]]] | None:
-        """Return the metrics of the averaged model (first worker only) and of the local model."""
+        """Evaluate the averaged model and the local model. All workers must call this together.
+
+        Returns:
+            The averaged model's metrics (None except on the first worker), and the local model's
+            metrics. The whole result is None if a connection failure interrupted the averaging.
+        """
         averaged = self._collective("evaluation", self._mean)
         if averaged is None:
             return None
@@ -217,19 +229,24 @@ class ClusterWorker:
         return self._model.state_dict(*averaged, self._trained.counters)
 
     def _collective(self, purpose: str, exchange: Callable[[], T]) -> T | None:
-        """Run `exchange` with all workers. Return None if the peers have already moved past it."""
+        """Run the collective operation `exchange`, and retry it if a worker fails meanwhile.
+
+        `purpose` labels the operation, such as "evaluation". Return the result of `exchange`, or
+        None if it failed here and cannot be retried because the peers have already finished it.
+        """
         result, is_complete = self._elastic.together(purpose, exchange)
         return result if is_complete else None
 
     def _barrier(self) -> None:
+        """Wait until all workers have reached this point."""
         zero = torch.zeros(1, device=self._model.device)
         self._joined.start_mean(zero, self.steps, counted=False)()
 
     def _run_segment(self, segment: Segment) -> bool:
-        """Run the steps of `segment`, with a rendezvous after any step whose exchange fails.
+        """Run the step range `segment`, and store its report. Reconnect if an exchange fails.
 
         Returns:
-            True if the segment finished, False if an error on another worker ended the run.
+            True if all steps finished, False if an error on another worker ended the run.
         """
         done: Report | None = None
         elastic = self._elastic
@@ -255,7 +272,7 @@ class ClusterWorker:
         return True
 
     def _take_steps(self, segment: Segment) -> Report:
-        """Run `segment` on the replica, and add the measured times to its report."""
+        """Run the step range `segment`, and return its report with compute and waiting times."""
         comm = self._joined
         gradient = self._gradient
         began = time.perf_counter()
@@ -298,13 +315,18 @@ class ClusterWorker:
     # Fault tolerance: see elastic/group.py.
 
     def rendezvous(self) -> None:
-        """Join a rendezvous between two calls. New workers may join and start from the mean."""
+        """Connect to the other workers through a rendezvous that also admits new workers.
+
+        New workers start from the mean state of the existing workers.
+        """
         self._elastic.rendezvous(may_join=True)
 
     def has_failed(self) -> bool:
+        """Return whether an exchange has failed on any process of this worker."""
         return self._joined.has_failed(self.steps)
 
     def on_any_process(self, value: bool) -> bool:
+        """Return whether `value` is true on any process of this worker, by an all-reduce."""
         if self._processes == 1:
             return value
         total = torch.tensor(float(value))
@@ -312,6 +334,11 @@ class ClusterWorker:
         return bool(total > 0)
 
     def transfer_state(self, assignment: Assignment, comm: PeerComm) -> None:
+        """Switch training to the workers in `assignment`, which `comm` has just connected.
+
+        The data is divided among these workers, and new workers receive the mean state of the
+        others.
+        """
         if self._experiment.config.ray.backend == "nccl":
             # NCCL opens its connections at the first collective; point to point needs them.
             comm.mean(torch.zeros(1, device=self._model.device), self.steps, counted=False)
@@ -322,6 +349,11 @@ class ClusterWorker:
         self._change_workers(assignment)
 
     def connect(self, assignment: Assignment) -> PeerComm | None:
+        """Connect to the workers in `assignment`. Return the communicator, or None on failure.
+
+        Raises:
+            WorkerError: If the topology cannot be built for this number of workers.
+        """
         members = assignment.members
         experiment = self._experiment
         try:
@@ -343,10 +375,10 @@ class ClusterWorker:
         return PeerComm(mixing, transport, subgroup, self.on_any_process, survives_failure=True)
 
     def _change_workers(self, assignment: Assignment) -> None:
-        """Adapt the replica to the new members, and initialize new workers with the mean state.
+        """Adapt the replica to the workers in `assignment`. New workers get the mean state.
 
-        Also repeat the global average and the consensus distance if they failed at the end of a
-        segment.
+        If a failure interrupted a global average or a measurement of the consensus distance, repeat
+        that operation with these workers.
         """
         comm = self._joined
         replica = self._trained
@@ -396,14 +428,17 @@ class ClusterWorker:
 
     @property
     def _joined(self) -> PeerComm:
+        """The communicator to the current peers. It exists after the first rendezvous."""
         assert self._elastic.comm is not None, "a rendezvous comes first"
         return self._elastic.comm
 
     @property
     def _trained(self) -> SynchronousReplica | PeerReplica:
+        """The replica that this worker trains. It exists after the first rendezvous."""
         assert self._replica is not None, "a rendezvous comes first"
         return self._replica
 
     @property
     def _is_first(self) -> bool:
+        """Whether this worker has rank 0 among the current workers."""
         return self._joined.rank == 0

@@ -25,7 +25,10 @@ class WorkerGauges:
         self._sums, self._steps = np.zeros(4), 0
 
     def show(self, segment: Segment, report: Report, seconds: float) -> None:
-        """Accumulate a segment that took `seconds`; update the gauges if it ends with a record."""
+        """Add the loss and timings of the step range `segment`, which took `seconds`, to sums.
+
+        If the run records metrics after these steps, publish the per-step means and reset the sums.
+        """
         assert report.compute_s is not None, "cluster workers measure their compute time"
         assert report.wait_s is not None, "cluster workers measure their waiting time"
         measured = (report.loss[0], seconds, report.compute_s[0], report.wait_s[0])

@@ -219,7 +219,7 @@ class WorkerGroup:
         self._processes.reserve(workers, lambda: self._report_missing_resources(workers))
 
     def start(self, worker: int) -> None:
-        """Start the processes of `worker`, unless the pause after its last failure still lasts."""
+        """Start the processes of `worker`. Do nothing during its back-off after a failure."""
         if self._clock.now() < self._restart_at.get(worker, 0.0):
             return
         incarnation = f"worker-{worker}-{next(self._incarnations)}"
@@ -311,14 +311,20 @@ class WorkerGroup:
         return self.workers.get(handle.worker) is handle
 
     def _drop_late_joiners(self, asked: list[WorkerHandle], pending: list[WorkerHandle]) -> None:
-        """Drop new workers that wait for a rendezvous after their peers have finished the call."""
+        """Drop new workers that are still trying to join after their peers finished the call.
+
+        `asked` holds all workers that received the current call, and `pending` those yet to answer.
+        """
         only_joiners = all(handle.is_waiting and not handle.has_state for handle in pending)
         if self._has_begun and only_joiners and any(handle.is_idle for handle in asked):
             for handle in pending:
                 self.drop(handle, "was too slow to take over the state of the others")
 
     def _drop_unresponsive(self, pending: list[WorkerHandle], elapsed_s: float) -> None:
-        """Drop the `pending` workers that have neither answered nor joined a rendezvous."""
+        """Drop the `pending` workers that have neither answered nor joined a rendezvous.
+
+        `elapsed_s` is the time since the call began, for the failure message.
+        """
         for handle in pending:
             if not (handle.has_answered or handle.is_waiting):
                 self.drop(handle, f"has not answered for {elapsed_s:.0f} s")
@@ -432,7 +438,7 @@ class WorkerGroup:
             self._replace(handle, description)
 
     def _replace(self, handle: WorkerHandle, description: str) -> None:
-        """Start a replacement for a failed worker.
+        """Start a replacement for the worker of `handle`. `description` says how it failed.
 
         If replacements fail repeatedly, back off exponentially and try another node.
         """

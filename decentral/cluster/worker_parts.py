@@ -81,11 +81,10 @@ class WorkerParts:
             return step_seconds(self.experiment, self.gradient(self.sampler(), readers=0))
 
     def dry_run(self, step: int, members: Sequence[int] | None, batches: Batches | None) -> None:
-        """Compute the gradient of `step` and discard it.
+        """Compute the gradient of `step` and discard it, for example to trigger compilation.
 
-        The first gradient loads and compiles code; a dry run spares other workers that wait.
-        `members`
-        and `batches` are those in effect at `step`, by default those at the start of the run.
+        `members` (the workers that share the data) and `batches` (the micro-batches of each step)
+        determine the samples. None selects their values at the start of the run.
         """
         gradient = self.gradient(self.sampler(members))
         gradient.batches = batches or gradient.batches
