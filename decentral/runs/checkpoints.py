@@ -111,7 +111,11 @@ class Checkpoints:
         return cls(Storage(config.path or default_path), config.keep, notify)
 
     def check(self, new: bool) -> None:
-        """Raise UserError if the storage is not writable, or holds checkpoints for a `new` run."""
+        """Raise UserError if the storage is not writable.
+
+        For a `new` (not resumed) run, also raise UserError if the storage already holds
+        checkpoints.
+        """
         if new and self._listed():
             raise UserError(
                 f"{self.storage.url} holds checkpoints of a run; give each run a place of its own,"
@@ -199,7 +203,11 @@ class Checkpoints:
     def _newest_usable(
         self, use: Callable[[Checkpoint], None], notify: Callable[[str], None] = lambda line: None
     ) -> Checkpoint:
-        """Return the newest readable checkpoint for which `use` raises no StorageError."""
+        """Call `use` on the checkpoints, newest first, and return the first one that works.
+
+        A checkpoint is skipped and reported to `notify` if reading it or `use` raises StorageError.
+        Raise UserError if no checkpoint works.
+        """
         damaged = []
         for folder in self._listed():
             try:
@@ -218,7 +226,10 @@ class Checkpoints:
         raise UserError(f"{self.storage.url} holds {why}", "--resume")
 
     def _complete(self, unfinished: _Unfinished, parts: list[Written]) -> None:
-        """Write coordinator.json and checksums.json, then remove old checkpoints."""
+        """Finalize a checkpoint whose worker files, `parts`, have been written.
+
+        Write coordinator.json and checksums.json, then remove old checkpoints.
+        """
         folder, storage = unfinished.folder, self.storage
         state_file = storage.write(
             f"{folder}/{COORDINATOR}", lambda file: file.write(unfinished.state)
@@ -246,13 +257,14 @@ class Checkpoints:
         return sorted(filter(FOLDER.fullmatch, self.storage.files()), key=_step, reverse=True)
 
     def _listed(self) -> list[str]:
-        """List the checkpoint folders like `_folders`, but raise UserError if listing fails."""
+        """List the checkpoint folders, newest first. Raise UserError if the storage fails."""
         try:
             return self._folders()
         except StorageError as error:
             raise UserError(f"{error}; correct that, or name another place", KEY) from None
 
     def _is_complete(self, folder: str) -> bool:
+        """Return whether the checkpoint in `folder` has checksums.json, its last file."""
         return CHECKSUMS in self.storage.files(folder)
 
     def _files(self, folder: str) -> dict[str, Written]:
@@ -299,10 +311,12 @@ class Checkpoints:
 
 
 def _folder(step: int) -> str:
+    """Return the folder name of the checkpoint at `step`, such as `step-00000400`."""
     return f"step-{step:08d}"
 
 
 def _step(folder: str) -> int:
+    """Return the step number in a checkpoint's folder name."""
     return int(folder.removeprefix("step-"))
 
 
@@ -330,7 +344,10 @@ def _parse(checksums: bytes) -> dict[str, Written]:
 
 
 def _is_valid_state(state: dict[str, Any], coordinator: Coordinator) -> bool:
-    """Return whether `state` is a valid state for the coordinator, for any number of workers."""
+    """Return whether a checkpoint's `state` is well-formed for `coordinator.restore`.
+
+    The state may come from a run with a different number of workers.
+    """
     template = coordinator.state()
     queue = coordinator.queue
     per_worker = {"members": [], "away": [], "clock": [], "pace": template["pace"] and []}
@@ -351,7 +368,7 @@ def _is_valid_state(state: dict[str, Any], coordinator: Coordinator) -> bool:
 def _same_structure(state: Any, template: Any) -> bool:
     """Return whether `state` has the same keys, list lengths and value types as `template`.
 
-    `template` is the state at the start of a run, so an empty list in it matches any length.
+    An empty list in `template` matches a list of any length.
     """
     if isinstance(template, dict):
         return (

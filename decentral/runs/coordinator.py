@@ -102,9 +102,10 @@ class Coordinator:
         self._sent_by_absent = 0  # the part of `_sent` from workers that are absent after a resume
 
     def run(self) -> Iterator[Record | None]:
-        """Run the remaining steps, and yield each segment's record, or None if it has no record.
+        """Run the remaining steps, and yield after each segment (a planned range of steps).
 
-        The caller may stop iterating whenever `may_stop` is true.
+        The yielded value is the record of metrics at that step, or None if no record is due. The
+        caller may stop iterating whenever `may_stop` is true.
         """
         while self.step < self.config.steps:
             self._membership.update(self.step)
@@ -125,6 +126,7 @@ class Coordinator:
                 yield record
 
     def _set_pace(self, pace: tuple[float, ...]) -> None:
+        """Set the fraction of steps in which each worker trains, and report slow workers."""
         self._planner.pace = self._clock.pace = pace
         if min(pace) < 1:
             slow = ", ".join(f"{i}: {share:.0%}" for i, share in enumerate(pace) if share < 1)
@@ -132,15 +134,17 @@ class Coordinator:
 
     @property
     def may_stop(self) -> bool:
-        """Whether all workers are at `step`, rather than running ahead on planned segments."""
+        """Whether the run can stop now, because no worker may have run beyond `self.step`."""
         return not self._segments
 
     @property
     def failures(self) -> list[dict[str, Any]]:
+        """The worker failures so far, each with its step, cause and recovery time."""
         return self._engine.failures
 
     @property
     def timeline(self) -> Timeline | None:
+        """The simulated clock's trace of the workers' activity, or None if it is disabled."""
         return self._clock.timeline
 
     def average_model(self) -> nn.Module:
@@ -151,7 +155,12 @@ class Coordinator:
         return model
 
     def _run_segment(self, segment: Segment) -> tuple[Segment, Report]:
-        """Run a segment. Return the segment, with any asynchronous events added, and its report."""
+        """Run the step range `segment` on the engine, and advance the step count and clock.
+
+        Returns:
+            The segment and its report. In an asynchronous run, the returned segment also holds the
+            simulated events.
+        """
         if self._queue is not None:
             async_events = self._queue.run(segment.stop, together=segment.global_average)
             segment = replace(segment, async_events=async_events)
@@ -183,6 +192,10 @@ class Coordinator:
             self._queue.time_s = self._clock.time_s
 
     def _note_not_finite(self, what: str) -> None:
+        """Store `what`, a description of a NaN or infinity, if it is the first in this run.
+
+        Also warn the user if `on_not_finite` is "warn".
+        """
         if self.not_finite is None:
             self.not_finite = what
             if self.config.on_not_finite == "warn":  # otherwise an error reports it
@@ -266,7 +279,7 @@ class Coordinator:
         return self._queue
 
     def pause_at_records(self) -> None:
-        """Stop planning beyond records, so that all workers are at the step of each record."""
+        """Make workers pause at each step that records metrics, instead of running ahead."""
         self._planner.pause_at_records()
 
     def _diagnose(self, diagnostics: DiagnosticsConfig, report: Report) -> Record:
@@ -330,7 +343,10 @@ def clock_of(experiment: Experiment, compute_s: np.ndarray) -> Clock:
 
 
 def _queue(experiment: Experiment, clock: Clock, engine: Engine) -> EventHeap | None:
-    """Build the event queue for sites or an asynchronous method. Return None for other runs."""
+    """Build the queue of simulated events for a run with sites or an asynchronous method.
+
+    Return None for a synchronous run.
+    """
     rule = experiment.algorithm.rule
     config = experiment.config
     seconds = clock.compute_s_of, clock.bucket_s

@@ -28,7 +28,7 @@ class Engine(Protocol):
 
     @property
     def absent(self) -> dict[str, int]:
-        """Record columns with the numbers of workers that have failed and that are yet to join."""
+        """The metrics `workers_lost` (failed so far) and `workers_waiting` (yet to join)."""
         return {}
 
     @property
@@ -50,12 +50,12 @@ class Engine(Protocol):
         ...
 
     def run(self, segment: Segment, ahead: Sequence[Segment] = ()) -> Report:
-        """Run a segment on all workers, wait for it to finish, and return its report.
+        """Run a range of steps on all workers, wait for it to finish, and return its report.
 
         Args:
-            segment: The segment to run.
-            ahead: The segments that the next calls will run. No call in between needs the workers'
-                state, so the engine may start these segments early.
+            segment: The range of steps to run.
+            ahead: The ranges that the next calls will run. The engine may start them early, because
+                the caller does not access the workers' state in between.
         """
         ...
 
@@ -69,9 +69,9 @@ class Engine(Protocol):
         """
 
     def renumber(self, members: Sequence[int]) -> None:
-        """Assign the sorted ids in `members` to the workers, before the first step.
+        """Give the workers the ids in `members`, to match a checkpoint that will be loaded.
 
-        There are at most as many ids as workers, and all workers are in their initial state.
+        Call this before the first step. `members` is sorted, and has at most one id per worker.
         """
 
     def replacements(self, absent: Sequence[int]) -> list[int]:
@@ -82,7 +82,7 @@ class Engine(Protocol):
         return []
 
     def evaluate(self) -> tuple[dict[str, float], dict[str, list[float]]]:
-        """Return the `averaged_metrics` of the averaged model and the members' `own_metrics`."""
+        """Return the averaged model's metrics, and per-worker lists of local model metrics."""
         ...
 
     def diagnose(self, step: int) -> dict[str, float]:
@@ -104,7 +104,9 @@ class Engine(Protocol):
         """
 
     def saved(self, wait: bool) -> list[Written] | None:
-        """Return the files of the last `save`, or None if they are unfinished and `wait` is false.
+        """Return the files that the last `save` wrote, or None while writing is in progress.
+
+        If `wait` is true, block until writing ends.
 
         Raises:
             StorageError: If a file could not be written.

@@ -45,6 +45,10 @@ class Membership:
         self._clock.regroup(self._members, self._experiment.topology_of(self._members))
 
     def _apply_scripted_faults(self, step: int) -> None:
+        """Remove and add the workers that `config.faults` schedules for `step`.
+
+        Raise WorkerError if a simulated failure ends the run.
+        """
         if not self._experiment.faults.changes_members:
             return
         policy = self._experiment.config.on_worker_failure
@@ -66,7 +70,10 @@ class Membership:
             self._regroup(sorted({*stay, *new}), new)
 
     def _regroup(self, members: Sequence[int], new: Sequence[int] = ()) -> None:
-        """Continue with `members`, of which the workers in `new` start from the others' mean."""
+        """Continue the run with the workers in `members`, and update the simulated clock.
+
+        The members listed in `new` are initialized with the mean state of the other members.
+        """
         try:
             self._experiment.topology_of(members)
         except UserError as error:
@@ -77,6 +84,7 @@ class Membership:
         self._sync_clock()
 
     def state(self) -> dict[str, Any]:
+        """Return the active and absent workers and their simulated times, for a checkpoint."""
         return {
             "members": list(self._engine.members),
             "away": sorted(self._away),

@@ -81,9 +81,11 @@ class WrittenOutput(Output):
 
     @property
     def checkpoint_error(self) -> str | None:
+        """Why the newest checkpoint could not be written, or None."""
         return self._checkpoints.failure
 
     def start(self, experiment: Experiment, coordinator: Coordinator, engine: Engine) -> None:
+        """Prepare the run directory before the first step. A resumed run loads its checkpoint."""
         engine.check_storage(self._checkpoints.storage)
         if self.resumes:
             self._checkpoints.restore(coordinator, engine)
@@ -102,14 +104,19 @@ class WrittenOutput(Output):
         self.worker_rows += run_directory.read_workers(self._directory.path)
 
     def add_initial(self, coordinator: Coordinator) -> None:
+        """Write the metrics of step 0, before any training, to the run directory."""
         self._directory.save_initial(*coordinator.initial_record())
 
     def save_checkpoint(self, coordinator: Coordinator, engine: Engine) -> None:
+        """Start writing a checkpoint of the current step in the background."""
         self._untrack_written_files()
         self._checkpoints.begin(coordinator, engine)
 
     def _untrack_written_files(self) -> None:
-        """Stop tracking files that change during training, such as logs. They are not inputs."""
+        """Exclude files that changed during training from the input check of `--resume`.
+
+        Such files, for example logs, are outputs of the user's code rather than inputs.
+        """
         now = data_files.marks(self._marks)
         written = [path for path, mark in self._marks.items() if now.get(path) != mark]
         for path in written:
@@ -120,12 +127,15 @@ class WrittenOutput(Output):
                 run_directory.write_format(self._directory.path, self._files)
 
     def complete_checkpoint(self, engine: Engine, wait: bool = True) -> None:
+        """Finalize the pending checkpoint. With `wait=False`, do so only if its files are ready."""
         self._checkpoints.finish(engine, wait)
 
     def describe_checkpoint(self) -> str:
+        """Return a message with the location of the newest checkpoint, or why it failed."""
         return self._checkpoints.failure or f"checkpoint in {self._checkpoints.last}"
 
     def save(self, model: Mapping[str, Tensor], timeline: Timeline | None) -> None:
+        """Write the state_dict `model`, and the `timeline` if given, to the run directory."""
         if timeline is not None:
             timeline.write(self._directory.path / "timeline.json")
         self._directory.save_model(model)

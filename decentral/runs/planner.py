@@ -46,7 +46,7 @@ class Planner:
         self._pauses = [every for every in periods if every is not None]
 
     def pause_at_records(self) -> None:
-        """End every plan at the next record, so that workers never run ahead of a record."""
+        """Make workers pause at each step that records metrics, instead of running ahead."""
         self._pauses.append(self._config.record.every)
 
     @property
@@ -56,6 +56,7 @@ class Planner:
 
     @property
     def batches_per_step(self) -> int:
+        """The current number of batches that each worker accumulates per step."""
         if self._norm_test is not None:
             return self._norm_test.batches
         return self._config.gradient.accumulate
@@ -66,10 +67,11 @@ class Planner:
         return step == self._config.steps or (every is not None and step % every == 0)
 
     def plan(self, start: int, members: Collection[int], ahead: float) -> list[Segment]:
-        """Plan the segments from step `start` that workers can run without pausing.
+        """Return the next segments (ranges of steps) that the workers can run without pausing.
 
-        The segments cover about `ahead` steps, and end early at a step where the workers' state is
-        needed. Only one segment is returned if the following segment depends on its results.
+        They begin at step `start` and cover about `ahead` steps, but end at the next evaluation,
+        diagnostics or checkpoint. A single segment is returned if later steps depend on its
+        results, as with an adaptive schedule. `members` are the current workers.
         """
         segments = [self._segment(start, members)]
         is_certain = not (
@@ -86,7 +88,11 @@ class Planner:
         return segments
 
     def _segment(self, start: int, members: Collection[int]) -> Segment:
-        """Plan the single segment that begins at step `start`."""
+        """Return the segment (range of steps) from `start` to the next step that needs action.
+
+        Actions include a global average, a record of metrics, a checkpoint, and a scripted change
+        of the current workers, `members`.
+        """
         config = self._config
         test = self._norm_test
         diagnostics = config.diagnostics
@@ -114,12 +120,12 @@ class Planner:
         self._loss.add(loss, steps)
 
     def learn(self, segment: Segment, report: Report, workers: int, graph: Topology | None) -> None:
-        """Pass the results of a segment to the schedule and the norm test.
+        """Update the adaptive averaging schedule and batch size from the latest measurements.
 
         Args:
-            segment: The finished segment.
-            report: The workers' report on the segment.
-            workers: The number of workers that ran the segment.
+            segment: The range of steps that has just finished.
+            report: The workers' measurements during these steps.
+            workers: The number of workers that ran these steps.
             graph: Their topology, if any.
         """
         square = report.gradient_square
@@ -145,6 +151,7 @@ class Planner:
         }
 
     def restore(self, state: dict[str, Any]) -> None:
+        """Restore the averaging schedule, batch size and counters from the result of `state`."""
         self._schedule.state.update(state["schedule"])
         if self._norm_test is not None:
             self._norm_test.batches = state["batches"]
@@ -177,11 +184,16 @@ class NormTest:
     together: int = 1  # n, the number of workers whose gradients are averaged for a step
 
     def next_watch(self, step: int) -> int:
-        """Return the first step >= `step` after which `watch` is due."""
+        """Return the first step >= `step` at which the gradient noise is measured."""
         return step + (-(step + 1)) % self.every
 
     def watch(self, variance: np.ndarray, square: np.ndarray) -> None:
-        """Run the test on each worker's V and ||gbar||^2, both of shape [n], and update M."""
+        """Increase the number of batches per step if noise dominates the gradient.
+
+        Args:
+            variance: Each worker's variance of the gradient of one batch, [n].
+            square: Each worker's squared norm of its mean gradient over the step's batches, [n].
+        """
         batches = self.batches
         n = self.together
         noise = float(np.mean(variance))

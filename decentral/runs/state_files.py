@@ -28,7 +28,10 @@ class Writing:
         self._future = background(write)
 
     def result(self, wait: bool) -> Written | StorageError | None:
-        """Return the written file, the error that prevented it, or None if still in progress."""
+        """Return the written file, or the error that prevented writing it.
+
+        If writing is still in progress, block if `wait` is true, and return None otherwise.
+        """
         if not wait and not self._future.done():
             return None
         try:
@@ -55,7 +58,7 @@ def is_resumable(state: dict[str, Any]) -> bool:
     """Return whether training can continue from a replica's state.
 
     The parameters must be finite, and the method and optimizer state must contain no NaN. Buffers
-    are not checked, because a mask may contain infinity.
+    are not checked, because an attention mask, for example, may contain infinity.
     """
     if not torch.stack(state["x"].aminmax()).isfinite().all():
         return False
