@@ -28,6 +28,7 @@ class Driver:
         self._results: dict[int, Any] = {}
 
     def __enter__(self) -> "Driver":
+        """Start or join the Ray cluster, and create the group that will manage the workers."""
         config = self._request.config
         notify = self._watcher.say
         with ExitStack() as stack:
@@ -52,10 +53,11 @@ class Driver:
         return self
 
     def __exit__(self, *error: Any) -> None:
+        """Stop the workers, and leave or shut down the cluster that `__enter__` connected to."""
         self._stack.__exit__(*error)
 
     def run(self) -> list[Any]:
-        """Run the function to its end, and return the result of each worker's first process."""
+        """Run the user's function on all workers; return each worker's result from process 0."""
         worker_group = self._worker_group
         status, error = "failed", {}
         try:
@@ -107,7 +109,10 @@ class Driver:
         return True
 
     def _is_done(self) -> bool:
-        """Collect results, and return whether all workers have finished, ignoring joining ones."""
+        """Store the workers' return values so far, and return whether all have finished.
+
+        Workers that are still waiting to join the run are ignored, unless no worker has joined yet.
+        """
         handles = self._worker_group.workers.values()
         for handle in handles:
             if 0 in handle.answers:

@@ -75,9 +75,10 @@ class Records:
             self._logged[step][incarnation] = sent, {**earlier, **values}
 
     def write(self, members: Collection[str], absent: Mapping[str, int]) -> None:
-        """Write the records up to the latest step that all `members` have logged.
+        """Write the metrics of each step up to the latest step that all `members` have logged.
 
-        The final step is written by `close`, because a function may log more after its loop.
+        `absent` holds the counts of lost and waiting workers, which are added to each record. The
+        run's final step is left to `close`, because user code may log more after its loop.
         """
         complete = [step for step, by_worker in self._logged.items() if {*members} <= {*by_worker}]
         self._write(min(max(complete, default=0), self.config.steps - 1), absent)
@@ -91,7 +92,11 @@ class Records:
     ) -> None:
         """Write the remaining records, including incomplete ones, and the run's summary.
 
-        `status` is `done`, `stopped` or `failed`. `error` holds additional summary entries.
+        Args:
+            status: "done", "stopped" or "failed".
+            failures: The worker failures, for the summary.
+            absent: The counts of lost and waiting workers, which are added to each record.
+            **error: Additional summary entries, such as the error message.
         """
         if self._step < 0:
             return
@@ -115,7 +120,10 @@ class Records:
             self._writer.close_loggers(status)
 
     def _write(self, newest: int, absent: Mapping[str, int]) -> None:
-        """Write the records up to step `newest`, averaging each logged value over the workers."""
+        """Write the records up to step `newest`, averaging each logged value over the workers.
+
+        `absent` holds the counts of lost and waiting workers, which are added to each record.
+        """
         sent_by_absent = bytes_of_absent(self._recorded_at_start, sum(self._sent_at_start.values()))
         for step in sorted(step for step in self._logged if step <= newest):
             self._step = step

@@ -54,6 +54,7 @@ class Request(NamedTuple):
 
     @property
     def checkpoint(self) -> Path:
+        """The path of the checkpoint in the run directory."""
         assert self.out is not None, "checked"
         return self.out / "checkpoint"
 
@@ -80,8 +81,8 @@ class Request(NamedTuple):
 def as_config(train: Callable[..., Any], arguments: Mapping[str, Any]) -> Config:
     """Return the config of a run that calls `train` with these `arguments` of `launch`.
 
-    The method, optimizer and number of steps are placeholders until the loop reports them (see
-    records.py).
+    The algorithm, optimizer and number of steps are placeholders. They are filled in when the
+    user's training loop starts.
 
     Raises:
         UserError: If an argument is invalid.
@@ -103,8 +104,8 @@ def loop_of(folder: Path) -> tuple[str, dict[str, Any], dict[str, Any]]:
     """Read the call that started the launched run in `folder`, in order to resume it.
 
     Returns:
-        The function as `FILE.py:FUNCTION`, its arguments, and the arguments of `launch`. The
-        address is omitted, because an untrusted folder must not choose the cluster.
+        The training function as `FILE.py:FUNCTION`, its arguments, and the arguments of `launch`.
+        `address` is omitted, so that an untrusted folder cannot choose the Ray cluster to join.
     """
     config = run_directory.read_config(folder)
     if config.engine != "launch":
@@ -138,7 +139,10 @@ def to_config_value(value: Any) -> Any:
 
 @contextmanager
 def naming_arguments() -> Iterator[None]:
-    """Replace config keys by the argument names of `launch` in a UserError from the block."""
+    """Reword a UserError raised in this context to use the argument names of `launch`.
+
+    For example, the config key `checkpoint.every` becomes `save_every`.
+    """
 
     def renamed(text: str) -> str:
         for key, name in ARGUMENTS.items():

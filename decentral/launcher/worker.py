@@ -101,7 +101,17 @@ class Worker:
         frozen: bool,
         others: dict[str, Stateful],
     ) -> Iterator[tuple[int, Any]]:
-        """Run the loop of `steps`: join or resume, yield batches, record, and save checkpoints."""
+        """Yield `(step, batch)` until step `steps`, and write records and checkpoints when due.
+
+        Args:
+            peers: The state of the wrapped optimizer, which communicates with the other workers.
+            source: The data to draw batches from.
+            steps: The step at which training ends.
+            stride: The number of different batches that all processes together draw per iteration.
+            offset: The index of this process's batch among those batches.
+            frozen: Whether checkpoints include frozen layers.
+            others: Further objects whose state is checkpointed and copied to new workers.
+        """
         request = self._request
         others = {**others, "position": self}
         config, save_every = request.config, request.config.checkpoint.every
@@ -200,6 +210,7 @@ class Worker:
         self._launched.channel.send(kind="log", step=step, sent=self._sent, values=numbers)
 
     def _count_bytes(self, peers: ElasticPeers) -> None:
+        """Update the total of bytes sent by this worker, by an all-reduce over its processes."""
         self._sent = int(peers.replica_groups.sum(torch.tensor(peers.bytes_sent)))
 
     def state_dict(self) -> dict[str, Any]:
@@ -215,7 +226,11 @@ class Worker:
 
 
 def describe(peers: ElasticPeers) -> dict[str, Any]:
-    """Return the loop's settings as config sections, and the number of trained parameters."""
+    """Describe the user's training setup for the driver.
+
+    The result has the keys `chosen` (the optimizer, algorithm and topology, as config sections) and
+    `parameters` (the number of trainable parameters).
+    """
     sections = peers.choices.model_dump(exclude_none=True)
     defaults = peers.optimizers.defaults.items()
     options = {name: value for name, value in defaults if value is not None and value is not False}
