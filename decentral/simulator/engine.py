@@ -55,14 +55,19 @@ class Simulator(Engine):
 
     @property
     def members(self) -> tuple[int, ...]:
+        """The sorted ids of the current workers, one per row of the stacked tensors."""
         return self._members
 
     @property
     def sites(self) -> SiteReplicas | None:
+        """The simulated sites if workers exchange through a bucket (except format 1), or None."""
         return self.replica if isinstance(self.replica, SiteReplicas) else None
 
     def _replicas(self, modules: WorkerModules | None) -> SynchronousReplica | StackedReplicas:
-        """Build the members' replicas in their initial state, reusing `modules` if given."""
+        """Build the stacked replica of all current workers, in its initial state.
+
+        `modules` holds existing per-worker modules to reuse, for models that vmap cannot run.
+        """
         experiment, config = self._experiment, self._experiment.config
         n = len(self.members)
         sampler = experiment.sampler(list(self.members), self.members)
@@ -114,6 +119,7 @@ class Simulator(Engine):
         return self.replica.comm.bytes_sent
 
     def step_seconds(self) -> np.ndarray:
+        """Time one worker's local step, and return that number of seconds for each worker."""
         experiment, device = self._experiment, self._experiment.config.sim.device
         model = FlatModel(copy_module(experiment.task.model), experiment.dtype, device)
         options = experiment.config.gradient.model_dump()
@@ -122,11 +128,16 @@ class Simulator(Engine):
             return np.full(experiment.config.workers, step_seconds(experiment, gradient))
 
     def run(self, segment: Segment, ahead: Sequence[Segment] = ()) -> Report:
+        """Run the step range `segment` on all workers and return its report; ignore `ahead`."""
         self._gradient.begin_segment()
         with self._using_threads(self._step_threads):
             return self.replica.run(segment.of_workers(self.members))
 
     def regroup(self, members: Sequence[int], new: Sequence[int] = ()) -> None:
+        """Continue the run with the workers in `members`, rebuilding the stacked state for them.
+
+        The members listed in `new` are initialized with the mean state of the other members.
+        """
         assert isinstance(self.replica, SynchronousReplica), "asynchronous members are fixed"
         before = self.members
         state = self.replica.state_dict()
@@ -149,17 +160,19 @@ class Simulator(Engine):
         self.replica = replica
 
     def renumber(self, members: Sequence[int]) -> None:
+        """Rebuild the workers in their initial state, with the ids in `members`."""
         self._members = tuple(members)
         self.replica = self._replicas(self._gradient.modules)
 
     def evaluate(self) -> tuple[dict[str, float], dict[str, list[float]]]:
+        """Return the averaged model's metrics, and per-worker lists of local model metrics."""
         with self._using_threads():
             mean = self._mean()
             values = averaged_metrics(self._gradient.model_of(0), self._experiment, *mean)
             return values, self._local_metrics()
 
     def _local_metrics(self) -> dict[str, list[float]]:
-        """Evaluate each worker's local model, in one batch unless their modules differ."""
+        """Evaluate each worker's local model, and return one list of values per metric."""
         n = len(self.members)
         metrics = defaultdict(list)
         chunk = n if self._gradient.is_uniform else 1
@@ -172,26 +185,35 @@ class Simulator(Engine):
         return dict(metrics)
 
     def diagnose(self, step: int) -> dict[str, float]:
+        """Return the configured diagnostics of the averaged model after `step` steps."""
         assert self._diagnostics is not None, "the config enables diagnostics"
         with self._using_threads():
             return self._diagnostics.measure(step, *self._mean())
 
     def average_model(self) -> dict[str, Tensor]:
+        """Return the state_dict of the averaged model, on the CPU."""
         first = {name: counter[0] for name, counter in self.replica.counters.items()}
         return self._gradient.model_of(0).state_dict(*self._mean(), first)
 
     def save(self, storage: Storage, folder: str) -> None:
+        """Start writing the state of all workers to one file in `folder`, in the background."""
         state = self.replica.state_dict() | {"members": list(self.members)}
         self._writing = Writing(storage, f"{folder}/{FILE}", state)
 
     def saved(self, wait: bool) -> list[Written] | None:
+        """Return the file that the last `save` wrote, or None while writing is in progress.
+
+        If `wait` is true, block until writing ends. Raise StorageError if writing failed.
+        """
         assert self._writing is not None, "save() must be called first"
         return all_written([self._writing.result(wait)])
 
     def load(self, storage: Storage, folder: str, files: Mapping[str, Written]) -> None:
+        """Load the workers' state from `folder`, verified against the checksums in `files`."""
         storage.load(folder, FILE, files, self._load)
 
     def _load(self, state: dict[str, Any]) -> None:
+        """Load a checkpoint's `state`, keeping only the rows of the current workers."""
         saved = state.pop("members")
         if saved != list(self.members):
             rows = torch.tensor([saved.index(worker) for worker in self.members])

@@ -29,16 +29,16 @@ CHUNK_WORKERS_WITH_CONVOLUTIONS = {"cpu": 16, "cuda": 64}
 
 
 def workers_at_once(model: FlatModel, n: int, records: bool = False) -> int:
-    """Return the number of workers per pass, which depends only on the task and the batch size.
+    """Return how many workers to compute together in one vmapped forward and backward pass.
 
-    The limit is the number of workers that fit into PASS_BYTES and TENSOR_BYTES, at most
-    CHUNK_WORKERS_WITH_CONVOLUTIONS for a model with convolutions, and at least 1. The workers are
-    then divided evenly among the passes.
+    The maximum is the number of workers whose saved tensors fit into PASS_BYTES and TENSOR_BYTES,
+    and at least 1. It is lower for convolutions and for recorded passes. The workers are then
+    divided evenly among the passes.
 
     Args:
         model: The model, with the measured memory of one worker's pass.
         n: The total number of workers.
-        records: Whether passes are recorded and replayed.
+        records: Whether the operations of a pass are recorded once and then replayed.
     """
     device = model.device
     limit = min(

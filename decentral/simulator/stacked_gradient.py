@@ -135,10 +135,10 @@ class StackedGradient:
             self._recorded = RecordedPasses()
 
     def begin_segment(self) -> None:
-        """Prepare for steps after user code, such as a callback, may have run.
+        """Prepare for the next steps, in case a user callback has changed the model or the loss.
 
-        Recordings are discarded if the loss or the targets have changed. The next pass of a
-        user-defined model or loss is checked, because it may no longer be stackable.
+        Recorded passes and CUDA graphs are discarded if the loss, targets or global hooks changed.
+        If the model or loss is user code, the next pass verifies that it still works under vmap.
         """
         if self.modules is not None:
             return
@@ -166,12 +166,12 @@ class StackedGradient:
 
     @property
     def is_uniform(self) -> bool:
-        """Whether `model_of` is the same for all workers."""
+        """Whether all workers share one module and have equal integer buffers."""
         alike = (bool((counter == counter[:1]).all()) for counter in self.counters.values())
         return self.modules is None and all(alike)
 
     def _snapshot_constants(self) -> None:
-        """Take a snapshot of the objects that a recorded pass treats as constant."""
+        """Snapshot the loss, targets and global hooks, to detect when recordings become stale."""
         train = self._task.train
         self._constants = Snapshot(
             loss=self._task.loss, targets=targets(train), hooks=global_hooks()
@@ -180,7 +180,7 @@ class StackedGradient:
             self._stacked = replace(self._stacked, least_target=least_target(train))
 
     def _use_modules(self, obstacle: Obstacle) -> None:
-        """Switch permanently to a separate module for each worker."""
+        """Stop using vmap, and give each worker its own module. Log `obstacle` as the reason."""
         note = ". Checkpoints have only parameters and buffers" if obstacle.has_state else ""
         log.warning("workers run one by one, each with its own module: %s%s", obstacle.reason, note)
         self._model.takes_vmap = False
@@ -191,9 +191,9 @@ class StackedGradient:
         )
 
     def useful_threads(self, allowed: int) -> int:
-        """Return the number of threads that the work can keep busy, at most `allowed`.
+        """Return how many CPU threads the gradient computation can use, at most `allowed`.
 
-        Results do not depend on the number of threads, unless a pass has a single worker.
+        The thread count does not affect the results, unless workers are computed one at a time.
         """
         if not self._model.pass_bytes:  # not measured for a model that vmap cannot run
             return allowed
@@ -207,17 +207,19 @@ class StackedGradient:
         )
 
     def use_threads(self, threads: int) -> int:
-        """Run passes with convolutions in parallel, unless a single pass can use more threads.
+        """Decide how to use `threads` CPU threads, and create a thread pool if that helps.
+
+        For a convolutional model, chunks of workers run in parallel with one thread each, unless a
+        single chunk can use more threads.
 
         Returns:
-            The number of threads that torch should use for the rest of a step. With parallel passes
-            it is 1: the rest is short, and multithreading slows it down if another program needs a
-            core.
+            The value for `torch.set_num_threads` during steps: 1 with a pool, otherwise `threads`.
         """
         parallel = self._max_parallel_passes(threads)
         if parallel == 1 or parallel < self._max_threads_per_pass(threads):
             return threads
         self._parallel = ParallelPasses(self._model, parallel)
+        # The rest of a step is short, and threads slow it down if another program needs a core.
         return 1
 
     def _max_parallel_passes(self, threads: int) -> int:
@@ -235,6 +237,7 @@ class StackedGradient:
         return next(t for t in range(threads, 0, -1) if self.chunk % t == 0)
 
     def __call__(self, step: int) -> Tensor:
+        """Compute all workers' gradients at `step` into `self.value`. Return the losses, [n]."""
         self.parameters.grad = self.value
         if self.measures:
             self._squared_norms.zero_()
@@ -258,20 +261,27 @@ class StackedGradient:
         return loss
 
     def losses(self, step: int) -> Tensor:
+        """Return each worker's loss on its batches of `step`, [n], without computing gradients."""
         losses = [self._pass(micro, "none") for micro, _ in self._micros(step)]
         return torch.stack(losses).mean(0)
 
     def _micros(self, step: int) -> list[tuple[int, Mode]]:
-        """List the micro-batches of `step`, each with the mode for storing its gradient."""
+        """List `(micro-batch number, mode)` for `step`: "set" for the first, then "add".
+
+        The mode says whether the micro-batch's gradient overwrites or adds to the stored gradient.
+        """
         micros = self.batches.of(step)
         return [(micro, "set" if micro == micros.start else "add") for micro in micros]
 
     def _pass(
         self, micro: int | Sequence[int], mode: Mode, rows: Sequence[int] | None = None
     ) -> Tensor:
-        """Compute one micro-batch for all workers, or one for each worker in `rows`.
+        """Run the forward and backward pass of one micro-batch, and return each worker's loss.
 
-        The gradients are stored in `value` according to `mode`. Returns the losses, [n] or [k].
+        Args:
+            micro: The micro-batch number, or one number per worker in `rows`.
+            mode: Whether to "set" or "add" the gradients to `self.value`. "none" skips them.
+            rows: The indices of the workers to compute, or None for all workers.
         """
         if self._sizes is None:
             return self._pass_of_one_size(micro, mode, rows)
@@ -293,7 +303,11 @@ class StackedGradient:
     def _pass_of_one_size(
         self, micro: int | Sequence[int], mode: Mode, rows: Sequence[int] | None
     ) -> Tensor:
-        """Run `_pass` for workers whose batches have the same size."""
+        """Load and compute micro-batch `micro` for workers with equal batch sizes; return losses.
+
+        `rows` selects the workers (None: all). `mode` says whether to set, add or skip the
+        gradients.
+        """
         batch = self._batch(micro, rows)
         if (
             self._check_next_pass
@@ -307,9 +321,10 @@ class StackedGradient:
     def _checked_passes(
         self, batch: Tensors, micro: int | Sequence[int], mode: Mode, rows: Sequence[int] | None
     ) -> Tensor | None:
-        """Run `_stacked_passes` at the start of a step, and check that stacking is still valid.
+        """Compute `batch` with vmap, and verify that vmap is still valid for the model.
 
-        If it is not, undo the passes, switch to per-worker modules and return None.
+        Return the losses if it is. If the pass raises an error or has Python side effects, undo it,
+        switch to per-worker modules, and return None. The arguments are those of `_stacked_passes`.
         """
         changing = self.buffers, self._squared_norms, *self.counters.values()
         before = [tensor.clone() for tensor in changing]
@@ -334,7 +349,11 @@ class StackedGradient:
         mode: Mode,
         rows: Sequence[int] | None,
     ) -> Tensor:
-        """Run `_pass` with a separate module and random seed for each worker."""
+        """Compute `batch` one worker at a time, each on its own module, and return the losses.
+
+        The micro-batch number `micro` determines the random seeds. `rows` selects the workers
+        (None: all). `mode` says whether to set, add or skip the gradients.
+        """
         losses = []
         for place, row in enumerate(range(len(self.parameters)) if rows is None else rows):
             where = slice(row, row + 1)
@@ -347,7 +366,11 @@ class StackedGradient:
     def _stacked_passes(
         self, batch: Tensors, micro: int | Sequence[int], mode: Mode, rows: Sequence[int] | None
     ) -> Tensor:
-        """Run `_pass` with one module for all workers."""
+        """Compute `batch` on the module that all workers share, and return the losses.
+
+        The micro-batch number `micro` determines the random seed. `rows` selects the workers (None:
+        all). `mode` says whether to set, add or skip the gradients.
+        """
         first = micro if isinstance(micro, int) else max(micro)
         row = 0 if self._sizes is None or rows is None else rows[0]  # a seed for each batch size
         seed_torch(self.sampler.seed(first, row), self._model.device)
@@ -356,7 +379,11 @@ class StackedGradient:
         return self._graphs(lambda b: self._passes(b, mode), batch, (mode, self.measures))
 
     def _passes(self, batch: Tensors, mode: Mode, rows: Sequence[int] | None = None) -> Tensor:
-        """Compute a loaded batch, `chunk` workers at a time."""
+        """Split `batch` into chunks of workers, compute each chunk, and return all losses.
+
+        `rows` selects the workers (None: all). `mode` says whether to set, add or skip the
+        gradients.
+        """
         count = batch[0].shape[0]
         if count <= self.chunk and self._parallel is None:
             return self._one_pass(batch, mode, 0 if rows is None else rows, self._model)
@@ -372,12 +399,12 @@ class StackedGradient:
     def _one_pass(
         self, batch: Tensors, mode: Mode, workers: int | Sequence[int], model: FlatModel
     ) -> Tensor:
-        """Compute one chunk of workers and return their losses.
+        """Run the forward and backward pass of one chunk of workers, and return their losses.
 
         Args:
             batch: The batch of these workers.
-            mode: How to store the gradients.
-            workers: The rows of the workers, or the first row of a consecutive chunk.
+            mode: Whether to set, add or skip the gradients.
+            workers: The indices of the workers, or the first index of a consecutive chunk.
             model: The copy of the model that belongs to the current thread.
         """
         if isinstance(workers, int):
@@ -394,7 +421,11 @@ class StackedGradient:
         return self._store_results(results, where, "none" if fixed.places else mode)
 
     def _store_results(self, results: Tensors, where: slice | Sequence[int], mode: Mode) -> Tensor:
-        """Store the buffers and gradients that a pass has returned, and return its losses."""
+        """Store a pass's buffers and gradients for the workers in `where`; return the losses.
+
+        `results` is `(losses, *buffers, *gradients)`. `mode` says whether to set, add or skip the
+        gradients.
+        """
         loss, first = results[0], 1 + len(self._buffers)
         after, parts = results[1:first], results[first:]
         if mode != "none":
@@ -408,7 +439,10 @@ class StackedGradient:
         return loss.clone()
 
     def _fixed_of(self, where: slice, mode: Mode) -> Fixed:
-        """Return the models of consecutive workers and, in mode "set", their gradient views."""
+        """Return cached views of the parameters and buffers of the workers in `where`.
+
+        If `mode` is "set", the result also holds views of their gradients, as output tensors.
+        """
         key = where.start, where.stop, mode
         if key not in self._fixed:
             places = _rows(self._gradients, where) if mode == "set" else ()
@@ -416,14 +450,23 @@ class StackedGradient:
         return self._fixed[key]
 
     def _compute(self, model: FlatModel, differentiates: bool, *tensors: Tensor) -> Tensors:
-        """Return the losses, new buffers and gradients, given parameters, buffers and a batch."""
+        """Run one pass on `tensors`, which are `(*parameters, *buffers, *batch)`.
+
+        Return `(losses, *new_buffers, *gradients)`. Gradients are included only if
+        `differentiates`.
+        """
         models, batch = tensors[: len(self._models)], tensors[len(self._models) :]
         return self._stacked(model, models, self._samples(batch), self.chunk > 1, differentiates)
 
     def _batch(
         self, micro: int | Sequence[int], rows: Sequence[int] | None = None
     ) -> tuple[Tensor, ...]:
-        """Return the workers' batch, or only its indices if passes fetch the samples themselves."""
+        """Load micro-batch number `micro`, stacked over the workers.
+
+        `micro` may also hold one number per worker in `rows`. If passes can be recorded and the
+        data is in memory, only the sample indices are returned, and `_samples` fetches the samples
+        later.
+        """
 
         def drawn(draw: Callable[[int], Tensor]) -> Tensor:
             """Return the draws of the sampler method `draw`, with one row per selected worker."""
@@ -443,9 +486,10 @@ class StackedGradient:
         return self._model.cast(read(self._task.train, indices, seeds))
 
     def _samples(self, batch: Tensors) -> Tensors:
-        """Return the samples for a result of `_batch`."""
+        """Fetch the training samples if `batch` holds only indices; otherwise return `batch`."""
         return self._model.cast(fetch(self._task.train, *batch)) if self._passes_read else batch
 
 
 def _rows(tensors: Tensors, where: slice | Sequence[int]) -> Tensors:
+    """Index each tensor with `where` along its first axis, the worker axis."""
     return tuple(tensor[where] for tensor in tensors)

@@ -43,7 +43,18 @@ class StackedPass:
     def __call__(
         self, model: FlatModel, models: Tensors, batch: Tensors, vmaps: bool, differentiates: bool
     ) -> Tensors:
-        """Return the losses, the new buffers and, if `differentiates`, the gradients."""
+        """Run a forward pass, and optionally a backward pass, for several workers at once.
+
+        Args:
+            model: The module to run.
+            models: The parameters followed by the buffers, each stacked over the workers.
+            batch: The batch, stacked over the workers.
+            vmaps: Whether to use vmap. Without vmap, there must be a single worker.
+            differentiates: Whether to compute gradients.
+
+        Returns:
+            `(losses, *new_buffers, *gradients)`, each stacked over the workers.
+        """
         parameters, buffers = self._split_by_name(model, models, differentiates)
         with torch.set_grad_enabled(differentiates):
             losses = self.vmapped if vmaps else self._single
@@ -55,7 +66,10 @@ class StackedPass:
         return loss.detach(), *(new.detach() for new in (buffers | assigned).values()), *gradients
 
     def kept_bytes(self, model: FlatModel, models: Tensors, batch: Tensors) -> list[int]:
-        """Return the size of each storage that autograd saves for a vmapped backward pass."""
+        """Run a vmapped forward pass, and return the bytes of each storage that autograd saves.
+
+        `models` holds the parameters followed by the buffers, each stacked over the workers.
+        """
         saved: list[weakref.ref[Tensor]] = []  # weak, because autograd frees some of them early
 
         def save(tensor: Tensor) -> Tensor:
@@ -70,7 +84,10 @@ class StackedPass:
         return [*{block.data_ptr(): block.nbytes() for block in blocks}.values()]
 
     def vmapped(self, model: FlatModel, *arguments: Any) -> tuple[Tensor, Named]:
-        """Apply `_loss` to several workers, which the first axis of each argument indexes."""
+        """Compute several workers' losses with vmap. Return the losses and reassigned buffers.
+
+        `arguments` are the named parameters, the named buffers and the batch, stacked over workers.
+        """
         vmapped = vmap(functools.partial(self._loss, model), randomness=self.randomness)
         with StackedLayers(self.least_target):
             return vmapped(*arguments)
@@ -78,7 +95,10 @@ class StackedPass:
     def _single(
         self, model: FlatModel, parameters: Named, buffers: Named, batch: Tensors
     ) -> tuple[Tensor, Named]:
-        """Compute the same as `vmapped` for a single worker, without vmap."""
+        """Return the loss and the reassigned buffers of a single worker, computed without vmap.
+
+        All inputs and results have a leading worker axis of size 1.
+        """
         local = [{name: view[0] for name, view in views.items()} for views in (parameters, buffers)]
         with lower_precision(self.autocast, model.device):
             loss, assigned = self._loss(model, local[0], local[1], tuple(t[0] for t in batch))
@@ -97,7 +117,10 @@ class StackedPass:
     def _split_by_name(
         self, model: FlatModel, models: Tensors, differentiates: bool
     ) -> tuple[Named, Named]:
-        """Split `models` into named parameters (autograd leaves) and copies of the buffers."""
+        """Split the tuple `models` into a dict of parameters and a dict of cloned buffers.
+
+        The parameters are detached, and require gradients if `differentiates` is true.
+        """
         names = model.parameters.shapes
         leaves = (t.detach().requires_grad_(differentiates) for t in models[: len(names)])
         # Copy, because under vmap BatchNorm does not update non-contiguous buffers.

@@ -67,7 +67,11 @@ class Watch:
         self._snapshot = Snapshot(ignored, model=model.module, loss=task.loss)
 
     def obstacle(self) -> Obstacle | None:
-        """Return the detected obstacle, if any, and undo changes to the model and the loss."""
+        """Return a side effect since this object was created that rules out vmap, or None.
+
+        Changed Python attributes of the model or the loss count, and are restored. So do random
+        numbers drawn from Python or NumPy, whose generators are not restored.
+        """
         if changes := self._snapshot.changes():
             self._snapshot.restore()
             return Obstacle(f"a pass changes {changes[0]}", has_state=True)
@@ -79,9 +83,10 @@ class Watch:
 def find_obstacle(
     model: FlatModel, stacked: StackedPass, batch: Tensors, chunk: Callable[[], int]
 ) -> Obstacle | None:
-    """Return the reason why `stacked` differs from plain modules, or None if they agree.
+    """Return why the workers cannot be computed together with vmap, or None if they can.
 
-    The only side effect is that the measured memory sizes of a pass are stored in `model`.
+    The stacked pass is compared with an ordinary pass per worker. As a side effect, the measured
+    memory of a pass is stored in `model`.
 
     Args:
         model: The model to check.
@@ -97,14 +102,18 @@ def find_obstacle(
 
 
 def obstacle_from_error(error: Exception) -> Obstacle:
-    """Return the obstacle for a stacked pass that raised `error`."""
+    """Turn an `error` from a vmapped pass into a reason to compute workers one by one."""
     return Obstacle(f"a stacked pass fails: {first_line(error)}")
 
 
 def _compare(
     model: FlatModel, trial: "_Trial", expected: Tensors, chunk: Callable[[], int]
 ) -> Obstacle | None:
-    """Compare a stacked pass with the plain results `expected`, and explain any difference."""
+    """Run `trial` as a stacked pass; return why it differs from `expected`, or None if equal.
+
+    `expected` holds the results of ordinary per-worker passes. The memory of a pass is measured and
+    stored in `model` first; `chunk` then returns the number of workers per pass.
+    """
     if hooked := [name for name, p in model.module.named_parameters() if any(hooks_of(p))]:
         return Obstacle(f"the parameter {hooked[0]} has a hook")
     tolerance = TOLERANCE_FLOAT64 if model.dtype == torch.float64 else TOLERANCE
@@ -151,11 +160,17 @@ class _Trial:
         ]
 
     def in_float64(self) -> "_Trial":
+        """Return a copy of this trial that computes in float64, without autocast."""
         model = FlatModel(copy_module(self.model.module), torch.float64, self.model.device)
         return _Trial(model, replace(self._stacked, autocast=None), self._batch)
 
     def plain(self) -> tuple[Tensors, Obstacle | None]:
-        """Return the results of plain modules in the format of `StackedPass`, or an obstacle."""
+        """Compute reference results with an ordinary forward and backward pass per worker.
+
+        Returns:
+            `(losses, *buffers, *gradients)` and None. If a pass has a side effect that rules out
+            vmap, an empty tuple and a description of the side effect.
+        """
         task = self._stacked.task
         model = self.model.copy()
         results = []
@@ -183,7 +198,10 @@ class _Trial:
         model.sample_bytes = -(-sum(kept) // batch[0].shape[1])
 
     def stacked(self, vmaps: bool) -> Tensors:
-        """Return the results of `StackedPass`."""
+        """Return `(losses, *buffers, *gradients)` as the simulator's stacked pass computes them.
+
+        If `vmaps` is true, all workers run in one vmapped pass. Otherwise they run one by one.
+        """
         workers = len(self._batch[0])
         results = []
         stacked = replace(self._stacked, randomness="same")
@@ -212,8 +230,8 @@ class _Trial:
         return None
 
     def _copy_inputs(self, rows: slice) -> tuple[Tensors, Tensors]:
-        """Return copies of the models and batches in `rows`, because a pass may modify them."""
-        models = *self._parameters, *self._buffers
+        """Return clones of `(*parameters, *buffers)` and of the batch for the workers in `rows`."""
+        models = *self._parameters, *self._buffers  # cloned, because a pass may modify them
         return tuple(t[rows].clone() for t in models), tuple(t[rows].clone() for t in self._batch)
 
 
@@ -238,6 +256,7 @@ class _SameDraws(TorchFunctionMode):
         args: tuple[Any, ...] = (),
         kwargs: dict[str, Any] | None = None,
     ) -> Any:
+        """Call `func` with dropout disabled, and with contiguous outputs for `rand*_like`."""
         options = dict(kwargs or {})
         if func in DROPOUTS and args:
             return args[0]

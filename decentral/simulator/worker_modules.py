@@ -34,7 +34,11 @@ class WorkerModules:
     def __call__(
         self, worker: int, models: Tensors, batch: Tensors, seed: int, differentiates: bool
     ) -> Tensors:
-        """Run `ModulePass.of_row` on the module of `worker`."""
+        """Run one pass on the module of `worker`, and return `(loss, *buffers, *gradients)`.
+
+        `models` holds the worker's parameters followed by its buffers. All tensors have a leading
+        axis of size 1. Gradients are computed only if `differentiates` is true.
+        """
         self._restore_loss_state(worker)
         before = Snapshot(loss=self._task.loss)
         results = self._pass_of(worker).of_row(models, batch, seed, differentiates)
@@ -44,7 +48,7 @@ class WorkerModules:
         return results
 
     def model_of(self, worker: int) -> FlatModel:
-        """Return the model of `worker`. The loss has that worker's state until the next pass."""
+        """Return the model of `worker`, and load that worker's state into the shared loss."""
         self._restore_loss_state(worker)
         return self._pass_of(worker).model
 
@@ -55,11 +59,13 @@ class WorkerModules:
                 del by_worker[worker]
 
     def _pass_of(self, worker: int) -> ModulePass:
+        """Return the object that runs passes on `worker`'s own module, creating it on first use."""
         if worker not in self._passes:
             model = self._model.copy(self._shared)
             self._passes[worker] = ModulePass(model, self._task, self._autocast)
         return self._passes[worker]
 
     def _restore_loss_state(self, worker: int) -> None:
+        """Set the attributes of the shared loss object to the values that `worker` last left."""
         if self._per_worker_names:
             self._losses.get(worker, self._initial_loss).restore(self._per_worker_names)

@@ -53,10 +53,10 @@ class CudaGraphs:
         self._pool = torch.cuda.graph_pool_handle()
 
     def __call__(self, function: Function, arguments: tuple[Tensor, ...], key: Hashable) -> Tensor:
-        """Return `function(arguments)` as a new tensor.
+        """Return `function(arguments)` as a new tensor, by replaying a CUDA graph if possible.
 
-        Calls with the same key must pass the same function, and all other tensors that it reads or
-        writes must keep their memory addresses.
+        `key` identifies the graph, so calls with the same key must pass the same function. Tensors
+        that the function uses besides `arguments` must keep their memory addresses.
         """
         key = key, tuple((tensor.shape, tensor.dtype) for tensor in arguments)
         if self._refused:
@@ -71,6 +71,7 @@ class CudaGraphs:
         return function(arguments)
 
     def _replay(self, key: Hashable, arguments: tuple[Tensor, ...]) -> Tensor:
+        """Replay the CUDA graph stored under `key` on `arguments`; return a copy of its result."""
         recorded = self._graphs[key]
         for static, tensor in zip(recorded.arguments, arguments, strict=True):
             static.copy_(tensor)
@@ -78,7 +79,7 @@ class CudaGraphs:
         return recorded.result.clone()
 
     def _record(self, function: Function, arguments: tuple[Tensor, ...], key: Hashable) -> bool:
-        """Record a graph, and return whether recording succeeded."""
+        """Capture `function(arguments)` as a CUDA graph under `key`. Return True on success."""
         graph = torch.cuda.CUDAGraph()
         static = tuple(tensor.clone() for tensor in arguments)
         stream = torch.cuda.current_stream()
@@ -117,6 +118,7 @@ class CudaGraphs:
         return result
 
     def _refuse(self, reason: str) -> None:
+        """Disable CUDA graphs permanently, and log a warning with `reason`."""
         self._refused = True
         self._graphs.clear()
         log.warning("without a CUDA graph, kernels are launched one by one: %s", reason)

@@ -60,6 +60,7 @@ class ParallelPasses:
         return results
 
     def _run_parallel(self, passes: Sequence[Pass]) -> list[Tensor]:
+        """Run `passes` in the thread pool. Raise RuntimeError if they draw random numbers."""
         before = torch.default_generator.get_state()
         results = list(self._pool.map(self._run, passes))
         if not torch.equal(before, torch.default_generator.get_state()):
@@ -70,6 +71,7 @@ class ParallelPasses:
         return results
 
     def _run(self, run_pass: Pass) -> Tensor:
+        """Call `run_pass` with this thread's own copy of the model, created on first use."""
         if not hasattr(self._local, "model"):
             self._local.model = self._model.copy()
         with torch.no_grad():

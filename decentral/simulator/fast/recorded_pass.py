@@ -27,7 +27,11 @@ Function = Callable[..., Tensors]
 
 
 def runs_only_library_code(task: Task, model: nn.Module) -> bool:
-    """Return whether a pass runs no user code, which might behave differently in each call."""
+    """Return whether the task, model, loss and hooks all come from torch or decentral.
+
+    User code might behave differently in each call, so its passes must not be recorded and
+    replayed.
+    """
     held = Snapshot(model.parameters(), model=model, loss=task.loss, hooks=global_hooks()).values()
     code = [task, model, task.loss, *filter(callable, held)]  # layers, hooks, activations
     if any(hasattr(part, "__wrapped__") for part in code):  # a wrapper copies `__module__`
@@ -54,7 +58,10 @@ class Fixed:
     places: Tensors = ()
 
     def call(self, function: Function, others: Tensors) -> Tensors:
-        """Return `function(*arguments, *others)`, and copy the last results into `places`."""
+        """Return `function(*self.arguments, *others)`.
+
+        The last `len(self.places)` results are also copied into the output tensors `self.places`.
+        """
         results = function(*self.arguments, *others)
         if self.places:
             copy_tensors(results[-len(self.places) :], self.places)
@@ -73,9 +80,11 @@ class RecordedPasses:
         self._recorded: dict[Hashable, _Recorded | None] = {}
 
     def __call__(self, function: Function, fixed: Fixed, others: Tensors) -> Tensors:
-        """Return `fixed.call(function, others)`. The results are valid until the next call.
+        """Return `function(*fixed.arguments, *others)`, by replaying a recording if one exists.
 
-        Calls whose `others` have the same shapes must pass the same function.
+        The last results are also written to the output tensors `fixed.places`. The results are
+        valid until the next call. Calls whose `others` have the same shapes must pass the same
+        function.
         """
         kind = len(fixed.places), *[(tensor.shape, tensor.dtype) for tensor in others]
         recorded = self._recorded.get(kind)
@@ -90,7 +99,7 @@ class RecordedPasses:
 
 
 class _Recorded:
-    """The operations of `fixed.call(function, others)`, for tensors of the same layout."""
+    """A replayable recording of the tensor operations of `function(*fixed.arguments, *others)`."""
 
     def __init__(self, function: Function, fixed: Fixed, others: Tensors):
         # Imported here, because they use private names of torch that a later version may lack.
@@ -102,6 +111,10 @@ class _Recorded:
         self._bound: dict[Fixed, tuple[list[Callable[[], object]], Tensors]] = {}
 
     def __call__(self, fixed: Fixed, others: Tensors) -> Tensors:
+        """Replay the recording on `fixed.arguments` and `others`, and return the results.
+
+        The next call overwrites the returned tensors.
+        """
         if fixed not in self._bound:
             self._bound[fixed] = self._replay.bind((*fixed.arguments, *self._others), fixed.places)
         calls, results = self._bound[fixed]
@@ -114,7 +127,10 @@ class _Recorded:
 
 
 def _record(function: Function, fixed: Fixed, others: Tensors) -> _Recorded | None:
-    """Record `function`, or return None if that fails or the replay gives different results."""
+    """Record the operations of `function(*fixed.arguments, *others)` for later replay.
+
+    Return None if recording fails, or if a test replay gives different results.
+    """
     generator = torch.default_generator
     before = generator.get_state()
     try:

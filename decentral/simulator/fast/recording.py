@@ -37,7 +37,10 @@ class View:
     dtype: torch.dtype
 
     def tensor(self, block: UntypedStorage, shift: int = 0) -> Tensor:
-        """Return this view of `block`, with its offset increased by `shift` elements."""
+        """Create a tensor on the storage `block`, with this view's shape, strides and dtype.
+
+        Its storage offset is this view's offset plus `shift` elements.
+        """
         empty = torch.empty(0, dtype=self.dtype)
         return empty.set_(block, self.offset + shift, self.shape, self.stride)
 
@@ -58,10 +61,12 @@ class Operation(NamedTuple):
 
     @property
     def inputs(self) -> list[View]:
+        """The memory locations of all tensor arguments of the operation."""
         return [leaf for leaf in tree_leaves((self.args, self.kwargs)) if isinstance(leaf, View)]
 
     @property
     def written(self) -> set[Memory]:
+        """The blocks of memory that the operation writes: new outputs and in-place targets."""
         return {view.memory for view in self.outputs if view is not None} | self.changed
 
 
@@ -98,6 +103,7 @@ def _is_random(function: OpOverload) -> bool:
 
 
 def _needs_shapes_only(function: OpOverload) -> bool:
+    """Return whether `function` ignores the values of its inputs, as `zeros_like` does."""
     name = function.overloadpacket.__name__
     return name.startswith("new_") or name.endswith("_like")
 
@@ -112,10 +118,15 @@ class _Recorder(TorchDispatchMode):
 
     @classmethod
     def _should_skip_dynamo(cls) -> bool:
-        return False  # else torch first imports its compiler, which takes more than a second
+        """Return False, so that torch does not import its compiler, which takes over a second."""
+        return False
 
     def view(self, tensor: Tensor, is_constant: bool = True) -> View:
-        """Return the location of `tensor`. Memory not seen before is constant if `is_constant`."""
+        """Return the memory block, offset and layout of `tensor`.
+
+        If the block is new to the recorder, `is_constant` says whether its content is the same in
+        every call of the recorded function.
+        """
         block = tensor.untyped_storage()
         new = Memory(block.nbytes(), block if is_constant else None)
         memory = self._memory.setdefault(StorageWeakRef(block), new)
@@ -129,6 +140,10 @@ class _Recorder(TorchDispatchMode):
         args: tuple[Any, ...] = (),
         kwargs: dict[str, Any] | None = None,
     ) -> Any:
+        """Run `func`, and record it if it writes to memory.
+
+        Raise RuntimeError if `func` reads a tensor's value into Python, as `.item()` does.
+        """
         if torch.Tag.data_dependent_output in func.tags:
             raise RuntimeError("the model needs the value of a tensor")
         views, named = tree_map_only(Tensor, self.view, (args, kwargs or {}))
@@ -147,7 +162,10 @@ class _Recorder(TorchDispatchMode):
         return result
 
     def _mark_variable(self, changed: frozenset[Memory]) -> None:
-        """Mark overwritten memory, such as a dropout mask, to be recomputed in every call."""
+        """Mark the memory in `changed`, which an operation overwrites, as no longer constant.
+
+        Raise RuntimeError if it is constant memory that the recorded function did not create.
+        """
         for memory in changed:
             if memory.constant is not None:
                 if not any(memory in operation.written for operation in self.operations):

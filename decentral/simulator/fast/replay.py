@@ -30,7 +30,7 @@ WITH_OUT: dict[OpOverload, Callable[..., Call]] = {
 
 
 class Replay:
-    """A recording with preallocated memory, which all results of `bind` share."""
+    """Replays a `Recording` of tensor operations, with preallocated memory for their results."""
 
     def __init__(self, recording: Recording):
         self._recording = recording
@@ -38,12 +38,12 @@ class Replay:
         self._products: dict[tuple[Any, ...], Product] = {}
 
     def bind(self, arguments: Tensors, places: Tensors) -> tuple[list[Call], Tensors]:
-        """Bind the recording to concrete tensors.
+        """Turn the recorded operations into a list of calls on the given tensors.
 
         Args:
             arguments: Tensors with the layout of the recorded arguments. Arguments that share
                 memory must have the same relative offsets as in the recording.
-            places: The output tensors for the last results.
+            places: Output tensors that receive the last `len(places)` results.
 
         Returns:
             The calls to run, and the tensors that hold the results afterwards.
@@ -77,7 +77,11 @@ class Replay:
         return calls, (*map(tensor, recording.results[:others]), *places)
 
     def _written_directly(self, wanted: list[tuple[View, Tensor]]) -> dict[Memory, Tensor]:
-        """Return the matrix products that nothing else reads, with the output tensor of each."""
+        """Find the results that a matrix product can write straight into their output tensors.
+
+        `wanted` pairs each recorded result with its output tensor. A result qualifies if it comes
+        from `bmm` and has no other use. The returned dict maps its memory to the output tensor.
+        """
         operations, results = self._recording.operations, self._recording.results
         products = {each.outputs[0] for each in operations if each.function is aten.bmm.default}
         uses = Counter(view.memory for each in operations for view in each.inputs)
@@ -85,6 +89,7 @@ class Replay:
         return {of.memory: to for of, to in wanted if of in products and uses[of.memory] == 1}
 
     def _product(self, a: Tensor, b: Tensor, out: Tensor) -> list[Call]:
+        """Return the calls that compute `bmm(a, b)` into `out`, with the fastest implementation."""
         key = tuple(map(layout, (a, b, out)))
         if key not in self._products:
             self._products[key] = fastest_product(a, b, out)
@@ -92,7 +97,10 @@ class Replay:
 
 
 def _plan_memory(recording: Recording) -> dict[Memory, UntypedStorage]:
-    """Assign a storage to each new tensor, reusing storages early so that they stay cached."""
+    """Allocate a storage for each tensor that the recorded operations create.
+
+    A storage is reused as soon as its content is no longer needed, so that it stays in the cache.
+    """
     last = {view.memory: at for at, each in enumerate(recording.operations) for view in each.inputs}
     last |= {view.memory: len(recording.operations) for view in recording.results}
     blocks: dict[Memory, UntypedStorage] = {}
@@ -132,7 +140,10 @@ def _may_overwrite(operation: Operation, memory: Memory) -> bool:
 def _call(
     function: OpOverload, args: tuple[Any, ...], kwargs: dict[str, Any], out: list[Tensor | None]
 ) -> Call:
-    """Return a call of `function` that writes its new results into `out`."""
+    """Return a callable that runs `function(*args, **kwargs)` and stores its results in `out`.
+
+    `out` has one entry per result. None marks a result that needs no storing, such as a view.
+    """
     if all(tensor is None for tensor in out):
         return partial(function, *args, **kwargs)
     if function in WITH_OUT:
@@ -166,6 +177,7 @@ def _out_overload(function: OpOverload) -> OpOverload | None:
 
 
 def _call_and_copy(call: Callable[[], Any], out: list[Tensor | None]) -> None:
+    """Run `call`, and copy each result into its entry of `out`, unless that entry is None."""
     result = call()
     for place, part in zip(out, tree_leaves(result), strict=True):
         if place is not None:

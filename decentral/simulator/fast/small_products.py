@@ -33,15 +33,20 @@ ALIGNMENT = 64
 
 
 def layout(x: Tensor) -> Hashable:
-    """Return the properties of a batch of matrices that can affect the rounding of products."""
+    """Return the shape, strides, dtype and memory alignment of a batch of matrices, as a key.
+
+    These properties can affect the rounding of a matrix product.
+    """
     starts = {matrix.data_ptr() % ALIGNMENT for matrix in x[:ALIGNMENT]}
     return x.shape, x.stride(), x.dtype, frozenset(starts)
 
 
 def fastest_product(a: Tensor, b: Tensor, out: Tensor) -> Product:
-    """Return the fastest implementation for tensors with the `layout` of `a`, `b` and `out`.
+    """Benchmark implementations of `bmm(a, b, out=out)`, and return the fastest exact one.
 
-    numpy may warn about non-finite values, so run the resulting calls inside `np.errstate`.
+    The result is a function that takes tensors of the same layout, and returns the calls that
+    compute their product. Run those calls inside `np.errstate`, because numpy may warn about
+    non-finite values.
     """
     plain = partial(_with_torch, out.new_empty(out.shape))
     work = a.shape[1] * a.shape[2] * b.shape[2]
@@ -66,7 +71,7 @@ def fastest_product(a: Tensor, b: Tensor, out: Tensor) -> Product:
 
 
 def ways_of_numpy(a: Tensor, b: Tensor, out: Tensor) -> list[Product]:
-    """List the numpy implementations that might be fast for these tensors."""
+    """List the numpy implementations of `bmm(a, b, out=out)` that are worth benchmarking."""
     choices = (
         (None, _empty_in_other_order(a)),
         (None, _empty_in_other_order(b)),
@@ -81,10 +86,10 @@ def ways_of_numpy(a: Tensor, b: Tensor, out: Tensor) -> list[Product]:
 
 
 def _with_torch(spare: Tensor, a: Tensor, b: Tensor, out: Tensor) -> list[Call]:
-    """Return the calls that compute the product with `torch.bmm`.
+    """Return the calls that compute `bmm(a, b)` into `out` with torch.
 
-    If `out` is non-contiguous or unaligned, the result goes through `spare`, so that the rounding
-    stays the same.
+    If `out` is non-contiguous or unaligned, torch might round differently. The product is then
+    computed into the scratch tensor `spare`, and copied to `out`.
     """
     if out.is_contiguous() and out.data_ptr() % ALIGNMENT == 0:
         return [partial(torch.bmm, a, b, out=out)]
@@ -98,12 +103,13 @@ def _with_numpy(
     b: Tensor,
     out: Tensor,
 ) -> list[Call]:
-    """Return the calls that compute the product with numpy.
+    """Return the calls that compute `bmm(a, b)` into `out` with numpy.
 
     Args:
-        copies: For `a` and `b`, an array in the other memory order to copy into first, or None.
-        second_half: If given, each sum is computed in two halves, as MKL does for long sums, and
-            this array receives the second half.
+        copies: Optional scratch arrays into which `a` and `b` are copied first, to switch them
+            between row-major and column-major order.
+        second_half: An optional scratch array. If given, the inner dimension is summed in two
+            halves to match MKL's rounding, and this array receives the second partial product.
         a: The left factors.
         b: The right factors.
         out: Receives the products.
@@ -133,18 +139,19 @@ def _empty_in_other_order(x: Tensor) -> np.ndarray:
 
 
 def _empty_with_layout(x: Tensor) -> Tensor:
-    """Allocate a tensor with the `layout` of `x`."""
+    """Allocate a tensor with the same shape, strides, dtype and memory alignment as `x`."""
     start = x.data_ptr() % ALIGNMENT // x.itemsize
     last = sum((size - 1) * stride for size, stride in zip(x.shape, x.stride(), strict=True))
     return x.new_empty(start + last + 1).as_strided(x.shape, x.stride(), start)
 
 
 def _without_broadcast(x: Tensor) -> Tensor:
-    """Return a view of `x` without broadcast copies, which occur if workers share a matrix."""
+    """Return a view of `x` in which each broadcast dimension (stride 0) has size 1."""
     return x[tuple(slice(None) if stride else slice(1) for stride in x.stride())]
 
 
 def _time_calls(calls: list[Call]) -> float:
+    """Run `calls` in order, and return the elapsed seconds."""
     began = time.perf_counter()
     for call in calls:
         call()

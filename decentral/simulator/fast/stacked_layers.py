@@ -49,6 +49,11 @@ class StackedLayers(TorchFunctionMode):
         args: tuple[Any, ...] = (),
         kwargs: dict[str, Any] | None = None,
     ) -> Any:
+        """Call `func`, or an equivalent that is faster or more correct under vmap.
+
+        This affects linear layers, matrix-vector products, cross entropy, max pooling, views and
+        embeddings.
+        """
         options = kwargs or {}
         rectified, self._rectified = self._rectified, None  # a later function may overwrite it
         if func is nn.functional.linear and not options and args[0].dim() == 2:
@@ -132,8 +137,8 @@ def _prefers_channels_last(x: Tensor) -> bool:
 def _max_pool2d(x: Tensor, *window: Any, **options: Any) -> Tensor:
     """Apply max pooling in channels-last layout, which takes a tenth of the time on a CPU.
 
-    Apply a ReLU or a threshold to the result, so that its gradient is channels-last too. Otherwise
-    the backward pass of the pooling takes five times as long.
+    The caller should apply a ReLU or a threshold to the result, so that its gradient is
+    channels-last too. Otherwise the backward pass of the pooling takes five times as long.
     """
     channels_last = x.movedim(1, -1).contiguous().movedim(-1, 1)
     return nn.functional.max_pool2d(channels_last, *window, **options)
