@@ -55,7 +55,11 @@ def run(
 
 
 def _run(words: list[str], out: Path | None, resume: Path | None, watcher: Terminal) -> "Result":
-    """Start or resume the run that the arguments of `decentral run` describe."""
+    """Start or resume a run for the command `decentral run`, and return its result.
+
+    `words` holds the config path and KEY=VALUE overrides. `out` is the directory of a new run, and
+    `resume` that of a run to continue. `watcher` displays the progress.
+    """
     from decentral.config.reading import load
 
     config, changes = parse(words)
@@ -81,6 +85,7 @@ def _run(words: list[str], out: Path | None, resume: Path | None, watcher: Termi
 
 
 def _summary_table(summary: dict[str, Any]) -> Table:
+    """Format the summary of a finished run as a table for the terminal."""
     table = Table(title=summary_title(summary), show_header=False)
     for row in summary_rows(summary):
         table.add_row(*row)
