@@ -70,6 +70,7 @@ _MODULES = {
 
 
 def __getattr__(name: str) -> Any:
+    """Import the public function or class `name` when it is first used."""
     # Importing torch takes over a second, so modules are imported when they are first used.
     if name not in _MODULES:
         raise AttributeError(f"module 'decentral' has no attribute {name!r}")

@@ -32,6 +32,7 @@ class Progress:
 
     @cached_property
     def model(self) -> nn.Module:
+        """The mean of the workers' models, computed on first access."""
         return self._average_model()
 
     def stop(self) -> None:
@@ -51,7 +52,12 @@ def check_callbacks(callbacks: Sequence[Callback]) -> None:
 def call_callbacks(
     callbacks: Sequence[Callback], record: Record, average_model: Callable[[], nn.Module]
 ) -> bool:
-    """Call the callbacks, and add the metrics that they return to `record`.
+    """Call each callback with a `Progress`, and add the metrics that it returns to `record`.
+
+    Args:
+        callbacks: The user's functions.
+        record: The metrics of the current step.
+        average_model: Computes the mean of the workers' models, if a callback reads it.
 
     Returns:
         Whether a callback has asked to stop the run.
@@ -80,7 +86,7 @@ def call_callbacks(
 
 
 def _to_float(value: Any, column: object, callback: str) -> float:
-    """Convert a callback's metric to a float, or raise TypeError."""
+    """Convert the metric `value` to a float. A TypeError names its `column` and `callback`."""
     try:
         if isinstance(column, str) and not isinstance(value, str):
             return float(value.detach() if isinstance(value, Tensor) else value)

@@ -23,11 +23,12 @@ _MASK_64 = 2**64 - 1
 
 
 def hash64(*words: int | Tensor) -> Tensor:
-    """Return 64 random bits, int64, for each combination of the broadcastable `words`.
+    """Hash the integers `words` to 64 pseudo-random bits, returned as an int64 tensor.
 
-    Words are ints of any size, taken modulo 2^64, or int64 tensors. Their order matters. Each word
-    is mixed in by the finaliser of splitmix64 (Steele, Lea and Flood 2014), so the draws along the
-    last word are the stream of that generator.
+    Each word is an int of any size, taken modulo 2^64, or an int64 tensor. Tensors are broadcast
+    and hashed elementwise. The order of the words matters. The hash is the finaliser of splitmix64
+    (Steele, Lea and Flood 2014), so consecutive values of the last word give that generator's
+    output.
     """
     bits = 0
     while words and isinstance(words[0], int):  # Python ints are ten times as fast as tensors
@@ -59,11 +60,12 @@ def uniform_float(bits: Tensor) -> Tensor:
 
 
 def shuffled(key: Tensor, size: int) -> Tensor:
-    """Return a uniformly random permutation of range(size) per `key` [k], as int64 [k, size].
+    """Return one uniformly random permutation of range(size) for each seed in `key`.
 
-    Positions are sorted by their hashes. The lowest bits of each hash are replaced by the position,
-    so that a plain sort suffices, which numpy does several times faster than an argsort.
+    `key` has the shape [k], and the result is int64 [k, size].
     """
+    # Sort the positions by their hashes. The lowest bits of each hash are replaced by the position,
+    # so that a plain sort suffices, which numpy does several times faster than an argsort.
     position = torch.arange(size)
     low = (1 << max(1, size - 1).bit_length()) - 1  # mask of the bits that hold the position
     order = torch.empty(len(key), size, dtype=torch.int64)
@@ -76,11 +78,11 @@ def shuffled(key: Tensor, size: int) -> Tensor:
 
 
 def normal(key: Tensor, size: int, dtype: torch.dtype) -> Tensor:
-    """Return standard normal samples in `dtype`, [..., size], for each `key` [...].
+    """Draw `size` standard normal samples for each seed in `key`, shape [*key.shape, size].
 
-    Uses the Box-Muller pairs sqrt(-2 ln u) (cos, sin)(2 pi v), where u and v come from the two
-    halves of 64 bits, so no magnitude exceeds 6.8. They are computed in float64, in blocks to save
-    memory.
+    Uses the Box-Muller pairs sqrt(-2 ln u) (cos, sin)(2 pi v). u and v have 32 random bits each,
+    which limits the magnitude of a sample to 6.8. The samples are computed in float64, in blocks to
+    save memory, and then cast to `dtype`.
     """
     half = (size + 1) // 2
     drawn = torch.empty(*key.shape, 2, half, dtype=dtype, device=key.device)
@@ -96,7 +98,7 @@ def normal(key: Tensor, size: int, dtype: torch.dtype) -> Tensor:
 
 
 def signs(key: Tensor, size: int, dtype: torch.dtype) -> Tensor:
-    """Return independent random signs, +1 or -1, in `dtype`, [..., size], for each `key` [...]."""
+    """Draw `size` random signs, +1 or -1, for each seed in `key`, shape [*key.shape, size]."""
     bits = hash64(key[..., None], torch.arange(size, device=key.device))
     return ((bits >> 63) * 2 + 1).to(dtype)  # the shift gives -1 or 0
 
@@ -119,7 +121,8 @@ def _finalise(z: Any) -> Any:
 
 
 def _finalise_on_gpu(z: Tensor) -> None:
-    """Apply `_finalise` to an int64 tensor in place. The masks make the shifts logical."""
+    """Apply the splitmix64 finaliser to an int64 tensor in place, treating it as unsigned."""
+    # The masks make the shifts logical.
     z ^= (z >> 30).bitwise_and_((1 << 34) - 1)
     z *= _signed(_MULTIPLIER_1)
     z ^= (z >> 27).bitwise_and_((1 << 37) - 1)

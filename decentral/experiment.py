@@ -101,6 +101,7 @@ class Experiment:
     batch_s: float = 0.0
 
     def __post_init__(self) -> None:
+        """Set `topology_of`, a function that returns the topology for a subset of workers."""
         self.topology_of = topology_of_members(self.config, self.topology, self.algorithm)
 
     @property
@@ -109,7 +110,7 @@ class Experiment:
 
     @property
     def plan(self) -> Plan:
-        """The method's exchange plan, for workers that exchange through a bucket."""
+        """The method's period, outer optimizer and codec, for training through a bucket."""
         assert isinstance(self.algorithm.rule, Alone)
         model = self.task.model
         layout, matrices = Layout(trained_parts(model)), places_of_matrices(model)
@@ -132,6 +133,7 @@ class Experiment:
 
     @property
     def initial_lr(self) -> float:
+        """The learning rate of the first step, after the schedule is applied."""
         optimizer = self.make_optimizer([torch.zeros(1)])
         if self.make_scheduler is not None:
             self.make_scheduler(optimizer)
@@ -139,7 +141,11 @@ class Experiment:
 
     @property
     def label_counts(self) -> tuple[Tensor, Tensor] | None:
-        """The number of samples per worker and class; see `tasks.label_counts`."""
+        """The class labels, and the number of training samples per worker and class.
+
+        The shapes are [classes] and [workers, classes]. None if the classes are unknown or the
+        table would be too large.
+        """
         classes = known_labels(self.task.train)
         return None if classes is None else label_counts(classes, self.shards)
 
@@ -165,7 +171,7 @@ class Experiment:
 
     @property
     def knows_optimum(self) -> bool:
-        """Whether the task knows or can find the optimum of the workers' samples."""
+        """Whether the task can provide the parameters that minimise the training loss."""
         task = self.task
         is_known = task.solve is not None or (task.optimum is not None and self.validation is None)
         return is_known and not isinstance(task.train, Stream)
@@ -186,18 +192,19 @@ class Experiment:
 
     @property
     def watches_drift(self) -> bool:
-        """Whether the workers' drift is measured at some steps."""
+        """Whether the run measures how far each worker moves from the last global average."""
         return self.config.diagnostics is not None and self.config.diagnostics.drift
 
     def replica(
         self, gradient: Gradient, comm: Comm, workers: Tensor, members: Sequence[int] | None = None
     ) -> SynchronousReplica:
-        """Build a synchronous replica.
+        """Build the replica that holds the optimizer of `workers` and runs a synchronous method.
 
         Args:
             gradient: Computes the gradients of the workers.
             comm: The connection to the other workers.
-            workers: The indices of stacked workers, int64 [n], or of a single worker, int64 [].
+            workers: The indices of the n workers that the simulator runs as one batch, int64 [n],
+                or the index of a single worker, int64 [].
             members: The workers that are currently present. Defaults to all.
         """
         algorithm = self.algorithm
@@ -224,7 +231,11 @@ class Experiment:
         )
 
     def weighting(self, workers: Tensor, members: Sequence[int] | None = None) -> Weighting | None:
-        """Return the weights of `workers` in means over `members`, or None if all are equal."""
+        """Return the weights that `workers` have in global averages, or None for equal weights.
+
+        The weights come from sample counts or partial participation. `members` lists all workers
+        that are currently present, and defaults to all workers.
+        """
         by_samples = self.config.weighting == "samples" and self.algorithm.takes_weights
         participation = participation_of(self.config, self.algorithm)
         if not by_samples and participation is None:
@@ -234,9 +245,11 @@ class Experiment:
         return Weighting([*shards], workers, samples, participation)
 
     def loss_scale(self, workers: Tensor, members: Sequence[int] | None = None) -> Tensor | None:
-        """Return the weights of the losses of `workers`, [..., 1], whose mean over `members` is 1.
+        """Return the factor that scales each worker's loss by its number of samples.
 
-        The result is None if workers have equal weights, or if the method weighs its averages.
+        The shape is [*workers.shape, 1]. The factors have mean 1 over `members`, the workers that
+        are present. Returns None without `weighting=samples`, or if the method applies the weights
+        in its averages instead.
         """
         if self.config.weighting != "samples" or self.algorithm.takes_weights:
             return None
@@ -245,7 +258,10 @@ class Experiment:
         return weighting.sample_weights.to(accumulation_dtype(self.dtype)).unsqueeze(-1)
 
     def _shards_of(self, members: Sequence[int] | None) -> dict[int, Tensor]:
-        """Return each member's samples, with the shards of absent workers dealt out in turn."""
+        """Map each present worker in `members` (None means all) to its sample indices.
+
+        The shards of absent workers are added to those of the members, round-robin.
+        """
         if members is None or len(members) == len(self.shards):
             return dict(enumerate(self.shards))
         assigned = {worker: [self.shards[worker]] for worker in members}
@@ -277,7 +293,7 @@ class Experiment:
             workers: The workers to draw batches for.
             members: The workers that are currently present. Defaults to all. The data of absent
                 workers is distributed among them, unless it is a stream.
-            local_rank: See `Sampler`.
+            local_rank: (rank, count) of this process among the processes that share a worker.
         """
         task = self.config.task
         if isinstance(self.task.train, Stream):

@@ -80,6 +80,7 @@ class Average(TrainerCallback):
         optimizer: Any,
         **others: Any,
     ) -> None:
+        """Wrap the trainer's optimizer, restore a resumed run's state, and patch the trainer."""
         trainer, checkpoint = _find_trainer()
         handler = trainer.callback_handler
         # The hooks of all other callbacks run between those of `self` and those of `_last`.
@@ -120,7 +121,10 @@ class Average(TrainerCallback):
             control.should_training_stop |= not self._job.follow_run()
 
     def _with_local_token_count(self, call: Callable[..., Any], *more: Any, **named: Any) -> Any:
-        """Run `call` with the loss normalized by this process's tokens, avoiding a collective."""
+        """Run a trainer method, `call`, with `average_tokens_across_devices` turned off.
+
+        The loss is then normalized by this process's token count, which needs no collective.
+        """
         args = self._trainer.args
         before = args.average_tokens_across_devices
         args.average_tokens_across_devices = False
@@ -130,18 +134,18 @@ class Average(TrainerCallback):
             args.average_tokens_across_devices = before
 
     def _with_mean(self, call: Callable[..., Any], *more: Any, **named: Any) -> Any:
-        """Run `call` while the model holds the mean of all workers."""
+        """Run `call` with the given arguments while the model holds the mean of all workers."""
         with self._training.averaged(is_over=False, copies=()):
             return call(*more, **named)
 
     @property
     def _local_objects(self) -> dict[str, Any]:
-        """Objects that differ between workers, but that the trainer saves only for the first."""
+        """The per-worker objects to checkpoint, by name: the gradient scaler, if there is one."""
         scaler = self._trainer.accelerator.scaler
         return {} if scaler is None else {"scaler": scaler}
 
     def _deal_batches(self, job: TrainerJob, loader: Any) -> None:
-        """Make the trainer take its batches from `job` instead of `loader`."""
+        """Make the trainer read the batches of `loader` that `job` assigns to this site."""
         args = self._trainer.args
         order = getattr(args, "train_sampling_strategy", "random")
         if getattr(args, "group_by_length", False) or order == "group_by_length":
@@ -158,6 +162,7 @@ class Average(TrainerCallback):
     def _step(
         self, step: Callable[..., Tensor], model: Any, inputs: Any, *more: Any, **named: Any
     ) -> Tensor:
+        """Run the trainer's `step`, and report its loss and token count to the optimizer."""
         tokens = 0 if self._job is None else self._job.tokens_in(inputs)
         loss = step(model, inputs, *more, **named)
         self._training.optimizer.add_batch(loss, tokens)
@@ -166,6 +171,11 @@ class Average(TrainerCallback):
     def after_step(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl
     ) -> None:
+        """Finish a step once all other callbacks have run.
+
+        If the run has `total_steps` or `total_tokens`, set the next learning rate or stop the
+        trainer. Then prepare the metrics and the mean model for any log, evaluation or checkpoint.
+        """
         if self._trainer.optimizer is not self._optimizer:
             raise optimizer_was_replaced()
         self._training.end_step()
@@ -190,12 +200,13 @@ class Average(TrainerCallback):
             self._local_metrics.share()
 
     def before_use(self, control: TrainerControl, may_end: bool = False) -> None:
-        """Replace the model by the mean if an evaluation or a checkpoint comes next.
+        """Load the mean of all workers into the model if an evaluation or checkpoint is next.
 
         Args:
             control: The trainer's flags.
-            may_end: Whether training may end now. The trainer would then load its best model, so a
-                site sets its local model aside: it still has to contribute its last steps.
+            may_end: Whether training may end now. If so, a site always loads the mean and keeps a
+                copy of its local model. Otherwise the trainer could overwrite the local model with
+                its best checkpoint before the site has uploaded its last steps.
         """
         keeps_local = may_end and self._arguments.is_site
         if control.should_save or control.should_evaluate or keeps_local:
@@ -204,17 +215,20 @@ class Average(TrainerCallback):
     def on_step_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **others: Any
     ) -> None:
+        """Restore the worker's local model if the model currently holds the mean."""
         self._training.restore_local()  # the trainer calls the optimizer's `train` itself
 
     def on_epoch_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **others: Any
     ) -> None:
+        """Load the mean into the model if a user's callback has an `on_epoch_end` hook."""
         if has_user_hook(self._trainer.callback_handler.callbacks, "on_epoch_end"):
             self._training.take_mean(control.should_training_stop)
 
     def on_save(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **others: Any
     ) -> None:
+        """Add all workers' states to the checkpoint, except for sites or `save_only_model`."""
         if not (self._arguments.is_site or args.save_only_model):
             run = self._trainer._get_output_dir(self._trainer._trial)  # each trial has its own
             folder = Path(run, f"checkpoint-{state.global_step}", FOLDER)
@@ -223,6 +237,7 @@ class Average(TrainerCallback):
     def on_train_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **others: Any
     ) -> None:
+        """Unpatch the trainer, and keep the mean model unless the best one was loaded."""
         self._replaced.release()
         self._training.end(args.load_best_model_at_end and state.best_model_checkpoint is not None)
 
@@ -236,16 +251,19 @@ class _AfterOthers(TrainerCallback):
     def on_step_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **others: Any
     ) -> None:
+        """Call `Average.after_step`, now that all other callbacks have handled the step."""
         self._average.after_step(args, state, control)
 
     def on_log(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **others: Any
     ) -> None:
+        """Load the mean into the model if an evaluation or a checkpoint has been requested."""
         self._average.before_use(control)
 
     def on_epoch_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **others: Any
     ) -> None:
+        """Prepare metrics and the mean model for any log, evaluation or checkpoint due next."""
         self._average.before_log(control)
         self._average.before_use(control, may_end=True)
 

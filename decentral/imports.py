@@ -25,9 +25,10 @@ def without_garbage_collection() -> Iterator[None]:
 
 
 def install_command(extra: str) -> str:
-    """Return the pip command that installs the packages of an extra for the running Python.
+    """Return the pip command that installs the optional dependencies `extra`, such as "plot".
 
-    The command does not name decentral itself, because pip might then query the index for it.
+    The command lists the packages instead of `decentral[extra]`, so that pip does not look for
+    decentral on the package index.
     """
     return shlex.join([sys.executable, "-m", "pip", "install", *_requirements(extra)])
 

@@ -168,7 +168,8 @@ def resume(
 def _check_unchanged(before: Config, now: Config, same_files: Mapping[str, str]) -> None:
     """Raise UserError if the configs differ in a key that a resumed run must keep.
 
-    `same_files` is the result of `data_files.check_unchanged`.
+    `same_files` maps each data file's path to the original path with the same content, so that a
+    moved file does not count as a change.
     """
     old, new = (
         data_files.replace(
@@ -207,7 +208,10 @@ def _execute(
     callbacks: Sequence[Callback],
     resumes: bool,
 ) -> Result:
-    """Check everything, start the engine, run, and write the results."""
+    """Validate the run, start its engine, train, and write the results to `out`, if given.
+
+    `resumes` is True if the run continues from a checkpoint of the run directory `out`.
+    """
     started = time.perf_counter()
     check_callbacks(callbacks)
     experiment = prepare(config)
@@ -292,6 +296,7 @@ def _recording_warnings(
 
 
 def _engine(experiment: Experiment, watcher: Watcher) -> Engine:
+    """Create the engine that the config selects: the simulator or the Ray engine."""
     if experiment.config.engine == "sim":
         return Simulator(experiment)
     with without_garbage_collection():
@@ -302,10 +307,9 @@ def _engine(experiment: Experiment, watcher: Watcher) -> Engine:
 
 @contextmanager
 def _completing_checkpoint(output: Output, engine: Engine) -> Iterator[None]:
-    """Wait on exit for the checkpoint that is being written.
+    """Wait, when the block exits, until any checkpoint in progress has been written.
 
-    This also happens after an error, except after a RunError, such as a failed worker or a deleted
-    run directory.
+    It also waits if the block raises an exception, unless that is a RunError.
     """
     try:
         yield
@@ -323,7 +327,10 @@ def _take_steps(
     watcher: Watcher,
     callbacks: Sequence[Callback],
 ) -> str:
-    """Train until the end, or until the user or a callback stops the run. Return the status."""
+    """Run the training loop, recording metrics and saving checkpoints.
+
+    Returns "done" after the last step, or "stopped" if the user or a callback stops the run.
+    """
     config = coordinator.config
     callback_stops = False
     if callbacks:
@@ -364,6 +371,7 @@ def _summary(
     started: float,
     warnings: Sequence[str],
 ) -> dict[str, Any]:
+    """Build the content of summary.json. `started` is the `perf_counter` time at the start."""
     topology, model = experiment.topology, experiment.task.model
     summary = summary_of(
         experiment.config,

@@ -19,7 +19,7 @@ MAX_SHARING = 10  # maximum number of tensors that may share memory, as tied par
 
 
 def copy_to_host(state: Any) -> Any:
-    """Return a deep copy of `state` with tensors on the CPU, which training does not modify."""
+    """Return a deep copy of `state` with all tensors on the CPU."""
 
     def copied(value: Any) -> Any:
         if isinstance(value, Tensor):
@@ -30,7 +30,7 @@ def copy_to_host(state: Any) -> Any:
 
 
 def save_state(state: Any, file: IO[bytes]) -> None:
-    """Write `state` to `file`. If writing fails, raise the file's error instead of torch's."""
+    """Write `state` with `torch.save`, re-raising the I/O error behind torch's RuntimeError."""
     try:
         torch.save(state, file)
     except RuntimeError as error:
@@ -94,10 +94,12 @@ class _DType:
         self.real = np.dtype(name)
 
     def __setstate__(self, state: tuple[Any, ...]) -> None:
+        """Restore only the byte order from the pickled state of a numpy.dtype."""
         self.real = self.real.newbyteorder(state[1])
 
 
 def _scalar(dtype: _DType, data: bytes) -> np.generic:
+    """Rebuild a pickled NumPy scalar from its bytes. Raise UnpicklingError if not numeric."""
     if dtype.real.kind not in "biufc":
         raise pickle.UnpicklingError(f"numpy.{dtype.real} is not a number")
     return np.frombuffer(data, dtype.real)[0]

@@ -43,7 +43,7 @@ def refuse(errors: Iterator[str]) -> None:
 
 
 def engine_errors(config: Config) -> Iterator[str]:
-    """Yield an error if the config belongs to a user's training loop (`decentral launch`)."""
+    """Yield an error if the config has `engine: launch`, which only `decentral launch` can run."""
     if config.engine == "launch":
         yield (
             f"engine: launch means that this run calls {config.task.name}, a loop of your own;"
@@ -55,12 +55,12 @@ def engine_errors(config: Config) -> Iterator[str]:
 def method_errors(
     config: Config | Choices, algorithm: Algorithm, in_wrap: bool = False
 ) -> Iterator[str]:
-    """Yield errors in the components of the method, and in its requirements.
+    """Yield an error for each option, optimizer or missing topology that the method rejects.
 
     Args:
         config: The run's config, or the arguments of `decentral.wrap`.
         algorithm: The selected method.
-        in_wrap: Whether remedies should refer to arguments of `decentral.wrap`, not config keys.
+        in_wrap: Whether the messages should name arguments of `decentral.wrap`, not config keys.
     """
     name, rule, schedule = algorithm.name, algorithm.rule, algorithm.schedule
     gossips, options = algorithm.needs_topology, config.algorithm.options
@@ -247,7 +247,7 @@ def config_errors(config: Config, algorithm: Algorithm, topology: Topology | Non
 
 
 def _processes_errors(config: Config, algorithm: Algorithm) -> Iterator[str]:
-    """Yield errors for workers whose model is sharded over several processes."""
+    """Yield an error for each setting that conflicts with `ray.processes_per_worker` > 1."""
     name, rule, outer = algorithm.name, algorithm.rule, algorithm.outer
     processes, batch_size = config.ray.processes_per_worker, config.task.batch_size
     if rule.asynchronous or rule.evaluations:
@@ -290,7 +290,7 @@ def _processes_errors(config: Config, algorithm: Algorithm) -> Iterator[str]:
 
 
 def _fault_errors(config: Config, algorithm: Algorithm, topology: Topology | None) -> Iterator[str]:
-    """Yield errors in the simulated faults."""
+    """Yield an error for each entry of `config.faults` that this run cannot simulate."""
     name, rule = algorithm.name, algorithm.rule
     existing = f"must be one of the workers 0 to {config.workers - 1}"
     changes: dict[tuple[int, int], str] = {}
@@ -341,7 +341,7 @@ def _fault_errors(config: Config, algorithm: Algorithm, topology: Topology | Non
 
 
 def pace_errors(algorithm: Algorithm) -> Iterator[str]:
-    """Yield errors related to `pace=by_speed`, in which slow workers skip steps."""
+    """Yield an error if the method cannot let slow workers skip steps (`pace=by_speed`)."""
     name, rule = algorithm.name, algorithm.rule
     has_local_steps = algorithm.between is Averaging.NOBODY or algorithm.gossip_period > 1
     only_averages = rule.plain_average or rule.has_schedule
@@ -407,9 +407,14 @@ def wrap_errors(
     outer_device: object,
     is_schedule_free: bool,
 ) -> Iterator[str]:
-    """Yield conflicts between the method and the other arguments of `decentral.wrap`.
+    """Yield an error for each conflict between the method and arguments of `decentral.wrap`.
 
-    `processes` is the number of processes that share the model of a worker.
+    Args:
+        config: The validated arguments.
+        algorithm: The selected method.
+        processes: The number of processes that share the model of a worker.
+        outer_device: The device requested for the outer optimizer's model, or None.
+        is_schedule_free: Whether the user's optimizer is a schedule-free optimizer.
     """
     name, rule, outer = algorithm.name, algorithm.rule, algorithm.outer
     if rule.asynchronous:
@@ -451,9 +456,10 @@ def wrap_errors(
 def site_errors(
     config: Config | Choices, algorithm: Algorithm, given: Mapping[str, object]
 ) -> Iterator[str]:
-    """Yield errors for sites that exchange through a bucket.
+    """Yield an error for each setting that does not work when sites train through a bucket.
 
-    `given` holds the options that apply only to directly connected workers. All must be None.
+    `given` holds the values of options that such sites do not support, such as `topology`, by name.
+    Each value that is not None is an error.
     """
     name, rule, schedule = algorithm.name, algorithm.rule, algorithm.schedule
     takes_rounds = rule.sends_changes or (
@@ -482,7 +488,7 @@ def site_errors(
 
 
 def simulated_site_errors(config: Config) -> Iterator[str]:
-    """Yield errors for simulated workers that exchange through a bucket."""
+    """Yield an error if a config with a bucket (`over`) has the wrong engine or quorum."""
     assert config.over is not None
     if config.engine != "sim":
         yield (
@@ -499,11 +505,14 @@ def simulated_site_errors(config: Config) -> Iterator[str]:
 def check_learning_rates(
     make_scheduler: MakeScheduler, make_optimizer: MakeOptimizer, steps: int, algorithm: Algorithm
 ) -> None:
-    """Validate the learning rate schedule, and tell an adaptive method the step of its peak.
+    """Validate the learning rate schedule for a run of `steps` steps.
+
+    Some methods derive their averaging period from the learning rate. For these, also store the
+    step with the highest rate in `algorithm.schedule.peak`.
 
     Raises:
-        UserError: If torch rejects the schedule, or if the method follows the learning rate and the
-            rate rises again after its peak.
+        UserError: If torch rejects the schedule, or if such a method is used and the rate rises
+            again after its peak.
     """
     rates = check_schedule(make_scheduler, make_optimizer, steps)
     if not algorithm.schedule.follows_lr:
