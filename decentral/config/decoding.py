@@ -21,7 +21,7 @@ def encoding_of(start: bytes) -> str:
 
 
 def check_commas(fields: Iterable[str]) -> None:
-    """Raise ValueError if a comma in the numeric `fields` could be a thousands separator."""
+    """Raise ValueError if commas in the numeric `fields` may be thousands separators (1,234)."""
     numbers = [field for field in fields if NUMBER.fullmatch(field)]
     commas = [number for number in numbers if "," in number]
     points = any("." in number for number in numbers)

@@ -37,6 +37,7 @@ class _Window(Keys):
 
     @model_validator(mode="after")
     def _check_not_empty(self) -> "_Window":
+        """Raise ValueError unless the fault's `stop` step comes after its `start` step."""
         if self.stop is not None and self.stop <= self.start:
             raise ValueError(
                 f"steps are start .. stop-1, so stop must be above start; stop is {self.stop} and"
@@ -102,6 +103,7 @@ class ChurnFault(create_model("_Churn", __base__=_Window, **_RETURN)):
 
     @property
     def return_(self) -> float:
+        """The probability per step that an absent worker returns (the config key `return`)."""
         return getattr(self, "return")
 
 

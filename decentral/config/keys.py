@@ -41,9 +41,10 @@ def _without_nulls(value: Any) -> Any:
 
 
 def check_keys(raw: Mapping[str, Any], schema: type[BaseModel], path: str = "") -> None:
-    """Raise UserError for an unknown key, and suggest the closest known key.
+    """Raise UserError if `raw` has a key that `schema` lacks, and suggest the closest key.
 
-    pydantic detects unknown keys too, but does not list the allowed ones.
+    Nested sections are checked too. `path` is the prefix of the keys in the message, such as
+    "task.". pydantic detects unknown keys as well, but does not list the allowed ones.
     """
     fields = schema.model_fields
     for key, value in raw.items():

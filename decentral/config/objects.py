@@ -39,7 +39,11 @@ def is_object(value: Any) -> bool:
 
 
 def validate_name(value: Any, validate: ValidatorFunctionWrapHandler) -> str:
-    """Validate a name for pydantic, and convert an object given in its place with `name_of`."""
+    """Validate a config's `name` field, which may be a string or a Python object.
+
+    A string is checked by pydantic's handler `validate`. An object, such as a function or a graph,
+    is converted to a name that refers to it.
+    """
     if isinstance(value, ObjectName):
         return value
     if is_object(value):
@@ -51,7 +55,11 @@ def validate_name(value: Any, validate: ValidatorFunctionWrapHandler) -> str:
 
 
 def name_of(value: Any) -> str:
-    """Return `module:function` if `value` can be imported by that name, otherwise an ObjectName."""
+    """Return the name under which a config stores the Python object `value`.
+
+    The name is `module:function`. If `value` cannot be imported by that name, the result is an
+    ObjectName, a string that also holds the object.
+    """
     attribute = getattr(value, "__qualname__", None)  # functions and classes have one
     module = (attribute and value.__module__) or "__main__"
     path = f"{STORED_MODULES.get(module, module)}:{attribute or _description(value)}"

@@ -102,20 +102,30 @@ def call(
 
 
 def call_chosen(table: Mapping[str, Callable[..., T]], chosen: Any, key: str, kind: str) -> T:
-    """Call the function in `table` that the section `chosen`, {name: ..., options}, selects."""
+    """Call the function in `table` that a config section names, with the section's options.
+
+    `chosen` is the section, {name: ..., options}. Error messages use its config `key`, and `kind`
+    as the word for an entry of `table`, such as "model".
+    """
     name, options = split_name(chosen, key, next(iter(table)))
     return call(table, name, options, key, kind)
 
 
 def split_name(chosen: Any, key: str, example: str) -> tuple[str, dict[str, Any]]:
-    """Split a section {name: ..., options} into name and options. Raise UserError if unnamed."""
+    """Split the config section `chosen`, {name: ..., options}, into (name, options).
+
+    If it has no name, raise a UserError for the config `key` that suggests the name `example`.
+    """
     if not isinstance(chosen, Mapping) or not isinstance(chosen.get("name"), str):
         raise UserError(f"needs a name, such as {{name: {example}}}", key)
     return chosen["name"], {option: value for option, value in chosen.items() if option != "name"}
 
 
 def choose(table: Mapping[str, T], name: str, key: str, kind: str) -> T:
-    """Return `table[name]`, or raise a UserError for the config `key` that lists the names."""
+    """Return `table[name]`, or raise a UserError that lists the valid names.
+
+    The error names the config `key`. `kind` is its word for an entry, such as "model".
+    """
     if name not in table:
         raise UserError(f"there is no {kind} {name!r}; {allowed(name, table)}", key)
     return table[name]
@@ -171,7 +181,10 @@ def _schema(types: tuple[tuple[str, Any], ...]) -> type[BaseModel]:
 
 
 def _options(function: Callable[..., Any], given: Collection[str]) -> dict[str, tuple[Any, Any]]:
-    """Map each parameter that a user may set to (type, default), with ... if it is required."""
+    """Map the name of each parameter of `function` to (type, default), skipping those in `given`.
+
+    The default of a required parameter is `...`.
+    """
     annotated = function.func if isinstance(function, partial) else function
     # torch's annotations allow tensors, and some are missing, so use the types of its defaults.
     trusted = not (annotated.__module__ or "").startswith("torch.")

@@ -33,7 +33,10 @@ _imported: dict[str, tuple[Any, str]] = {}
 
 
 def functions(config: Config) -> list[str]:
-    """Return every `module:function` that a config names. An object is listed by its class."""
+    """Return the user-defined functions in a config, as sorted `module:function` names.
+
+    For an instance, such as a Task object, the name of its class is listed.
+    """
     found = []
     pending = [config.model_dump()]
     while pending:
@@ -89,18 +92,25 @@ def read(functions: Sequence[str], *, as_imported: bool = False) -> dict[str, st
 def changed(
     functions: Sequence[str], before: Mapping[str, str], now: Mapping[str, str]
 ) -> list[str]:
-    """Return the functions whose code differs between `before` and `now`, two results of `read`."""
+    """Return those `functions` (`module:function` names) whose code or dependencies changed.
+
+    `before` and `now` are two versions of the source files, as mappings from path to text.
+    """
     if before == now:
         return []
     return [each for each in functions if used([each], before) != used([each], now)]
 
 
 def used(functions: Sequence[str], texts: Mapping[str, str]) -> list[tuple[str, str]]:
-    """Return the statements that the functions depend on, as sorted (module, AST dump) pairs.
+    """Return the top-level statements that `functions` depend on, as sorted (module, AST dump).
 
-    These are the definitions of the functions and, transitively and across files, of all names in
-    them. Statements with side effects in those files are included too. If any file in `texts` is
-    not valid Python, the result is (path, source) of every file.
+    The result covers the functions' definitions, the definitions of all names that they use
+    (transitively), and the statements with side effects in those files. If a file is not valid
+    Python, the result is (path, source) of every file instead.
+
+    Args:
+        functions: names of the form `module:function`.
+        texts: the source of each file, by path.
     """
     try:
         files = {_module(path): (path, _statements(text)) for path, text in texts.items()}
@@ -145,7 +155,7 @@ def _statements(text: str) -> dict[str, list[ast.stmt]]:
 
 
 def _defined(statement: ast.stmt) -> list[str]:
-    """Return the names that a statement defines, with "" for any other effect."""
+    """Return the names that a statement defines. The name "" stands for any other side effect."""
     if isinstance(statement, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
         return [statement.name]
     if isinstance(statement, ast.Import | ast.ImportFrom):
@@ -160,7 +170,10 @@ def _defined(statement: ast.stmt) -> list[str]:
 
 
 def _imports(node: ast.AST, path: str) -> Iterator[tuple[str, str]]:
-    """Yield the (module, name) pairs that `node` imports, if it is an import in the file `path`."""
+    """Yield (module, name) for each name that the AST `node` imports; "*" is a whole module.
+
+    `path` is the file that contains `node`, and is used to resolve relative imports.
+    """
     if isinstance(node, ast.Import):
         yield from ((alias.name, "*") for alias in node.names)
     elif isinstance(node, ast.ImportFrom):
@@ -232,7 +245,11 @@ def _path(folder: Path, module: str) -> str | None:
 
 
 def _is_user_module(module: str, first: str, folder: Path) -> bool:
-    """Return whether `module` is part of the same user code as the module `first` in `folder`."""
+    """Return whether `module`, found in `folder`, is the user's code rather than a library.
+
+    `first` is the module that the config names. In a folder of installed packages, only the package
+    of `first` counts as the user's code.
+    """
     package = module.partition(".")[0]
     if package == "decentral":
         return False
@@ -240,10 +257,10 @@ def _is_user_module(module: str, first: str, folder: Path) -> bool:
 
 
 def _text_of_import(module: str, text: str) -> str:
-    """Return the source of `module` that was first seen after its most recent import.
+    """Return the source of `module` as it was imported, even if its file has been edited since.
 
-    `text` is the current source. It is returned unchanged for a notebook, whose source is always
-    the code that has run.
+    `text` is the file's current source. The first call after each import caches `text`, and later
+    calls return the cached copy. For a notebook, `text` is always returned.
     """
     if module == MAIN and hasattr(sys.modules[MAIN], "In"):
         return text

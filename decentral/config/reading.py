@@ -162,6 +162,7 @@ def _is_user_defined(name: Any) -> bool:
 
 
 def _make_checkpoint_path_absolute(raw: dict[str, Any]) -> None:
+    """Make `checkpoint.path` in the config `raw` absolute, in place, unless it is a URL."""
     section = raw.get("checkpoint")
     path = section.get("path") if isinstance(section, dict) else None
     if isinstance(path, str) and path and "://" not in path:
@@ -196,7 +197,10 @@ def check_cluster(stored: str | None, overrides: Mapping[str, Any]) -> None:
 
 
 def open_config(source: Source) -> tuple[dict[str, Any], Path]:
-    """Return a config source as an unvalidated mapping, and the base folder of its paths."""
+    """Read a config without validating it.
+
+    Returns its keys as a mapping, and the folder in which to look up its relative paths.
+    """
     if isinstance(source, Config | Mapping):
         return _copy(source), Path()
     if not isinstance(source, str | Path):
@@ -238,6 +242,7 @@ class _Loader(yaml.SafeLoader):
     """A SafeLoader that reads 1e-3 as a number, as YAML 1.2 does, and rejects duplicate keys."""
 
     def compose_mapping_node(self, anchor: Any) -> yaml.MappingNode:
+        """Compose a YAML mapping, and raise YAMLError if it has a duplicate key."""
         node = super().compose_mapping_node(anchor)
         lines: dict[str, int] = {}
         for key, _ in node.value:
@@ -284,7 +289,10 @@ def _parse(text: str) -> Any:
 
 
 def _check_size(value: Any, key: str | None = None) -> None:
-    """Raise UserError if `value` has too many, too deeply nested or too large entries."""
+    """Raise UserError if a config `value` exceeds the limits on size or nesting depth.
+
+    `key` is the config key of `value`, for the error message.
+    """
     pending: list[tuple[Any, str | None, int]] = [(value, key, (key or "").count("."))]
     seen = 0
     while pending:

@@ -61,6 +61,7 @@ class OptimizerConfig(Choice):
 
     @model_validator(mode="after")
     def _one_or_two(self) -> "OptimizerConfig":
+        """Raise ValueError unless either `name`, or both `matrices` and `others`, are set."""
         places = self.matrices, self.others
         one = self.name is not None and places == (None, None)
         two = self.name is None and None not in places and not self.options
@@ -112,7 +113,10 @@ class TaskConfig(Component):
 
     @model_serializer(mode="wrap")
     def _omit_unused_batch_size(self, serialize: SerializerFunctionWrapHandler) -> dict[str, Any]:
-        """Leave out the default batch size of a full batch, so that a saved config stays valid."""
+        """Serialize the section, omitting the default `batch_size` if `sampling` is "full".
+
+        A config that sets both keys is rejected, so the saved config could otherwise not be run.
+        """
         keys = serialize(self)
         if self.sampling == "full" and "batch_size" not in self.model_fields_set:
             keys.pop("batch_size", None)

@@ -37,11 +37,12 @@ else:
 
     class Section:
         def __class_getitem__(cls, kinds):
+            """Make `Section[Held, Other]` evaluate to the plain type `Held` at run time."""
             return kinds[0]
 
 
 def default(value: Any) -> Any:
-    """Return `value` typed as Any, so that type checkers accept it as a `Section`'s default."""
+    """Return `value` unchanged, typed as Any so that type checkers accept it as a field default."""
     return value
 
 
@@ -62,6 +63,7 @@ class Choice(BaseModel):
 
     @property
     def options(self) -> dict[str, Any]:
+        """The section's undeclared keys, which are passed to the function that it selects."""
         return dict(self.model_extra or {})
 
 

@@ -31,10 +31,16 @@ def call_named(
     beside: Collection[str],
     **given: Any,
 ) -> Any:
-    """Call a built-in or user-defined function with validated options, like `options.call`.
+    """Call the built-in or user-defined function `name`, after validating its options.
 
-    `name` may be a key of `table`, a user's `module:function`, or an ObjectName. If the ObjectName
-    holds an object that is not callable, that object is returned.
+    Args:
+        table: the built-in functions, by name.
+        name: a key of `table`, a user's `module:function`, or an ObjectName (a name that holds a
+            Python object). If that object is not callable, it is returned as it is.
+        options: the function's options from the config.
+        key: the config key of the section with the options, for error messages.
+        beside: other keys that the same section allows, for error messages.
+        **given: further arguments, which the config cannot set.
     """
     if ":" not in name:
         return call(table, name, options, key, key, beside, **given)
