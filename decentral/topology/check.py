@@ -17,9 +17,9 @@ GROWTH_TOLERANCE = 1e-3  # the estimation error of `momentum_growth`
 
 
 def check(topology: Topology) -> None:
-    """Raise UserError unless all rows of every W(k) sum to 1 and the graph is connected.
+    """Raise UserError unless the graph is connected and each mixing matrix's rows sum to 1.
 
-    With the weights `push`, the columns must sum to 1 instead. Directed graphs must be strongly
+    With `weights: push`, the columns must sum to 1 instead. Directed graphs must be strongly
     connected. For a sequence of graphs, their union must be connected.
     """
     line, axis = ("column", 0) if topology.weights == "push" else ("row", 1)
@@ -101,10 +101,14 @@ def require(topology: Topology, requirement: str, method: str) -> None:
 def require_damped(
     topology: Topology, lr: float, momentum: float, keep: float, method: str
 ) -> None:
-    """Raise UserError if a method's momentum would make the workers diverge on this topology.
+    """Raise UserError if gossip with momentum would make the workers diverge on this topology.
 
-    `lr`, `momentum` and `keep` are the arguments of `momentum_growth`. The error names the
-    `method`, and suggests a safe momentum.
+    Args:
+        topology: the topology to check.
+        lr: the step size of the update towards the neighbours' models.
+        momentum: the momentum of that update.
+        keep: the decay of the moving average of the model that a worker sends; 0 sends the model.
+        method: the name of the method, for the error message.
     """
     symmetric = topology.period == 1 and _is_symmetric(topology.matrices[0])
     # No eigenvalue of W is below -1.
@@ -125,7 +129,10 @@ def require_damped(
 
 
 def _worst_sum(topology: Topology, axis: int) -> tuple[int, int, float]:
-    """Return (step, index, sum) of the row or column of any W(k) whose sum is farthest from 1."""
+    """Find the column (`axis` 0) or row (1) of a mixing matrix whose sum is farthest from 1.
+
+    Returns the step of that matrix, the index of the column or row, and its sum.
+    """
     sums = np.array([W.sum(axis=axis) for W in topology.matrices])
     step, worst = np.unravel_index(np.argmax(np.abs(sums - 1)), sums.shape)
     return int(step), int(worst), float(sums[step, worst])

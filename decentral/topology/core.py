@@ -53,10 +53,11 @@ class Topology:
         return self.matrices[k % self.period]
 
     def disagreement(self, k: int) -> float:
-        """Return the expected ratio of the consensus distance to the change that W(k) causes.
+        """Return the factor that estimates the consensus distance from one gossip step's change.
 
-        The ratio of the two root mean squares is sqrt((n-1) / ||I - W(k)||_F^2), if the models
-        differ in random directions. The result is 0 if W(k) is the identity.
+        Multiply it by the root mean square of the change that the mixing matrix W(k) of step `k`
+        makes to the models. The factor is sqrt((n-1) / ||I - W(k)||_F^2), which assumes that the
+        models differ in random directions. It is 0 if W(k) is the identity.
         """
         W = self.matrix(k)
         moved = W.multiply(W).sum() - 2 * W.diagonal().sum() + self.n  # ||I - W||_F^2

@@ -115,14 +115,14 @@ def describe(
 
 
 def warn_of_unknown_columns(topology: Topology) -> None:
-    """Warn if a table of links has columns, but none with latencies or bandwidths."""
+    """Warn if the topology's edge-list file has extra columns and none of them is recognised."""
     if columns := topology.graphs[0].graph.get("unknown_columns"):
         _warn_of_columns(topology.name, ", ".join(columns))
 
 
 @cache
 def _warn_of_columns(name: str, columns: str) -> None:
-    """Log the warning once per file, because a sweep reads the same file in many runs."""
+    """Warn that the simulated clock ignores the `columns` of the file `name`, once per file."""
     log.warning(
         "warning: the simulated clock does not know the columns %s of %s; it takes latencies from"
         " latency_ms, and bandwidths from bandwidth_gbps",
@@ -132,8 +132,10 @@ def _warn_of_columns(name: str, columns: str) -> None:
 
 
 def _scaled(order: Transient, factor: float) -> dict[str, float | None]:
+    """Multiply the IID and non-IID step counts in `order` by `factor`; infinity becomes None."""
     return {"iid": _finite(order.iid * factor), "non_iid": _finite(order.non_iid * factor)}
 
 
 def _finite(value: float) -> float | None:
+    """Return `value`, or None if it is infinite or NaN."""
     return value if math.isfinite(value) else None

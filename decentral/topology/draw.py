@@ -133,7 +133,10 @@ def picture(
 
 
 def _name(graph: nx.Graph, worker: int, has_number: bool) -> str:
-    """Return a worker's caption: its number if `has_number`, then its name from a file, if any."""
+    """Return a worker's caption: its name from the graph file, or "" if it has none.
+
+    If `has_number` is true, the caption begins with the worker's number.
+    """
     name = str(graph.nodes[worker].get("label", worker))[:MAX_NAME_LENGTH]
     words = [str(worker)] if has_number else []
     return " ".join(words if name == str(worker) else [*words, name])
@@ -149,7 +152,10 @@ def _bars(x: float, y: float, counts: np.ndarray) -> list[tuple[float, float, fl
 
 
 def _links(graph: nx.Graph, cables: nx.Graph, workers: Sequence[Worker]) -> list[Link]:
-    """Lay out the links of `graph`, thicker for a higher bandwidth in `cables`."""
+    """Return the line to draw for each edge of `graph`, between the positions of `workers`.
+
+    The edge's bandwidth in the graph `cables` determines the line's thickness and label.
+    """
     places = np.array([(worker.x, worker.y) for worker in workers])
     bandwidths = {
         edge: cables.get_edge_data(*edge, {}).get("bandwidth_gbps") for edge in graph.edges
@@ -179,9 +185,10 @@ def _links(graph: nx.Graph, cables: nx.Graph, workers: Sequence[Worker]) -> list
 def _free_place(
     start: np.ndarray, end: np.ndarray, places: np.ndarray, links: Sequence[Link]
 ) -> np.ndarray | None:
-    """Find a label position near the middle of a link, clear of workers and other labels.
+    """Find a position for a label near the middle of the link from `start` to `end`.
 
-    Returns None if there is no room.
+    The position avoids the workers at `places` [n, 2] and the labels of the other `links`. Returns
+    None if there is no room.
     """
     labels = np.array([(link.x, link.y) for link in links if link.label]).reshape(-1, 2)
     taken = places + np.array([0, LINE_HEIGHT / 2])

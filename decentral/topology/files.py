@@ -93,7 +93,10 @@ def read(path: str | Path, key: str = "topology.file", workers: int | None = Non
 
 
 def _with_one_spelling(graph: nx.Graph, file: str, workers: int | None) -> nx.Graph:
-    """Merge nodes whose names differ only in case or spaces, unless there are `workers` nodes."""
+    """Merge nodes whose names differ only in case or spaces, with a warning that names `file`.
+
+    The nodes are kept apart if the graph already has the expected number of nodes, `workers`.
+    """
     spellings = other_spellings(graph)
     if not spellings:
         return graph
@@ -200,7 +203,10 @@ def _parse_sparse6(text: str) -> nx.Graph:
 
 
 def _check_ends(graph: nx.Graph, nodes: int) -> None:
-    """Raise ValueError if a link ends at an undeclared node, which networkx adds silently."""
+    """Raise ValueError if `graph` has more than the number of `nodes` that its file declares.
+
+    This happens if a link ends at an undeclared node, which networkx adds silently.
+    """
     if len(graph) > nodes:
         unknown = [*graph][nodes]
         raise ValueError(f"a link ends at {unknown!r}, which is none of the {nodes} nodes")

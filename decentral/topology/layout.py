@@ -96,10 +96,16 @@ def spread_out(
     links: Sequence[tuple[int, int]],
     width: float,
 ) -> np.ndarray:
-    """Move the workers until no boxes overlap and no link crosses the box of a third worker.
+    """Move the workers in a picture until their boxes overlap neither each other nor a link.
 
-    In a crowded picture some overlaps may remain. `boxes`, `below` and `width` are as in `place`.
-    The new positions [n, 2] are returned, with horizontal coordinates between 0 and `width`.
+    Returns the new positions, [n, 2]. In a crowded picture some overlaps may remain.
+
+    Args:
+        places: the initial positions in pixels, [n, 2].
+        boxes: the width and height of what is drawn at each worker, [n, 2].
+        below: the distance from a worker down to the centre of its box.
+        links: the pairs of workers that are linked.
+        width: the width of the picture, which the workers stay within.
     """
     places = places.astype(float)
     one, other = np.triu_indices(len(places), 1)
@@ -126,7 +132,11 @@ def spread_out(
 def _away_from_links(
     places: np.ndarray, middles: np.ndarray, boxes: np.ndarray, ends: np.ndarray
 ) -> np.ndarray:
-    """Return worker displacements [n, 2] that push boxes and the links crossing them apart."""
+    """Return displacements [n, 2] that move workers' boxes off the links that cross them.
+
+    `places`, `middles` and `boxes` are the workers' positions, box centres and box sizes, each [n,
+    2]. `ends` holds the two workers of each link, [links, 2].
+    """
     u, v = ends.T
     along = places[v] - places[u]  # [links, 2]
     length = np.hypot(*along.T).clip(1e-9)[:, None]

@@ -66,9 +66,9 @@ def parse_links(text: str, spaces: bool = True) -> nx.MultiGraph:
 
 
 def other_spellings(graph: nx.Graph) -> dict[str, str]:
-    """Map each node name that differs from an earlier name only in case or spaces to that name.
+    """Map variant spellings of node names to the first spelling, as in {"zurich": "Zurich"}.
 
-    Two names that have a link between them are treated as different workers.
+    Variants differ only in case or spaces. Two names that are linked count as different workers.
     """
     first: dict[str, str] = {}
     spellings = {}
@@ -94,7 +94,10 @@ def _value(text: str) -> int | float | str:
 
 
 def _rows(text: str, spaces: bool) -> list[Row]:
-    """Split the text into rows of fields, skipping empty lines and comments."""
+    """Split an edge list into (line number, fields, attributes in braces) for each row.
+
+    Empty lines and comments are skipped. `spaces` prefers whitespace as the column separator.
+    """
     lines = []
     for number, line in enumerate(text.split("\n"), 1):
         if FAILED_FORMULA.search(line):
@@ -117,7 +120,10 @@ def _rows(text: str, spaces: bool) -> list[Row]:
 
 
 def _separator(lines: list[str], spaces: bool) -> str:
-    """Detect the column separator, allowing for spaces in names and commas in numbers."""
+    """Detect the column separator of `lines`: a tab, a semicolon, a comma or a space.
+
+    If `spaces` is true, a space is preferred when that splits each line into two names and numbers.
+    """
     words = [line.split() for line in lines[1:] or lines]
     if spaces and all(len(w) > 1 and all(map(NUMBER.fullmatch, w[2:])) for w in words):
         return " "
@@ -150,7 +156,7 @@ def _named_columns(rows: list[Row]) -> tuple[list[str] | None, list[Row]]:
 
 
 def _looks_like_header(rows: list[Row]) -> bool:
-    """Return whether the first row has no numbers, but later rows have numeric names or weights."""
+    """Return whether the first row is a header: it has no numbers, but the rows below it do."""
     (_, first, _), *others = rows
 
     def numbers(column: int) -> bool:

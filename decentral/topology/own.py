@@ -56,9 +56,9 @@ def of_workers(graph: nx.Graph, numbers: Sequence[int | None]) -> nx.Graph:
 def _keep_mixing(graph: nx.Graph) -> None:
     """Copy the edge attribute `weight` to `mixing` if the weights form a mixing matrix.
 
-    networkx.from_numpy_array(W) stores W in `weight`, with the diagonal as self-loops. The weights
-    count as a mixing matrix if each row sums to 1 and they are not all 1, as those of an adjacency
-    matrix are.
+    This supports undirected graphs from networkx.from_numpy_array(W), which stores W in `weight`.
+    Each row must sum to 1, including self-loops. Weights that are all 1 are taken to be an
+    adjacency matrix, and are not copied.
     """
     weights = [weight for *_, weight in graph.edges(data="weight")]
     if graph.is_directed() or not all(isinstance(w, NUMBER) and w >= 0 for w in weights):
@@ -77,7 +77,10 @@ def _keep_mixing(graph: nx.Graph) -> None:
 
 
 def _from_graph(graph: Any, n: int, name: str) -> nx.Graph:
-    """Validate a user's networkx graph, and normalise it with `of_workers`."""
+    """Check that a user's graph has nodes 0 to n - 1, and return a copy without self-loops.
+
+    The copy lists its nodes in order. `name` is the topology's name, for error messages.
+    """
     if not isinstance(graph, nx.Graph) or {*graph} != {*range(n)}:
         raise UserError(
             f"{name} must be or return a networkx graph with the nodes 0 to {n - 1}, a mixing"
@@ -104,7 +107,10 @@ def _from_graph(graph: Any, n: int, name: str) -> nx.Graph:
 
 
 def _from_matrix(W: np.ndarray, n: int, name: str) -> nx.Graph:
-    """Convert a mixing matrix to a graph in which the edge j -> i has the `mixing` W_ij."""
+    """Validate a user's mixing matrix [n, n], and convert it to a graph.
+
+    W_ij becomes the attribute `mixing` of the edge j -> i. `name` is unused.
+    """
     is_number = np.issubdtype(W.dtype, np.floating) or np.issubdtype(W.dtype, np.integer)
     if W.shape != (n, n) or not is_number or not (W >= 0).all():
         raise UserError(

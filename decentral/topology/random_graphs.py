@@ -95,8 +95,8 @@ def equi_static(
     ceil(log2 n), as many messages as the exponential graph sends.
 
     W = (1/n) I + (n-1)/n (1/M) sum_s P_s, where P_s is the shift by s, or (P_s + P_s') / 2 if
-    `directed` is false. M = n - 1 gives W = J. beta < e with probability >= 1 - p if M >= 8
-    ln(2n/p) / (3 e^2).
+    `directed` is false. M = n - 1 averages exactly. The mixing rate beta is below eps with
+    probability >= 1 - p if M >= 8 ln(2n/p) / (3 eps^2).
 
     This is EquiStatic of Song et al., "Communication-efficient topologies for decentralized
     learning with O(1) consensus rate", NeurIPS 2022, arXiv 2210.07881. They draw the shifts with
@@ -165,7 +165,11 @@ def equi_dynamic(
 
 
 def _pairs(n: int, s: int, rng: random.Random) -> list[tuple[int, int]]:
-    """Pair workers along every second link of each cycle i -> i + s mod n, from a random start."""
+    """Return disjoint pairs of workers (i, i + s mod n).
+
+    The shift by `s` divides the n workers into cycles. In each cycle, every second link becomes a
+    pair, starting at a random worker.
+    """
     length = n // math.gcd(n, s)
     pairs = []
     for first in range(n // length):
@@ -221,7 +225,7 @@ def connected_sequence(
 
 
 def require_links(name: str, links: int, key: str) -> None:
-    """Raise UserError if the topology `name` would have more than MAX_LINKS links."""
+    """Raise UserError for the config `key` if topology `name` has too many `links` (MAX_LINKS)."""
     if links > MAX_LINKS:
         raise UserError(
             f"a topology may have {MAX_LINKS} links, but {name} would have {links}; use a sparser"

@@ -16,16 +16,15 @@ def repair(
 ) -> Topology:
     """Return a connected topology for a subset of the workers of `topology`.
 
-    The rule for the weights is kept, unless it does not apply or W would no longer be doubly
-    stochastic. In that case metropolis is used, or sinkhorn on directed graphs.
+    The mixing weights are recomputed by the same scheme, such as uniform. If that fails, or the
+    matrix is no longer doubly stochastic, metropolis is used instead (sinkhorn on directed graphs).
 
     Args:
         topology: the topology of all workers.
-        members: the workers that are present. Row r of the result is worker members[r].
+        members: the workers that are present. Node r of the result is worker members[r].
         remake: generates the topology for a given number of workers, or raises UserError if none
-            exists. If it is None or raises, the links among the members are kept with their
-            attributes, and the minimum number of links is added to reconnect them, between workers
-            of low degree.
+            exists. If `remake` is None or raises, the existing links among the members are kept,
+            and as few links as possible are added to reconnect them.
     """
     if remake is not None:
         try:
@@ -44,7 +43,11 @@ def repair(
 
 
 def _with_weights(topology: Topology, graphs: Sequence[nx.Graph]) -> Topology:
-    """Build a topology from `graphs`, using the weight rule of `topology` if possible."""
+    """Build a topology from `graphs`, with mixing weights by the same scheme as `topology`.
+
+    Falls back to metropolis (sinkhorn if directed) if that scheme fails or is no longer doubly
+    stochastic.
+    """
     directed = any(graph.is_directed() for graph in graphs)
     for weights in (topology.weights, "sinkhorn" if directed else "metropolis"):
         try:
@@ -74,11 +77,11 @@ def _subgraph(graph: nx.Graph, members: Sequence[int]) -> nx.Graph:
 
 
 def _join(graphs: Sequence[nx.Graph]) -> None:
-    """Connect the union of `graphs` in place, adding one link for each separate component.
+    """Add links to `graphs` in place until their union is connected, one per extra component.
 
-    A new link joins the workers of lowest degree on both sides, in the graph where their degrees
-    are lowest. In directed graphs it goes both ways, and links that are on no cycle are removed,
-    because no doubly stochastic W can use them.
+    Each new link joins the lowest-degree worker of each side. It is added to the graph in which
+    these two have the fewest links. In directed graphs, new links go both ways. Directed links that
+    are on no cycle are removed first, because no doubly stochastic matrix can use them.
     """
     for graph in graphs:
         if isinstance(graph, nx.DiGraph):
@@ -132,10 +135,10 @@ def _join_strongly(graph: nx.DiGraph) -> None:
 
 
 def _matched(parts: nx.DiGraph, sources: list[int], sinks: list[int]) -> list[tuple[int, int]]:
-    """Return a maximal set of disjoint (source, sink) pairs in which the source reaches the sink.
+    """Pair `sources` with `sinks` that they can reach in the acyclic graph `parts`.
 
-    Every unpaired source reaches a paired sink, and every unpaired sink is reached by a paired
-    source.
+    Returns disjoint (source, sink) pairs. Every unpaired source reaches a paired sink, and every
+    unpaired sink is reached by a paired source.
     """
     seen: set[int] = set()
     pairs = []

@@ -75,7 +75,10 @@ def base(n: int, k: PositiveInt = 1) -> list[nx.Graph]:
 
 
 def _hyper_hypercube(workers: Sequence[int], k: int) -> list[Weighted]:
-    """Return the weighted edges of each step of `hyper_hypercube` on `workers`."""
+    """Return the weighted edges of each step in a sequence that averages `workers` exactly.
+
+    This is the Hyper-Hypercube graph, in which a worker has at most `k` neighbours per step.
+    """
     steps = []
     stride = 1
     rest = len(workers)
@@ -130,7 +133,10 @@ def _simple_base(workers: Sequence[int], k: int) -> list[Weighted]:
 
 
 def _in_parallel(schedules: Iterable[list[Weighted]]) -> list[Weighted]:
-    """Merge the schedules of disjoint sets of workers, so that they run in the same steps."""
+    """Merge the `schedules` of disjoint worker groups, so that the groups mix concurrently.
+
+    A schedule lists the weighted edges of each step.
+    """
     return [
         [edge for edges in step for edge in edges]
         for step in itertools.zip_longest(*schedules, fillvalue=[])

@@ -23,7 +23,11 @@ Matrices = Sequence[csr_array]
 
 
 def product_norm(matrices: Matrices, doubly_stochastic: bool) -> float:
-    """Return ||P - J||_2, where P = W(tau-1) ... W(0) is the product over one period."""
+    """Return ||P - J||_2, the distance of the product P of `matrices` from exact averaging.
+
+    P = W(tau-1) ... W(0) for tau matrices, and J = 11'/n. `doubly_stochastic` says whether all of
+    the matrices are doubly stochastic, which affects only the solver for large n.
+    """
     eigenvalues = circulant_eigenvalues(matrices)
     if eigenvalues is not None:
         return float(np.abs(eigenvalues[:, 1:].prod(axis=0)).max(initial=0.0))
@@ -33,7 +37,10 @@ def product_norm(matrices: Matrices, doubly_stochastic: bool) -> float:
 
 
 def random_norm(matrices: Matrices) -> float:
-    """Return ||E[W'W] - J||_2 for W drawn uniformly from doubly stochastic `matrices`."""
+    """Return ||E[W'W] - J||_2, the squared mixing rate if W is drawn uniformly from `matrices`.
+
+    J = 11'/n is exact averaging. The matrices must be doubly stochastic.
+    """
     eigenvalues = circulant_eigenvalues(matrices)
     if eigenvalues is not None:
         return float((np.abs(eigenvalues[:, 1:]) ** 2).mean(axis=0).max(initial=0.0))
@@ -94,7 +101,7 @@ def _circulant_row(W: csr_array) -> np.ndarray | None:
 
 
 def _dense_norm(matrices: Matrices) -> float:
-    """Compute `product_norm` with dense matrices."""
+    """Return ||P - J||_2 by a dense solver, for the product P of `matrices` and J = 11'/n."""
     P = reduce(lambda P, W: W @ P, matrices[1:], matrices[0].toarray())
     if np.array_equal(P, P.T):  # the symmetric solver takes a third of the time
         return float(np.abs(np.linalg.eigvalsh(P - 1 / len(P))).max())
@@ -102,11 +109,10 @@ def _dense_norm(matrices: Matrices) -> float:
 
 
 def _sparse_norm(matrices: Matrices, doubly_stochastic: bool) -> float:
-    """Compute ||P - J||_2 as the square root of the largest eigenvalue of (P - J)'(P - J).
+    """Return ||P - J||_2 by sparse solvers, for the product P of `matrices` and J = 11'/n.
 
-    Lanczos is fast for graphs that mix well. It stalls if many eigenvalues are near 1 (a path of
-    10,000 workers has 1 - beta = 3.3e-8). Such graphs are held together by few links, so a sparse
-    LU factorisation of I - P'P stays small, and its inverse separates these eigenvalues.
+    Lanczos iteration on (P - J)'(P - J) is tried first. If it stalls and the matrices are
+    `doubly_stochastic`, a sparse LU factorisation is used instead.
     """
     n = _size(matrices[0])
     transposed = [W.T.tocsr() for W in reversed(matrices)]
@@ -125,15 +131,20 @@ def _sparse_norm(matrices: Matrices, doubly_stochastic: bool) -> float:
     except ArpackNoConvergence:
         if not doubly_stochastic:
             raise
+        # Lanczos stalls if many eigenvalues are near 1 (a path of 10,000 workers has 1 - beta =
+        # 3.3e-8). Such graphs are held together by few links, so the LU factorisation of I - P'P
+        # stays small, and its inverse separates these eigenvalues.
         P = reduce(lambda P, W: csr_array(W @ P), matrices)
         return math.sqrt(_eigenvalue_near(P.T @ P, 1 + ABOVE_1, 2))
 
 
 def _size(W: csr_array) -> int:
+    """Return the number of rows of `W`."""
     return len(W.indptr) - 1
 
 
 def _start_vector(n: int) -> np.ndarray:
+    """Return a fixed pseudo-random vector [n] from which the eigenvalue solvers start."""
     return np.random.default_rng(0).standard_normal(n)  # fixed: the same result at every call
 
 

@@ -25,8 +25,8 @@ NEGLIGIBLE = 1e-6  # relative error at which a series is truncated
 def beta(topology: Topology) -> float:
     """Return the worst-case fraction of the consensus distance that remains after a mixing step.
 
-    beta = ||W - J||_2. For a sequence of tau matrices it is ||P - J||_2^(1/tau), where P = W(tau-1)
-    ... W(0) is the product over one period.
+    beta = ||W - J||_2 for the mixing matrix W, where J = 11'/n is exact averaging. For a sequence
+    of tau matrices it is ||P - J||_2^(1/tau), where P = W(tau-1) ... W(0) is their product.
 
     Args:
         topology: the topology to analyse.
@@ -42,8 +42,9 @@ def beta(topology: Topology) -> float:
 def beta_random(topology: Topology) -> float:
     """Return the mixing rate if each step draws W uniformly from the topology's sequence.
 
-    The rate is ||E[W'W] - J||_2^(1/2), so that E|Wd|^2 <= rate^2 |d|^2 for the deviation d = x -
-    xbar. Every W(k) must be doubly stochastic. For a static W it equals `beta`.
+    The rate is ||E[W'W] - J||_2^(1/2) with J = 11'/n, so that E|Wd|^2 <= rate^2 |d|^2 for the
+    models' deviation d from their mean. Every mixing matrix W must be doubly stochastic. For a
+    static W the rate equals `beta`.
 
     Boyd, Ghosh, Prabhakar and Shah, "Randomized gossip algorithms", IEEE Trans. Inf. Theory 52
     (2006).
@@ -54,15 +55,16 @@ def beta_random(topology: Topology) -> float:
 def better_rate(
     topology: Topology, norm: float, at_random: float | None = None
 ) -> tuple[float, int]:
-    """Choose the better of a topology's two mixing rates: per period, or per random step.
+    """Choose the mixing rate that gives the tighter convergence bound for a topology.
 
     Args:
         topology: the topology.
-        norm: its `beta`.
-        at_random: its `beta_random`, if known.
+        norm: the rate if its graphs are used in order, from `beta`.
+        at_random: the rate if each step draws a graph at random, from `beta_random`, or None.
 
     Returns:
-        The arguments (beta, graphs) for `transient_steps`.
+        The chosen rate, and the number of steps over which it is guaranteed: the number of graphs
+        for `norm`, or 1 for `at_random`.
     """
     graphs = topology.period
     if at_random is not None and c_beta(at_random, None) < c_beta(norm, None, graphs):
@@ -71,14 +73,17 @@ def better_rate(
 
 
 def c_beta(beta: float, period: int | None, graphs: int = 1) -> float:
-    """Return C_beta, the effective number of steps for which a disagreement persists.
+    """Return C_beta, the effective number of steps for which a difference between models lasts.
 
         C_beta = sum_{k<H} beta^k = (1 - beta^H) / (1 - beta),    H = period
 
-    This is the definition of Chen et al. 2021 for a static W. For a sequence of tau = `graphs`
-    matrices, only a whole period is known to shrink the disagreement, by beta^tau. The sum is then
-    over beta^(tau floor(k / tau)). It is tau if one period averages exactly (beta = 0), as in Ying
-    et al. 2021 (arXiv 2110.13363) for the one-peer exponential graph.
+    Args:
+        beta: the mixing rate, in [0, 1].
+        period: the steps between global averages, or None for never.
+        graphs: tau, the number of mixing matrices that the topology cycles through. The formula
+            above, of Chen et al. 2021, is for tau = 1. In general only a whole cycle is known to
+            mix, so the terms are beta^(tau floor(k / tau)). Exact averaging (beta = 0) then gives
+            tau, as in Ying et al. 2021 (arXiv 2110.13363) for the one-peer exponential graph.
     """
     left = beta**graphs
     if left == 1:
@@ -90,23 +95,28 @@ def c_beta(beta: float, period: int | None, graphs: int = 1) -> float:
 
 
 def d_beta(beta: float, period: int | None, graphs: int = 1) -> float:
-    """Return D_beta = min(H, 1 / (1 - beta)) of Chen et al. 2021, for 0 <= beta <= 1.
+    """Return D_beta = min(H, 1 / (1 - beta)), a constant in the bounds of Chen et al. 2021.
 
-    H is `period`. A sequence of `graphs` matrices is treated as in `c_beta`.
+    Args:
+        beta: the mixing rate, in [0, 1].
+        period: H, the steps between global averages, or None for never.
+        graphs: tau, the number of mixing matrices that the topology cycles through. The second term
+            is then tau / (1 - beta^tau).
     """
     by_mixing = c_beta(beta, None, graphs)
     return by_mixing if period is None else min(float(period), by_mixing)
 
 
 def momentum_growth(topology: Topology, lr: float, momentum: float, keep: float = 0.0) -> float:
-    """Estimate the factor by which the disagreement x grows per round if mixing has momentum.
+    """Estimate the growth factor per round of the consensus distance under gossip with momentum.
 
         m <- momentum m - lr (x - W(k) y);    x <- x + m;    y <- keep y + (1 - keep) x
 
-    With keep = 0, y equals x. A factor above 1 means that the workers diverge. Each W(k) alone
-    draws them together, but if W changes or is not symmetric, the momentum from one round can push
-    the wrong way in the next. On random pairs, x^2 shrinks on average if and only if lr (1 -
-    momentum / (n-1)) < 2 (1 - momentum^2).
+    x holds the models' deviations from their mean, W(k) is the mixing matrix of round k, and y is
+    a moving average of x with decay `keep`. A factor above 1 means that the workers diverge. This
+    can happen if W changes or is not symmetric, because one round's momentum may then point the
+    wrong way in the next. On random pairs, x^2 shrinks on average if and only if
+    lr (1 - momentum / (n-1)) < 2 (1 - momentum^2).
 
     The estimate simulates a few hundred rounds from a random x. Its error is about 0.001.
     """
@@ -246,11 +256,13 @@ def effective_neighbours(topology: Topology, gamma: float) -> float:
 
 
 def _settled_circulant(power: np.ndarray, gamma: float) -> float:
-    """Return a worker's mean stationary variance, summed over a period, for circulant matrices.
+    """Return the steady-state variance of x <- W (sqrt(gamma) x + noise) for circulant W.
 
-    `power` [tau, n] holds |eigenvalue|^2. In every Fourier mode v <- power (gamma v + 1). Over one
-    period this map is affine, and its fixed point is the stationary variance.
+    The variance is averaged over the workers and summed over the tau matrices of the sequence.
+    `power` [tau, n] holds the squared magnitudes of their eigenvalues.
     """
+    # In every Fourier mode, v <- power (gamma v + 1). Over one period this map is affine, and its
+    # fixed point is the stationary variance.
     over_period = np.zeros(power.shape[1])
     for row in power:
         over_period = row * (gamma * over_period + 1)
@@ -263,12 +275,13 @@ def _settled_circulant(power: np.ndarray, gamma: float) -> float:
 
 
 def _settled_dense(matrices: list[np.ndarray], gamma: float) -> float:
-    """Return a worker's mean stationary variance, summed over a period, using dense matrices.
+    """Return the steady-state variance of x <- W (sqrt(gamma) x + noise), computed exactly.
 
-    The covariance [n, n] follows C <- W (gamma C + I) W'. Over one period this is C <- A C A' + Q
-    with A = gamma^(tau/2) P, whose fixed point is the sum over s of A^s Q A'^s. Each iteration of Q
-    <- Q + A Q A', A <- A A doubles the number of terms summed.
+    W cycles through `matrices`. The variance is averaged over workers and summed over one cycle.
     """
+    # The covariance [n, n] follows C <- W (gamma C + I) W'. Over one period this is C <- A C A' + Q
+    # with A = gamma^(tau/2) P, whose fixed point is the sum over s of A^s Q A'^s. Each iteration of
+    # Q <- Q + A Q A', A <- A A doubles the number of terms summed.
     n = len(matrices[0])
     A, Q = np.eye(n), np.zeros((n, n))
     for W in matrices:
@@ -283,22 +296,22 @@ def _settled_dense(matrices: list[np.ndarray], gamma: float) -> float:
 
 
 def _settled_by_probes(matrices: Sequence[csr_array], gamma: float) -> float:
-    """Estimate a worker's mean stationary variance, summed over a period, with random probes.
+    """Estimate the steady-state variance of x <- W (sqrt(gamma) x + noise) with random vectors.
 
-    The variance at step t is sum_s gamma^s ||Pi_s||_F^2 / n, with Pi_s = W(t) W(t-1) ... W(t-s).
-    The component of Pi_s along J contributes 1 / n, and the remainder contributes E|Pi_s' z|^2 / n
-    for centred random signs z.
-
-    If the graph mixes slowly, a few slow modes dominate the sum. Random vectors span these modes
-    after `WARM_UP` mixing steps. That subspace is summed exactly, and z estimates only the rest
-    (Meyer et al. 2021, "Hutch++", arXiv 2010.09649).
+    W cycles through `matrices`. The variance is averaged over workers and summed over one cycle.
+    The estimator is Hutch++ (Meyer et al. 2021, arXiv 2010.09649).
     """
+    # The variance at step t is sum_s gamma^s ||Pi_s||_F^2 / n, with Pi_s = W(t) W(t-1) ... W(t-s).
+    # The component of Pi_s along J contributes 1 / n, and the remainder contributes
+    # E|Pi_s' z|^2 / n for centred random signs z.
     n, tau = len(matrices[0].indptr) - 1, len(matrices)
     transposed = [W.T.tocsr() for W in matrices]
     rng = np.random.default_rng(0)
     probes = max(1, PROBES // tau)
     total = tau / n / (1 - gamma)
     for t in range(tau):
+        # If the graph mixes slowly, a few slow modes dominate the sum. Random vectors span them
+        # after WARM_UP mixing steps. That subspace is summed exactly, and z estimates the rest.
         slow = rng.choice([-1.0, 1.0], size=(n, probes))
         slow -= slow.mean(axis=0)
         for s in range(WARM_UP):

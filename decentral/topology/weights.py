@@ -202,7 +202,7 @@ WEIGHTS: dict[str, Callable[[nx.Graph], csr_array]] = {
 
 
 def default_weights(graphs: list[nx.Graph]) -> str:
-    """Return the name of the default rule for the weights of `graphs`.
+    """Return the name of the default scheme for the mixing weights of `graphs`.
 
     It is `own` if every edge has a mixing weight, otherwise `uniform` if any graph is directed, and
     otherwise `metropolis`.
@@ -214,6 +214,7 @@ def default_weights(graphs: list[nx.Graph]) -> str:
 
 
 def _require_undirected(graph: nx.Graph, rule: str) -> None:
+    """Raise UserError if `graph` is directed. `rule` names the weighting scheme in the message."""
     if graph.is_directed():
         raise weights_error(
             f"{rule} weights need an undirected graph, but this one is directed;"
@@ -222,7 +223,7 @@ def _require_undirected(graph: nx.Graph, rule: str) -> None:
 
 
 def _links(graph: nx.Graph) -> tuple[np.ndarray, np.ndarray]:
-    """Return the receiver and the sender of every message of a step, [messages] each."""
+    """Return the edges as two arrays, (receivers, senders). Undirected edges appear both ways."""
     edges = np.array(graph.edges(), dtype=np.int64).reshape(-1, 2)
     sender, receiver = edges[:, 0], edges[:, 1]
     if graph.is_directed():
