@@ -101,7 +101,10 @@ class _Problem:
         return errors.square().sum() / 2, errors
 
     def _curvature(self, scores: Tensor) -> Callable[[Tensor], Tensor]:
-        """Return the map v -> H v [rows, outputs], where H is the loss's Hessian in the scores."""
+        """Return a function that multiplies v [rows, outputs] by the Hessian of the loss.
+
+        The Hessian is taken with respect to the model's outputs, at `scores`.
+        """
         if self.loss == "softmax":
             p = scores.softmax(dim=1)
             return lambda v: p * (v - (p * v).sum(dim=1, keepdim=True))
@@ -110,6 +113,7 @@ class _Problem:
         return lambda v: v
 
     def value(self, x: Tensor) -> float:
+        """Return the objective at the parameters `x`: the mean loss plus the L2 penalty."""
         return self.value_and_gradient(x)[0]
 
     def value_and_gradient(self, x: Tensor) -> tuple[float, Tensor]:
@@ -123,13 +127,14 @@ class _Problem:
         return value / count + self.l2 / 2 * float(x.square().sum()), gradient / count + self.l2 * x
 
     def hessian_product(self, x: Tensor, v: Tensor) -> Tensor:
+        """Return the product of the objective's Hessian at `x` with `v`, in the shape of `x`."""
         total = torch.zeros_like(x)
         for a, _ in self._blocks():
             total += self._curvature(a @ x.T)(a @ v.T).T @ a
         return total / len(self.features) + self.l2 * v
 
     def hessian(self, x: Tensor) -> Tensor:
-        """Return the Hessian at `x` as a matrix [outputs D, outputs D]."""
+        """Return the objective's Hessian at `x`, as a matrix [x.numel(), x.numel()]."""
         total = x.new_zeros(*x.shape, *x.shape)
         for a, _ in self._blocks():
             curvature = self._curvature(a @ x.T)
@@ -159,7 +164,10 @@ def _dense_step(problem: _Problem, x: Tensor, gradient: Tensor) -> tuple[Tensor,
 
 
 def _iterated_step(problem: _Problem, x: Tensor, gradient: Tensor) -> tuple[Tensor, int]:
-    """Return the Newton step by conjugate gradients, and x.numel() in place of the unknown rank."""
+    """Return (Newton step, rank of the Hessian), solving by conjugate gradients.
+
+    The rank is not computed, and is always reported as full: x.numel().
+    """
 
     def product(v: np.ndarray) -> np.ndarray:
         return problem.hessian_product(x, torch.tensor(v).view_as(x)).flatten().numpy()

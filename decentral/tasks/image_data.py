@@ -126,6 +126,8 @@ IMAGES: dict[str, Callable[..., Images]] = {
 def read_file(path: Path, channels: Channels | None) -> Images:
     """Read images from an .npz file, or from a folder with the binary version of CIFAR-10.
 
+    `channels` says whether the channel axis in an .npz file is "first" or "last"; None detects it.
+
     Raises:
         UserError: if `path` does not exist or has a different format.
     """
@@ -153,7 +155,10 @@ def read_cifar10(folder: Path) -> Images:
 
 
 def _records(file: Path, offset: int = 0, classes: int = 10) -> tuple[Tensor, Tensor]:
-    """Read the images and classes of a CIFAR file. The class is byte `offset` of each record."""
+    """Read (images, labels) from a binary CIFAR file with `classes` classes.
+
+    `offset` is the position of the label byte within each image's record.
+    """
     size = offset + 1 + int(np.prod(CIFAR_SHAPE))
     content = np.fromfile(file, dtype=np.uint8)
     if len(content) == 0 or len(content) % size:

@@ -172,7 +172,8 @@ def _activation(norm: str) -> nn.Module:
 
 
 def _kaiming_init(convolution: nn.Conv2d) -> nn.Conv2d:
-    """Initialise `convolution` as in He et al. 2015; the scale of EvoNorm's input matters."""
+    """Apply Kaiming normal initialisation (He et al. 2015) to `convolution`, and return it."""
+    # Used before EvoNorm, whose output depends on the scale of its input.
     nn.init.kaiming_normal_(convolution.weight, mode="fan_out", nonlinearity="relu")
     if convolution.bias is not None:
         nn.init.zeros_(convolution.bias)

@@ -264,7 +264,7 @@ def _sizes(samples: int, workers: int) -> np.ndarray:
 
 
 def _log_gamma(rng: np.random.Generator, shape: np.ndarray) -> np.ndarray:
-    """Draw from Gamma(shape) in log space, because the draws themselves could underflow."""
+    """Return the logarithms of draws from Gamma(shape), computed without underflow."""
     return np.log(rng.standard_gamma(shape + 1)) + np.log1p(-rng.random(len(shape))) / shape
 
 
@@ -278,5 +278,5 @@ def _by_label(labels: Tensor, rng: np.random.Generator) -> list[np.ndarray]:
 
 
 def _shards(indices: list[np.ndarray]) -> list[Tensor]:
-    """Convert index arrays to sorted tensors, which are faster to read. The sampler reshuffles."""
+    """Convert each worker's sample indices to a sorted tensor, which is faster to read from."""
     return [torch.from_numpy(np.sort(shard)) for shard in indices]

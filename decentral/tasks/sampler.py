@@ -73,6 +73,10 @@ class Sampler:
         self._blocks: dict[int, Tensor] = {}
 
     def _set_seeds(self, seed: int, workers: Sequence[int], local_rank: tuple[int, int]) -> None:
+        """Derive the workers' seeds for dropout and data augmentation from the run's `seed`.
+
+        `local_rank` is (rank, count) of this process among the processes that share a worker.
+        """
         self._local_rank = local_rank
         # Local rank 0 uses the same seeds as a worker with a single process.
         rank_key = (local_rank[0],) if local_rank[0] else ()
@@ -81,7 +85,7 @@ class Sampler:
         self._sample_seeds = hash64(_SAMPLES, seed, torch.tensor(workers), *rank_key)
 
     def seed(self, step: int, row: int = 0) -> int:
-        """Return the seed for dropout and the like, for the worker `workers[row]` at `step`."""
+        """Return the seed for the model's randomness (dropout) on `workers[row]` at `step`."""
         return (self._seeds[row] + step) % 2**63
 
     def sample_seeds(self, step: int) -> Tensor:
@@ -125,6 +129,7 @@ class StreamSampler(Sampler):
         self._first = torch.tensor(workers)[:, None] * MAX_SAMPLES + torch.arange(batch_size)
 
     def indices(self, step: int) -> Tensor:
+        """Return the consecutive stream indices of each worker's batch, int64 [workers, batch]."""
         return self._local_part(self._first + step * self._first.shape[1])
 
 
@@ -144,13 +149,17 @@ class FullSampler(Sampler):
         self._indices = pad_sequence([shards[worker] for worker in workers], batch_first=True)
 
     def indices(self, step: int) -> Tensor:
+        """Return each worker's whole shard at any `step`, zero-padded to [workers, max size]."""
         return self._indices
 
 
 def _rows_by_size(
     shards: Sequence[Tensor] | Mapping[int, Tensor], workers: Sequence[int]
 ) -> dict[int, list[int]]:
-    """Group the positions in `workers` by shard size. Raise UserError if a shard is empty."""
+    """Map each shard size to the positions in `workers` of the workers that have that size.
+
+    Raises UserError if a shard is empty.
+    """
     rows: dict[int, list[int]] = {}
     for row, worker in enumerate(workers):
         rows.setdefault(len(shards[worker]), []).append(row)
@@ -178,7 +187,10 @@ class _Group:
         self._shuffled: dict[int, Tensor] = {}  # the blocks that the last call used, [k, epochs m]
 
     def shuffle(self, step: int, steps: int, batch: int) -> Tensor:
-        """Draw `steps` batches from `step` on, through shuffled epochs, [steps, k, batch]."""
+        """Return sample indices [steps, workers, batch] for `steps` steps, starting at `step`.
+
+        Each worker goes through its shard in a new random order in every epoch.
+        """
         start, length = step * batch, self._at_once * self._size
         stop = start + steps * batch
         needed = range(start // length, (stop - 1) // length + 1)
@@ -193,14 +205,17 @@ class _Group:
         return torch.cat(parts, dim=1).unflatten(1, (steps, batch)).transpose(0, 1)
 
     def _shuffle(self, number: int) -> Tensor:
-        """Return the shuffled epochs of block `number`, concatenated, [k, epochs m]."""
+        """Return each worker's shuffled sample indices for block `number` of consecutive epochs.
+
+        The shape is [workers, epochs per block * shard size].
+        """
         epochs = torch.arange(number * self._at_once, (number + 1) * self._at_once)
         order = shuffled(hash64(self._key, epochs[:, None]).flatten(), self._size)
         order = order.view(self._at_once, *self._samples.shape)
         return self._samples.expand_as(order).gather(2, order).transpose(0, 1).flatten(1)
 
     def replace(self, step: int, steps: int, batch: int) -> Tensor:
-        """Draw `steps` batches from `step` on, with replacement, [steps, k, batch]."""
+        """Sample indices [steps, workers, batch] with replacement, starting at `step`."""
         step_numbers = torch.arange(step, step + steps)[:, None, None]
         bits = hash64(self._key[:, None], step_numbers, torch.arange(batch))
         return self._samples.expand(steps, -1, -1).gather(2, uniform_index(bits, self._size))
@@ -245,6 +260,7 @@ class Reader:
         self._next = 0  # the step whose batch the prefetching iterator yields next
 
     def __call__(self, step: int) -> tuple[Tensor, ...]:
+        """Return the workers' batches for `step`, as tensors [workers, batch, ...]."""
         if self._processes and (self._prefetched is None or step >= self._next):
             if self._prefetched is None or step > self._next:
                 self._prefetched = self._prefetch_from(step)
@@ -256,6 +272,7 @@ class Reader:
         return tuple(part.pin_memory() if part.device.type == "cpu" else part for part in batch)
 
     def _prefetch_from(self, step: int) -> Iterator[tuple[Tensor, ...]]:
+        """Start background processes that read the batches from `step` on; return an iterator."""
         steps: Any = itertools.count(step)
         return iter(
             DataLoader(

@@ -120,9 +120,10 @@ class _Reading:
         self._inside: States | None = None
 
     def take(self, positions: Sequence[int]) -> list[Sequence[Any]]:
-        """Return the samples at `positions`, which must increase and not have been passed yet.
+        """Advance through the worker's stream, and return the samples at `positions`.
 
-        The global random generators are restored afterwards.
+        The positions must increase, and come after all positions read so far. The global random
+        generators are restored afterwards.
         """
         outside = generator_states()
         if self._inside is not None:

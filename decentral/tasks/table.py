@@ -171,7 +171,10 @@ def table(
 
 
 def _describe(train: "Samples", test: "Samples | None", all_rows: int, regression: bool) -> str:
-    """Return one line with the rows, features, label, classes, and what was left out."""
+    """Return a one-line description of the data: rows, features, labels and omitted parts.
+
+    `all_rows` is the number of training rows before the option `rows` selected a subset.
+    """
     rows, features = train.features.shape
     values = train.labels.values
     if regression:
@@ -216,7 +219,10 @@ def _check_number_of_classes(train: "Samples", classes: int, regression: bool) -
 
 
 def _class_warnings(train: "Samples", is_chosen: bool) -> list[str]:
-    """Check the labels of all rows of the training file, see `table_doubts.class_warnings`."""
+    """Return warnings about rare classes in `train`; raise UserError for implausible labels.
+
+    `is_chosen` is whether the user named the label column.
+    """
     from decentral.tasks.table_doubts import class_warnings  # pandas is slow to import
 
     _known_classes(train)
@@ -224,7 +230,10 @@ def _class_warnings(train: "Samples", is_chosen: bool) -> list[str]:
 
 
 def _problem(chosen: Model, features: int, classes: int, l2: float) -> tuple[Any, ...]:
-    """Return the module, loss, accuracy and solver for a model. `classes` is 0 for regression."""
+    """Return (module, loss, accuracy function, solver for the optimum) for the `chosen` model.
+
+    For regression, `classes` is 0 and the accuracy is None. For an MLP, the solver is None.
+    """
     kind: convex.Loss = "softmax"
     outputs, loss, accuracy = classes, functional.cross_entropy, top1
     if chosen.regression:
@@ -274,7 +283,11 @@ def _random_subset(samples: "Samples", rows: int) -> "Samples":
 def _split_test_rows(
     samples: "Samples", fraction: float, regression: bool
 ) -> tuple["Samples", "Samples"]:
-    """Return the training and the test rows, stratified by the worker column or else by class."""
+    """Split `samples` into (train, test), with `fraction` of the rows in the test set.
+
+    The split is stratified by the worker column if there is one, and otherwise by class unless
+    `regression` is true.
+    """
     column = samples.owners or (None if regression else samples.labels)
     groups = [torch.arange(len(samples.features))]
     if column is not None:
@@ -284,13 +297,19 @@ def _split_test_rows(
 
 
 def _group_rows(numbers: np.ndarray, min_groups: int = 0) -> list[Tensor]:
-    """Return the rows of each group, given the group number of each row, int64 [rows]."""
+    """Return the row indices of each group, where `numbers[i]` is the group of row i.
+
+    The result is padded with empty groups to a length of at least `min_groups`.
+    """
     group = torch.from_numpy(numbers)
     return [*group.argsort(stable=True).split(torch.bincount(group, minlength=min_groups).tolist())]
 
 
 def _standardize(features: Sequence[np.ndarray]) -> None:
-    """Standardize all arrays in place, using the first one's statistics. Constants become 0."""
+    """Standardize the columns of all arrays in place, by the mean and deviation of the first.
+
+    Columns that are constant in the first array are only centred.
+    """
     train = features[0]
     is_constant = train.min(axis=0) == train.max(axis=0)
     mean = np.where(is_constant, train[0], train.mean(axis=0))
@@ -302,7 +321,10 @@ def _standardize(features: Sequence[np.ndarray]) -> None:
 
 
 def _classes(parts: Sequence["Samples"]) -> list[np.ndarray]:
-    """Return each part's class indices, int64 [rows], numbered by the sorted training labels."""
+    """Convert the labels of each data split in `parts` to class indices, int64 [rows].
+
+    The classes are the sorted distinct labels of `parts[0]`, the training data.
+    """
     known = _known_classes(parts[0])
     return [part.labels.places(known, part.source) for part in parts]
 
@@ -324,7 +346,11 @@ def _known_classes(train: "Samples") -> np.ndarray:
 def _shards(
     train: "Samples", test: "Samples | None", workers: int
 ) -> tuple[list[Tensor] | None, list[Tensor] | None]:
-    """Return each worker's training and test rows from the worker column, or None where unknown."""
+    """Split the rows among the workers, by the table column that names each row's worker.
+
+    Returns (training shards, test shards), each a list of row indices per worker. Either is None if
+    its table has no such column, or has no rows for some worker.
+    """
     if train.owners is None:
         return None, None
     known = np.unique(train.owners.values)

@@ -35,7 +35,9 @@ class Values(NamedTuple):
     values: np.ndarray
 
     def places(self, known: np.ndarray, source: str) -> np.ndarray:
-        """Return the index of each value in `known`, the sorted training values, int64 [rows].
+        """Return the index in `known` of each value of this column, int64 [rows].
+
+        `known` holds the sorted distinct values of the same column in the training data.
 
         Raises:
             UserError: if a value is not in `known`. The message names the file `source`.
@@ -92,7 +94,13 @@ class Samples:
 def read_samples(
     file: str | None, test_file: str | None, sklearn: str | None, choice: Choice
 ) -> tuple[Samples, Samples | None]:
-    """Read the training rows from `file` or `sklearn`, and the test rows from `test_file`, if any.
+    """Read a table, and return (training samples, test samples or None).
+
+    Args:
+        file: the file with the training rows.
+        test_file: the file with the test rows, if any.
+        sklearn: an alternative to `file`: the name of a table that ships with scikit-learn.
+        choice: the user's options that select the label, worker and feature columns.
 
     Raises:
         UserError: if a table cannot be read, or its columns do not match `choice`.
@@ -150,12 +158,17 @@ def read_samples(
 
 
 def _read(path: str | None, key: str, choice: Choice) -> Table:
+    """Read the table at `path` with the CSV options in `choice`. Errors name the config `key`."""
     assert path is not None
     return table_files.read(path, key, choice.hints)
 
 
 def _check_columns(train: Table, test: Table, used: Sequence[str], guesses: bool) -> None:
-    """Raise UserError unless each of the `used` columns is certain to be the same in both files."""
+    """Raise UserError if the `test` table lacks one of the columns `used` for training.
+
+    Unnamed columns are matched by position, so both tables must then have exactly the same columns.
+    `guesses` turns off this second check.
+    """
     if missing := [name for name in used if name not in test.frame]:
         raise UserError(
             f"{test.source} needs the columns of {train.source}, but lacks"
@@ -173,7 +186,7 @@ def _check_columns(train: Table, test: Table, used: Sequence[str], guesses: bool
 
 
 def _find(table: Table, column: str | int, key: str = "task.label") -> str:
-    """Return the name of the column that the option `key` specifies by name or position."""
+    """Return the name of a `column` given by name or 1-based position. Errors name `key`."""
     names = [*table.frame]
     if isinstance(column, int) and not table.is_sparse:
         places = table.places or range(1, len(names) + 1)
@@ -191,7 +204,15 @@ def _find(table: Table, column: str | int, key: str = "task.label") -> str:
 def _samples(
     table: Table, names: Sequence[str], label: str, owner: str | None, identifiers: Sequence[str]
 ) -> Samples:
-    """Convert a table to Samples, with the feature columns `names` and worker column `owner`."""
+    """Extract the features, labels and workers of all rows of a table.
+
+    Args:
+        table: the table.
+        names: the feature columns.
+        label: the label column.
+        owner: the column that assigns each row to a worker, or None.
+        identifiers: the columns to report as left out because they hold row IDs.
+    """
     vectors = {name: _vectors(table, name) for name in names if _has_vectors(table.frame[name])}
     widths = [vectors[name].shape[1] if name in vectors else 1 for name in names]
     features = np.empty((len(table.frame), sum(widths)))
@@ -296,6 +317,7 @@ def _values(table: Table, name: str) -> Values:
 
 
 def _raise_invalid_value(table: Table, name: str, row: int) -> None:
+    """Raise UserError for the missing or non-numeric value at position `row` of column `name`."""
     value = table.frame[name].iloc[row]
     where = f"{table.row_word} {table.frame.index[row]}"
     if pd.isna(value) or str(value).strip().lower() in MISSING:

@@ -57,11 +57,13 @@ def check_not_row_numbers(table: Table, names: Sequence[str]) -> None:
 
 
 def default_label(table: Table, names: Sequence[str], guesses: bool) -> str:
-    """Return the column among `names` that has a name in LABELS, or else the last one.
+    """Choose the label column among `names` when the user has not specified one.
+
+    It is the column named label, target, class or y, or else the last column.
 
     Raises:
-        UserError: if another column is plausible too. With `guesses`, only if several columns have
-            a name in LABELS.
+        UserError: if several columns could be the label. If `guesses` is true, this is raised only
+            when several columns have one of those four names.
     """
     named = [name for name in names if name in LABELS]
     plausible = named or [*names[-1:]]
@@ -91,7 +93,7 @@ def class_warnings(labels: np.ndarray, column: str, is_chosen: bool) -> list[str
 
     Raises:
         UserError: if a rare class is spelled almost like a common one, or if the column was not
-            chosen and most of its values occur once.
+            chosen and has many distinct values, most of them rare.
     """
     classes, counts = np.unique(labels, return_counts=True)
     confirm = f"set task.classes={len(classes)} if the classes are right"

@@ -115,7 +115,10 @@ def read(path: str, key: str, hints: Hints) -> Table:
 
 
 def with_same_features(train: Table, test: Table) -> tuple[Table, Table]:
-    """Pad two LIBSVM tables with zeros to the union of their features; leave others as is."""
+    """Give two LIBSVM tables the same feature columns, filling missing columns with zeros.
+
+    Tables in other formats are returned unchanged.
+    """
     if not (train.is_sparse and test.is_sparse):
         return train, test
     both = sorted({*train.frame, *test.frame} - {"label", "qid"}, key=int)
@@ -177,6 +180,7 @@ def _only_member(file: IO[bytes]) -> IO[bytes]:
 
 
 def _check_bytes(size: int) -> None:
+    """Raise ValueError if a file's `size` in bytes exceeds MAX_BYTES."""
     if size > MAX_BYTES:
         raise ValueError(
             f"a table has at most {MAX_BYTES:,} bytes, unpacked; use a part of its rows"
@@ -184,6 +188,7 @@ def _check_bytes(size: int) -> None:
 
 
 def _check_numbers(rows: int, columns: int) -> None:
+    """Raise ValueError if a table of this shape has more than MAX_NUMBERS entries."""
     if rows * columns > MAX_NUMBERS:
         raise ValueError(
             f"a table has at most {MAX_NUMBERS:,} numbers, zeros included, and this one has"
@@ -201,6 +206,7 @@ def _named(frame: pd.DataFrame, names: Iterable[Any], first: int = 1) -> pd.Data
 
 
 def _read_parquet(file: IO[bytes], table: Table) -> Table:
+    """Return a copy of the empty `table`, filled with the rows of a Parquet `file`."""
     try:
         from pyarrow import parquet
     except ImportError:
@@ -214,7 +220,10 @@ def _read_parquet(file: IO[bytes], table: Table) -> Table:
 
 
 def _read_text(file: IO[bytes], table: Table, hints: Hints) -> Table:
-    """Detect the encoding of a text file, and read it as LIBSVM or CSV."""
+    """Return a copy of the empty `table`, filled from a LIBSVM or CSV `file`.
+
+    The encoding and the format are detected. `hints` holds the user's CSV options.
+    """
     start = file.read(4)
     for encoding in (encoding_of(start), "cp1252"):  # Excel's default in Western locales
         file.seek(0)
@@ -242,6 +251,10 @@ def _is_libsvm(sample: str) -> bool:
 
 
 def _read_csv(text: IO[str], sample: str, table: Table, hints: Hints) -> Table:
+    """Return a copy of the empty `table`, filled with the rows of the CSV file `text`.
+
+    The layout is detected from `sample`, the file's first lines, and the user's options `hints`.
+    """
     layout = layout_of(sample, hints)
     width = len(layout.names)
     options: dict[str, Any] = {
@@ -285,6 +298,7 @@ def _read_csv(text: IO[str], sample: str, table: Table, hints: Hints) -> Table:
 
 
 def _read_libsvm(text: IO[str], table: Table) -> Table:
+    """Return a copy of the empty `table`, filled with the rows of the LIBSVM file `text`."""
     blocks, labels, queries = [], [], []
     rows = width = 0
     first = 1
@@ -312,7 +326,10 @@ def _read_libsvm(text: IO[str], table: Table) -> Table:
 
 
 def _parse_libsvm_lines(lines: Sequence[str], first: int) -> tuple[Any, np.ndarray, np.ndarray]:
-    """Parse LIBSVM lines, numbered from `first`, into sparse features, labels and `qid`."""
+    """Parse LIBSVM lines into (sparse features, labels, query IDs).
+
+    `first` is the line number of `lines[0]` in the file, for error messages.
+    """
     from sklearn.datasets import load_svmlight_file  # slow to import
 
     try:

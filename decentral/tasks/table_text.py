@@ -117,7 +117,11 @@ def label_text(label: str | float) -> str:
 
 
 def _check_first_row(row: Sequence[str], data: Sequence[Sequence[str]]) -> None:
-    """Raise UserError if the first row may be a header, such as 1, 2, 3 or a series of years."""
+    """Raise UserError if a CSV file's first `row` could be either a header or data.
+
+    A row of three or more consecutive integers, such as years, is ambiguous. It counts as data if
+    it occurs again among the later rows, `data`.
+    """
     numbers = [field for field in row if NUMBER.fullmatch(field)]
     if len(numbers) < 3 or not numbers[0].isdecimal() or data.count(row) > (data[0] is row):
         return
@@ -130,7 +134,10 @@ def _check_first_row(row: Sequence[str], data: Sequence[Sequence[str]]) -> None:
 
 
 def _quotes_row_names(lines: Sequence[str], separator: str) -> bool:
-    """Return whether the first field of each line is quoted and other numbers are not, as in R."""
+    """Return whether the CSV `lines` begin with quoted row names, as R writes them.
+
+    This is assumed if every line starts with a quote and some numbers are unquoted.
+    """
     filled = [line.strip() for line in lines if line.strip()]
     unquoted = (_fields(re.sub(r'"[^"]*"', "text", line), separator) for line in filled)
     return all(line.startswith('"') for line in filled) and any(map(_count_numbers, unquoted))
@@ -139,9 +146,14 @@ def _quotes_row_names(lines: Sequence[str], separator: str) -> bool:
 def _with_index(
     names: list[str], is_short: bool, column: Sequence[str], is_quoted: bool, guesses: bool
 ) -> list[str]:
-    """Return the names, with an empty first one if the first `column` names the rows.
+    """Return a CSV file's column names, with "" as the first if that column holds row names.
 
-    pandas writes an empty name above row names. R writes none, so that its header `is_short`.
+    Args:
+        names: the names in the header.
+        is_short: whether the header has one field fewer than the rows, as R writes it.
+        column: the values in the first column.
+        is_quoted: whether those values are quoted like R's row names.
+        guesses: whether to assume no row names in an ambiguous case, instead of raising UserError.
     """
     numbers = [field for field in column if NUMBER.fullmatch(field)]
     are_whole = all(number.isdecimal() for number in numbers)
@@ -207,6 +219,9 @@ def _names_columns(row: Sequence[str], data: Sequence[Sequence[str]]) -> bool:
 
 
 def _header_above(rows: Sequence[list[str]], width: int) -> list[str] | None:
-    """Return the header among the `rows` above the data: the last row that names most columns."""
+    """Return the header among the `rows` that precede the data, or None if there is none.
+
+    The header is the last row that has a name for most of the table's `width` columns.
+    """
     wide = [row for row in rows if _width(row) >= width - 1 and 2 * sum(map(bool, row)) > width]
     return wide[-1] if wide else None

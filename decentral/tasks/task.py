@@ -79,6 +79,7 @@ class Task:
     """The names of the metrics, including `loss` and `accuracy`, that take the model itself."""
 
     def __post_init__(self):
+        """Validate the data and metrics, and default to top-1 accuracy for integer targets."""
         self.train = _as_dataset(self.train, "train")
         if self.test is not None:
             self.test = _as_dataset(self.test, "test")
@@ -210,6 +211,7 @@ def top1(output: Tensor, target: Tensor, ignore_index: int = -100) -> Tensor:
 
 
 def _is_labelled(target: Tensor, ignore_index: int) -> Tensor:
+    """Return a mask of the targets that are neither negative nor `ignore_index`."""
     return (target >= 0) & (target != ignore_index)
 
 
@@ -237,9 +239,9 @@ def fetch(data: Data, indices: Tensor) -> tuple[Tensor, ...]:
 
 
 def narrowed(task: Task, dtype: torch.dtype) -> Task:
-    """Return the task with its in-memory floats cast to `dtype`, if that dtype is smaller.
+    """Return a copy of `task` with its in-memory floating-point data downcast to `dtype`.
 
-    Casting once avoids casting every batch.
+    Data of equal or lower precision are unchanged. Casting once avoids casting every batch.
     """
     converted: dict[int, Tensor] = {}  # by id, because training and test data may share tensors
 
@@ -269,7 +271,7 @@ def targets(data: Data) -> Tensor | None:
 
 
 def least_target(data: Data) -> float:
-    """Return the smallest class index in in-memory data, or -inf if `targets` returns None."""
+    """Return the smallest target, or -inf unless the targets are an int64 tensor in memory."""
     classes = targets(data)
     return -math.inf if classes is None else int(classes.min())
 
@@ -364,10 +366,12 @@ def tensors_of(data: Data) -> tuple[Tensor, ...] | None:
 
 
 def _sample(data: Any, index: int) -> Sequence[Any]:
+    """Return `data[index]`. Raise UserError unless it is a non-empty tuple or list."""
     return _validated_sample(data[index])
 
 
 def _validated_sample(sample: Any) -> Sequence[Any]:
+    """Return `sample`. Raise UserError unless it is a non-empty tuple or list."""
     if not isinstance(sample, tuple | list) or not sample:
         raise UserError(
             "a sample must be a tuple (input, ..., target) of tensors or numbers;"

@@ -28,7 +28,10 @@ class WeightedMeans(TorchFunctionMode):
         self._totals: list[tuple[Tensor, Tensor]] = []  # each mean and its denominator
 
     def weight_of(self, value: Tensor) -> Tensor | None:
-        """Return the denominator of the mean `value`, or None if no recorded call returned it."""
+        """Return the total weight of the targets over which the loss `value` was averaged.
+
+        Returns None unless `value` came from `cross_entropy` or `nll_loss` inside this context.
+        """
         return next((total for mean, total in self._totals if mean is value), None)
 
     def __torch_function__(
@@ -38,6 +41,7 @@ class WeightedMeans(TorchFunctionMode):
         args: tuple[Any, ...] = (),
         kwargs: dict[str, Any] | None = None,
     ) -> Any:
+        """Call `func`, and record the mean's denominator for `cross_entropy` and `nll_loss`."""
         options = kwargs or {}
         result = func(*args, **options)
         if func in WEIGHTED_MEANS and not args[1].is_floating_point():
