@@ -62,11 +62,8 @@ def gather(value: Any, timeout_s: float) -> list[Any]:
 def _gather_and_combine(local: Any, combine: Callable[[list[Any]], Any], timeout_s: float) -> Any:
     """Gather the `local` values of all processes, and return `combine(values)` on each.
 
-    Returns an error text instead if a process is missing, or passes a string as the reason why it
-    cannot continue.
-
-    Only rank 0 reads all values. If every rank did, the load on the store would grow quadratically.
-    If rank 0 is missing, the other ranks compute the result, and the first one written is used.
+    Returns an error text instead if a process does not call this within `timeout_s`, or if any
+    `local` is a string. A string is the reason why its process cannot continue.
     """
     store = default_store()
     rank, n = dist.get_rank(), dist.get_world_size()
@@ -74,6 +71,8 @@ def _gather_and_combine(local: Any, combine: Callable[[list[Any]], Any], timeout
     keys = [f"decentral/{call}/{other}" for other in range(n)]
     result_key = f"decentral/{call}/answer"
     store.set(keys[rank], json.dumps(local, default=lambda value: type(value).__name__))
+    # Only rank 0 reads all values, or the load on the store would grow quadratically. If rank 0 is
+    # missing, the other ranks compute the result, and the first one written is used.
     answered = _wait(store, keys if rank == 0 else [result_key], timeout_s)
     if rank == 0 or not answered:
         missing = [other for other, key in enumerate(keys) if not store.check([key])]
@@ -89,7 +88,10 @@ def _gather_and_combine(local: Any, combine: Callable[[list[Any]], Any], timeout
 
 
 def _leave_together() -> None:
-    """Keep rank 0, which may host the store, from exiting before all ranks have read the error."""
+    """Make rank 0 wait until the other ranks have read the result of the last gather.
+
+    Call this before raising an error: rank 0 may host the store, which closes when it exits.
+    """
     store = default_store()
     rank, n = dist.get_rank(), dist.get_world_size()
     call = int(store.add(f"decentral/calls/{rank}", 0))
@@ -120,7 +122,7 @@ def _wait(store: dist.Store, keys: list[str], timeout_s: float) -> bool:
 
 
 def _difference(calls: list[dict[str, Any]]) -> str | None:
-    """Describe how the settings of the ranks differ, or return None if they agree."""
+    """Describe the differences in `calls`, one dict of settings per rank, or return None."""
     differences = []
     for name in differing(*calls):
         ranks: dict[str, list[int]] = {}  # by value

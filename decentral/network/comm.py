@@ -52,7 +52,7 @@ class PendingMean(Protocol):
     """A mean in flight."""
 
     def __call__(self, into: Tensor | None = None) -> Tensor:
-        """Wait, and write the mean into `into` or a new tensor."""
+        """Wait for the mean and return it. If `into` is given, it receives the result."""
         ...
 
 
@@ -75,15 +75,15 @@ def _dtype_of_sum(x: Tensor) -> torch.dtype:
 
 
 def masked_average(local: Tensor, total: Tensor, weight: Tensor) -> Tensor:
-    """Complete a weighted average from which non-finite values were left out, element by element.
+    """Return the element-wise weighted average of those workers' values that are finite.
 
-    The missing weight goes to the local value. If that is not finite, it is spread over the finite
-    values. If no value is finite, the result is the local value.
+    The weight of the non-finite values goes to `local`. Where `local` is not finite, the result is
+    `total / weight`. Where no value is finite, the result is `local`.
 
     Args:
         local: The worker's own values.
         total: The weighted sum of the finite values.
-        weight: The sum of the weights of the finite values.
+        weight: The sum of the weights of the finite values, at most 1.
     """
     others = torch.where(weight > 0, total / weight, local)
     return torch.where(local.isfinite(), total + (1 - weight) * local, others)
@@ -148,7 +148,10 @@ class Comm(ABC):
         return self._given_mixing
 
     def continue_from(self, bytes_sent: int, history: History | None = None) -> None:
-        """Restore the byte count and history from a checkpoint, or from a failed connection."""
+        """Set `bytes_sent`, and `history` if given, to continue after a resume or a reconnect.
+
+        `history` holds the past messages that the simulator may still deliver late.
+        """
         self.bytes_sent = bytes_sent
         if history is not None:
             self.history = history
@@ -158,7 +161,10 @@ class Comm(ABC):
         self.bytes_sent += size
 
     def count_compute(self, step: int, load: float) -> None:
-        """Record a computation for the simulated clock. `load` is as in `Event`."""
+        """Record the computation of `step` for the simulated clock.
+
+        `load` is the amount of computation, relative to a step with the configured batch size.
+        """
         self.events.append(Event("compute", step, 0, load))
 
     def take_events(self) -> list[Event]:
@@ -167,21 +173,26 @@ class Comm(ABC):
         return events
 
     def take_not_finite(self) -> tuple[Tensor | None, Tensor | None, dict[int, tuple[int, int]]]:
-        """Return and clear `left_out`, `masked` and `not_finite`."""
+        """Return and clear the records of workers whose values were dropped as NaN or infinite.
+
+        Returns:
+            A bool mask of the workers dropped from a global average (or None), the same for gossip
+            averages, and {worker: (index of its first non-finite value, length of its message)}.
+        """
         records = self.left_out, self.masked, self.not_finite
         self.left_out, self.masked, self.not_finite = None, None, {}
         return records
 
     def _count(self, kind: Kind, step: int, size: int, sent: int) -> None:
-        """Record an exchange of `size` bytes per message, and `sent` bytes in total."""
+        """Record an exchange with messages of `size` bytes, and add `sent` to `bytes_sent`."""
         self.bytes_sent += sent
         self.events.append(Event(kind, step, size))
 
     def mean_of(self, messages: Tensor) -> Tensor:
-        """Average scattered or gathered `messages`, [..., n, M], over the workers.
+        """Average the received `messages`, [..., n, M], over the n workers that sent them.
 
-        Non-finite messages are left out. If any value of a message is not finite, the sender must
-        have made the whole message non-finite.
+        Messages that are not finite are left out. A sender must make its message either entirely
+        finite or entirely non-finite.
         """
         mean = messages.mean(dim=-2)
         if all_finite(mean):
@@ -214,26 +225,31 @@ class Comm(ABC):
         return self.failure is not None
 
     def mix(self, message: Tensor, step: int, decode: Decode = identity) -> Tensor:
-        """Average `message` with the neighbours: return sum_j W(step)_ij decode(message_j).
+        """Return the gossip average sum_j W(step)_ij decode(message_j), as a new tensor.
 
-        A message is [n, M] or [M] and is sent as it is. The receiver decodes it to [n, D] or [D]. A
-        worker's own message is decoded too. The result is a new tensor.
+        Args:
+            message: The tensor to send, [M], or [n, M] if all workers are in this process.
+            step: The step, which selects the mixing matrix W.
+            decode: Converts each message, including the worker's own, to the values to average.
         """
         return self.start_mix(message, step, decode)()
 
     @abstractmethod
     def start_mix(self, message: Tensor, step: int, decode: Decode = identity) -> Pending:
-        """Start `mix`, and return a function that waits for its result."""
+        """Start a gossip average of decoded messages, and return a function that waits for it."""
 
     @abstractmethod
     def start_mix_(self, x: Tensor, step: int) -> Finish:
-        """Start averaging `x`, [n, D] or [D], in place: x_i <- sum_j W(step)_ij x_j."""
+        """Start an in-place gossip average of `x`, [n, D] or [D]: x_i <- sum_j W(step)_ij x_j.
+
+        The returned function waits, and writes the average into its argument. Pass it `x`, or a
+        copy of `x` that has changed since; the change is then added to the average.
+        """
 
     def mean(self, x: Tensor, step: int, counted: bool = True) -> Tensor:
         """Return the mean of `x` over all workers, as a new tensor that broadcasts against `x`.
 
-        With `counted=False` the exchange is left out of `bytes_sent` and `events`. This is for
-        values that only the records need.
+        With `counted=False`, as for metrics, the exchange is not added to `bytes_sent` or `events`.
         """
         return self.start_mean(x, step, counted)()
 
@@ -249,35 +265,41 @@ class Comm(ABC):
         """Start averaging `x` over the workers, and return a function that waits for the mean.
 
         Args:
-            x: The values, [n, ...] if workers are stacked.
+            x: The values, [n, ...] if all workers are in this process.
             step: The current step.
             counted: Whether the exchange counts in `bytes_sent` and `events`.
             of_group: Average within the worker's group only. The mean then has the shape of `x`.
-            among: If some workers are idle, the number of workers to count the traffic for.
+            among: Count the bytes of an all-reduce over this number of workers. Defaults to all.
         """
 
     @abstractmethod
     def mean_of_others(self, x: Tensor, new: Tensor) -> Tensor:
-        """Return the mean of `x` over the workers that are not marked in `new`, bool [...].
+        """Return the mean of `x` over the workers for which the bool mask `new` is False.
 
-        The result broadcasts against `x`. The traffic is not counted.
+        The result broadcasts against `x`. The traffic is not added to `bytes_sent`.
         """
 
     @abstractmethod
     def minimum(self, x: Tensor, step: int, counted: bool = True) -> Tensor:
-        """Return the element-wise minimum of `x` over all workers. It broadcasts against `x`."""
+        """Return the element-wise minimum of `x` over all workers, broadcastable against `x`.
+
+        If `counted` is True, the exchange is added to `bytes_sent` and `events`.
+        """
 
     # Direct messages from each worker to every other, for averaging encoded values.
 
     @abstractmethod
     def start_scatter(self, messages: Tensor, step: int) -> Pending:
-        """Start sending message j to worker j. The result is a message from each, [..., n, M]."""
+        """Start an all-to-all exchange that sends row j of `messages` to worker j.
+
+        The returned function waits, and returns the message from each worker, [..., n, M].
+        """
 
     @abstractmethod
     def start_gather(self, message: Tensor, step: int) -> Pending:
-        """Start gathering the `message` of every worker.
+        """Start an all-gather of every worker's `message`.
 
-        The result is [..., n, M]. Its leading axes broadcast against stacked workers.
+        The returned function waits, and returns the message from each worker, [..., n, M].
         """
 
     # A different message for each neighbour, on an undirected static graph. A per-link tensor is
@@ -285,15 +307,15 @@ class Comm(ABC):
 
     @abstractmethod
     def spread(self, x: Tensor) -> Tensor:
-        """Repeat each worker's `x` once for each of its links: [n, M] -> [links, M]."""
+        """Repeat each worker's `x` once per neighbour: [n, M] -> [directed links, M]."""
 
     @abstractmethod
     def collect(self, messages: Tensor) -> Tensor:
-        """Sum per-link `messages` over the links of each worker: [links, M] -> [n, M]."""
+        """Sum each worker's per-neighbour `messages`: [directed links, M] -> [n, M]."""
 
     @abstractmethod
     def swap(self, messages: Tensor, step: int) -> Tensor:
-        """Send each neighbour its message, and return what the neighbours sent, per link."""
+        """Send each neighbour its row of `messages`, and return the rows that they sent."""
 
 
 def consecutive_groups(n: int, groups: int | None) -> list[np.ndarray]:
@@ -310,7 +332,7 @@ def all_reduce_bytes(size: int, n: int) -> int:
 
 
 def accumulation_dtype(dtype: torch.dtype) -> torch.dtype:
-    """Return the dtype for sums of `dtype`: float32 for bfloat16, whose 8 bits are too few."""
+    """Return the dtype in which to sum `dtype` values: float32 for bfloat16, else `dtype`."""
     return torch.float32 if dtype == torch.bfloat16 else dtype
 
 
@@ -320,5 +342,5 @@ def nbytes(x: Tensor) -> int:
 
 
 def summed_bytes(x: Tensor) -> int:
-    """Return the size of `x` in an all-reduce, which sends it in the accumulation dtype."""
+    """Return the size of `x` in bytes in an all-reduce, which sends bfloat16 as float32."""
     return x.numel() * accumulation_dtype(x.dtype).itemsize

@@ -71,7 +71,10 @@ class Faults:
         return any(f.covers(step) for f in (*self._cuts, *self._lose, *self._delay))
 
     def of_messages(self, senders: np.ndarray, receivers: np.ndarray) -> "MessageFaults":
-        """Return the faults of the k messages from `senders` to `receivers`, worker ids [k]."""
+        """Return an object that tells, for any step, which of k messages are lost or late.
+
+        Message i goes from worker `senders[i]` to worker `receivers[i]`.
+        """
         low, high = np.minimum(senders, receivers), np.maximum(senders, receivers)
         ends = {"exchanges": (low, high), "messages": (senders, receivers)}
         cuts = [(f, (low == min(f.link)) & (high == max(f.link))) for f in self._cuts]
@@ -99,11 +102,10 @@ class Faults:
         return max((fault.factor for fault in self._slow), default=1.0)
 
     def next_change(self, step: int, members: Collection[int]) -> int | None:
-        """Return the first step >= `step` before which `members` change, or None for never.
+        """Return the first step >= `step` before which a worker leaves or joins `members`.
 
-        If `DRAWS_AHEAD` random draws of churn change nothing, the search stops early and returns
-        the
-        step that it has reached.
+        Returns None if that never happens. The search for random changes stops after `DRAWS_AHEAD`
+        draws and returns the step that it has reached, so that step may have no change.
         """
         scripted = [at for at, worker in self._kills if worker in members and at >= step]
         scripted += [at for at, worker in self._joins if worker not in members and at >= step]
@@ -134,7 +136,10 @@ class Faults:
         return Changes(*(tuple(sorted(ids)) for ids in (killed, live[leaves].tolist(), joined)))
 
     def _next_churn(self, step: int, stop: int | None, members: Collection[int]) -> int | None:
-        """Return the first step in [step, stop) at which churn changes `members`, or None."""
+        """Return the first step in [step, stop) with a random leave or return, or None.
+
+        After `DRAWS_AHEAD` draws without a change to `members`, return the step reached so far.
+        """
         if not self._churn:
             return None
         live = np.isin(np.arange(self._workers), list(members))
@@ -163,12 +168,25 @@ class Faults:
         return None
 
     def _key(self, kind: int, number: int, *ends: np.ndarray) -> Tensor:
-        """Return a random key for each worker or link in `ends`, for fault `number` of `kind`."""
+        """Return the seeds of one fault's random draws, one per worker or per link.
+
+        Args:
+            kind: The type of the fault: `_LOSE`, `_DELAY` or `_CHURN`.
+            number: The index of the fault among the faults of that type.
+            *ends: One array of worker ids, or two arrays with the two ends of each link.
+        """
         return hash64(kind, self._seed, number, *(torch.from_numpy(end) for end in ends))
 
 
 class MessageFaults:
-    """The faults of k messages that are sent at every step: see `Faults.of_messages`."""
+    """Tells which of `count` messages, sent again at every step, are lost or late.
+
+    Args:
+        count: Number of messages per step, k.
+        cuts: Each fault that cuts a link, with a mask of the messages on that link, bool [k].
+        losses: Each fault that loses messages, with a random seed per message, [k].
+        delays: Each fault that delays messages, with a random seed per message, [k].
+    """
 
     def __init__(
         self,
@@ -206,5 +224,5 @@ class MessageFaults:
 
 
 def _draw(key: Tensor, step: int | Tensor) -> np.ndarray:
-    """Return uniform random numbers in (0, 1), for `key` broadcast against `step`."""
+    """Return uniform numbers in (0, 1), determined by the seeds `key` and `step` (broadcast)."""
     return uniform_float(hash64(key, step)).numpy()

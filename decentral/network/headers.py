@@ -45,6 +45,7 @@ class Header(NamedTuple):
     parameters: int
 
     def encode(self) -> Tensor:
+        """Pack the step, the purpose and the hash of the parameters into an int64 tensor."""
         return torch.tensor([self.step, _NAMES.index(self.purpose), self.parameters])
 
     def compare(self, received: Tensor, peer: int) -> None:

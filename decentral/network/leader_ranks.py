@@ -25,7 +25,7 @@ class LeaderRanks:
     """The role of this process in its worker, when workers have different numbers of processes.
 
     Attributes:
-        count: Number of leader ranks per worker. They are the worker's first processes.
+        count: Number of leader ranks: a worker's first processes, which talk to other workers.
         ranks: The global ranks of this worker's processes.
         worker: The index of this worker.
         group: The process group of `ranks`.
@@ -50,11 +50,14 @@ class LeaderRanks:
 
     @property
     def has_idle(self) -> bool:
-        """Whether a process of this worker is idle."""
+        """Whether any process of this worker exchanges nothing with other workers."""
         return self.processes > self.count
 
     def share(self, values: Tensor) -> Tensor:
-        """Broadcast `values` in place from the worker's first process, if any process is idle."""
+        """Broadcast `values` in place from the worker's first process, and return them.
+
+        Does nothing if all of the worker's processes take part in exchanges with other workers.
+        """
         if self.has_idle:
             self.agree(values.device)
             dist.broadcast(values, group=self.group, group_src=0)
@@ -81,9 +84,10 @@ class LeaderRanks:
 
 
 class ReshardingComm(PeerComm):
-    """A `PeerComm` for the processes of a worker in which some processes are not leader ranks.
+    """A `PeerComm` for a worker in which only the leader ranks talk to other workers.
 
-    On those idle processes it exchanges nothing, and every mean is the local value.
+    The other processes exchange nothing, and every mean there is the local value. `workers` is the
+    number of workers, and `number` is this worker's index. `PeerComm` takes the other arguments.
     """
 
     def __init__(
@@ -102,10 +106,14 @@ class ReshardingComm(PeerComm):
         self._leaders = leaders
 
     def minimum(self, x: Tensor, step: int, counted: bool = True) -> Tensor:
-        """Return the minimum over all workers, on every process. `x` describes the whole worker."""
+        """Return the element-wise minimum of `x` over all workers, on every process.
+
+        Processes that do not talk to other workers get the result from the worker's first process.
+        """
         return self._leaders.share(super().minimum(x, step, counted))
 
     def share(self, value: Any, root: int, step: int) -> Any:
+        """Broadcast `value` from worker `root` to all processes of all workers, and return it."""
         if not self._leaders.is_idle:
             value = super().share(value, root, step)
         transport = Transport(self._leaders.group, timeout=self.transport.timeout)
@@ -114,6 +122,11 @@ class ReshardingComm(PeerComm):
     def _unless_failed(
         self, step: int, call: Callable[P, T], *args: P.args, **kwargs: P.kwargs
     ) -> T | None:
+        """Return the result of `call`, or None if it or an earlier exchange has failed.
+
+        Errors are stored, for `LeaderRanks.agree` to raise on all of the worker's processes. A
+        process that does not talk to other workers skips the call and returns None.
+        """
         if self._leaders.is_idle or self._leaders.error is not None:
             return None
         try:

@@ -80,8 +80,11 @@ def acceleration(L: np.ndarray) -> tuple[float, float]:
 
 
 def rounds(begun: int, n: int, exchanges: float) -> int:
-    """Return the number of exchange rounds started when `n` workers have begun `begun` gradients.
+    """Return the number of rounds of pairwise exchanges that have started so far.
 
-    `begun` is the total over all workers, and `exchanges` is the number of rounds per step.
+    Args:
+        begun: Number of gradient computations started, summed over all workers.
+        n: Number of workers.
+        exchanges: Number of rounds per step, that is, per `n` gradients.
     """
     return math.floor(exchanges * begun / n)

@@ -13,8 +13,8 @@ symmetric and doubly stochastic, and the mean is preserved exactly.
 If single messages are lost, or W is not symmetric, each rule preserves only its own sums. Let each
 message be lost with probability p. If receivers keep the weights, E[W'] = (1 - p) W + p I, which is
 doubly stochastic if W is: the mean is preserved in expectation, and follows a random walk. If
-senders
-keep them, as push-sum requires, sums are preserved, and x / w still converges to the true mean.
+senders keep them, as push-sum requires, sums are preserved, and x / w still converges to the true
+mean.
 """
 
 from collections.abc import Callable, Collection, Iterable, Sequence
@@ -63,10 +63,10 @@ class Mixing:
         self._now: tuple[int, csr_array] | None = None  # the last step and its W
 
     def matrix(self, step: int) -> csr_array:
-        """Return the mixing matrix W(step), [m, m].
+        """Return the mixing matrix W(step), adjusted for the messages lost at `step`.
 
-        Callers can cache by identity: the result is the topology's own object if no message is
-        lost, and the previous result if the same messages are lost again.
+        Callers can cache by identity. If no message is lost, the result is the topology's own
+        object. If the same messages are lost as last time, it is the same object as last time.
         """
         turn = step // self._turn_steps % len(self.matrices)
         if self._faults is None or not self._faults.touches_links(step):
@@ -113,7 +113,7 @@ class Mixing:
         return now, {int(d): entries.only(late == d) for d in np.unique(late[late > 0])}
 
     def _entries_of(self, turn: int) -> "tuple[_Entries, MessageFaults]":
-        """Return the entries of matrix number `turn`, and the faults of its messages."""
+        """Return the entries of the topology's matrix number `turn`, and its message faults."""
         assert self._faults is not None
         if turn not in self._entries:
             entries = _Entries(self.matrices[turn])
@@ -133,6 +133,7 @@ class PerMatrix(Generic[T]):
         self._last: tuple[csr_array, T] | None = None
 
     def __call__(self, W: csr_array) -> T:
+        """Return `derive(W)`, from the cache if possible."""
         if id(W) in self._kept:
             return self._kept[id(W)]
         if self._last is None or self._last[0] is not W:
@@ -162,9 +163,10 @@ class _Entries:
     def without(
         self, lost: np.ndarray, sender_keeps: bool, late: np.ndarray | None = None
     ) -> csr_array:
-        """Return W without the `lost` and the `late` messages, both bool [messages].
+        """Return the mixing matrix without the `lost` and `late` messages (bool masks).
 
-        The weights of lost messages move to the diagonal. Those of late messages are dropped.
+        The weight of a lost message is added to the diagonal entry of its sender if `sender_keeps`
+        is True, and of its receiver otherwise. The weight of a late message is dropped.
         """
         keeper = (self.sender if sender_keeps else self.receiver)[lost]
         share = self._data[self._message[lost]]
@@ -181,6 +183,7 @@ class _Entries:
         return self._matrix(self._data, kept)
 
     def _matrix(self, data: np.ndarray, kept: np.ndarray) -> csr_array:
+        """Build a sparse matrix from `data`, one value per entry, keeping those in mask `kept`."""
         ends = np.cumsum(np.bincount(self._row[kept], minlength=self._n))
         starts = np.concatenate([[0], ends])
         return csr_array((data[kept], self._col[kept], starts), shape=(self._n, self._n))

@@ -94,7 +94,10 @@ class PeerComm(Comm):
 
     @contextmanager
     def doing(self, purpose: str) -> Iterator[None]:
-        """Label the exchanges within the context with `purpose`, a key of PURPOSES."""
+        """Label the exchanges within the context with `purpose`, such as "step" or "save".
+
+        Workers compare their labels, and raise UserError if they differ. PURPOSES lists the labels.
+        """
         before, self._purpose = self._purpose, purpose
         self._calls += 1
         try:
@@ -103,10 +106,11 @@ class PeerComm(Comm):
             self._purpose = before
 
     def expect_parameters(self, number: int) -> None:
-        """Set the hash of parameter names and shapes that all workers' headers must match."""
+        """Set `number`, the hash of parameter names and shapes that all workers must share."""
         self._parameters = number
 
     def start_mix(self, message: Tensor, step: int, decode: Decode = identity) -> Pending:
+        """Send `message` to the neighbours; return a function that waits for the gossip average."""
         self_weight, weights, receive = self._start_messages(message, step)
 
         def finish() -> Tensor:
@@ -122,6 +126,7 @@ class PeerComm(Comm):
         return finish
 
     def start_mix_(self, x: Tensor, step: int) -> Finish:
+        """Send `x` to the neighbours; return a function that waits and averages in place."""
         # Each piece is averaged while the next pieces are in flight.
         pieces = max(1, min(MAX_GOSSIP_PIECES, nbytes(x) // GOSSIP_PIECE_BYTES)) if x.is_cpu else 1
         parts = [*pairwise([0, *ends(len(x), pieces)])]
@@ -154,9 +159,10 @@ class PeerComm(Comm):
     def _mixed(
         self, local: Tensor, self_weight: float, terms: Terms, into: Tensor | None = None
     ) -> Tensor:
-        """Return `self_weight * local` plus the weighted `terms`, using `into` as memory if given.
+        """Return `self_weight * local + sum(weight * message for weight, message in terms)`.
 
-        Non-finite values are left out if the method allows that.
+        `into` is an optional output buffer. If the mixing has `masks_non_finite`, non-finite values
+        are left out of the average.
         """
         mixed = torch.mul(local, self_weight, out=into)
         for weight, theirs in terms:
@@ -182,12 +188,12 @@ class PeerComm(Comm):
         sent: Tensor | None = None,
         old: Tensor | None = None,
     ) -> None:
-        """Replace `x` by its weighted average with `terms`, block by block.
+        """Replace `x` by its weighted average with the neighbours' messages, block by block.
 
         Args:
             x: The local values.
             self_weight: The weight of the local values.
-            terms: The weights and messages of the neighbours.
+            terms: The weight and the message of each neighbour.
             sent: The value of `x` when it was sent, if it has changed since. The change is added to
                 the average.
             old: Receives a backup of `x`. It may be one of the messages in `terms`.
@@ -233,6 +239,7 @@ class PeerComm(Comm):
         return self_weight, list(sources.values()), receive
 
     def mean(self, x: Tensor, step: int, counted: bool = True) -> Tensor:
+        """Return the mean of `x` over all workers. If `counted`, add the bytes to `bytes_sent`."""
         self._before_all_reduce(step)
         return super().mean(x, step, counted)
 
@@ -244,6 +251,15 @@ class PeerComm(Comm):
         of_group: bool = False,
         among: int | None = None,
     ) -> PendingMean:
+        """Start an all-reduce of `x`, and return a function that waits for the mean.
+
+        Args:
+            x: This worker's values.
+            step: The current step.
+            counted: Whether the exchange counts in `bytes_sent` and `events`.
+            of_group: Average within this worker's group only.
+            among: Count the bytes of an all-reduce over this number of workers. Defaults to all.
+        """
         group = self._own_group if of_group else None
         wait = self._start_sum(x, step, group=group, counted=counted, among=among)
         size = self.n if group is None else group.size()
@@ -264,6 +280,10 @@ class PeerComm(Comm):
         return finish
 
     def _leave_out(self, worker: int | None, message: Tensor) -> None:
+        """Record that a global average left out `worker`, whose `message` is not finite.
+
+        `worker` is None for an unknown other worker. Details are kept only for this worker.
+        """
         if self.left_out is None:
             self.left_out = torch.tensor(False, device=message.device)
         if worker is not None and worker == self.rank:
@@ -271,6 +291,7 @@ class PeerComm(Comm):
             self._note_not_finite(worker, message)
 
     def mean_of_others(self, x: Tensor, new: Tensor) -> Tensor:
+        """Return the mean of `x` over the workers that pass False as `new`, a bool scalar."""
         self._before_all_reduce(0)
         total = self._start_sum(x, 0, takes_part=not new, counted=False)()
         return x.clone() if total is None else (total[:-1] / total[-1]).view(x.shape).to(x)
@@ -303,6 +324,7 @@ class PeerComm(Comm):
         return x if copy is None else copy
 
     def has_failed(self, step: int) -> bool:
+        """Return whether an exchange has failed on any process of this worker (a collective)."""
         if self._on_any_process(self.failure is not None):
             self.leave(step)
         return self.failure is not None
@@ -314,6 +336,10 @@ class PeerComm(Comm):
             self.failure = Left(self.rank, step, None, "the worker has left", would_wait_s)
 
     def minimum(self, x: Tensor, step: int, counted: bool = True) -> Tensor:
+        """Return the element-wise minimum of `x` over all workers.
+
+        If `counted` is True, the traffic is added to `bytes_sent`.
+        """
         self._before_all_reduce(step)
         received = self._start(step, "everyone", self.transport.start_minimum, x)()
         if received is None:
@@ -331,11 +357,21 @@ class PeerComm(Comm):
         counted: bool = True,
         among: int | None = None,
     ) -> Callable[[], Tensor | None]:
-        """Start summing `x` over the workers, and return a function that waits for the sum.
+        """Start an all-reduce of `x`, and return a function that waits for the sum.
 
-        That function returns the result of `Transport.start_sum` on the device of `x`, or None on
-        failure. If no worker's `x` is finite, the sum is repeated with non-finite values included,
-        because a mask may legitimately hold infinities.
+        A worker whose `x` is not finite is left out. If that leaves no worker, all are included.
+
+        Args:
+            x: This worker's values.
+            step: The current step.
+            takes_part: If False, this worker contributes nothing to the sum.
+            group: The process group. Defaults to all workers.
+            counted: Whether the exchange counts in `bytes_sent` and `events`.
+            among: Count the bytes of an all-reduce over this number of workers. Defaults to all.
+
+        Returns:
+            A function that returns the flat sum followed by the number of contributing workers, as
+            one tensor, or None on failure.
         """
         kind = "everyone" if group is None else "group"
         arguments = self.transport.start_sum, x, takes_part, group
@@ -343,6 +379,7 @@ class PeerComm(Comm):
 
         def finish() -> Tensor | None:
             received = wait()
+            # No worker's values are finite. That can be legitimate, as in a mask of infinities.
             if received is not None and received[0][-1] == 0:
                 received = self._start(step, kind, *arguments, include_non_finite=True)()
             if received is None:
@@ -356,6 +393,10 @@ class PeerComm(Comm):
     def _count_all_reduce(
         self, x: Tensor, step: int, group: dist.ProcessGroup | None, among: int | None = None
     ) -> None:
+        """Record an all-reduce of `x`, and add this worker's share of it to `bytes_sent`.
+
+        The total is that of a ring of `among` workers, by default all in `group` (None: everyone).
+        """
         size, rank = (self.n, self.rank) if group is None else (group.size(), group.rank())
         # This worker's share, rounded so that the shares of all workers add up exactly.
         whole = all_reduce_bytes(summed_bytes(x), among or size)
@@ -363,15 +404,24 @@ class PeerComm(Comm):
         self._count("everyone" if group is None else "group", step, summed_bytes(x), share)
 
     def start_scatter(self, messages: Tensor, step: int) -> Pending:
+        """Send row j of `messages` to worker j; return a function that waits for their rows."""
         return self._start_direct(messages, messages[self.rank], step, one_each=True)
 
     def start_gather(self, message: Tensor, step: int) -> Pending:
+        """Send `message` to all workers; return a function that waits for all messages, [n, M]."""
         return self._start_direct(message, message, step, one_each=False)
 
     def _start_direct(self, sent: Tensor, local: Tensor, step: int, one_each: bool) -> Pending:
-        """Start sending `sent` to all other workers, or with `one_each` its row j to worker j.
+        """Start exchanging messages with every other worker.
 
-        The result has one message per worker, with `local` as this worker's.
+        Args:
+            sent: The tensor to send.
+            local: This worker's own entry in the result.
+            step: The current step.
+            one_each: If True, worker j gets row j of `sent`. Otherwise each gets all of `sent`.
+
+        Returns:
+            A function that waits, and returns one message per worker, stacked.
         """
         others = [other for other in range(self.n) if other != self.rank]
         start = self.transport.start_exchange
@@ -403,12 +453,15 @@ class PeerComm(Comm):
         return x if received is None else self.transport.to_device(received[0])
 
     def spread(self, x: Tensor) -> Tensor:
+        """Repeat `x` once for each neighbour: [M] -> [neighbours, M]."""
         return x.expand(len(self._static_neighbours), *x.shape)
 
     def collect(self, messages: Tensor) -> Tensor:
+        """Sum `messages` over the neighbours: [neighbours, M] -> [M]."""
         return messages.sum(dim=0)
 
     def swap(self, messages: Tensor, step: int) -> Tensor:
+        """Send each neighbour its row of `messages`, and return the rows that they sent."""
         start, peers = self.transport.start_exchange, self._static_neighbours
         sent = messages.contiguous()
         received = self._start(step, "neighbours", start, sent, peers, peers, one_each=True)()
@@ -427,13 +480,17 @@ class PeerComm(Comm):
 
     @property
     def _static_neighbours(self) -> list[int]:
+        """The sorted ranks of this worker's neighbours, in a topology that never changes."""
         return self._neighbours_in(self._mixing.matrices[0])[2]
 
     def _send_header(self, step: int, partners: Partners) -> Callable[[], None]:
-        """Send a header to `partners`, once for all exchanges of the same step and purpose.
+        """Send a header (step, purpose, hash of parameters) for peers to compare with theirs.
 
-        To keep the cost low, each worker receives headers from only a few peers. The header of an
-        all-reduce also goes to the neighbours, which may be waiting for a gossip message.
+        Exchanges of the same step and purpose share one header.
+
+        Args:
+            step: The current step.
+            partners: Who takes part in the exchange: "neighbours", "group" or "everyone".
 
         Returns:
             A function that waits for the peers' headers, and raises UserError on a mismatch.
@@ -444,6 +501,8 @@ class PeerComm(Comm):
         cached = self._checks.get(partners) or self._checks.get("everyone")
         if cached is not None:
             return cached
+        # To keep the cost low, each worker receives headers from only a few peers. The header of an
+        # all-reduce also goes to the neighbours, which may be waiting for a gossip message.
         send_to, receive_from = self._partners(step, partners)
         header = Header(step, self._purpose, self._parameters)
         in_flight: Exchange | None = None
@@ -462,19 +521,27 @@ class PeerComm(Comm):
         return check
 
     def _verify_headers(self, step: int) -> None:
-        """Exchange headers for a collective of all workers, and wait until they are verified.
+        """Raise UserError unless the peers are about to exchange for the same step and purpose.
 
-        This keeps the next exchange from meeting one of another size, on which gloo would abort.
+        Call this before a collective of all workers: gloo aborts if their tensors differ in size.
         """
         self._unless_failed(step, self._send_header(step, "everyone"))
 
     def _before_all_reduce(self, step: int) -> None:
-        """Verify headers before an all-reduce, unless that costs a round trip on a long link."""
+        """Verify that the peers are at the same step and purpose, before an all-reduce starts.
+
+        Does nothing if workers are distant, where waiting for the check costs a long round trip.
+        """
+        # The pipelined all-reduce tags its messages by size, so different sizes cannot meet.
         if not self.transport.is_far:
             self._verify_headers(step)
 
     def _partners(self, step: int, partners: Partners) -> tuple[list[int], list[int]]:
-        """Return the ranks to send a header to, and the ranks to receive one from."""
+        """Return the ranks to send a header to, and the ranks to receive a header from.
+
+        A header states the step and purpose of an exchange. `partners` says who takes part in that
+        exchange: "neighbours", "group" or "everyone".
+        """
         if self.n == 1:
             return [], []
         if partners == "group":
@@ -489,7 +556,7 @@ class PeerComm(Comm):
         if partners != "group" and self._given_mixing is not None:
             _, sources, targets = self._neighbours_in(self._mixing.matrix(step))
             send_to, receive_from = [*targets], [*sources]
-        if partners != "neighbours":  # a ring reaches everyone, include_non_finite the topology is
+        if partners != "neighbours":  # a ring reaches everyone, whatever the topology is
             for others, other in zip((send_to, receive_from), around, strict=True):
                 if other not in (self.rank, *others):
                     others.append(other)
@@ -503,10 +570,11 @@ class PeerComm(Comm):
         *args: P.args,
         **kwargs: P.kwargs,
     ) -> Callable[[], list[Tensor] | None]:
-        """Start an exchange by calling `start`, and return a function that waits for its result.
+        """Start an exchange with `start(*args, **kwargs)`; return a function that waits for it.
 
-        That function first verifies the headers of `partners`, unless that is None. It returns None
-        if this exchange or an earlier one has failed.
+        The function returns the received tensors, or None if this or an earlier exchange has
+        failed. It first verifies that `partners` ("neighbours", "group" or "everyone") are at the
+        same step and purpose. With `partners=None` it skips that check.
         """
         check = None if partners is None else self._send_header(step, partners)
         exchange = self._unless_failed(step, start, *args, **kwargs)
@@ -523,7 +591,8 @@ class PeerComm(Comm):
     ) -> T | None:
         """Return the result of `call`, or None if it or an earlier exchange has failed.
 
-        A transport error sets `failure`, which is raised unless the worker survives failures.
+        A transport error is stored in `failure` as a PeerError. It is also raised, unless this
+        object was created with `survives_failure=True`.
         """
         if self.failure is not None:
             return None
@@ -540,7 +609,11 @@ class PeerComm(Comm):
 
 
 def _neighbours(W: csr_array, rank: int) -> tuple[float, dict[int, float], list[int]]:
-    """Return the self-weight of `rank` in W, its senders with their weights, and its receivers."""
+    """Return the links of worker `rank` in the mixing matrix W.
+
+    Returns:
+        Its own weight, {sender: weight} for the messages it receives, and the ranks it sends to.
+    """
     row = W[[rank], :].tocoo()
     sources = {int(j): float(w) for j, w in zip(row.col, row.data, strict=True)}
     self_weight = sources.pop(rank, 0.0)

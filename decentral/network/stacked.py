@@ -101,6 +101,8 @@ class StackedComm(Comm):
         self._everyone = torch.arange(n, device=device)
 
     def start_mix(self, message: Tensor, step: int, decode: Decode = identity) -> Pending:
+        """Return a function that computes the gossip average W(step) @ decode(message)."""
+
         def finish() -> Tensor:
             product = self._count_messages(message, step)
             x = decode(message).to(self._dtype)
@@ -111,6 +113,11 @@ class StackedComm(Comm):
         return finish
 
     def start_mix_(self, x: Tensor, step: int) -> Finish:
+        """Return a function that writes the gossip average W(step) @ x into its argument.
+
+        The argument is `x`, or a copy that has changed since; the change is added to the average.
+        """
+
         def finish(local: Tensor) -> None:
             if local is x:
                 self._mix_in_place(x, step)
@@ -136,11 +143,14 @@ class StackedComm(Comm):
             block.copy_(product.of(self._contiguous(block)))
 
     def _must_mask(self, x: Tensor) -> bool:
-        """Return whether `x` has non-finite values that the method allows to be left out."""
+        """Return whether `x` has non-finite values and gossip is configured to leave them out."""
         return self._mixing.masks_non_finite and not all_finite(x)
 
     def _masked(self, product: Product, x: Tensor) -> Tensor:
-        """Return W x with non-finite values left out, and record the affected workers."""
+        """Return W x with non-finite values left out, and record the workers that had them.
+
+        `product` multiplies by the mixing matrix W.
+        """
         finite = x.isfinite()
         total = product.of(torch.where(finite, x, 0))
         weight = product.of(finite.to(x))
@@ -152,32 +162,36 @@ class StackedComm(Comm):
         return masked_average(x, total, weight)
 
     def _count_messages(self, message: Tensor, step: int) -> Product:
-        """Count the messages of a step, and return the product with its W."""
+        """Record the traffic of a gossip step, and return the operator that applies W(step)."""
         product = self._products(self._mixing.matrix(step))
         size = nbytes(message) // self.n
         self._count("neighbours", step, size, product.messages * size)
         return product
 
     def _contiguous(self, block: Tensor) -> Tensor:
-        """Return `block` contiguous and in the accumulation dtype, valid until the next call.
+        """Return `block` as a contiguous tensor in the dtype used for sums, copying if needed.
 
-        The buffer is reused, because the page faults of fresh memory take longer than the sums.
+        A copy is valid only until the next call. Its buffer is reused, because the page faults of
+        fresh memory take longer than the sums.
         """
         if self._needs_no_copy(block):
             return block
         return self._buffer[: block.numel()].view(block.shape).copy_(block)
 
     def _needs_no_copy(self, block: Tensor) -> bool:
+        """Return whether `block` has the layout and dtype that the product with W requires."""
         contiguous = self._device != "cpu" or block.is_contiguous()  # a GPU needs no contiguity
         return contiguous and block.dtype == self._dtype
 
     @cached_property
     def _block_columns(self) -> int:
+        """Number of columns of the stacked models, [n, D], that are averaged at a time."""
         block, row = BLOCK_BYTES[self._device], MIN_ROW_BYTES
         return max(row, block // self.n) // self._dtype.itemsize
 
     @cached_property
     def _buffer(self) -> Tensor:
+        """Reusable flat memory for one block of columns of the stacked models."""
         return torch.empty(self.n * self._block_columns, dtype=self._dtype, device=self._device)
 
     def _mix_late(self, x: Tensor, step: int) -> Tensor:
@@ -209,6 +223,16 @@ class StackedComm(Comm):
         of_group: bool = False,
         among: int | None = None,
     ) -> PendingMean:
+        """Return a function that computes the mean of `x` over the workers.
+
+        Args:
+            x: The values of all workers, [n, ...].
+            step: The current step.
+            counted: Whether a global average counts in `bytes_sent` and `events`.
+            of_group: Give each worker the mean of its group instead. This always counts.
+            among: Count the bytes of an all-reduce over this number of workers. Defaults to all.
+        """
+
         def finish(into: Tensor | None = None) -> Tensor:
             if of_group:
                 mean = self._mean_of_group(x, step)
@@ -236,26 +260,37 @@ class StackedComm(Comm):
         return x[finite].mean(dim=0, keepdim=True)
 
     def _leave_out(self, worker: int | None, message: Tensor) -> None:
+        """Record that a global average left out `worker`, whose `message` is not finite."""
         assert worker is not None, "all workers are in this process"
         workers = torch.arange(self.n, device=message.device) == worker
         self.left_out = workers if self.left_out is None else self.left_out | workers
         self._note_not_finite(worker, message)
 
     def mean_of_others(self, x: Tensor, new: Tensor) -> Tensor:
+        """Return the mean of the rows of `x` for which the bool mask `new`, [n], is False."""
         return self._mean_of(x[~new], None)
 
     def minimum(self, x: Tensor, step: int, counted: bool = True) -> Tensor:
+        """Return the element-wise minimum of `x` over the workers: [n, ...] -> [1, ...].
+
+        If `counted` is True, the traffic is added to `bytes_sent`.
+        """
         self._count_all_reduce(x, step, counted)
         return x.amin(dim=0, keepdim=True)
 
     def _count_all_reduce(
         self, x: Tensor, step: int, counted: bool, among: int | None = None
     ) -> None:
+        """Record the traffic of an all-reduce of `x`, unless `counted` is False.
+
+        `among` is the number of workers that take part, by default all.
+        """
         if counted:
             size = summed_bytes(x[0])
             self._count("everyone", step, size, all_reduce_bytes(size, among or self.n))
 
     def _mean_of_group(self, x: Tensor, step: int) -> Tensor:
+        """Return the mean of each worker's group, shaped like `x`, and record the traffic."""
         size = summed_bytes(x[0])
         mean = torch.empty_like(x)
         self._count("group", step, size, sum(all_reduce_bytes(size, len(m)) for m in self._groups))
@@ -264,6 +299,8 @@ class StackedComm(Comm):
         return mean
 
     def start_scatter(self, messages: Tensor, step: int) -> Pending:
+        """Return a function that delivers `messages`, [sender, receiver, M], by transposing."""
+
         def finish() -> Tensor:
             self._count_direct(messages[0, 0], step)
             return messages.transpose(0, 1)
@@ -271,6 +308,8 @@ class StackedComm(Comm):
         return finish
 
     def start_gather(self, message: Tensor, step: int) -> Pending:
+        """Return a function that simulates an all-gather of `message`: [n, M] -> [1, n, M]."""
+
         def finish() -> Tensor:
             self._count_direct(message[0], step)
             return message.unsqueeze(0)
@@ -278,6 +317,7 @@ class StackedComm(Comm):
         return finish
 
     def _count_direct(self, message: Tensor, step: int) -> None:
+        """Record the traffic of every worker sending one such `message` to every other worker."""
         self._count("direct", step, nbytes(message), self.n * (self.n - 1) * nbytes(message))
 
     def difference(self, x: Tensor, other: Tensor) -> Tensor:
@@ -286,20 +326,26 @@ class StackedComm(Comm):
         return other - x
 
     def spread(self, x: Tensor) -> Tensor:
+        """Repeat each worker's row of `x` once per neighbour: [n, M] -> [directed links, M]."""
         return x[self._links[0]]
 
     def collect(self, messages: Tensor) -> Tensor:
+        """Sum each worker's per-neighbour `messages`: [directed links, M] -> [n, M]."""
         total = messages.new_zeros(self.n, *messages.shape[1:])
         return total.index_add_(0, self._links[0], messages)
 
     def swap(self, messages: Tensor, step: int) -> Tensor:
+        """Exchange `messages`, one row per directed link: link (i, j) gets the row of (j, i)."""
         size = nbytes(messages) // max(1, len(messages))
         self._count("neighbours", step, size, nbytes(messages))
         return messages[self._links[1]]
 
     @cached_property
     def _links(self) -> tuple[Tensor, Tensor]:
-        """For each link (worker, neighbour), sorted: the worker, and the reverse link's index."""
+        """Two tensors with an entry per directed link (i, j): i, and the index of link (j, i).
+
+        The links are sorted by (i, j).
+        """
         entries = self._mixing.matrices[0].tocoo()
         between = entries.row != entries.col
         owner, other = entries.row[between], entries.col[between]

@@ -48,6 +48,7 @@ class Stopwatch:
         self._marks, self._seconds = [], 0.0
 
     def _mark(self) -> None:
+        """Record a CUDA event at the start or the end of a measurement."""
         mark = torch.cuda.Event(enable_timing=True)
         mark.record()
         self._marks.append(mark)

@@ -36,7 +36,7 @@ class AdaptiveTimeout:
         self._timeout = timedelta(seconds=first_s)
 
     def start_segment(self) -> None:
-        """Ignore the time before this call: the worker was not computing steps."""
+        """Reset the measured compute time, so that a pause in training does not count in it."""
         self._since = self._clock.now()
         self._computed_s = 0.0
 
@@ -83,6 +83,7 @@ class AdaptiveTimeout:
         return other
 
     def _next_s(self, computed_s: float) -> float:
+        """Return the timeout in seconds of an exchange that follows `computed_s` of computing."""
         if self._longest_wait_s is None:
             return self._first_s
         floor_s = self._first_s if self._idles else self.FLOOR_S
@@ -97,7 +98,9 @@ class FixedTimeout(AdaptiveTimeout):
         self._timeout = timedelta(seconds=seconds)
 
     def start_exchange(self) -> timedelta:
+        """Return the constant timeout, without recording anything."""
         return self._timeout
 
     def next(self) -> timedelta:
+        """Return the constant timeout."""
         return self._timeout

@@ -146,7 +146,7 @@ class Transport:
         return exchange
 
     def _receive(self, peer: int, kind: "_Kind") -> "Exchange":
-        """Post a receive for the next message of `kind` from `peer`."""
+        """Start receiving the next message from `peer`. `kind` is its shape, dtype and pieces."""
         message = self._buffer(kind.shape, kind.dtype)
         exchange = Exchange(self, [message], [], pieces=kind.pieces)
         self._post(exchange, self.group.recv, [(peer, message)], kind)
@@ -178,7 +178,14 @@ class Transport:
         messages: Messages,
         kind: "_Kind",
     ) -> None:
-        """Post the sends or receives of `messages` with `call`, piece by piece."""
+        """Start sending or receiving `messages`, and add the operations to `exchange`.
+
+        Args:
+            exchange: Collects the operations, so that the caller can wait for them.
+            call: The process group's `send` or `recv`.
+            messages: Pairs of a peer's rank and the tensor to send or to receive into.
+            kind: The shape, dtype and number of pieces of each message.
+        """
         tag = first_tag(self._connections, *kind) if self._connections > 1 else 0
         in_pieces = [(peer, cut(tensor, len(exchange.works))) for peer, tensor in messages]
         for number in range(len(exchange.works)):
@@ -239,8 +246,8 @@ class Transport:
     ) -> "Exchange":
         """Start an all-reduce of `total` in place.
 
-        The caller owns the result, and may hand it back with `reuse`. The exception is a host copy
-        of a GPU tensor (`from_gpu`), which is valid only until the next exchange starts.
+        `from_gpu` says that `total` was copied from a GPU tensor. If that copy is in host memory,
+        it is valid only until the next exchange starts. Otherwise the caller owns the result.
         """
         # The operation itself must have the timeout. If only the wait had one, the operation would
         # keep running, and the group could not be closed.
@@ -310,10 +317,7 @@ class Transport:
 
     @property
     def is_far(self) -> bool:
-        """Whether the group uses the pipelined all-reduce for distant workers.
-
-        That all-reduce tags its messages by size, so it cannot be matched with one of another size.
-        """
+        """Whether workers are so distant that the group uses the pipelined all-reduce."""
         return self._pipelined is not None
 
     def _copy(self, x: Tensor, dtype: torch.dtype) -> Tensor:
@@ -323,17 +327,15 @@ class Transport:
         return copy
 
     def _fill(self, buffer: Tensor, x: Tensor) -> None:
-        """Copy `x` into `buffer`.
-
-        A copy from GPU to host waits for all earlier work on the stream. So `to_device` has
-        finished
-        reading the received buffers before the next exchange overwrites them.
-        """
+        """Copy `x` into `buffer`. A copy from GPU to host blocks until it has finished."""
         buffer.copy_(x, non_blocking=True)
         if self._copies_from_gpu and x.is_cuda:
+            # This also waits until earlier calls of `to_device` have read their buffers, which the
+            # next exchange may overwrite.
             torch.cuda.current_stream(x.device).synchronize()
 
     def _buffer(self, shape: torch.Size, dtype: torch.dtype) -> Tensor:
+        """Return an uninitialized tensor to send from or receive into, reused if possible."""
         if not self._in_host_memory:
             return torch.empty(shape, dtype=dtype, device=self.device)
         unused = self._unused.get((shape, dtype))
@@ -347,6 +349,15 @@ class Exchange:
 
     After a failure, no reference to a `dist.Work` may remain, not even in a traceback's frames. It
     would keep the connection open, and the peers would not notice that this worker has left.
+
+    Args:
+        transport: The transport that started the exchange.
+        received: The tensors that receive the incoming messages.
+        reusable: Buffers to return to the transport's pool when the exchange has finished.
+        timeout: The timeout of each wait, or None to use the operation's own.
+        pieces: Number of consecutive pieces in which each message is sent.
+        is_header: Whether this is the small check that precedes an exchange. Its duration does not
+            affect the adaptive timeout.
     """
 
     def __init__(
@@ -375,7 +386,11 @@ class Exchange:
         *args: P.args,
         **kwargs: P.kwargs,
     ) -> None:
-        """Call `start` to begin an operation with `peer`, and add it to piece `number`."""
+        """Start a send, receive or collective by calling `start(*args, **kwargs)`.
+
+        `number` is the index of the message piece that the operation belongs to. `peer` is the rank
+        to report if the operation fails, or None if unknown.
+        """
         try:
             self.works[number].append((peer, start(*args, **kwargs)))
         except RuntimeError as error:
@@ -414,6 +429,7 @@ class Exchange:
         return self.received
 
     def abandon(self) -> None:
+        """Drop the pending operations without waiting for them."""
         _in_flight.discard(self)
         self.works.clear()
 

@@ -45,12 +45,15 @@ def setting(name: str, usual: int) -> int:
 
 
 def carried(round_trip_s: float, buffer: int = USUAL_BUFFER) -> float:
-    """Return the maximum throughput of one TCP connection, in bytes per second."""
+    """Return the maximum throughput of one TCP connection, in bytes per second.
+
+    `buffer` is the size of the connection's send buffer, in bytes.
+    """
     return PAYLOAD_SHARE * buffer / round_trip_s if round_trip_s > 0 else math.inf
 
 
 def is_far(round_trip_s: float) -> bool:
-    """Return whether a round trip is so long (over 20 ms) that it limits TCP below LINK_RATE."""
+    """Return whether a round trip is so long (over 20 ms) that TCP stays below 1 Gbit/s."""
     return carried(round_trip_s) < LINK_RATE
 
 
@@ -67,15 +70,18 @@ def needs_ring(round_trips_s: Iterable[float]) -> bool:
 
 
 def connections_for(round_trip_s: float, buffer: int = USUAL_BUFFER) -> int:
-    """Return the number of TCP connections to open between two workers, 1 if they are near."""
+    """Return the number of TCP connections that two workers need to reach 1 Gbit/s.
+
+    `buffer` is the size of a TCP send buffer, in bytes. The result is at most MAX_CONNECTIONS.
+    """
     needed = math.ceil(LINK_RATE / carried(round_trip_s, buffer))
     return max(2 if is_far(round_trip_s) else 1, min(needed, MAX_CONNECTIONS))
 
 
 def connections_to_each(connections: int, peers: int) -> int:
-    """Return the connections to use per peer when an all-reduce sends to `peers` peers at once.
+    """Return how many of a pair's `connections` to use when sending to `peers` peers at once.
 
-    With more connections, the senders would together overload the link, and lose packets.
+    Using all of them for every peer would overload the link and lose packets.
     """
     return math.ceil(connections / max(1, peers))
 
@@ -99,15 +105,15 @@ def slow_start_s(
 ) -> np.ndarray:
     """Return the extra seconds that TCP slow start adds to a transfer after a pause.
 
-    The window doubles with each round trip until it fills the link. Until then, the link sends for
-    w, 2w, 4w, ... seconds of each round trip R. After k round trips it is behind by
-    k R - (2^k - 1) w. With h halvings, that ends at R (h - 1 + 2^-h).
+    The congestion window doubles with each round trip R until it fills the link. Until then, the
+    link is busy for only w, 2w, 4w, ... seconds of each round trip. So the delay after k round
+    trips is k R - (2^k - 1) w. For a window halved h times, it is at most R (h - 1 + 2^-h).
 
     Args:
         size: Bytes to send.
         byte_s: Seconds per byte on the link.
         round_trip_s: The round trip R.
-        halved: How often the pause has halved the window: see `halvings`.
+        halved: How often the pause has halved the window, h.
         connections: Number of parallel connections.
     """
     first_s = np.maximum(round_trip_s * 0.5**halved, connections * FIRST_WINDOW * byte_s)

@@ -30,6 +30,7 @@ class OwnSockets:
         self._sockets: list[socket.socket] = []
 
     def __enter__(self) -> "OwnSockets":
+        """Note which sockets this process already has open."""
         self._before = _open_sockets()
         return self
 
@@ -39,6 +40,7 @@ class OwnSockets:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
+        """Keep a handle to each TCP connection that was opened within the context."""
         new = [fd for inode, fd in _open_sockets().items() if inode not in self._before]
         for fd in new:
             with suppress(OSError):  # it was closed meanwhile
@@ -49,9 +51,10 @@ class OwnSockets:
                     copy.close()
 
     def keep_shared(self, store: dist.Store, rank: int, n: int, timeout: timedelta) -> None:
-        """Keep only the connections to the `n` processes of a group, which must all call this.
+        """Stop tracking connections that do not lead to one of the `n` processes of a group.
 
-        Other connections may have been opened by another thread, such as a user's logger.
+        Another thread, such as a user's logger, may have opened those. All `n` processes must call
+        this, each with its `rank`. They compare their socket addresses through `store`.
 
         Raises:
             RuntimeError: If a process does not call this within `timeout`.
@@ -82,18 +85,18 @@ class OwnSockets:
     def pace(self) -> None:
         """Enable TCP pacing, which spreads the packets of each window over a round trip.
 
-        Otherwise Linux sends bursts that overflow the queue in front of a long link. Packets are
-        then
-        lost, and the windows shrink. Setting any maximum rate enables pacing.
+        Without pacing, Linux sends bursts that overflow the queue in front of a long link. The lost
+        packets then shrink the windows. Setting any maximum rate enables pacing.
         """
         for connection in self._sockets:
             with suppress(OSError):  # some sandboxes do not have the option
                 connection.setsockopt(socket.SOL_SOCKET, SO_MAX_PACING_RATE, NO_LIMIT)
 
     def close_when_cut(self) -> None:
-        """Start a thread that closes the connections to a machine once all of them are silent.
+        """Start a thread that closes the connections to any machine that becomes unreachable.
 
-        Only exchanges with that machine then fail, and they do not wait for their timeout.
+        A machine is unreachable if none of its connections answers keepalive probes. Exchanges with
+        that machine then fail without waiting for their timeout.
         """
         by_machine: dict[str, list[socket.socket]] = defaultdict(list)
         for connection in [*self._sockets]:
@@ -115,18 +118,19 @@ class OwnSockets:
             threading.Thread(target=watch, name="decentral-links", daemon=True).start()
 
     def forget(self) -> None:
-        """Release this object's handles, and leave the connections open for their other users."""
+        """Close this object's duplicate socket handles. The connections themselves stay open."""
         while self._sockets:
             self._sockets.pop().close()
 
     def close(self) -> None:
-        """Shut down the connections, also for their other users. Any thread may call this."""
+        """Shut down the connections, so that gloo's operations on them fail. Thread-safe."""
         while self._sockets:
             with suppress(OSError, IndexError), self._sockets.pop() as connection:
                 connection.shutdown(socket.SHUT_RDWR)
 
 
 def _shut_down(connections: list[socket.socket]) -> None:
+    """Shut down all `connections`, ignoring errors, and empty the list."""
     while connections:
         with suppress(OSError):
             connections.pop().shutdown(socket.SHUT_RDWR)

@@ -104,8 +104,9 @@ def for_distance(
 ) -> dist.ProcessGroup:
     """Return a process group tuned for long links if any processes are distant, else `group`.
 
-    The new group has several connections per pair, and uses the pipelined all-reduce. All
-    processes must call this, each with its `round_trips_s` to the others.
+    The new group has several connections per pair, and uses the pipelined all-reduce. It connects
+    through `store`, and listens on `address`. All processes must call this, each with its
+    `round_trips_s` to the others.
     """
     options = dist.AllreduceOptions()
     options.reduceOp = dist.ReduceOp(dist.ReduceOp.MAX)
@@ -136,9 +137,12 @@ def open_groups(
     backend: str = "gloo",
     address: str | None = None,
 ) -> tuple[dist.ProcessGroup, dist.ProcessGroup | None]:
-    """Open a process group of all workers, and one for the entry of `groups` that has `rank`.
+    """Open a process group of all `n` workers, and another for this worker's subgroup.
 
-    The second result is None if there are no groups. The other arguments are as in `open_group`.
+    `groups` lists the ranks of each subgroup, and `address` is where gloo listens.
+
+    Returns:
+        The group of all workers, and the subgroup that contains `rank` (None if there is none).
     """
     everyone = open_group(store, rank, n, timeout, backend, address=address)
     subgroup = None

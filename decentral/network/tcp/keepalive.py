@@ -87,6 +87,7 @@ class Watcher:
         return names
 
     def _accept(self) -> None:
+        """Accept all pending connections, and enable TCP keepalive on them."""
         with suppress(OSError):  # raised when no more connections are pending
             while True:
                 connection, _ = self._listening.accept()

@@ -10,16 +10,21 @@ MIN_BYTES = 2**14  # per connection, when a message is split across several
 
 
 def first_tag(connections: int, *kind: object) -> int:
-    """Return the gloo tag for messages of `kind` on the first connection. Connection k adds k.
+    """Return the gloo tag that sends a message over the first of `connections` connections.
 
-    The tag is the same on all workers, and above HEADER. gloo selects the connection by the tag
-    modulo `connections`. It aborts if a message differs in size from the receive with its tag.
+    Add k to the tag to use connection k: gloo selects the connection by tag modulo `connections`.
+    `kind` describes the message, for example by shape and dtype, and is hashed into the tag. That
+    keeps messages of different sizes apart, which would make gloo abort. All workers get the same
+    tag, and it is greater than HEADER.
     """
     return (2 * HEADER + zlib.crc32(repr(kind).encode()) % 2**20) * connections
 
 
 def parts(message: Tensor, connections: int) -> Sequence[Tensor]:
-    """Split `message` into views, one for each connection that it is large enough to use."""
+    """Split `message` into at most `connections` views, to be sent in parallel.
+
+    A small message gets fewer views, so that none is split below MIN_BYTES.
+    """
     if connections == 1:
         return [message]
     whole = message.view(-1)

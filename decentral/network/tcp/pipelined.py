@@ -39,9 +39,10 @@ class Stage(NamedTuple):
 
 
 def direct_stages(rank: int, n: int) -> list[Stage]:
-    """Return the stages in which worker j receives shard j from all, and sends back the sum.
+    """Return the two stages (sets of sends and receives) of `rank` in a direct all-reduce.
 
-    Together they take one round trip.
+    First each of the `n` workers sends shard j to worker j. Then worker j sends back the sum.
+    Together the stages take one round trip.
     """
     theirs = [(peer, peer) for peer in range(n) if peer != rank]
     local = [(peer, rank) for peer, _ in theirs]
@@ -49,7 +50,7 @@ def direct_stages(rank: int, n: int) -> list[Stage]:
 
 
 def ring_stages(rank: int, n: int) -> list[Stage]:
-    """Return the stages in which shards go twice around a ring: see `distance.needs_ring`."""
+    """Return the 2 (n-1) stages (one send and one receive) of `rank` in a ring all-reduce."""
     after, before = (rank + 1) % n, (rank - 1) % n
     return [
         Stage([(after, (rank - hop) % n)], [(before, (before - hop) % n)], reduces=hop < n - 1)
@@ -69,7 +70,7 @@ Receives = list[list[_Receive]]  # of a stage: for each piece, one from each pee
 
 
 class Reduction:
-    """An all-reduce in flight."""
+    """An all-reduce that runs in `thread`, which appends to `errors` if it fails."""
 
     def __init__(self, thread: threading.Thread, errors: list[str]):
         self._thread = thread
@@ -88,8 +89,11 @@ class Reduction:
 class PipelinedAllReduce:
     """Runs the all-reduces of one group in order, in background threads.
 
-    It references the group only while an all-reduce is in flight, so that the connections can
-    close.
+    It references the group only during an all-reduce, so that the group's connections can close.
+
+    Args:
+        stages: The shards that this worker sends and receives in each stage of an all-reduce.
+        connections: Number of TCP connections between each pair of workers.
     """
 
     def __init__(self, stages: list[Stage], connections: int):
@@ -141,9 +145,9 @@ class PipelinedAllReduce:
             self._last.join()
 
     def _close_connections(self, group: dist.ProcessGroup) -> None:
-        """Close the group's connections by provoking a timeout on each, to wake the thread.
+        """Close the group's connections, to wake the all-reduce thread if it is blocked in gloo.
 
-        A wait in gloo cannot be interrupted, but a timeout ends all waits on its connection.
+        gloo has no call for this, so each connection gets a receive that times out immediately.
         """
         never = first_tag(self._connections, "never sent")
         for connection in range(self._connections):
@@ -211,7 +215,11 @@ _of_groups: WeakKeyDictionary[dist.ProcessGroup, PipelinedAllReduce] = WeakKeyDi
 
 
 def use_for(group: dist.ProcessGroup, connections: int, around_ring: bool) -> None:
-    """Make transports use the pipelined all-reduce in `group`. All processes must call this."""
+    """Register the pipelined all-reduce for `group`. All processes must call this.
+
+    `connections` is the number of TCP connections per pair of processes. Shards travel around a
+    ring if `around_ring` is True, and directly between all pairs otherwise.
+    """
     stages = (ring_stages if around_ring else direct_stages)(group.rank(), group.size())
     _of_groups[group] = PipelinedAllReduce(stages, connections)
 
@@ -223,6 +231,9 @@ def of(group: dist.ProcessGroup) -> PipelinedAllReduce | None:
 
 @atexit.register
 def _end_threads() -> None:
-    """End all threads at exit. One that returns from gloo during shutdown aborts the process."""
+    """Finish or abort all background all-reduces at exit.
+
+    A thread that returns from gloo during interpreter shutdown would abort the process.
+    """
     for all_reduce in list(_of_groups.values()):
         all_reduce.end_thread(EXIT_S)

@@ -64,13 +64,17 @@ def interface_of(address: str) -> str:
 def use_interface_of(address: str, all_local: Callable[[], bool] = bool) -> None:
     """Configure gloo and NCCL to use the network interface that has `address`.
 
-    gloo listens on the first address of an interface, which may be public. If that differs from
-    `address`, and `all_local()` says that all processes are on this node, gloo gets the loopback
-    interface instead. An existing NCCL_SOCKET_IFNAME is kept.
+    An existing NCCL_SOCKET_IFNAME is kept.
+
+    Args:
+        address: An IP address of this node.
+        all_local: Returns whether all processes are on this node. If so, and if `address` is not
+            the first address of its interface, gloo uses the loopback interface instead.
     """
     interface = interface_of(address)
     families = (socket.AF_INET, socket.AF_INET6)
     first = next(a.address for a in psutil.net_if_addrs()[interface] if a.family in families)
+    # gloo listens on the first address of an interface, which may be public.
     is_elsewhere = first != address and all_local()
     os.environ["GLOO_SOCKET_IFNAME"] = interface_of(LOCAL) if is_elsewhere else interface
     os.environ.setdefault("NCCL_SOCKET_IFNAME", f"={interface}")  # "=" asks for an exact match
