@@ -32,12 +32,16 @@ class Cables:
         return len(self.start)
 
     def reversed(self) -> "Cables":
+        """Return the graph with the direction of every cable reversed."""
         if self._is_symmetric:
             return self
         return Cables(self.n, self._ends[:, ::-1], self._links, is_symmetric=False)
 
     def with_reversed(self) -> "Cables":
-        """Return a doubled graph: these cables on the nodes 2v, and their reverses on 2v + 1."""
+        """Return one graph of 2n nodes that holds this graph and its reverse, unconnected.
+
+        Node v becomes node 2v in the forward copy, and node 2v + 1 in the reversed copy.
+        """
         ends = np.concatenate([2 * self._ends, 2 * self._ends[:, ::-1] + 1])
         return Cables(2 * self.n, ends, np.tile(self._links, (2, 1)), self._is_symmetric)
 
@@ -68,9 +72,9 @@ class Cables:
 
     @cached_property
     def separator(self) -> np.ndarray:
-        """Nodes that split the graph into parts of at most two thirds of its size.
+        """Nodes whose removal splits the graph into parts of at most two thirds of its size.
 
-        They are one level of a breadth-first search that starts at the edge of the graph.
+        They are one level of a breadth-first search from a peripheral node.
         """
         hops = self._hops_from(int(self._hops_from(0).argmax()))
         sizes = np.bincount(hops)
@@ -90,5 +94,6 @@ class Cables:
 
     @cached_property
     def _matrix(self) -> csr_array:
+        """The sparse adjacency matrix, [n, n], with the latencies as weights."""
         indices = self.end.astype(np.int32), self.first.astype(np.int32)
         return csr_array((self.latency, *indices), shape=(self.n, self.n))

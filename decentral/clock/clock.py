@@ -119,9 +119,9 @@ class Clock:
         self._exchange_from = self._idle_from = None
 
     def regroup(self, members: Sequence[int], topology: Topology | None) -> None:
-        """Continue with the workers `members`, connected by `topology`.
+        """Change the active workers to `members`, connected by `topology`.
 
-        The times of other workers stop. New members start at the latest time of the old members.
+        The clocks of removed workers stop. New workers start at the latest previous member's time.
         """
         new = sorted(set(members) - set(self._members.tolist()))
         self.now[new] = self.now[self._members].max()
@@ -169,9 +169,9 @@ class Clock:
         return hop.round_trip_s + size * self._on_wire * hop.byte_s
 
     def all_reduce_s(self, size: int, halved: int = 0) -> float:
-        """Return the seconds of an all-reduce of `size` bytes, from when all workers are ready.
+        """Return the seconds of an all-reduce of `size` bytes, once all workers are ready.
 
-        `halved` is how often a preceding pause has halved the TCP windows: see `slow_start_s`.
+        `halved` is how often TCP has halved its congestion window in the preceding idle time.
         """
         key = size, halved
         if key not in self._all_reduces:
@@ -250,11 +250,17 @@ class Clock:
         return exchange.without(lost) if lost.any() else exchange
 
     def _averaging(self, event: Event) -> Sequence[np.ndarray]:
-        """Return the sets of workers that average together in `event`: the groups, or all."""
+        """Return the worker ids of each set that averages together in `event`.
+
+        A group average has one set per group. Any other average has one set of all active workers.
+        """
         return self._groups if event.kind == "group" else [self._members]
 
     def _mean_s(self, event: Event, members: np.ndarray, pause_s: float) -> float:
-        """Return the seconds of the average `event` over `members`, after an idle `pause_s`."""
+        """Return the seconds that the workers `members` need for the average in `event`.
+
+        `pause_s` is how long their connections have been idle, which causes TCP slow start.
+        """
         halved = max(0, int(halvings(pause_s, self._links.round_trip_s)))
         size = event.size * self._on_wire
         if event.kind == "everyone" and self._participation is not None:
@@ -276,7 +282,16 @@ class Clock:
         hidden: bool = False,
         waits_for: np.ndarray | None = None,
     ) -> None:
-        """Add a slice from `start` to `end`, [n], for each member, if the step is recorded."""
+        """Add an activity of each active worker to the timeline, if it records the event's step.
+
+        Args:
+            event: The computation or exchange that the activity belongs to.
+            kind: "compute", "wait", "exchange" or "all-reduce".
+            start: The start time for each worker, [n].
+            end: The end time for each worker, [n].
+            hidden: Whether the activity overlaps with computation, and so gets a separate track.
+            waits_for: For "wait", the worker that each worker waits for, [n].
+        """
         if self.timeline is None or not self.timeline.covers(event.step):
             return
         for i in self._members.tolist():

@@ -42,27 +42,30 @@ class EventHeap(ABC):
 
     @abstractmethod
     def run(self, stop: int, together: bool = False) -> Iterable[AsyncEvent]:
-        """Return the next events in order, until a total of n * `stop` steps has finished.
+        """Return the next events in order, until the n workers have done n * `stop` steps in all.
 
-        With `together`, also finish everything in flight, as a global average requires.
+        If `together` is True, steps and exchanges in flight also finish, as a global average needs.
         """
 
     @abstractmethod
     def _ranges(self, workers: range) -> Sequence[range]:
-        """Return the valid range of each number that follows the worker in an event."""
+        """Return the valid range of each integer argument of an event, to validate checkpoints.
+
+        An event is (time, kind, worker, *arguments). `workers` is the range of valid worker ids.
+        """
 
     def _plan(self, time_s: float, kind: str, worker: int, *numbers: int) -> None:
-        """Schedule an event at `time_s`."""
+        """Schedule an event of `worker` at `time_s`. `numbers` are the event's arguments."""
         heapq.heappush(self._ahead, [time_s, self._planned, kind, worker, *numbers])
         self._planned += 1
 
     def _pop(self) -> list[Any]:
-        """Remove the earliest event, and return its time, kind, worker and numbers."""
+        """Remove the earliest event, and return it as [time, kind, worker, *arguments]."""
         time_s, _, *event = heapq.heappop(self._ahead)
         return [time_s, *event]
 
     def _start_step(self, worker: int, now: float) -> float:
-        """Count a step that a worker starts now, and return when it ends."""
+        """Record that `worker` starts a step at time `now`, and return the time when it ends."""
         end = now + self._compute_s(worker, self._of_each[worker])
         self._of_each[worker] += 1
         self._started += 1
@@ -77,17 +80,24 @@ class EventHeap(ABC):
         end: float,
         facts: dict[str, int] | None = None,
     ) -> None:
-        """Add a slice to the timeline. Exchanges are shown as overlapping with computation."""
+        """Add an activity of `worker` to the timeline, if the timeline records `step`.
+
+        `kind` is "compute", "wait" or "exchange". `facts` are details to display with the activity.
+        """
         if self._timeline is not None and self._timeline.covers(step):
             hidden = kind == "exchange"
             self._timeline.add(Slice(worker, kind, step, start, end, facts or {}, hidden))
 
     def state(self) -> dict[str, Any]:
-        """Return the state between two calls of `run` for `restore`, as plain numbers and lists."""
+        """Return the queue's state for a checkpoint, as plain numbers and lists.
+
+        Call this only between two calls of `run`.
+        """
         state = {name: getattr(self, f"_{name}") for name in STATE + self.remembers}
         return copy.deepcopy(state) | {"time_s": self.time_s}
 
     def restore(self, state: dict[str, Any]) -> None:
+        """Load a state that the method `state` has returned."""
         self.time_s = state["time_s"]
         for name in STATE + self.remembers:
             setattr(self, f"_{name}", copy.deepcopy(state[name]))

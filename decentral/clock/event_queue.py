@@ -49,10 +49,10 @@ class EventQueue(EventHeap):
         self._ready = [0.0] * self._n  # when its exchanges before the last round are over
 
     def run(self, stop: int, together: bool = False) -> list[AsyncEvent]:
-        """Return the next events in order, until a total of n * `stop` gradients has finished.
+        """Return the next events in order, until n * `stop` gradients have finished in total.
 
-        Work in flight continues in the next call. With `together`, as before a global average, it
-        is finished instead, and no further gradient starts.
+        By default, gradients and exchanges in flight continue in the next call. If `together` is
+        True, as before a global average, they finish in this call and no further gradient starts.
         """
         target = self._n * stop
         async_events: list[AsyncEvent] = []
@@ -74,10 +74,14 @@ class EventQueue(EventHeap):
         return async_events
 
     def _ranges(self, workers: range) -> Sequence[range]:
+        """Return the valid range of an event's only argument, the partner's worker id."""
         return [workers]  # the partner in an exchange; 0 in other events
 
     def _start(self, worker: int, now: float) -> None:
-        """Schedule the end of a worker's gradient, and the rounds that its start triggers."""
+        """Start a gradient of `worker` at time `now`, and schedule its end.
+
+        Also schedule any round of pairwise exchanges that becomes due with this gradient.
+        """
         n, before = self._n, self._started
         end = self._start_step(worker, now)
         self._plan(end, "finish", worker, 0)

@@ -111,7 +111,7 @@ class Links:
         return self._nodes is not None and self._nodes.of[i] == self._nodes.of[j]
 
     def _edge(self, graph: nx.Graph, u: int, v: int) -> Link:
-        """Return the link of edge (u, v), with the network's defaults for missing attributes."""
+        """Return the (latency, bandwidth) of edge (u, v), using defaults for missing attributes."""
         edge = graph.edges[u, v]
         latency_s, bandwidth = self._default
         if self._nodes is not None and self.share_node(u, v):
@@ -123,14 +123,19 @@ class Links:
         return latency_s, bandwidth
 
     def direct(self, pairs: Sequence[Pair]) -> list[Link]:
-        """Return the cable of each pair (i, j), or its link from `between` if it has no cable."""
+        """Return the (latency, bandwidth) of each pair of workers, preferring a direct cable.
+
+        A pair without a cable gets the link from `between`: normally the path of least latency.
+        """
         others = iter(self.between([pair for pair in pairs if pair not in self.cables]))
         return [self.cables.get(pair) or next(others) for pair in pairs]
 
     def between(self, pairs: Sequence[Pair]) -> list[Link]:
-        """Return the link of each pair (i, j): the path of least latency, given a cluster graph.
+        """Return the (latency, bandwidth) between each pair of workers.
 
-        One call with many pairs is much faster than a call for each pair.
+        Workers on one node use the node's internal link. Others use the path of least latency in
+        the cluster graph, or the default link if there is no graph. One call with many pairs is
+        much faster than a call for each pair.
         """
         near = self._nodes.link if self._nodes else self._default
         if self._paths is not None:
@@ -142,17 +147,23 @@ class Links:
         ]
 
     def hop(self, i: int, j: int, link: Link) -> Hop:
-        """Return the cost of sending from worker `i` to worker `j` over `link`."""
+        """Return the latency, time per byte and round trip from worker `i` to `j` over `link`."""
         return self._hop_over(link, is_near=self.share_node(i, j))
 
     def to_bucket(self, i: int) -> Hop:
-        """Return the cost of worker `i`'s link to the bucket: its fastest cable, or the default."""
+        """Return the latency, time per byte and round trip from worker `i` to the bucket.
+
+        The worker uses its fastest cable, or the default link if it has no cable.
+        """
         outgoing = [link for (u, _), link in self.cables.items() if u == i]
         link = max(outgoing, key=lambda link: link[1], default=self._default)
         return self._hop_over(link)
 
     def _hop_over(self, link: Link, is_near: bool = False) -> Hop:
-        """Return the cost of sending over `link`, including TCP's limit unless `is_near`."""
+        """Return the latency, time per byte and round trip of `link`.
+
+        TCP's throughput limit applies unless `is_near`, which means that both ends share a node.
+        """
         latency_s, bandwidth = link
         round_trip_s = 0.0 if is_near else self.latencies * latency_s
         return Hop(latency_s, max(1 / bandwidth, self.byte_s * round_trip_s), round_trip_s)
@@ -160,9 +171,10 @@ class Links:
     def all_reduce_s(
         self, size: float, chosen: AllReduce, members: list[int], halved: int = 0
     ) -> float:
-        """Return the seconds of an all-reduce of `size` bytes over `members`.
+        """Return the seconds of an all-reduce of `size` bytes over the workers `members`.
 
-        `halved` is how often a preceding pause has halved the TCP windows: see `slow_start_s`.
+        `chosen` selects the algorithm: ring, tree or hierarchical. `halved` is how often TCP has
+        halved its congestion window in the preceding idle time.
         """
         groups = self._nodes.groups(members) if self._nodes else [[i] for i in members]
         if chosen.kind == "tree":
@@ -180,7 +192,10 @@ class Links:
         return inside + over + back
 
     def direct_s(self, size: float, members: list[int], halved: int = 0) -> float:
-        """Return the seconds in which all `members` send `size` bytes to each other at once."""
+        """Return the seconds in which all `members` send `size` bytes to each other at once.
+
+        `halved` is how often TCP has halved its congestion window in the preceding idle time.
+        """
         n = len(members)
         if n == 1:
             return 0.0
@@ -191,11 +206,13 @@ class Links:
     def ring_s(
         self, size: float, ring: list[int], measured: float | None, halved: int = 0
     ) -> float:
-        """Return the seconds of an all-reduce of `size` bytes around `ring`.
+        """Return the seconds of a ring all-reduce, which has 2 (n-1) rounds of size / n bytes.
 
-        In each of 2 (n-1) rounds, each member sends an n-th of the message to the next. So a part
-        goes twice around the ring except for two hops, and the slowest part sets the time.
-        `measured` is as in `_hops`, and `halved` as in `all_reduce_s`.
+        Args:
+            size: Bytes to reduce.
+            ring: The n workers, in ring order.
+            measured: The measured bytes per second between nodes, or None to use the links' own.
+            halved: How often TCP has halved its congestion window in the preceding idle time.
         """
         n = len(ring)
         if n == 1:
@@ -210,16 +227,16 @@ class Links:
     ) -> float:
         """Return the seconds of the pipelined all-reduce of network/tcp/pipelined.py.
 
-        Each piece is forwarded when it arrives. So the time is the longer of two: that of links
-        that send continuously, and that of the last piece through all stages.
+        Each piece of the message is forwarded as soon as it arrives. The result is the longer of
+        the time to send all bytes, and the time until the last piece has passed all stages.
 
         Args:
             size: Bytes to reduce.
             ring: The workers, in ring order.
-            measured: The measured all-reduce bandwidth between nodes, or None.
+            measured: The measured bytes per second between nodes, or None to use the links' own.
             is_direct: If True, there are two stages, each with a message to all other workers.
                 Otherwise there are 2 (n-1) stages around `ring`.
-            halved: How often a preceding pause has halved the TCP windows.
+            halved: How often TCP has halved its congestion window in the preceding idle time.
         """
         n = len(ring)
         stages = 2 if is_direct else 2 * (n - 1)
@@ -240,7 +257,14 @@ class Links:
     def _tree_s(
         self, size: float, measured: float | None, members: list[int], halved: int
     ) -> float:
-        """Return the seconds of an all-reduce up a binomial tree and down again."""
+        """Return the seconds of an all-reduce up a binomial tree and down again.
+
+        Args:
+            size: Bytes to reduce.
+            measured: The measured bytes per second between nodes, or None to use the links' own.
+            members: The workers. The first is the root.
+            halved: How often TCP has halved its congestion window in the preceding idle time.
+        """
         seconds = 0.0
         stride = 1
         while stride < len(members):
@@ -261,11 +285,11 @@ class Links:
         return size / slowest + sum(latency_s for latency_s, _ in links)
 
     def _hops(self, pairs: Sequence[Pair], measured: float | None, at_once: int = 1) -> list[Hop]:
-        """Return the cost of sending between each of `pairs` in an all-reduce.
+        """Return the latency, time per byte and round trip of each of `pairs` in an all-reduce.
 
         Args:
             pairs: The senders and receivers.
-            measured: The measured all-reduce bandwidth between nodes, in bytes per second, or None.
+            measured: The measured bytes per second between nodes, or None to use the links' own.
             at_once: Number of messages that share a worker's link.
         """
         hops = []
@@ -277,7 +301,10 @@ class Links:
         return hops
 
     def _slow_start_s(self, size: float, hops: Sequence[Hop], halved: int) -> float:
-        """Return the longest delay by TCP slow start among messages that start together."""
+        """Return the longest delay that TCP slow start adds to `size` bytes on any of `hops`.
+
+        `halved` is how often TCP has halved its congestion window in the preceding idle time.
+        """
         _, byte_s, round_trip_s = np.array(hops).T
         return float(slow_start_s(size, byte_s, round_trip_s, halved, self.connections).max())
 
@@ -321,7 +348,7 @@ class GossipStep:
         self._share_bandwidth()
 
     def without(self, lost: np.ndarray) -> "GossipStep":
-        """Return a copy without the `lost` messages, bool [k]. The rest share the network cards."""
+        """Return a copy without the messages in the bool mask `lost`, with bandwidths updated."""
         remaining = copy.copy(self)
         for name in PER_MESSAGE:
             setattr(remaining, name, getattr(self, name)[~lost])
@@ -329,7 +356,7 @@ class GossipStep:
         return remaining
 
     def _share_bandwidth(self) -> None:
-        """Compute each message's seconds per byte, from its link and its share of the cards."""
+        """Compute the seconds per byte of each message. Messages share a worker's network card."""
         out, into, card = self._out, self._into, self._card
         sent, received = (np.bincount(ends, minlength=len(card)) for ends in (out, into))
         shares = [self._bandwidth, card[out] / sent[out], card[into] / received[into]]
@@ -353,9 +380,12 @@ class GossipStep:
     def last(
         self, began: np.ndarray, size: float, idle_from: np.ndarray
     ) -> tuple[np.ndarray, np.ndarray]:
-        """Return the start time and the peer of each worker's last message to finish, [n] each.
+        """Return when each worker's last-finishing message started, and its peer, [n] each.
 
-        The arguments are as in `done`.
+        Args:
+            began: When each worker is ready to exchange, [n].
+            size: Bytes per message.
+            idle_from: Since when each worker's connections have been idle, [n].
         """
         start, sent, received = self._times(began, size, idle_from)
         worker = np.concatenate([self.senders, self.receivers])
@@ -369,7 +399,10 @@ class GossipStep:
     def _times(
         self, began: np.ndarray, size: float, idle_from: np.ndarray
     ) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-        """Return the times at which each message starts, has been sent, and has arrived."""
+        """Return the times at which each message of `size` bytes starts, is sent, and arrives.
+
+        `began` is when each worker is ready, and `idle_from` when its connections became idle.
+        """
         start = np.maximum(began[self.senders], began[self.receivers])
         sent = start + size * self._byte_s
         if start.max(initial=0.0) - idle_from.min() > IDLE_S:  # otherwise no TCP window has shrunk
@@ -386,7 +419,10 @@ def _around(ring: list[int]) -> list[Pair]:
 
 
 def _twice_around_s(latencies: list[float]) -> float:
-    """Return the latency of the slowest route that goes twice around a ring, minus two hops."""
+    """Return the total latency of a ring all-reduce, given the latency of each hop of the ring.
+
+    A shard travels 2 (n-1) hops: two laps minus two adjacent hops. The slowest shard counts.
+    """
     spared = min(a + b for a, b in zip(latencies, latencies[1:] + latencies[:1], strict=True))
     return 2 * sum(latencies) - spared
 

@@ -56,6 +56,7 @@ class Paths:
         return [(latency, bandwidth) for latency, bandwidth in links.tolist()]
 
     def _with_networkx(self, i: int, j: int) -> Link:
+        """Return the latency and bandwidth of the least-latency path from node `i` to `j`."""
         path = nx.shortest_path(self._graph, i, j, weight=lambda u, v, _: self._cables[u, v][0])
         links = (self._cables[ends] for ends in itertools.pairwise(path))
         latencies, bandwidths = zip(*links, strict=True)
@@ -63,12 +64,14 @@ class Paths:
 
     @cached_property
     def _arrays(self) -> Cables:
+        """The graph's cables as arrays, for searching many paths at once."""
         ends, links = np.array(list(self._cables)), np.array(list(self._cables.values()), float)
         links[:, 0] = np.maximum(links[:, 0], MIN_LATENCY_S)
         return Cables(len(self._graph), ends, links, not self._graph.is_directed())
 
     @cached_property
     def _bidirectional(self) -> "_Bidirectional":
+        """The shortest-path search that starts from both ends of many pairs at once."""
         return _Bidirectional(self._arrays)
 
 
@@ -88,9 +91,10 @@ class _Bidirectional:
         self._last_cable = np.empty(size, dtype=np.int32)  # of that path
 
     def search(self, pairs: np.ndarray, max_cables: int) -> np.ndarray:
-        """Return the latency and the bandwidth of the best path for each of `pairs`, [k, 2].
+        """Return the latency and bandwidth of the least-latency path for each of `pairs`, [k, 2].
 
-        The latency is infinite if the search exceeded `max_cables` visited cables, or MAX_HOPS.
+        A pair's search gives up after visiting `max_cables` cables, or after MAX_HOPS hops. Its
+        latency is then infinite.
         """
         k, width, first = len(pairs), self._cables.n, self._cables.first
         places = (width * np.arange(k)[:, None] + 2 * pairs + [0, 1]).ravel()
@@ -120,7 +124,13 @@ class _Bidirectional:
         return np.stack([shortest, bandwidth], axis=1)
 
     def _hop(self, places: np.ndarray, node: np.ndarray, counts: np.ndarray) -> np.ndarray:
-        """Follow `counts` cables from each place, and return the places whose path has improved."""
+        """Extend the searches by one hop, and return the table indices that got a shorter path.
+
+        Args:
+            places: The frontier, as indices into the table with an entry per search and node.
+            node: The graph node of each index in `places`.
+            counts: Number of outgoing cables to follow from each of those nodes.
+        """
         cables, before = self._cables, np.cumsum(counts) - counts
         cable = np.repeat(cables.first[node] - before, counts) + np.arange(counts.sum())
         to = np.repeat(places - node, counts) + cables.end[cable]
@@ -133,7 +143,10 @@ class _Bidirectional:
         return to[self._last_cable[to] == cable]  # of equal paths, one is kept
 
     def _bandwidth_to(self, places: np.ndarray) -> np.ndarray:
-        """Return the bandwidth of the best path to each of `places`."""
+        """Return the bottleneck bandwidth of the best path found to each of `places`.
+
+        `places` are indices into the table that has an entry per search and node.
+        """
         cables, bandwidth = self._cables, np.full(places.shape, np.inf)
         while (continues := (cable := self._last_cable[places]) >= 0).any():
             np.minimum(bandwidth, cables.bandwidth[cable], out=bandwidth, where=continues)
@@ -142,11 +155,11 @@ class _Bidirectional:
 
 
 def _through_separators(cables: Cables, pairs: np.ndarray) -> np.ndarray:
-    """Return the latency and the bandwidth of the best path for each of `pairs`, [k, 2].
+    """Return the latency and bandwidth of the least-latency path for each of `pairs`, [k, 2].
 
-    A path either crosses the separator, or stays in one of the parts that remain without it. One
-    search from each node of the separator covers the first case for all pairs. Then each part is
-    treated in the same way.
+    This divides the graph at a separator, a small set of nodes whose removal splits it into parts.
+    One search from each separator node finds all paths that cross the separator. Paths that stay
+    inside one part are found by dividing that part in the same way.
     """
     links = np.full((len(pairs), 2), np.inf)
     # For each part: its cables, its pairs in its own numbering, and their rows in `links`.

@@ -61,7 +61,7 @@ class SiteQueue(EventHeap):
 
     @property
     def rounds(self) -> int:
-        """Number of closed rounds of the first fragment."""
+        """Number of completed rounds of the first fragment (part) of the model."""
         return self._rounds[0]
 
     @property
@@ -70,11 +70,10 @@ class SiteQueue(EventHeap):
         return self._counted / max(1, sum(self._rounds))
 
     def run(self, stop: int, together: bool = False) -> Iterator[AsyncEvent]:
-        """Yield the next events in order, until a total of n * `stop` steps has finished.
+        """Yield the next events in order, until the n sites have done n * `stop` steps in total.
 
-        A step includes the wait for a round, unless other workers must keep training before the
-        round
-        closes. `together` must be False, because sites never average at a common step.
+        Sites that then wait for a round also finish waiting, unless another site would finish a
+        step first. `together` must be False, because sites never average at a common step.
         """
         assert not together
         if not self._planned:
@@ -109,10 +108,14 @@ class SiteQueue(EventHeap):
                     yield from self._exchange(worker, now)
 
     def _ranges(self, workers: range) -> Sequence[range]:
+        """Return the valid range of an event's only argument, a sequence number."""
         return (range(sys.maxsize),)  # the number of a call
 
     def _exchange(self, worker: int, now: float) -> Iterator[AsyncEvent]:
-        """Let `worker` apply and send what is due, then schedule its next step unless it waits."""
+        """Yield an "exchange" event if `worker` has a round to apply or a contribution to send.
+
+        Then schedule the worker's next step, unless it must wait for a round.
+        """
         site, since = self._sites[worker], self._blocked_s[worker]
         if site.has_news:
             yield AsyncEvent("exchange", worker, 0, self._started / self._n)
@@ -126,7 +129,7 @@ class SiteQueue(EventHeap):
         self._plan(now, "start", worker, 0)
 
     def _advance(self, worker: int, now: float) -> None:
-        """Run the bucket requests that a site has due, and schedule its next "advance" event."""
+        """Run the bucket requests that are due for `worker`, and schedule its next requests."""
         site, store = self._sites[worker], self._stores[worker]
         transfers = any(each.due_s() == -math.inf for each in site.rounds)
         pause_s = site.advance()
@@ -142,6 +145,6 @@ class SiteQueue(EventHeap):
                 self._counted += len(closed.counted)
 
     def _plan_advance(self, worker: int, time_s: float) -> None:
-        """Schedule an "advance" event for `worker`, which supersedes any earlier one."""
+        """Schedule the next bucket requests of `worker` at `time_s`, replacing any earlier plan."""
         self._calls[worker] += 1
         self._plan(time_s, "advance", worker, self._calls[worker])

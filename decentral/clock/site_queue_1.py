@@ -82,7 +82,7 @@ class SiteQueue1(EventHeap):
 
     @property
     def rounds(self) -> int:
-        """Number of closed rounds of the first fragment."""
+        """Number of completed rounds of the first fragment (part) of the model."""
         return self._open[0]
 
     @property
@@ -91,11 +91,10 @@ class SiteQueue1(EventHeap):
         return self._counted / max(1, sum(self._open))
 
     def run(self, stop: int, together: bool = False) -> list[AsyncEvent]:
-        """Return the next events in order, until a total of n * `stop` steps has finished.
+        """Return the next events in order, until the n sites have done n * `stop` steps in total.
 
-        A step includes the wait for a round, unless other workers must keep training before the
-        round
-        closes. `together` must be False, because sites never average at a common step.
+        Sites that then wait for a round also finish waiting, unless another site would finish a
+        step first. `together` must be False, because sites never average at a common step.
         """
         assert not together
         target = self._n * stop
@@ -135,9 +134,11 @@ class SiteQueue1(EventHeap):
         return async_events
 
     def _ranges(self, workers: range) -> Sequence[range]:
+        """Return the valid ranges of an event's two arguments: model fragment, and round."""
         return range(len(self._open)), range(sys.maxsize)  # a fragment and its round, or 0
 
     def _start(self, worker: int, now: float) -> None:
+        """Start a step of `worker` at time `now`, and schedule its end."""
         step = self._of_each[worker]
         end = self._start_step(worker, now)
         self._add_to_timeline(worker, "compute", step, now, end)
@@ -146,9 +147,10 @@ class SiteQueue1(EventHeap):
     def _exchange(
         self, worker: int, now: float, first: int, async_events: list[AsyncEvent]
     ) -> None:
-        """Apply closed rounds and send due contributions, for the fragments from `first` on.
+        """Let `worker` apply the completed rounds and send the contributions that are due.
 
-        Then schedule the worker's next step, unless it must wait for a round.
+        This covers the model's fragments from index `first` on, and appends to `async_events`. It
+        then schedules the worker's next step, unless the worker must wait for a round.
         """
         for fragment in range(first, len(self._open)):
             self._take(worker, fragment, now, async_events)
@@ -165,7 +167,10 @@ class SiteQueue1(EventHeap):
         self._plan(now, "start", worker, 0, 0)
 
     def _send(self, worker: int, fragment: int, now: float, async_events: list[AsyncEvent]) -> None:
-        """Start the upload of a worker's contribution, and schedule its arrival."""
+        """Start uploading the update of `worker` to a model `fragment`; schedule its arrival.
+
+        A "send" event is appended to `async_events`.
+        """
         turn, number = self._turns[worker][fragment], self._rounds[worker][fragment]
         turn.steps, turn.is_sent = 0, True
         async_events.append(AsyncEvent("send", worker, fragment, self._started / self._n, number))
@@ -177,7 +182,10 @@ class SiteQueue1(EventHeap):
         self._add_to_timeline(worker, "exchange", self._of_each[worker], began, end)
 
     def _arrive(self, worker: int, fragment: int, now: float) -> None:
-        """Record an uploaded contribution. At the quorum, schedule checks to close the round."""
+        """Record that the contribution of `worker` to a model `fragment` has been uploaded.
+
+        If it completes the quorum, schedule the checks for whether the round can close.
+        """
         contributors = self._there[fragment]
         contributors.append(worker)
         self._coming[fragment] -= 1
@@ -187,7 +195,10 @@ class SiteQueue1(EventHeap):
                 self._plan(since + wait_s, "look", 0, fragment, self._open[fragment])
 
     def _close(self, fragment: int, now: float, async_events: list[AsyncEvent]) -> None:
-        """Close the open round of a fragment, if it is complete, and let all workers read it."""
+        """Close the round of a model `fragment` if it has a quorum and its waiting time is over.
+
+        This starts every worker's download, and appends a "count" event per contributor.
+        """
         ready_s = self._ready_s[fragment]
         contributors = {*self._there[fragment]}
         number = self._open[fragment]
@@ -213,7 +224,10 @@ class SiteQueue1(EventHeap):
         self._ready_s[fragment] = NEVER
 
     def _take(self, worker: int, fragment: int, now: float, async_events: list[AsyncEvent]) -> None:
-        """Apply the closed rounds of `fragment` that `worker` has downloaded by `now`."""
+        """Append a "take" (apply) event for each round that `worker` has downloaded by `now`.
+
+        Only the rounds of the model fragment with index `fragment` are considered.
+        """
         closed_s = self._closed_s[worker][fragment]
         while closed_s and closed_s[0] <= now:
             closed_s.pop(0)
@@ -225,9 +239,11 @@ class SiteQueue1(EventHeap):
             self._turns[worker][fragment].is_sent = False
 
     def state(self) -> dict[str, Any]:
+        """Return the queue's state for a checkpoint, including the workers' sending schedules."""
         turns = [[[t.steps, t.is_sent] for t in turns] for turns in self._turns]
         return super().state() | {"turns": turns}
 
     def restore(self, state: dict[str, Any]) -> None:
+        """Load a state that the method `state` has returned."""
         super().restore(state)
         self._turns = [[Turn(*each) for each in turns] for turns in state["turns"]]

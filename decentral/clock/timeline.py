@@ -35,12 +35,13 @@ class Timeline:
         self._first: int | None = None
 
     def covers(self, step: int) -> bool:
-        """Return whether `step` is recorded. The first call sets the first recorded step."""
+        """Return whether `step` is recorded. The recording begins at the first call's `step`."""
         if self._first is None:
             self._first = step
         return step < self._first + self._steps
 
     def add(self, *slices: Slice) -> None:
+        """Record the activities `slices`, skipping those of zero duration."""
         self.slices += [slice for slice in slices if slice.end_s > slice.start_s]
 
     def trace(self) -> dict[str, Any]:
@@ -77,4 +78,5 @@ class Timeline:
 
 
 def _metadata_event(kind: str, process: int, thread: int, **facts: Any) -> dict[str, Any]:
+    """Return a Trace Event Format entry that names or orders a track. `facts` are its args."""
     return {"name": kind, "ph": "M", "pid": process, "tid": thread, "args": facts}
