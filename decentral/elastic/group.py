@@ -28,7 +28,7 @@ class Trainee(Protocol):
         ...
 
     def transfer_state(self, assignment: Assignment, comm: PeerComm) -> None:
-        """Switch to `comm`, send new workers their state, and take a pending global average."""
+        """Switch to `comm`, send the training state to new workers, and redo a failed average."""
         ...
 
     def has_failed(self) -> bool:
@@ -92,13 +92,12 @@ class ElasticGroup:
         """Run the collective `exchange`, and repeat it with the remaining workers if it fails.
 
         Args:
-            purpose: The label of the exchange, for `PeerComm.doing`.
+            purpose: A label that all workers must agree on, such as "save".
             exchange: The function that communicates with all workers.
 
         Returns:
-            The result of `exchange`, and whether it covers all workers. The flag is False if the
-            peers
-            are at a different point of the run; the result then covers only this worker.
+            The result of `exchange`, and whether it covers all workers. If the peers are at another
+            point of the run, the flag is False and the result covers only this worker.
         """
         while True:
             assert self.comm is not None, "a rendezvous comes first"

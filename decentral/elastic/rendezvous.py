@@ -59,8 +59,7 @@ class RendezvousClient:
 
     Args:
         local_rank: The index of the process within its worker. The process connects to the
-            processes
-            with the same index in other workers.
+            processes with the same index in other workers.
         channel: The control channel to the driver.
         store: The store in which processes find each other.
         alerts: A second connection to the same store, on which a background thread blocks.
@@ -117,7 +116,7 @@ class RendezvousClient:
             self._nccl_groups.pop().abort()
 
     def end(self) -> None:
-        """Close all connections and the probe port; no further rendezvous is possible."""
+        """Close all connections and the listening socket. No further rendezvous is possible."""
         self.close()
         if self._port is not None:
             self._port.close()
@@ -177,15 +176,14 @@ class RendezvousClient:
         """Open the process groups of the members of `assignment`.
 
         Args:
-            assignment: The driver's answer.
-            worker: The number of this process's worker.
+            assignment: The driver's list of the workers that train together from now on.
+            worker: The id of this process's worker.
             groups: The ranks in each subgroup.
             backend: "gloo" or "nccl".
 
         Returns:
-            The group of all members and the subgroup of `worker` (None without subgroups), or None
-            if the
-            members cannot connect.
+            The group of all members, and the subgroup of `worker` (None without subgroups).
+            Returns None instead of the pair if the members cannot connect.
         """
         rank, n = assignment.members.index(worker), len(assignment.members)
         self._unreachable = {}
@@ -219,7 +217,10 @@ class RendezvousClient:
             return None
 
     def _find_unreachable(self, assignment: Assignment, store: dist.Store) -> None:
-        """Probe the port of each member that tried to connect, and record the unreachable ones."""
+        """Record which members of `assignment` this process cannot reach over TCP, and why.
+
+        Only members that have published their address in `store` are tested.
+        """
         ports = {}
         for rank, worker in enumerate(assignment.members):
             if store.check([key := f"port/{rank}"]):
@@ -230,7 +231,7 @@ class RendezvousClient:
             self._unreachable = {worker: why for worker, why in reasons if why is not None}
 
     def store_of(self, assignment: Assignment) -> dist.Store:
-        """Return the store shared by the members' processes with this local rank."""
+        """Return this rendezvous's part of the store, for processes with the same local rank."""
         return dist.PrefixStore(f"rendezvous/{assignment.number}/{self._local_rank}", self._store)
 
     def report_joined(self) -> None:
@@ -239,10 +240,10 @@ class RendezvousClient:
             self._channel.send(kind="joined")
 
     def begin(self, assignment: Assignment) -> None:
-        """Adopt `assignment`, and start a thread that watches for the driver's alerts.
+        """Make `assignment` the current membership, and watch for failures in a thread.
 
-        If a member fails, the thread closes the connections, because peers may be blocked on that
-        member.
+        If the driver reports a failed member, the thread closes this process's connections. That
+        ends any exchange that is blocked on the failed member.
         """
         number = self.number = assignment.number
         connections, nccl_groups = self._connections, self._nccl_groups
@@ -267,10 +268,10 @@ class RendezvousClient:
 
 
 def ending_key(number: int) -> str:
-    """Return the store key that asks the members of rendezvous `number` to hold another."""
+    """Return the store key that the driver sets to request the rendezvous after number `number`."""
     return f"rendezvous/{number}/ends"
 
 
 def failure_key(number: int) -> str:
-    """Return the store key that the driver sets, after `ending_key`, if a member has failed."""
+    """Return the store key that the driver sets if a member of rendezvous `number` has failed."""
     return f"rendezvous/{number}/failed"

@@ -152,12 +152,11 @@ class RendezvousServer(Generic[G]):
                 yield participant, message
 
     def complete_rendezvous(self) -> dict[int, str]:
-        """Send the workers their assignment if all of them are waiting.
+        """Tell the workers who trains together from now on, if all of them are waiting.
 
         Returns:
-            The reason for each worker that must be dropped because its node and another node cannot
-            reach
-            each other. If there is such a worker, no assignment is sent yet.
+            {worker: reason} for the workers to drop because two nodes cannot reach each other. If
+            it is not empty, the workers have not been answered yet.
         """
         if any(not self.participants[worker].is_waiting for worker in self.awaited):
             return {}
@@ -228,11 +227,10 @@ class RendezvousServer(Generic[G]):
         return {}
 
     def _partitioned_workers(self, participants: Sequence[G]) -> dict[int, str]:
-        """If two nodes cannot reach each other, return the workers to drop, each with the reason.
+        """Return {worker: reason} for the workers to drop if two nodes cannot reach each other.
 
-        The workers of one node are dropped: the node with more failed connections or, on a tie, the
-        node
-        that has only new workers.
+        All workers of one node are dropped: the node of the worker with the most failed
+        connections. On a tie, a node that has only new workers is preferred.
         """
         known = {participant.worker: participant for participant in participants}
         cut = {
@@ -284,12 +282,15 @@ class RendezvousServer(Generic[G]):
             self.disconnect()
 
     def disconnect(self) -> None:
-        """Close the connections of all workers, because some may be blocked on a failed peer."""
+        """Tell all workers to close their connections to each other and join a rendezvous.
+
+        This releases workers that are blocked on a failed peer.
+        """
         self.request_rendezvous()
         self._store.set(failure_key(self._generation), "")
 
     def overdue(self) -> list[tuple[G, float]]:
-        """Return each worker that is overdue at the rendezvous, with its peers' waiting time."""
+        """Return (worker, seconds its peers have waited) for each worker late for a rendezvous."""
         active = [
             participant for participant in self.participants.values() if participant.has_state
         ]
@@ -307,7 +308,10 @@ class RendezvousServer(Generic[G]):
 
 
 def require_same(first: int, expected: dict[str, Any], worker: int, same: dict[str, Any]) -> None:
-    """Raise WorkerError if two workers have called `wrap` with different arguments."""
+    """Raise WorkerError if two workers have called `wrap` with different arguments.
+
+    Worker `first` has passed the arguments `expected`, and worker `worker` has passed `same`.
+    """
     for name in differing(expected, same):
         raise WorkerError(
             f"all workers must call wrap with the same method, topology and model, but {name} is"
