@@ -38,7 +38,10 @@ class MachineExchanges:
         gloo.never_preempt()
 
     def start_scatter(self, messages: Tensor, step: int) -> Pending:
-        """Send row j of `messages` to machine j. The result has a row from each machine."""
+        """Start sending row j of `messages` to machine j. `step` is unused.
+
+        The returned function waits, and returns one row from each machine.
+        """
         sent = messages.to(self._device)
         # Each machine begins with the next one, so that they do not all send to the same one.
         others = [(self._number + shift) % self.n for shift in range(1, self.n)]
@@ -62,5 +65,8 @@ class MachineExchanges:
         return finish
 
     def start_gather(self, message: Tensor, step: int) -> Pending:
-        """Send `message` to all machines. The result has a row from each machine."""
+        """Start sending `message` to all machines. `step` is unused.
+
+        The returned function waits, and returns one row from each machine.
+        """
         return self.start_scatter(message.expand(self.n, -1), step)

@@ -15,9 +15,11 @@ class CompressGradients(TrainerCallback):
         self._compression = compression
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **others: Any) -> None:
+        """Register the gradient compression hook with the Trainer's DDP model."""
         model: Any = self._trainer.model_wrapped
         self._compression.register(model)
 
 
 def add_callback(trainer: Trainer, compression: GradientCompression) -> None:
+    """Add a callback to `trainer` that enables `compression` when training begins."""
     trainer.add_callback(CompressGradients(trainer, compression))

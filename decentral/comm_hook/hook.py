@@ -118,11 +118,11 @@ class _Reducer:
     def connect(
         self, ddp: DistributedDataParallel, labels: dict[int, int]
     ) -> MachineExchanges | None:
-        """Set up communication within and between machines, given each rank's machine label.
+        """Set up communication within and between machines. `labels` maps rank to machine.
 
         Returns:
-            The exchanges between machines on a machine's first process. None on other processes,
-            and if there is only one machine.
+            On each machine's first process, the object that sends to other machines. None on the
+            other processes, and if there is only one machine.
         """
         machines: dict[int, list[int]] = {}
         for rank, label in labels.items():
@@ -151,7 +151,10 @@ class _Reducer:
         return self._exchanges
 
     def reduce(self, bucket: dist.GradBucket) -> Future[Tensor]:
-        """Start to average a bucket. The last bucket of a backward pass completes all of them."""
+        """Start averaging a DDP gradient bucket, and return a future for the mean.
+
+        The call for the last bucket of a backward pass also finishes all pending averages.
+        """
         assert self._group is not None, "compress_gradients has raised an error"
         buffer = bucket.buffer()
         if bucket.index() == 0:
@@ -172,7 +175,12 @@ class _Reducer:
         return future
 
     def _start(self, bucket: dist.GradBucket) -> list[Iterator[None]]:
-        """Sum a bucket within the machine, and start averaging its chunks between machines."""
+        """Sum a gradient bucket within the machine, and start averaging it between machines.
+
+        Returns:
+            A generator per chunk of the bucket; each `next` runs one more stage of its average.
+            The list is empty except on the machine's first process.
+        """
         assert self._group is not None
         buffer = bucket.buffer()
         if self._machines < self._group.size():  # weight machines by their number of processes
@@ -221,6 +229,7 @@ def _quantized_mean(reducer: _Reducer, bucket: dist.GradBucket) -> Future[Tensor
 
 
 def _register_hook(ddp: DistributedDataParallel, reducer: _Reducer) -> None:
+    """Register the quantizing hook with `ddp`. Raise UserError if it already has a hook."""
     try:
         ddp.register_comm_hook(reducer, _quantized_mean)
     except RuntimeError as error:
@@ -231,7 +240,7 @@ def _register_hook(ddp: DistributedDataParallel, reducer: _Reducer) -> None:
 
 
 def _advance(means: list[Iterator[None]]) -> None:
-    """Run the next stage of each `average_in_stages` generator in `means`."""
+    """Run the next stage (send, average or write back) of each quantized average in `means`."""
     for mean in means:
         next(mean, None)
 
@@ -242,7 +251,11 @@ def _real_shape(parameter: Tensor) -> tuple[int, ...]:
 
 
 def _gather(ddp: DistributedDataParallel, *values: int) -> list[dict[int, int]]:
-    """All-gather integers among the processes of `ddp`, as one {global rank: value} per value."""
+    """All-gather the integers `values` among the processes of `ddp`.
+
+    Returns:
+        For each of `values`, a dict from global rank to that rank's integer.
+    """
     local = torch.tensor(values, device=ddp.device)
     ranks = dist.get_process_group_ranks(ddp.process_group)
     rows = [torch.empty_like(local) for _ in ranks]
@@ -251,7 +264,10 @@ def _gather(ddp: DistributedDataParallel, *values: int) -> list[dict[int, int]]:
 
 
 def _check_same_bits(bits: dict[int, int]) -> None:
-    """Raise UserError unless all ranks have the same bits. 0 stands for a rank with an error."""
+    """Raise UserError unless all ranks quantize to the same number of bits.
+
+    `bits` maps each rank to its setting, or to 0 if its setup has failed, which also raises.
+    """
     examples = {value: rank for rank, value in reversed(bits.items())}
     if 0 in examples:
         raise UserError(f"compress_gradients has failed on rank {examples[0]}; see its error")

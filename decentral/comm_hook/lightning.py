@@ -13,9 +13,11 @@ class CompressGradients(Callback):
         self._compression = compression
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
+        """Register the gradient compression hook with the Trainer's DDP model."""
         self._compression.register(trainer.strategy.model)
 
 
 def add_callback(trainer: Any, compression: GradientCompression) -> None:
+    """Add a callback to `trainer` that enables `compression` when training starts."""
     # Not at the end: the callbacks that save checkpoints must stay the last.
     trainer.callbacks.insert(0, CompressGradients(compression))
