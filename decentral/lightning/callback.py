@@ -77,6 +77,7 @@ class Average(Callback):
         return self._fit.training.optimizer
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
+        """Reset the callback and validate the Trainer's settings, if `stage` is "fit"."""
         if stage != "fit":
             return
         self._replaced.release()
@@ -86,29 +87,34 @@ class Average(Callback):
             stop_broadcasts(trainer, self._replaced)
 
     def on_load_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
+        """Read from `checkpoint` the name of the folder that holds the workers' states."""
         self._folder_name = checkpoint.get(KEY)
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
+        """Wrap the optimizers, and restore the workers' states if resuming."""
         check_optimizers(trainer, pl_module)
         self._fit = _Fit(self._arguments, trainer, self._replaced, self._folder_name)
 
     def on_train_batch_start(
         self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int
     ) -> None:
+        """Count the tokens in `batch`, if this is a site of a run with a fixed length."""
         assert self._fit is not None, "the training has started"
         self._fit.begin_batch(batch)
 
     def on_train_batch_end(
         self, trainer: Any, pl_module: Any, outputs: Any, batch: Any, batch_idx: int
     ) -> None:
+        """Finish the training step, if an optimizer has stepped in this batch."""
         assert self._fit is not None, "the training has started"
         self._fit.end_batch()
 
     def teardown(self, trainer: Any, pl_module: Any, stage: str) -> None:
+        """Restore the Lightning methods that this callback has overridden."""
         self._replaced.release()
 
     def __getstate__(self) -> dict[str, Any]:
-        """Omit the last `fit`, because Lightning may pickle the callback for new processes."""
+        """Return the state to pickle for new processes, without that of the last `trainer.fit`."""
         return vars(self) | {"_replaced": Replaced(), "_fit": None}
 
 
@@ -117,6 +123,12 @@ class _Fit:
 
     The trainer keeps the user's optimizers, for its schedulers and other callbacks, but their steps
     are routed through the wrapped optimizer.
+
+    Args:
+        arguments: The arguments for `decentral.wrap`.
+        trainer: Lightning's Trainer.
+        replaced: Records the overridden methods, so that they can be restored.
+        folder_name: The folder of the workers' states that a resumed checkpoint names, or None.
     """
 
     def __init__(
@@ -161,14 +173,20 @@ class _Fit:
     # Training steps.
 
     def begin_batch(self, batch: Any) -> None:
+        """Count the tokens in `batch`, if this is a site of a run with a fixed length."""
         if self._job is not None:
             self.training.optimizer.add_batch(tokens=self._job.tokens_in(batch))
 
     def _before_backward(self, pre_backward: Callable[[Tensor], None], loss: Tensor) -> None:
+        """Record `loss` for the next optimizer step, then call Lightning's `pre_backward`."""
         self.training.optimizer.add_batch(loss)  # the loss is not yet scaled by a GradScaler
         pre_backward(loss)
 
     def _step(self, step: Callable[..., Any], optimizer: Any, *args: Any, **kwargs: Any) -> Any:
+        """Call `step`, Lightning's original `optimizer_step`, with the wrapped optimizer.
+
+        If the user has several optimizers, `optimizer` is passed on unchanged instead.
+        """
         if optimizer not in self._optimizers:
             raise optimizer_was_replaced()
         self._is_in_step = self._has_stepped = True
@@ -180,7 +198,11 @@ class _Fit:
             self._is_in_step = False
 
     def _on_optimizer_step(self, *_: Any) -> None:
-        """Record a step of a user's optimizer, or raise if the only one has bypassed Lightning."""
+        """Check a step of a user's optimizer, as its step pre-hook.
+
+        With several optimizers, record that a step took place. With a single optimizer, raise
+        UserError if the step bypasses Lightning, because the workers would then not average.
+        """
         if self._follows_loop:
             self._has_stepped = True
         elif not self._is_in_step:
@@ -191,6 +213,11 @@ class _Fit:
             )
 
     def end_batch(self) -> None:
+        """Finish the training step, if an optimizer has stepped in this batch.
+
+        With several optimizers, the workers average here. On a site of a run with a fixed length,
+        this also sets the next learning rate, and stops the trainer when the run is over.
+        """
         if [*self._trainer.optimizers] != self._optimizers:
             raise optimizer_was_replaced()
         has_stepped, self._has_stepped = self._has_stepped, False
@@ -220,11 +247,15 @@ class _Fit:
     # Hooks that run with the averaged model.
 
     def _validate(self, run: Callable[[], Any]) -> Any:
+        """Call `run`, Lightning's validation loop, with the mean of all workers' models."""
         with self._averaged():
             return run()
 
     def _end_epoch(self, run_hooks: Callable[[], None]) -> None:
-        """Run the `on_train_epoch_end` hooks, on the averaged model if any may use weights."""
+        """Run the `on_train_epoch_end` hooks by calling `run_hooks`.
+
+        If a user's hook or ModelPruning may use the weights, the hooks see the averaged model.
+        """
         callbacks = self._trainer.callbacks
         owners = [self._trainer.lightning_module, *callbacks]
         uses_weights = has_user_hook(owners, "on_train_epoch_end") or any(
@@ -246,14 +277,20 @@ class _Fit:
 
     @property
     def _copies(self) -> list[Any]:
-        """The models of WeightAveraging callbacks, to average too. Sites keep their own."""
+        """The models of WeightAveraging callbacks, which are also averaged over the workers.
+
+        The list is empty when training across sites.
+        """
         averaging = [each for each in self._trainer.callbacks if is_a(each, "WeightAveraging")]
         return [] if self.training.site else [each._average_model for each in averaging]
 
     # Runs through a bucket with `total_steps` or `total_tokens`.
 
     def _follow_job(self, site: SiteStrategy, replaced: Replaced) -> None:
-        """Let the run across sites control the trainer's batches, learning rate and end."""
+        """Make the trainer take its batches, learning rate and end from the multi-site run.
+
+        `replaced` records the Lightning methods that are overridden for this.
+        """
         trainer = self._trainer
         configs = trainer.lr_scheduler_configs
         is_automatic = trainer.lightning_module.automatic_optimization

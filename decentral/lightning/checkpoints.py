@@ -28,9 +28,9 @@ KEY = "decentral_workers"  # the checkpoint's entry that holds the name of the f
 
 
 def folder_of(path: Any, name: str | None) -> Path | None:
-    """Return the expected folder of the workers' states for the checkpoint file at `path`.
+    """Return the folder of the workers' states for the checkpoint file `path` (None if no path).
 
-    `name` is the checkpoint's `KEY` entry, if it has one.
+    `name` is the folder name stored in the checkpoint. Without it, the file's name is used.
     """
     if path is None:
         return None
@@ -77,6 +77,12 @@ class Checkpoints:
         weights_only: bool | None = None,
         storage_options: Any = None,
     ) -> None:
+        """Save a checkpoint of the averaged model, and each worker's state next to it.
+
+        `save` is the original `trainer.save_checkpoint`, which receives the other arguments. Worker
+        states are omitted with `weights_only` and in multi-site runs. After an error or a SLURM
+        signal, only the first worker's model is saved.
+        """
         path = os.fspath(filepath)
         # After an error or a SLURM signal, the workers may be at different steps.
         if self._trainer.interrupted or os.path.basename(path).startswith("hpc_ckpt_"):
@@ -96,6 +102,10 @@ class Checkpoints:
                 self._folder = None
 
     def _save_workers(self, path: str) -> None:
+        """Save each worker's state in a new folder next to the checkpoint file `path`.
+
+        If `path` is a URL, only log a warning.
+        """
         if not _is_local(path):
             if self._trainer.is_global_zero and not self._has_warned:
                 log.warning(
@@ -118,7 +128,11 @@ class Checkpoints:
         filepath: Any,
         storage_options: Any = None,
     ) -> None:
-        """Add the folder's name to the checkpoint, and write the file on every disk."""
+        """Write the checkpoint file, with the name of the folder of worker states added to it.
+
+        `write` is the strategy's original `save_checkpoint`. If the machines share no file system,
+        the first process on each disk writes its own copy.
+        """
         if self._folder is not None:
             checkpoint[KEY] = self._folder.name
             if self._is_keeper and not self._trainer.is_global_zero:
@@ -126,16 +140,20 @@ class Checkpoints:
         write(checkpoint, filepath, storage_options=storage_options)
 
     def _remove(self, remove: Callable[[Any], None], filepath: Any) -> None:
-        """Remove a checkpoint on rank 0. Other disks remove it at the next checkpoint."""
+        """Remove a checkpoint file and its worker states from the disk of rank 0.
+
+        `remove` is the strategy's original `remove_checkpoint`. Copies on other machines' disks are
+        removed by the next `sync_with_rank_zero`.
+        """
         remove(filepath)
         if self._trainer.is_global_zero and _is_local(path := os.fspath(filepath)):
             _remove_workers(path)
             self._removed.append(path)
 
     def sync_with_rank_zero(self, path: str = "") -> str:
-        """Repeat rank 0's removals on the other disks, and return rank 0's `path`.
+        """Delete the other machines' copies of the checkpoints that rank 0 has deleted.
 
-        All processes must call this method.
+        All processes must call this method. It returns the `path` that rank 0 has passed.
         """
         path, removed = self.strategy.broadcast((path, self._removed))
         self._removed = []
@@ -147,6 +165,7 @@ class Checkpoints:
 
 
 def _is_local(path: str) -> bool:
+    """Return whether `path` is a file system path, not a URL."""
     return "://" not in path
 
 

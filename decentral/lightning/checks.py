@@ -28,7 +28,10 @@ def lightning_version(trainer: Any) -> tuple[int, ...]:
 
 
 def check_trainer(trainer: Any, is_site: bool) -> None:
-    """Raise UserError for unsupported settings that are known before the model is set up."""
+    """Raise UserError if the Trainer's strategy, callbacks or validation are unsupported.
+
+    `is_site` says whether the trainer is a site, which exchanges models through a bucket.
+    """
     strategy = trainer.strategy
     name = type(strategy).__name__
     if is_a(strategy, "SingleDeviceStrategy") and not is_a(strategy, "SingleDeviceXLAStrategy"):
@@ -75,7 +78,10 @@ def check_trainer(trainer: Any, is_site: bool) -> None:
 
 
 def check_optimizers(trainer: Any, module: Any) -> None:
-    """Raise UserError for a wrapped optimizer, or for manual optimization with static_graph."""
+    """Raise UserError if the user has already called `wrap` on an optimizer.
+
+    Also raise it if `module` combines manual optimization with DDP's `static_graph`.
+    """
     if any(isinstance(optimizer, AveragingOptimizer) for optimizer in trainer.optimizers):
         raise UserError("Average wraps the optimizer itself; remove wrap from configure_optimizers")
     if not module.automatic_optimization and getattr(trainer.model, "static_graph", False):
@@ -86,12 +92,13 @@ def check_optimizers(trainer: Any, module: Any) -> None:
 
 
 def check_wrapped(optimizer: AveragingOptimizer, module: nn.Module, optimizers: int) -> None:
-    """Raise UserError for settings that conflict with the method or the replica groups.
+    """Raise UserError if a SyncBatchNorm spans workers, or the method needs a single optimizer.
 
     Args:
         optimizer: The optimizer that `wrap` returned.
         module: The LightningModule.
-        optimizers: The number of the user's optimizers.
+        optimizers: The number of the user's optimizers. More than one requires a method that
+            averages only models, not gradients.
     """
     check_batch_norms(module, optimizer.strategy.replica_groups.local_ranks)
     peers = optimizer.peers

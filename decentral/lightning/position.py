@@ -28,7 +28,10 @@ class DataPosition:
         return {"at_start": self._at_start}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Load `state`. The checkpoint's global random states must already be restored."""
+        """Load the random states from the start of the interrupted epoch.
+
+        Restore the checkpoint's global random states before calling this.
+        """
         self._at_start = state["at_start"]
         self._saved = random_state()
 
@@ -50,7 +53,10 @@ class DataPosition:
             progress.total.processed -= 1
 
     def _begin_epoch(self, begin: Callable[[Any], None], fetcher: Any) -> None:
-        """Start an epoch. After resuming, replay its shuffling and skip the finished batches."""
+        """Start an epoch. After resuming, replay its shuffling and skip the finished batches.
+
+        `begin` is the epoch loop's original `on_run_start`, and `fetcher` its data fetcher.
+        """
         loaders = fetcher.combined_loader.flattened
         saved = self._saved
         if saved is None or all(hasattr(loader, "load_state_dict") for loader in loaders):

@@ -10,7 +10,11 @@ FIRST_VERSION = (2, 5, 2)  # the first Lightning version with this broadcast
 
 
 def stop_broadcasts(trainer: Any, replaced: Replaced) -> None:
-    """Make a process that receives SIGTERM exit after its batch, without notifying other ranks."""
+    """Disable the broadcast with which Lightning checks for SIGTERM before every batch.
+
+    A process that receives SIGTERM still exits after its batch. `replaced` records the overridden
+    methods, so that they can be restored.
+    """
     if lightning_version(trainer) < FIRST_VERSION:
         return
     signals = trainer._signal_connector
