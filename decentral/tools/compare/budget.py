@@ -47,7 +47,10 @@ class _OffBudgetError(Exception):
 
 
 def run_within(config: Config, budget: Budget, directory: Path, watcher: Watcher) -> None:
-    """Run `config` for as many steps as fit into `budget`, stretching its schedule to match.
+    """Run `config` for as many steps as fit into a `budget` of simulated seconds or bytes.
+
+    The learning-rate schedule is stretched to that number of steps. If the cost of the steps cannot
+    be predicted, the run is repeated with a corrected number.
 
     Raises:
         UserError: If not even one step fits, or if the steps cost nothing.
@@ -90,7 +93,12 @@ def run_within(config: Config, budget: Budget, directory: Path, watcher: Watcher
 
 
 def estimate_steps(costs: np.ndarray, budget: Budget) -> Estimate:
-    """Extrapolate the cumulative `costs` of a probe run to find how many steps fit the budget.
+    """Estimate how many steps fit into `budget`, by extrapolating a short trial run.
+
+    `costs` holds the trial run's cumulative seconds or bytes after each step.
+
+    Returns:
+        The number of steps, and their total cost, or None for the cost if it is not predictable.
 
     Raises:
         UserError: If not even one step fits, or if the steps cost nothing.
@@ -118,13 +126,16 @@ def estimate_steps(costs: np.ndarray, budget: Budget) -> Estimate:
 
 
 def _probe_config(config: Config) -> Config:
-    """Return the config of a probe run, which records every step and never evaluates."""
+    """Return a copy of `config` for a trial run that records the cost of every step."""
     changes = {"record": {"every": 1}, "diagnostics": None, "checkpoint": None, "loggers": None}
     return load(with_steps(config, MAX_PROBE_STEPS), changes)
 
 
 def _probe_costs(experiment: Experiment, budget: Budget) -> np.ndarray:
-    """Train until the step costs can repeat, and return the cumulative cost after each step."""
+    """Simulate a short trial run, and return its cumulative seconds or bytes after each step.
+
+    The run stops when it exceeds `budget`, or when it has covered several communication rounds.
+    """
     config = experiment.config
     min_exchanges = MIN_PROBE_EXCHANGES if config.workers > 1 else 0
     min_steps = max(MIN_PROBE_STEPS, min_exchanges * (experiment.algorithm.schedule.period or 0))
@@ -154,7 +165,10 @@ def _last_cycle(costs: np.ndarray) -> np.ndarray:
 
 
 def _next_steps(costs: dict[int, float], amount: float) -> int:
-    """Estimate the steps that cost `amount` by interpolating between earlier attempts."""
+    """Estimate the number of steps whose total cost is `amount`, by linear interpolation.
+
+    `costs` maps the number of steps of each earlier attempt to its total cost.
+    """
     below = max([(0, 0.0), *(item for item in costs.items() if item[1] < amount)])
     above = min((item for item in costs.items() if item[1] > amount), default=None)
     if above is None:  # extend the line through the two longest attempts
@@ -166,7 +180,10 @@ def _next_steps(costs: dict[int, float], amount: float) -> int:
 
 
 def _closing_cost(experiment: Experiment, steps: int, budget: Budget) -> float:
-    """Return the cost of a final model average after `steps`, or 0 if the models already agree."""
+    """Return the seconds or bytes that one more global average would cost after `steps` steps.
+
+    The unit is that of `budget`. The cost is 0 if all workers already have the same model.
+    """
     algorithm = experiment.algorithm
     workers = experiment.config.workers
     # A stateful schedule changes its period, so the step of its last average is unknown.

@@ -48,12 +48,15 @@ class Comparison:
 
     @property
     def failed(self) -> pd.DataFrame:
-        """The rows of the points that have failed."""
+        """The rows of `table` whose runs have failed."""
         return self.table.loc[self.table.status != "done"]
 
     @property
     def best(self) -> pd.DataFrame:
-        """The rows of the points with the picked values, or all rows without `compare.pick`."""
+        """The rows of `table` with the best values of the keys that `compare.pick` tunes.
+
+        These are all rows if the sweep has no `compare.pick`.
+        """
         if self.sweep.compare.pick is None:
             return self.table
         chosen = {point.identity for picked in self.picked for point in picked.points}
@@ -129,7 +132,7 @@ def results_table(comparison: Comparison) -> Table:
 
 
 def _deciding_column(comparison: Comparison) -> str:
-    """Return the column that ranks methods: the accuracy if the sweep picks by it, else a loss."""
+    """Return the column that ranks methods: accuracy if the sweep tunes for it, else a loss."""
     compare = comparison.sweep.compare
     table = comparison.table
     if compare.pick is not None and compare.pick.by == "validation_accuracy":
@@ -138,7 +141,11 @@ def _deciding_column(comparison: Comparison) -> str:
 
 
 def _describe_winner(comparison: Comparison) -> str | None:
-    """Return a line that names the best method, if all runs share one budget and one setting."""
+    """Return a line that names the best method of a sweep with a time or byte budget.
+
+    Return None if the sweep has no budget, has fewer than two results, or varies the conditions
+    (such as the task or the network) rather than only the method.
+    """
     compare = comparison.sweep.compare
     picked = compare.pick.keys if compare.pick is not None else []
     varied = [key for key, values in compare.grid.items() if len(values) > 1]
@@ -174,6 +181,7 @@ def failures_table(comparison: Comparison) -> Table:
 
 
 def _text(value: Any) -> str:
+    """Convert a table value to a string. None and NaN become the empty string."""
     return "" if value is None or value != value else str(value)  # NaN: the method has no such key
 
 

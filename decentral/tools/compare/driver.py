@@ -48,7 +48,7 @@ def compare(
     observer: Observer | None = None,
     **overrides: Any,
 ) -> Comparison:
-    """Run a sweep, skipping the points that have already finished in its directory.
+    """Run a sweep, skipping the runs that have already finished in its directory.
 
     Args:
         config: A config with a `compare` section, such as the path of a YAML file or a mapping.
@@ -58,10 +58,10 @@ def compare(
         **overrides: Config keys to override.
 
     Returns:
-        The results. A failed point raises no exception and is listed in `Comparison.failed`.
+        The results. A failed run raises no exception and is listed in `Comparison.failed`.
 
     Raises:
-        UserError: If the input is invalid. This is checked before any point runs.
+        UserError: If the input is invalid. This is checked before any run starts.
     """
     sweep = read_sweep(config, overrides)
     directory = Path(out) if out is not None else Path("runs") / sweep.name
@@ -69,7 +69,7 @@ def compare(
 
 
 def conduct(sweep: Sweep, directory: Path, observer: Observer) -> Comparison:
-    """Validate the points of a sweep, run those that are unfinished, and collect the results."""
+    """Validate and execute the unfinished runs of a sweep, and write the results to `directory`."""
     run_dirs, outdated = find(sweep, directory)
     jobs = [Job(point, run_dirs[point.identity]) for point in sweep.points]
 
@@ -151,7 +151,10 @@ def _result_warnings(comparison: Comparison) -> Iterator[str]:
 
 
 def _budget_warnings(comparison: Comparison) -> Iterator[str]:
-    """Yield a warning for each method whose result relies on an expensive final average."""
+    """Warn about each method for which a final global average would cost over 5% of the budget.
+
+    The reported loss is that of the averaged model, but the budget does not include that average.
+    """
     for method, runs in comparison.best.groupby("method", sort=False):
         records = [read_budget(Path(directory)) for directory in runs.directory]
         share = max((record.closing_share for record in records if record), default=0.0)
@@ -167,8 +170,8 @@ def _unfinished(
 ) -> list[Job]:
     """Return the jobs that have no result yet, or whose user code has changed since they ran.
 
-    `notify` receives messages about changed code and about runs without a copy of their code. Such
-    runs are not repeated.
+    A finished run that saved no copy of its user code cannot be checked, and counts as finished.
+    `notify` receives messages about these runs and about changed code.
     """
     read = cache(own_code.read)
     waiting = []
@@ -198,7 +201,11 @@ def _unfinished(
 
 
 def _check(points: Iterable[Point], chosen: PickConfig | None) -> None:
-    """Build each point once, ignoring seeds, and raise UserError if a point is invalid."""
+    """Validate the sweep's runs by building each config once, for a single seed.
+
+    `chosen` is the `compare.pick` section. UserError is raised if a config is invalid, or if its
+    task cannot provide the metric `chosen.by`.
+    """
     for point in {repr(p.config.model_copy(update={"seed": 0})): p for p in points}.values():
         try:
             experiment = prepare(point.config)
@@ -213,7 +220,10 @@ def _check(points: Iterable[Point], chosen: PickConfig | None) -> None:
 
 
 def _check_one_machine(points: Sequence[Point], unfinished: Sequence[Point]) -> None:
-    """Raise UserError if a one-machine run would not get the training data of all workers."""
+    """Raise UserError if a one-machine reference run would not get the data of all workers.
+
+    `points` are all runs of the sweep. Only comparisons that involve `unfinished` runs are checked.
+    """
     references = {point.reference for point in unfinished if point.reference}
     baselines = {point.reference: point for point in points if point.length is not None}
     compared = {
@@ -235,7 +245,10 @@ def _check_one_machine(points: Sequence[Point], unfinished: Sequence[Point]) -> 
 
 
 def _why_not_all_data(config: Config, workers: int) -> str | None:
-    """Explain why one machine would get other data than `workers` workers, or return None."""
+    """Explain why the task's training data differ between 1 worker and `workers` workers.
+
+    Return None if a single worker gets all the data.
+    """
     name = config.task.name
     task = build_task(config.task, workers, config.seed)
     if isinstance(task.train, Stream):

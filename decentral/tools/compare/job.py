@@ -118,7 +118,7 @@ def summary_of(directory: Path) -> Mapping[str, Any]:
 def run_jobs(runner: Runner, jobs: Sequence[Job], done_before: int, observer: Observer) -> None:
     """Run all jobs, at most `runner.slots` at a time, and report the progress to `observer`.
 
-    `done_before` is the number of points that had finished before this call.
+    `done_before` is the number of the sweep's runs that had finished before this call.
     """
     waiting = list(jobs)
     running = ended = failed = 0

@@ -13,7 +13,7 @@ def with_steps(config: Config, steps: int) -> Config:
 
 
 def length_keys(config: Config, steps: int) -> dict[str, Any]:
-    """Return the dotted keys that depend on the length of the run, with their values at `steps`."""
+    """Return the overrides that change `config` to `steps` steps and stretch its schedules."""
     keys: dict[str, Any] = {"steps": steps}
     if (schedule := config.lr_schedule) is not None:
         options = stretch_options(schedule.name, schedule.options, config.steps, steps)

@@ -21,7 +21,13 @@ from decentral.tools.compare.spec import Point
 
 
 class Cluster:
-    """Runs jobs as Ray tasks. It has the same interface as `Processes`."""
+    """Runs jobs as Ray tasks. It has the same interface as `Processes`.
+
+    Args:
+        config: Identifies the Ray cluster.
+        processes: The number of concurrent jobs; None for as many as the cluster's CPUs allow.
+        threads: The number of CPUs and threads per job.
+    """
 
     def __init__(self, config: RayConfig, processes: int | None, threads: int):
         self._processes = processes
@@ -33,19 +39,25 @@ class Cluster:
 
     @property
     def slots(self) -> int:
+        """The maximum number of concurrent jobs."""
         cores = int(ray.cluster_resources().get("CPU", 0) / self._threads)
         return max(1, cores if self._processes is None else self._processes)
 
     def start(self, job: Job) -> None:
+        """Submit a job as a Ray task without waiting for it."""
         task = self._run.remote(self._paths, job.point, self._threads)
         self._busy[task] = job, time.perf_counter()
 
     def wait(self, timeout_s: float) -> list[Outcome]:
+        """Wait up to `timeout_s` for a job to end. Return its outcome in a list, or `[]`."""
         done, _ = ray.wait(list(self._busy), timeout=timeout_s)
         return [self._outcome(task, *self._busy.pop(task)) for task in done]
 
     def _outcome(self, task: Any, job: Job, started: float) -> Outcome:
-        """Fetch the result of an ended task and write its files to the job's directory."""
+        """Fetch the result of an ended Ray task and write its files to the job's directory.
+
+        `started` is the job's start time according to `time.perf_counter`.
+        """
         try:
             error, files = ray.get(task)
         except RayError as failure:  # its process or its node died
@@ -68,7 +80,11 @@ class Cluster:
 
 
 def _run(driver: DriverPaths, point: Point, threads: int) -> tuple[str | None, dict[str, bytes]]:
-    """Run a point. Return its error message or None, and the files of its run directory."""
+    """Execute one run of a sweep in a temporary directory, with the driver's import paths.
+
+    Returns:
+        The error message (None on success), and the contents of the run's files by relative path.
+    """
     driver.use()
     with tempfile.TemporaryDirectory() as scratch:
         directory = Path(scratch) / "point"

@@ -12,18 +12,24 @@ NAME = "One-machine"
 
 
 def method_name(length: float) -> str:
-    """Return the name of the method that trains one machine `length` times as long."""
+    """Return the method name of a one-machine reference run, such as `One-machine-x2`.
+
+    `length` is its training length as a multiple of that of the compared runs.
+    """
     return NAME if length == 1 else f"{NAME}-x{length:g}"
 
 
 def length_of(name: str) -> float | None:
-    """Parse the length from a name created by `method_name`. Return None for any other name."""
+    """Return the relative training length in a name such as `One-machine-x2`, or else None."""
     match = re.fullmatch(rf"{NAME}(?:-x(\d+(?:\.\d+)?(?:e[-+]\d+)?))?", name)
     return None if match is None else float(match[1] or 1)
 
 
 def default_lengths(workers: int) -> list[float]:
-    """Return the powers of two from 0.25 up to the first that is at least `workers` and 2."""
+    """Return the default relative training lengths of the one-machine reference runs.
+
+    These are 0.25, 0.5, 1, 2, and further powers of two until `workers` is reached or exceeded.
+    """
     return [2.0**power for power in range(-2, max(1, math.ceil(math.log2(workers))) + 1)]
 
 

@@ -33,7 +33,13 @@ class Picked(NamedTuple):
 def results(
     points: Sequence[Point], keys: Sequence[str], directories: Mapping[str, Path]
 ) -> pd.DataFrame:
-    """Tabulate each point's method, values of `keys`, seed, status, last record and error."""
+    """Build a table with one row per run of a sweep: its settings, status and final metrics.
+
+    Args:
+        points: The runs of the sweep.
+        keys: The config keys whose values get a column.
+        directories: The run directories by `Point.identity`.
+    """
     rows = []
     for point in points:
         directory = directories[point.identity]
@@ -46,9 +52,11 @@ def results(
 
 
 def pick(points: Sequence[Point], compare: CompareConfig, table: pd.DataFrame) -> list[Picked]:
-    """Pick the best values of `compare.pick.keys` from `table`, the output of `results`.
+    """Select each method's best values of the tuned keys, such as the learning rate.
 
-    A combination of values is skipped if any of its seeds has failed or has no finite score.
+    The tuned keys are `compare.pick.keys`. They are selected separately for each combination of the
+    other grid keys. Values are skipped if any of their seeds has failed or has no finite score.
+    `table` has one row for each run in `points`.
     """
     chosen = compare.pick
     if chosen is None:

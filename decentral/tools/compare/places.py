@@ -30,11 +30,11 @@ from decentral.tools.compare.spec import (
 
 
 def find(sweep: Sweep, directory: Path) -> tuple[dict[str, Path], list[Job]]:
-    """Find or choose a run directory for each point.
+    """Assign a directory to each run of a sweep, reusing the existing ones in `directory`.
 
     Returns:
-        The run directories by point identity, and the existing runs that are outdated because the
-        content of a file has changed.
+        The run directories by `Point.identity` (the hash of a run's config), and the existing runs
+        that are outdated because the content of an input file has changed.
 
     Raises:
         UserError: If `directory` cannot be used for this sweep, for example because it holds runs
@@ -74,11 +74,18 @@ def find(sweep: Sweep, directory: Path) -> tuple[dict[str, Path], list[Job]]:
 def _match_changed_files(
     points: Sequence[Point], unmatched: dict[str, Path], matched: dict[str, Path]
 ) -> list[Job]:
-    """Match the runs in `unmatched` that differ from a point only in their files.
+    """Match existing run directories to planned runs whose input files have moved or changed.
 
-    A run moves to `matched` if it is unknown whether the content differs. A run whose own files are
-    unchanged stays in `unmatched`, because the user has then chosen different files. The other runs
-    are removed from `unmatched` and returned as outdated.
+    Args:
+        points: The planned runs of the sweep.
+        unmatched: The unassigned directories by config hash. The entries of reused and outdated
+            runs are popped. An entry stays if the run's own input files are unchanged, because the
+            user has then chosen different files.
+        matched: The assigned directories by config hash. A directory is added for reuse if there is
+            no way to tell whether the content of its input files has changed.
+
+    Returns:
+        The existing runs that are outdated because the content of an input file has changed.
     """
     outdated = []
     by_names = defaultdict(list)
@@ -110,11 +117,18 @@ def _match_changed_files(
 def _match_unused_topology(
     points: Sequence[Point], unmatched: dict[str, Path], matched: dict[str, Path]
 ) -> list[Job]:
-    """Match runs of methods that use no topology and differ from a point only in the topology.
+    """Match existing run directories to planned runs that differ only in an unused topology.
 
-    The points of such methods keep a topology only if the simulated clock needs it. An earlier
-    release ran them once per graph file, and a file may have gained or lost its latencies since.
-    The arguments and the result are as in `_match_changed_files`.
+    This applies to methods without gossip. Their configs keep a graph file only if it gives the
+    simulated clock its link speeds, which may have changed since the run.
+
+    Args:
+        points: The planned runs of the sweep.
+        unmatched: The unassigned directories by config hash. Reused and outdated runs are popped.
+        matched: The assigned directories by config hash. Reused ones are added.
+
+    Returns:
+        The existing runs that are outdated because the graph file has changed.
     """
     outdated = []
     similar = defaultdict(list)
@@ -159,7 +173,14 @@ def _match_unused_topology(
 def _read_stored_point(
     path: Path, points: Sequence[Point]
 ) -> tuple[Config, tuple[Budget | None, float | None]]:
-    """Read a stored run and return the config, budget and length of the point that created it."""
+    """Read the settings with which the run in `path` was planned.
+
+    `points` are the runs of the current sweep, which show whether it has one-machine references.
+
+    Returns:
+        `(config, (budget, length))`. `length` is the relative training length of a one-machine
+        reference run, and None for other runs.
+    """
     config = load(path / "config.yaml")
     record = read_budget(path)
     # Without `compare.one_machine`, a user-defined method may have a name like One-machine.
@@ -171,16 +192,23 @@ def _read_stored_point(
 
 
 def _has_content_identity(point: Point) -> bool:
-    """Return whether a point's identity hashes file content, which requires existing files."""
+    """Return whether a run's config hash covers the content of at least one input file.
+
+    This is false if the run has no input files, or if none of them can be read.
+    """
     return point.identity != point.identify(str)
 
 
 def update(points: Sequence[Point], places: dict[str, Path], notify: Callable[[str], None]) -> None:
-    """Migrate existing run directories to the current identities and file paths.
+    """Update existing run directories after input files have moved or decentral was upgraded.
 
-    Directories of an earlier release are renamed to end with the content-based identity, and
-    `places` is updated. Stored configs are rewritten to point to the current location of their
-    files.
+    A directory is renamed if its name does not end with the run's current config hash. Its
+    config.yaml is rewritten with the current paths of the input files.
+
+    Args:
+        points: The runs of the sweep.
+        places: The run directories by config hash. It is updated in place.
+        notify: Receives a warning if runs of an earlier release are reused.
     """
     renamed = 0
     for point in points:
@@ -209,7 +237,10 @@ def update(points: Sequence[Point], places: dict[str, Path], notify: Callable[[s
 
 
 def remove_outdated(outdated: Sequence[Job], places: dict[str, Path]) -> None:
-    """Delete the outdated runs whose points now have a new result."""
+    """Delete the directory of each outdated run whose replacement has finished.
+
+    `places` maps `Point.identity` to the directory of the replacement.
+    """
     for job in outdated:
         if summary_of(places[job.point.identity]).get("status") == "done":
             remove(job.directory)

@@ -18,7 +18,12 @@ from decentral.tools.compare.job import Job, Outcome, record_failure, run
 
 
 class Processes:
-    """Runs up to `slots` jobs concurrently. A job that fails or crashes does not affect others."""
+    """Runs jobs in local processes. A job that fails or crashes does not affect others.
+
+    Args:
+        processes: The number of concurrent jobs; None for as many as the CPU cores allow.
+        threads: The number of threads per job.
+    """
 
     def __init__(self, processes: int | None, threads: int):
         self.slots = processes or max(1, (os.cpu_count() or 1) // threads)
@@ -56,7 +61,10 @@ class Processes:
 
 
 class _Process:
-    """A child process whose connection accepts jobs and returns each job's error, or None."""
+    """A child process that runs jobs with `threads` threads.
+
+    It receives each job through `connection`, and replies with an error message or None.
+    """
 
     def __init__(self, threads: int):
         context = multiprocessing.get_context("spawn")
@@ -86,7 +94,7 @@ class _Process:
 
 
 def _serve(connection: Connection, threads: int) -> None:
-    """Run jobs until the driver closes the connection."""
+    """Run each job received on `connection` and send back its error or None, until it closes."""
     threading.Thread(target=_end_with_driver, daemon=True).start()
     while True:
         try:
@@ -97,7 +105,10 @@ def _serve(connection: Connection, threads: int) -> None:
 
 
 def _end_with_driver() -> None:
-    """Exit when the driver dies, because a new driver may start the same points again."""
+    """Wait until the parent process dies, and then exit this process.
+
+    Otherwise a restarted sweep could write to the same run directory as this process.
+    """
     driver = multiprocessing.parent_process()
     assert driver is not None
     multiprocessing.connection.wait([driver.sentinel])

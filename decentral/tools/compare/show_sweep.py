@@ -25,6 +25,7 @@ class Terminal(Observer):
         )
 
     def begin(self, points: int, done: int) -> None:
+        """Start the progress bar for `points` runs, of which `done` finished earlier."""
         self._points = points
         self._next_line = done + 1
         print_line(self._console, f"{points} runs, {done} finished before")
@@ -32,6 +33,7 @@ class Terminal(Observer):
         self._bars.start()
 
     def advance(self, done: int, running: int, failed: int, left_s: float | None) -> None:
+        """Show the run counts and the seconds left: in the bar, or in occasional log lines."""
         line = _status_line(running, failed, left_s)
         self._bars.update(self._bar, completed=done + failed, description=line)
         if self._bars.disable and done + failed >= self._next_line:
@@ -39,9 +41,11 @@ class Terminal(Observer):
             self._next_line = done + failed + max(1, self._points // PLAIN_LINES)
 
     def failure(self, point: Point, error: str) -> None:
+        """Print the label and the error of a failed run."""
         print_line(self._console, f"failed: {point.label}: {error}")
 
     def end(self) -> None:
+        """Stop the progress bar."""
         if not self._bars.disable:
             self._bars.stop()
 
@@ -50,14 +54,17 @@ class Notebook(Observer):
     """Shows a progress bar in a notebook."""
 
     def begin(self, points: int, done: int) -> None:
+        """Create the notebook display for a sweep of `points` runs. `done` is unused."""
         self._points = points
         self._picture = Picture()
 
     def advance(self, done: int, running: int, failed: int, left_s: float | None) -> None:
+        """Redraw the progress bar with the run counts and the estimated seconds left."""
         line = f"{done + failed}/{self._points} runs done  {_status_line(running, failed, left_s)}"
         self._picture.show(bar_of(done + failed, self._points, line), line)
 
     def failure(self, point: Point, error: str) -> None:
+        """Print the label and the error of a failed run."""
         print(f"failed: {point.label}: {error}")
 
 

@@ -112,12 +112,12 @@ class Point:
     reference: str = ""
 
     def identify(self, of_file: Callable[[str], str]) -> str:
-        """Recompute the identity, with each file path replaced by `of_file(path)`."""
+        """Hash this run's config, with each file path replaced by `of_file(path)`."""
         return identify(self.config, of_file, self.budget, self.length)
 
     @property
     def name(self) -> str:
-        """The name of the run directory. The identity at its end makes it unique."""
+        """The name of the run directory: the label, followed by the config hash."""
         readable = re.sub(r"[^A-Za-z0-9._=+-]", "_", self.label.replace(" ", "-"))
         return f"{readable[:MAX_NAME_CHARS]}-{self.identity}"
 
@@ -143,7 +143,7 @@ class Sweep:
 
 
 def read_sweep(source: configs.Source, overrides: Mapping[str, Any] | None = None) -> Sweep:
-    """Read a sweep, apply overrides, and expand it into points, without building models or data.
+    """Read a sweep's config, apply overrides, and list its runs, without building models or data.
 
     Args:
         source: A YAML file, a mapping or a Config.
@@ -151,7 +151,7 @@ def read_sweep(source: configs.Source, overrides: Mapping[str, Any] | None = Non
             `compare.methods.local_sgd.algorithm.period` are allowed too.
 
     Raises:
-        UserError: If the sweep is invalid. The error names the key, and the point if applicable.
+        UserError: If the sweep is invalid. The error names the key, and the run if applicable.
     """
     raw, folder = configs.open_config(source)
     overrides = overrides or {}
@@ -179,7 +179,11 @@ def read_sweep(source: configs.Source, overrides: Mapping[str, Any] | None = Non
 
 
 def _override(raw: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:
-    """Apply dotted overrides, keeping the dots within the keys of the grid and of each method."""
+    """Return a copy of the sweep config `raw` with dotted `overrides` applied.
+
+    Keys within the grid or a method are not nested further: `compare.grid.optimizer.lr` sets the
+    grid's key `"optimizer.lr"`. A value of None removes a grid key or a method.
+    """
     dotted = {key: match for key in overrides if (match := DOTTED.fullmatch(key))}
     plain = {key: value for key, value in overrides.items() if key not in dotted}
     changed = configs.override(raw, plain)
@@ -221,7 +225,7 @@ def _check_keys(
 
 
 def _check_budget(compare: CompareConfig) -> None:
-    """Raise UserError for keys that contradict the budget or `one_machine`."""
+    """Raise UserError for settings that conflict with `compare.budget` or `compare.one_machine`."""
     if compare.budget is not None and len(compare.grid.get("steps", ())) > 1:
         raise UserError(
             "compare.budget decides the steps; remove one of them", "compare.grid.steps"
@@ -247,7 +251,10 @@ def _check_budget(compare: CompareConfig) -> None:
 
 
 def _with_absolute_files(compare: CompareConfig, folder: Path) -> CompareConfig:
-    """Make the paths of files in the grid and in the methods absolute."""
+    """Return a copy of `compare` with absolute file paths in its grid and methods.
+
+    A relative path is looked up in the working directory first, then in `folder`.
+    """
 
     def absolute(key: str, value: Any) -> Any:
         raw = configs.override({}, {key: value})
@@ -263,7 +270,10 @@ def _with_absolute_files(compare: CompareConfig, folder: Path) -> CompareConfig:
 
 
 def _expand(raw: Mapping[str, Any], compare: CompareConfig) -> list[Point]:
-    """Return all distinct points, ordered by method, then by grid values, then by seed."""
+    """List the sweep's distinct runs by method, grid values and seed, in that order.
+
+    `raw` is the config that all runs start from. One-machine reference runs come last.
+    """
     points: dict[str, Point] = {}
     references: dict[str, Point] = {}  # the one-machine runs
     cells = product(compare.methods or [None], product(*compare.grid.values()), compare.seeds)
@@ -298,7 +308,10 @@ def _expand(raw: Mapping[str, Any], compare: CompareConfig) -> list[Point]:
 
 
 def _load(raw: Mapping[str, Any], changes: Mapping[str, Any], compare: CompareConfig) -> Config:
-    """Load the config of a point. With a budget, `steps` is optional."""
+    """Load the config of one run: the base config `raw` with the dotted `changes` applied.
+
+    If the sweep has a budget and `steps` is not set, a placeholder is used for `steps`.
+    """
     if compare.budget is None or "steps" in changes or "steps" in raw:
         return configs.load(raw, changes)
     config = configs.load(raw, {**changes, "steps": PLACEHOLDER_STEPS})
@@ -312,7 +325,10 @@ def _load(raw: Mapping[str, Any], changes: Mapping[str, Any], compare: CompareCo
 
 
 def _check_point_budget(point: Point) -> None:
-    """Raise UserError if the config alone shows that a point cannot be fitted to its budget."""
+    """Raise UserError if a run's config shows that it cannot be fitted to its budget.
+
+    For example, the budget may be shorter than one step, or the run may never use it up.
+    """
     config, budget = point.config, point.budget
     if budget is None:
         return
@@ -340,9 +356,16 @@ def _one_machine_points(
     content: Callable[[str], str],
     describes_network: Callable[[str], bool],
 ) -> list[Point]:
-    """Return one one-machine point per length for the grid values in `cell`.
+    """Build the one-machine reference runs for one grid cell, one run per training length.
 
-    The points inherit no keys from the compared method; `compared` only sets the default lengths.
+    Args:
+        raw: The base config of the sweep.
+        cell: The grid values and the seed, by dotted key.
+        compared: The config of the multi-worker run. Only its number of workers is used, to choose
+            the default training lengths.
+        compare: The sweep's settings.
+        content: Returns the content hash of a file.
+        describes_network: Returns whether the simulated clock would read a given graph file.
     """
     keys = configs.override(raw, cell)
     if _lookup(keys, "network.compute_ms") is None:
@@ -386,7 +409,15 @@ def _point(
     content: Callable[[str], str],
     describes_network: Callable[[str], bool],
 ) -> Point:
-    """Check that `config` can run in a sweep, and wrap it in a Point of the method `name`."""
+    """Check that `config` can run in a sweep, and wrap it in a Point (one run of the sweep).
+
+    Args:
+        config: The config of the run.
+        name: The method's name in the sweep; None to use the algorithm's name.
+        compare: The sweep's settings.
+        content: Returns the content hash of a file.
+        describes_network: Returns whether the simulated clock would read a given graph file.
+    """
     if config.network.compute_ms is None:
         raise UserError(
             "runs of a sweep share the machine, so they cannot measure the time of a step; set it,"
@@ -415,7 +446,7 @@ def _point(
 
 
 def uses_topology(config: Config) -> bool:
-    """Return whether the config's method, as opposed to the simulated clock, needs a topology."""
+    """Return whether the config's training method needs a topology."""
     return choose_algorithm(config).needs_topology
 
 
@@ -423,7 +454,7 @@ def without_unused_topology(config: Config, describes_network: Callable[[str], b
     """Remove the topology from `config` if neither the method nor the simulated clock uses it.
 
     Args:
-        config: The config of a point.
+        config: The config of one run. It is not modified.
         describes_network: Returns whether the simulated clock would read a given graph file. It is
             not consulted if `network.file` is set.
     """
@@ -442,7 +473,14 @@ def identify(
     budget: Budget | None = None,
     length: float | None = None,
 ) -> str:
-    """Hash the keys that affect the records, with each file path replaced by `of_file(path)`."""
+    """Return a hash that identifies a run by the settings that affect its results.
+
+    Args:
+        config: The config of the run.
+        of_file: Maps each file path in the config to the text to hash, such as a content hash.
+        budget: The run's budget of seconds or bytes, if any.
+        length: The relative training length, for a one-machine reference run.
+    """
     # Defaults are left out, so that a new option in a later version changes no identity.
     kept = config.model_dump(exclude_defaults=True, exclude=NOT_IN_IDENTITY)
     if budget is not None:
@@ -494,6 +532,7 @@ def _lookup(raw: Mapping[str, Any], key: str) -> Any:
 
 
 def _label(method: str, values: Mapping[str, Any]) -> str:
+    """Format a method and its settings as `METHOD KEY=VALUE ...`."""
     return " ".join([method, *(f"{key}={_short(value)}" for key, value in values.items())])
 
 

@@ -18,11 +18,13 @@ from decentral.tools.compare.spec import CompareConfig, Point
 
 
 def length_for(loss: float, losses: Mapping[float, float]) -> float | None:
-    """Return the training length that reaches `loss`, given the final `losses` by length.
+    """Interpolate the training length at which the final loss equals `loss`.
 
-    The interpolation is linear in the logarithm of the length, and ends at the first length that
-    reaches `loss`. Returns None if no length reaches `loss`, or if the shortest length is already
-    below it.
+    `losses` maps training lengths to final losses. The interpolation is linear in log(length),
+    between the first length that reaches `loss` and the length before it.
+
+    Returns:
+        The length, or None if no length reaches `loss` or the shortest already has a lower loss.
     """
     points = sorted(losses.items())
     if points and points[0][1] <= loss:
@@ -34,7 +36,7 @@ def length_for(loss: float, losses: Mapping[float, float]) -> float | None:
 
 
 def loss_column(compare: CompareConfig, table: pd.DataFrame) -> str:
-    """Return the column by which runs are compared with one machine."""
+    """Return the name of the loss column in `table` for comparing runs with one machine."""
     if compare.pick is not None and not compare.pick.by.startswith("validation"):
         return compare.pick.by
     held_out = ("eval_loss", "validation_loss")
@@ -44,16 +46,18 @@ def loss_column(compare: CompareConfig, table: pd.DataFrame) -> str:
 def add_worth(
     table: pd.DataFrame, points: Sequence[Point], is_best: Sequence[bool], column: str
 ) -> None:
-    """Add the columns `length`, `worth`, `worth_bound` and `worth_by` to the table of a sweep.
+    """Add each run's speed-up over one machine (its "worth") to the sweep's table, in place.
 
-    All seeds of a config get the worth of their mean loss. If that loss is outside the range of one
-    machine's losses, `worth` is empty and `worth_bound` is a text such as `> 8`.
+    The worth is how many times as long one machine must train to reach the run's loss, averaged
+    over seeds. If that loss is outside the range of the one-machine losses, the column `worth` is
+    empty and `worth_bound` is a text such as `> 8`. The column `length` holds the relative training
+    length of the one-machine runs.
 
     Args:
-        table: A row for each point.
-        points: The points of the sweep.
-        is_best: For each point, whether it has the picked values. Other points get no worth.
-        column: The column with the final loss. `worth_by` records its name.
+        table: A row for each run.
+        points: The runs of the sweep.
+        is_best: For each run, whether it has the best tuned values. Other runs get no worth.
+        column: The column with the final loss. The new column `worth_by` records its name.
     """
     losses = np.array(table.reindex(columns=[column])[column].where(table.status == "done"), float)
     if column == GAP:  # the gap falls by orders of magnitude, so interpolate its logarithm
