@@ -81,7 +81,7 @@ def _check_versions(observed: ProbeResults) -> Iterator[Finding]:
 
 
 def _check_addresses(observed: ProbeResults) -> Iterator[Finding]:
-    """Report node addresses that are unusable or public, and host names that resolve badly."""
+    """Report unusable or public addresses, and host names that resolve to loopback or nothing."""
     hidden = unreachable([ip_of(address) for address in observed.nodes])
     for address, node in observed.nodes.items():
         if node.interface is None:
@@ -117,6 +117,7 @@ def _check_connections(observed: ProbeResults) -> Iterator[Finding]:
 
 
 def _connection_remedy(reason: str, target: str) -> str:
+    """Suggest a fix for a connection to the node `target` that failed with the error `reason`."""
     if "timed out" in reason:
         return (
             "packets are lost on the way: allow all TCP ports between the nodes, in firewalls and"

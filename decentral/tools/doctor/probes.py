@@ -40,8 +40,7 @@ from decentral.tools.measure import ROUND_S, link, tournament
 PACKAGES = ("torch", "ray", "decentral", "numpy", "networkx")
 LINK_TIMEOUT = timedelta(seconds=20)  # to connect and for the first message; later ones have 10 s
 # Ray's death reasons that are not failures: the node was stopped, preempted by the cloud, or
-# removed
-# by the autoscaler. Ray lists such nodes for as long as it runs.
+# removed by the autoscaler. Ray lists such nodes for as long as it runs.
 EXPECTED_DEATH_REASONS = (1, 3, 4)
 PINGS = 5  # readings of each node's clock
 
@@ -116,10 +115,10 @@ class ProbeResults:
 
     @property
     def far(self) -> dict[Pair, float]:
-        """The throughput of one connection, in bytes per second, for each distant pair of nodes.
+        """The maximum bytes per second of one TCP connection, for each distant pair of nodes.
 
-        A pair is distant if one connection with default TCP settings is too slow for it. The
-        throughput is computed from the nodes' actual settings.
+        A pair is distant if its round trip takes over 20 ms, which limits a connection with default
+        TCP settings. The values are computed from the nodes' actual buffer sizes.
         """
         far = {pair: s for pair, s in self.distances.items() if is_far(s)}
         return {
@@ -176,7 +175,15 @@ def _run_probes(
     seconds: float,
     timeout_s: float,
 ) -> ProbeResults:
-    """Run all checks with `probes`, adding nodes that do not respond to `silent`."""
+    """Inspect each node, test the connections between nodes, and measure their links.
+
+    Args:
+        probes: The `Probe` actor of each node, by node name.
+        silent: The error of each unresponsive node, by node name. New failures are added in place.
+        notify: Receives progress messages.
+        seconds: The approximate time for measuring all links.
+        timeout_s: The timeout for each response of a node.
+    """
     import ray
     from ray.exceptions import RayError
 
@@ -223,7 +230,12 @@ def _run_probes(
 
 
 def _answers(calls: dict[Any, Any], limit_s: float) -> tuple[dict[Any, Any], dict[Any, str]]:
-    """Wait up to `limit_s` for Ray calls, and return their results and their errors, by key."""
+    """Wait up to `limit_s` seconds for the Ray object references in `calls`.
+
+    Returns:
+        The results of the successful calls, and the error messages of the calls that failed or
+        timed out. Both use the keys of `calls`.
+    """
     import ray
     from ray.exceptions import GetTimeoutError, RayError, RayTaskError
 
@@ -267,7 +279,7 @@ def clock(now: Callable[[], float], here: Callable[[], float] = time.time) -> Cl
 
 
 class Probe:
-    """A Ray actor that inspects the node with the given `address`."""
+    """A Ray actor that inspects the node at `address`, where Ray counts `ray_gpus` GPUs."""
 
     def __init__(self, address: str, ray_gpus: float):
         self._address = address
@@ -296,15 +308,20 @@ class Probe:
         return Node(host, _addresses_of(host), interface, versions, *cards, *buffers, slows)
 
     def now(self) -> float:
+        """Return this node's wall-clock time, in seconds since the epoch."""
         return time.time()
 
     def listen(self) -> int:
-        """Open a store that other nodes can connect to, and return its port."""
+        """Open a TCPStore that other nodes can connect to, and return its port."""
         self._store, port = open_store(self._address, LINK_TIMEOUT)
         return port
 
     def reach(self, others: dict[str, tuple[str, int]]) -> dict[str, str | None]:
-        """Try to connect to each node in `others`, and return each error, or None on success."""
+        """Try to connect to each node in `others`, which maps node names to (address, port).
+
+        Returns:
+            An error message for each node name, or None where the connection succeeded.
+        """
         with ThreadPoolExecutor(max_workers=64) as pool:
             return dict(zip(others, pool.map(why_unreachable, others.values()), strict=True))
 
@@ -349,7 +366,7 @@ def _addresses_of(host: str, limit_s: float = 3.0) -> tuple[str, ...]:
 
 
 def _cuda_error(has_nccl: bool) -> str | None:
-    """Test the GPU and NCCL, and return the error message, or None if both work."""
+    """Test the GPU, and also NCCL if `has_nccl`. Return the error message, or None on success."""
     try:
         x = torch.ones(1, device="cuda")
         if has_nccl:

@@ -26,6 +26,7 @@ def as_json(observed: ProbeResults, findings: list[Finding]) -> dict[str, Any]:
 
 
 def _link_as_json(observed: ProbeResults, pair: Pair) -> dict[str, Any]:
+    """Return the measurements of the link between two nodes as a JSON-serializable dict."""
     latency_s, bandwidth = observed.links[pair]
     link = {"nodes": pair, "latency_ms": latency_s * 1e3, "bandwidth_gbps": bandwidth * 8 / 1e9}
     if pair in observed.far:
