@@ -307,6 +307,11 @@ def _scale_of_key(
 ) -> tuple[plot.Scale, dict[Any, float]]:
     """Build the horizontal axis for the values of a config key.
 
+    Args:
+        key: The config key.
+        places: The key's values, in the order of display.
+        log: Whether a numeric axis is logarithmic; None to decide from the values.
+
     Returns:
         The axis, and the x coordinate of each value. Non-numeric values are spaced evenly.
     """
@@ -328,7 +333,13 @@ def _scale_of_key(
 def _points_over_records(
     curve_parts: Sequence[Part], column: str, x: str, messages: dict[str, None]
 ) -> Points:
-    """Return the points of one curve over training. Omissions are added to `messages`."""
+    """Return one curve of the metric `column` against the column `x` during training.
+
+    `curve_parts` holds the curve's runs. Messages about omitted runs are added to `messages`.
+
+    Returns:
+        Pairs of x (the mean over seeds) and the y values of all seeds.
+    """
     group = parts.group_at(curve_parts, None)
     if group is None:
         return []
@@ -347,13 +358,16 @@ def _points_over_key(
     result: Column,
     messages: dict[str, None],
 ) -> Points:
-    """Return one curve's result at each value of a config key.
+    """Return one curve of a final result against the values of a config key.
 
     Args:
-        curve_parts: The groups on the curve.
+        curve_parts: The curve's runs, grouped by config.
         coordinates: The x coordinate of each value of the key.
         result: The result to plot.
         messages: Collects a message for each omitted run or point.
+
+    Returns:
+        Pairs of x and the y values of all seeds.
     """
     points = []
     for place, where in coordinates.items():
@@ -375,7 +389,13 @@ def _points_over_key(
 def _points_over_workers(
     curve_parts: Sequence[Part], column: str, messages: dict[str, None]
 ) -> Points:
-    """Return the workers' final values in ascending order, with their quantile as x."""
+    """Return one curve that shows the distribution of the final `column` over the workers.
+
+    `curve_parts` holds the curve's runs. Messages about omitted runs are added to `messages`.
+
+    Returns:
+        Pairs of a quantile and each seed's worker value at that quantile, in ascending order.
+    """
     group = parts.group_at(curve_parts, None)
     rows = [] if group is None else [run.workers.get(column, np.empty(0)) for run in group.shown]
     if group is None or not rows or {len(row) for row in rows} != {len(rows[0]) or 1}:
@@ -386,7 +406,11 @@ def _points_over_workers(
 
 
 def _curve(number: int, axis: str, points: Points, spread: Spread) -> Curve:
-    """Reduce the values of the seeds to a curve with a mean and a band."""
+    """Reduce the y values of the seeds in `points` to a curve with a mean and a band.
+
+    `number` is the curve's index in the legend, and `axis` is the name of the horizontal axis.
+    `spread` selects the band: `range` for minimum to maximum, `sd` for ± one standard deviation.
+    """
     where = np.array([place for place, _ in points])
     values = [seeds for _, seeds in points]
     mean = np.array([seeds.mean() for seeds in values])
@@ -414,6 +438,6 @@ def _inches(size: str | tuple[float, float]) -> tuple[float, float | None]:
 
 
 def _worker_axes(run_groups: Sequence[Group]) -> dict[str, Axis]:
-    """Return the `worker` axis and an axis for each per-worker metric."""
+    """Return the axes for plots over workers, by name: `worker` and each per-worker metric."""
     names = sorted({name for group in run_groups for run in group.runs for name in run.workers})
     return {WORKER: Axis(WORKER, WORKER, "share of the workers", "number")} | axes_of(names)

@@ -34,22 +34,22 @@ class Part:
 
 
 def keys(run_groups: Sequence[Group]) -> dict[str, None]:
-    """Return all keys that these groups have, as an ordered set."""
+    """Return `method` and all config keys and named sections of the runs, as an ordered set."""
     return {METHOD: None} | groups.with_sections(
         key for group in run_groups for key in group.config
     )
 
 
 def differing(run_groups: Sequence[Group]) -> dict[str, None]:
-    """Return the keys whose values differ between the groups, to suggest them in errors."""
+    """Return `method` and the config keys that differ between the runs, as an ordered set."""
     different = groups.differing([group.config for group in run_groups])
     return {METHOD: None} | groups.with_sections(different)
 
 
 def texts(key: str, values: Iterable[Any]) -> dict[Any, str]:
-    """Return a title for each value of `key`, skipping None.
+    """Map each of the `values` of a config key to its display title, skipping None.
 
-    A number is prefixed with its key, and a path is shortened to the file name.
+    A number is prefixed with the key's name, and a path is shortened to the file name.
     """
     titles = {
         value: value if isinstance(value, str) else groups.label_words({key: value}, [key])[0]
@@ -66,15 +66,15 @@ def arrange(
     x: str | None,
     picked: Collection[str],
 ) -> list[Part]:
-    """Assign each group to a curve, a panel and an x position.
+    """Assign each group of runs (the seeds of one config) to a curve, a panel and an x position.
 
     Args:
         run_groups: The groups to arrange.
-        by: The keys whose values define a curve. If empty, a curve contains the groups that differ
-            only in `panels`, `x` and `picked`.
-        panels: The key whose values define the panels, if any.
-        x: The key on the horizontal axis, if any.
-        picked: The keys for which a sweep has picked the best value.
+        by: The config keys whose values define a curve. If empty, a curve contains the groups that
+            differ only in `panels`, `x` and `picked`.
+        panels: The config key whose values define the panels, if any.
+        x: The config key on the horizontal axis, if any.
+        picked: The config keys that a sweep has tuned, such as the learning rate.
     """
     if by:
         titles = {key: texts(key, [value(group, key) for group in run_groups]) for key in by}
@@ -100,7 +100,11 @@ def arrange(
 
 
 def group_at(parts: Sequence[Part], place: Any) -> Group | None:
-    """Return the group of a curve at the x position `place`, or None if there is none.
+    """Return the group of runs that a curve has at one x position, or None if there is none.
+
+    Args:
+        parts: The curve's groups with their positions. A group without a position always matches.
+        place: The value of the config key on the horizontal axis; None if x is not a config key.
 
     Raises:
         UserError: If several groups are at this position.
@@ -119,7 +123,11 @@ def group_at(parts: Sequence[Part], place: Any) -> Group | None:
 
 
 def ordered(values: Iterable[Any], wanted: Sequence[str] = ()) -> list[Any]:
-    """Sort distinct values: matches of `wanted` first, then numbers, then strings. Drop None."""
+    """Return the distinct values other than None, sorted for display.
+
+    Values that match the glob patterns in `wanted` come first, in the order of the patterns.
+    Otherwise, numbers come before strings.
+    """
 
     def rank(value: Any) -> tuple[Any, ...]:
         is_number = isinstance(value, int | float)

@@ -40,10 +40,17 @@ def choose_runs(
     asked: Collection[str],
     notify: Callable[[str], None],
 ) -> Chosen:
-    """Read the runs in `directories`, filter them by `only` and `where`, and group them.
+    """Read the runs in `directories`, filter them, and group the seeds of each config.
 
-    Only a sweep's best runs are kept, unless a picked key is in `where` or in `asked`, the keys
-    that the figure displays.
+    If a sweep has tuned a key, such as the learning rate, only the runs with its best value are
+    kept, unless that key appears in `where` or `asked`.
+
+    Args:
+        directories: Directories with runs, or URLs of buckets.
+        only: Name patterns of the runs to include.
+        where: Filters on the config, as `KEY=VALUE`.
+        asked: The config keys that the figure displays.
+        notify: Receives messages about omitted runs.
     """
     wanted: dict[str, list[str]] = defaultdict(list)
     keys = {*asked}
@@ -64,7 +71,7 @@ class Texts:
 
     Args:
         labels: Replacements in the form `TEXT=NEW`.
-        names: Aliases of some texts, which are also accepted as `TEXT`.
+        names: Maps a text of the figure to an alias that is also accepted as `TEXT`.
     """
 
     def __init__(self, labels: Sequence[str], names: Mapping[str, str]):
@@ -95,15 +102,16 @@ class Texts:
 
 
 def default_y(directories: Sequence[str | Path]) -> str:
-    """Return the default y column: `eval_accuracy`, or `loss` for sites, which do not evaluate."""
+    """Return the default y column: `loss` if all runs are in buckets, else `eval_accuracy`."""
     return "loss" if all(is_bucket(str(place)) for place in directories) else "eval_accuracy"
 
 
 def result_of(axis: Axis, target: str | None, run_groups: Sequence[Group]) -> Column:
-    """Build the result to show for each run.
+    """Build the Column that reduces each run to the single number to display.
 
-    This is the final value of `axis`, or, with `target`, the value of `axis` when the run first
-    reaches the target.
+    Without `target`, that number is the final value of the metric `axis`. With a `target` such as
+    `eval_accuracy=0.95`, it is the cost on `axis` (such as steps or bytes) of reaching the target.
+    `run_groups` is used to validate the target.
     """
     if target is None:
         value = partial(Run.final, column=axis.column)

@@ -33,14 +33,13 @@ def table(
     say: Callable[[str], None] = print,
     **others: Any,
 ) -> Table:
-    """Tabulate what `figure` would plot with a config key as `x`.
+    """Tabulate the runs' results, with one column for each value of the config key `x`.
 
-    The table has a row for each curve and a column for each value of the key. The keyword arguments
-    are the same as for `figure`.
+    Each row corresponds to a curve of `figure`, which documents the keyword arguments. `others`
+    collects the options that apply only to figures, and `defaults` holds their default values.
 
     Raises:
-        UserError: If an option in `others`, which applies only to figures, differs from its value
-            in `defaults`.
+        UserError: If an option in `others` does not have its default value.
     """
     for name, given in others.items():
         if given != defaults[name]:
