@@ -42,14 +42,14 @@ class Codec(NamedTuple):
 def advise_bits(
     cluster: Cluster, size: float, codec: Codec, hidden_s: float, averages: float = 1
 ) -> Advice:
-    """Estimate a step with `compress_gradients`.
+    """Estimate the step time of DDP with gradients quantized by `compress_gradients`.
 
     Args:
-        cluster: Its `network` has `latency_ms` and `bandwidth_gbps`.
-        size: The bytes of the exact gradient.
-        codec: The cost of quantizing it.
-        hidden_s: How long the backward passes of a step can overlap sending.
-        averages: The number of averages in a step.
+        cluster: The workers, with `latency_ms` and `bandwidth_gbps` in its `network`.
+        size: The size of the unquantized gradient, in bytes.
+        codec: The bits, the quantized size and the encoding and decoding time.
+        hidden_s: The seconds per step in which backward passes can overlap communication.
+        averages: The number of gradient averages per step.
     """
     candidate = Candidate("parallel_sgd", bits=codec.bits)
 
@@ -64,13 +64,14 @@ def advise_bits(
 
 
 def advise_diloco(cluster: Cluster, size: float, steps: float | None) -> Advice:
-    """Choose the shortest period of DiLoCo whose step takes at most 10% longer than computing.
+    """Recommend a period for DiLoCo, and estimate the resulting step time.
 
-    If there is none, choose the longest period that leaves the training ten rounds.
+    This is the shortest period at which communication adds at most 10% to the step time. If there
+    is none, it is the longest period that still leaves the training ten rounds.
 
     Args:
-        cluster: Its `network` has `latency_ms` and `bandwidth_gbps`.
-        size: The bytes of an average.
+        cluster: The workers, with `latency_ms` and `bandwidth_gbps` in its `network`.
+        size: The size of the data that is averaged in each round, in bytes.
         steps: The length of the whole training, or None if it is not known.
     """
     periods = [p for p in PERIODS if steps is None or p * MIN_ROUNDS <= steps] or PERIODS[:1]

@@ -39,9 +39,10 @@ class BucketEstimate:
 
 
 def for_buckets(candidates: Sequence[Candidate]) -> list[Candidate]:
-    """Select the candidates to estimate for a bucket: DiLoCo, and Streaming DiLoCo with int4.
+    """Select the candidates to estimate for training through a storage bucket.
 
-    The delay does not matter with a bucket, so only the shortest is kept.
+    These are DiLoCo, and Streaming DiLoCo with int4. The latter is kept only with its shortest
+    communication delay, because the delay does not affect the estimate.
     """
     return [
         each
@@ -51,9 +52,10 @@ def for_buckets(candidates: Sequence[Candidate]) -> list[Candidate]:
 
 
 def distinct(estimates: Sequence[BucketEstimate]) -> list[BucketEstimate]:
-    """Drop estimates that end before their first round, or whose period is too short for the links.
+    """Drop the estimates that are redundant, or whose training ends before the first round.
 
-    A period is too short if a longer period of the same method has about as many rounds.
+    Slow links can stretch the interval between rounds beyond the configured period. An estimate is
+    redundant if a longer period of the same method gives an interval that is less than 10% longer.
     """
     return [
         e

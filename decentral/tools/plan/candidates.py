@@ -64,7 +64,7 @@ class Candidate:
 
     @property
     def options(self) -> dict[str, Any]:
-        """The options of the method, in a config and for `decentral.wrap`."""
+        """The method's keyword options, as used in a config and by `decentral.wrap`."""
         name = "initial_period" if self.method == "gossip_aga" else "period"
         has_period = self.period is not None and self.method != "parallel_sgd"
         options: dict[str, Any] = {name: self.period} if has_period else {}
@@ -92,7 +92,10 @@ class Candidate:
 
     @property
     def every(self) -> int:
-        """The number of steps between global averages of any fragment; 0 if there are none."""
+        """The number of steps between consecutive global averages; 0 if there are none.
+
+        If the model is averaged in several fragments, this is the period divided by their number.
+        """
         period = 1 if self.method == "parallel_sgd" else self.period or 0
         return period // self.fragments
 
@@ -123,7 +126,7 @@ class Candidate:
 
 
 def quantized(exact: Candidate) -> list[Candidate]:
-    """Return the variants of a parallel_sgd candidate with quantized gradients, finest first."""
+    """Return a copy of the parallel_sgd candidate `exact` for each bit width, most bits first."""
     return [replace(exact, bits=bits) for bits in sorted(BITS, reverse=True)]
 
 
@@ -134,7 +137,7 @@ def candidates(
     topologies: Sequence[str] = (),
     periods: Sequence[int] = (),
 ) -> list[Candidate]:
-    """List the candidates for `n` workers.
+    """List the combinations of method, topology and period to consider for `n` workers.
 
     Args:
         n: The number of workers.
@@ -177,7 +180,9 @@ def candidates(
 def candidates_for_hosts(
     methods: Sequence[str] = (), periods: Sequence[int] = ()
 ) -> list[Candidate]:
-    """List the candidates for a language model, limited to `methods` and `periods` if given.
+    """List the methods and options to consider for training a language model on several hosts.
+
+    If `methods` or `periods` is not empty, only those values are considered.
 
     Raises:
         UserError: If a method is unknown, or if no method can use the periods.
@@ -207,7 +212,10 @@ def candidates_for_hosts(
 
 
 def _check(methods: Sequence[str], known: Sequence[str], kind: str, periods: Sequence[int]) -> None:
-    """Raise UserError if a method is not in `known`, or if a period is below 1."""
+    """Raise UserError if a method is not in `known`, or if a period is below 1.
+
+    `kind` is the phrase for "method" in the error message.
+    """
     for method in methods:
         choose(dict.fromkeys(known), method, "--method", kind)
     if any(period < 1 for period in periods):

@@ -42,7 +42,7 @@ class Cluster:
 
     @property
     def section(self) -> dict[str, Any]:
-        """The `network` section of a config."""
+        """The `network` section of a config that describes this cluster."""
         return {**self.network, **({"file": self.file} if self.file is not None else {})}
 
     @classmethod

@@ -76,19 +76,23 @@ class Estimate:
 
     @property
     def seconds_to_loss(self) -> float | None:
-        """The time to reach DDP's loss after `work.steps`, or to train for `work.epochs`."""
+        """The estimated time to reach the loss that DDP has after `work.steps` steps.
+
+        If the user gave epochs per method, this is the time for those epochs instead. It is None if
+        the number of steps that the method needs is unknown.
+        """
         if self.work.epochs or self.seconds is None:
             return self.seconds
         return None if self.drift_steps is None else self.seconds * self.drift_steps
 
     @property
     def discounted_step_s(self) -> float:
-        """The step time, multiplied by the extra steps that quantized gradients need."""
+        """The step time, scaled up to account for the extra steps that quantization requires."""
         return self.step_s * self.extra_steps
 
     @property
     def dominated_by(self) -> str:
-        """The name of the largest term in `terms_s`."""
+        """The largest part of the step time: compute, neighbours, all_reduce or latency."""
         return max(self.terms_s, key=lambda term: self.terms_s[term])
 
     @property
@@ -105,21 +109,25 @@ class Estimate:
 
     @property
     def transient_stage(self) -> float:
-        """The `transient_steps` for the training's kind of data; infinite without a theory."""
+        """The approximate number of steps before linear speed-up; infinite if unknown.
+
+        The value depends on whether the training's data are iid.
+        """
         stages = self.transient_steps
         return math.inf if stages is None else getattr(stages, self.work.data)
 
     @property
     def too_short(self) -> bool:
-        """Whether the training may end before the transient stage does."""
+        """Whether the training may end before the method reaches linear speed-up."""
         return self.work.steps is not None and self.transient_stage > self.work.steps
 
 
 def rank(estimates: Sequence[Estimate]) -> list[Estimate]:
-    """Sort the estimates by their time to the same loss, the best first.
+    """Sort the estimates by their time to reach the same loss, the fastest first.
 
-    Methods with a known number of epochs come first, and methods whose extra steps are unknown come
-    last. Exact Parallel SGD comes before all methods that save less than 5% of its time.
+    Methods for which the user gave a number of epochs come first. Methods whose convergence
+    relative to DDP is unknown come last. DDP comes before all methods that save less than 5% of its
+    time.
     """
 
     def key(estimate: Estimate) -> tuple[float, ...]:
@@ -192,10 +200,10 @@ def estimate(
 
 
 def events_of(candidate: Candidate, step: int, workers: int, size: float) -> Iterator[Event]:
-    """Yield the clock events of a synchronous candidate at `step`.
+    """Yield the compute and communication events of a synchronous method at `step`.
 
-    An exchange is yielded at the step at which it ends. `size` is the size of the model as the
-    method sends it, in bytes.
+    The events drive the simulated clock. A delayed exchange is yielded at the step at which it
+    completes. `size` is the size of the model as the method sends it, in bytes.
     """
     yield Event("compute", step, 0)
     every, delay = candidate.every, candidate.delay
@@ -241,7 +249,12 @@ def mean_step_s(
 def _synchronous(
     candidate: Candidate, topology: Topology | None, clock: Clock, size: int
 ) -> tuple[StepTime, float]:
-    """Return a synchronous method's step-time function, and its bytes per worker and step."""
+    """Estimate the step time and traffic of a synchronous method for a model of `size` bytes.
+
+    Returns:
+        A function `step_s(*parts)` that gives the mean seconds per step, counting only the named
+        parts (such as "compute" and "latency"), and the mean bytes that a worker sends per step.
+    """
     n = len(clock.now)
     cycle = math.lcm(candidate.period or 1, topology.period if topology else 1)  # events repeat
     steps = cycle * math.ceil(min(n, SETTLING_STEPS) / cycle)
@@ -270,7 +283,12 @@ def _synchronous(
 
 
 def _asynchronous(experiment: Experiment, clock: Clock, size: int) -> tuple[StepTime, float]:
-    """Return the step-time function and the bytes per worker and step of pairwise gossip."""
+    """Estimate the step time and traffic of asynchronous gossip for a model of `size` bytes.
+
+    Returns:
+        A function `step_s(*parts)` that gives the mean seconds per step, counting only the named
+        parts (such as "compute" and "latency"), and the mean bytes that a worker sends per step.
+    """
     rule, topology, n = experiment.algorithm.rule, experiment.topology, experiment.config.workers
     assert isinstance(rule, AsynchronousRule)
     assert topology is not None
@@ -320,7 +338,13 @@ def _topology(topology: str | None, n: int) -> Topology | None:
 
 @cache
 def _mixing(topology: Topology) -> tuple[float, float, int]:
-    """Return the topology's beta, followed by the two results of `better_rate`."""
+    """Compute how fast gossip on `topology` reduces the disagreement between workers.
+
+    Returns:
+        `(beta, rate, graphs)`. `beta` is the fraction of the disagreement left after a step. `rate`
+        is the better of `beta` and its value for graphs in random order, and holds on average over
+        `graphs` consecutive steps.
+    """
     beta = topologies.beta(topology)
     at_random = topologies.beta_random(topology) if topology.period > 1 else None
     return beta, *topologies.better_rate(topology, beta, at_random)

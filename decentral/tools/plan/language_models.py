@@ -55,7 +55,10 @@ class HostEstimate:
 def estimate_for_hosts(
     candidate: Candidate, cluster: Cluster, options: PlanOptions, steps: float
 ) -> HostEstimate:
-    """Estimate the cost of `steps` steps with a candidate, on hosts with equal links."""
+    """Estimate a method's time, GPU memory and loss for `steps` steps of a language model.
+
+    All hosts in `cluster` have equal links.
+    """
     parameters, dtype = options.parameters, options.dtype
     assert parameters is not None
     # `wrap`, which connects hosts that shard their model, sends after the backward pass.
@@ -80,7 +83,7 @@ def estimate_for_hosts(
 
 
 def clock_of_hosts(cluster: Cluster, **options: Any) -> Clock:
-    """Build a clock for hosts with equal links. `options` are passed to `Clock`."""
+    """Build a simulated clock for hosts with equal links. `options` are passed to `Clock`."""
     return Clock(
         np.full(cluster.workers, cluster.compute_s),
         cluster.network["latency_ms"] * 1e-3,
@@ -90,11 +93,11 @@ def clock_of_hosts(cluster: Cluster, **options: Any) -> Clock:
 
 
 def rank_for_hosts(estimates: Sequence[HostEstimate]) -> list[HostEstimate]:
-    """Sort the estimates, the best first.
+    """Sort the estimates by their time to reach the same loss, the fastest first.
 
-    Candidates within 10% of the shortest time to the same loss come first, ordered by similarity to
-    data parallel training: the shortest period, then the shortest delay, then the most bits. Among
-    them, methods without a reported loss come last. The remaining candidates follow by their time.
+    Times within 10% of the shortest count as a tie. In a tie, methods without a published loss come
+    last, and otherwise the method closest to DDP wins: the shortest period, then the shortest
+    communication delay, then the most bits.
     """
     limit = (1 + TIME_TOLERANCE) * min(e.seconds_to_loss.typical for e in estimates)
 
@@ -112,7 +115,7 @@ def rank_for_hosts(estimates: Sequence[HostEstimate]) -> list[HostEstimate]:
 
 
 def seconds_of_step(candidate: Candidate, clock: Clock, size: float) -> float:
-    """Return a candidate's mean step time on `clock`, once exchanges have a steady pace.
+    """Return a method's mean step time in the steady state, on the simulated `clock`.
 
     `size` is the size of the model as it is sent, in bytes.
     """
@@ -132,7 +135,7 @@ def sent_as(candidate: Candidate, dtype: str) -> str:
 
 @cache
 def bytes_of_number(sent: str) -> float:
-    """Return the bytes per value of the dtype or codec named `sent`, including its scales."""
+    """Return the bytes per value of the dtype or codec named `sent`, including scale factors."""
     if sent in DTYPES:
         return DTYPES[sent].itemsize
     numbers = torch.zeros(1024)  # a whole number of blocks
@@ -140,7 +143,7 @@ def bytes_of_number(sent: str) -> float:
 
 
 def quantized_bytes(bits: Bits) -> float:
-    """Return the bytes of one number of a quantized gradient, for matrices with long rows."""
+    """Return the bytes per value of a gradient quantized to `bits`, for rows of 1024 values."""
     return Quantizer.for_rows(bits, 1024).row_bytes(1024) / 1024
 
 

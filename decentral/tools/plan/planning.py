@@ -174,7 +174,10 @@ def _pick(source: object, *names: str) -> dict[str, Any]:
 
 
 def plan(options: PlanOptions, notify: Callable[[str], None] = print) -> Plan | HostPlan:
-    """Estimate every candidate, and run a search if there is a target.
+    """Rank training methods by their estimated time on the cluster that `options` describe.
+
+    With `options.target`, also train in the simulator to find the method that reaches this accuracy
+    or loss first. `notify` receives the progress of that search.
 
     Raises:
         UserError: If options are missing or contradict each other.
@@ -184,7 +187,10 @@ def plan(options: PlanOptions, notify: Callable[[str], None] = print) -> Plan | 
 
 
 def _plan(options: PlanOptions, notify: Callable[[str], None]) -> Plan:
-    """Make a plan without --hosts. `notify` receives the progress of the search."""
+    """Rank methods, topologies and periods for a cluster of workers (the mode without --hosts).
+
+    With a target, also search by training in the simulator, and report the progress to `notify`.
+    """
     target = None if options.target is None else Target.parse(options.target)
     workers = count_workers(options)
     base = {"workers": workers, "task": {"name": options.task}, "dtype": options.dtype}
@@ -238,7 +244,7 @@ def _plan(options: PlanOptions, notify: Callable[[str], None]) -> Plan:
 
 
 def _plan_for_hosts(options: PlanOptions) -> HostPlan:
-    """Make a plan for a language model on --hosts machines."""
+    """Rank methods for training a language model on several machines (the --hosts mode)."""
     hosts, parameters = options.hosts, options.parameters
     assert hosts is not None
     assert parameters is not None

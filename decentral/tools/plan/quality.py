@@ -88,10 +88,13 @@ class Reported(NamedTuple):
 
 
 def reported(method: str, parameters: float, workers: int, period: int) -> Reported | None:
-    """Return the published experiment that is most similar to a training, or None.
+    """Look up the published loss increase over DDP for the experiment closest to a training.
 
-    The experiment has the nearest number of parameters, and the largest number of workers and the
-    longest period that do not exceed the given values (or else the shortest period).
+    The model size is matched first. Then the largest number of workers up to `workers` is chosen,
+    and then the longest period up to `period` (or the shortest, if all are longer).
+
+    Returns:
+        The experiment, or None if there are no published results for `method`.
     """
     if method not in REPORTS:
         return None
@@ -109,7 +112,7 @@ def reported(method: str, parameters: float, workers: int, period: int) -> Repor
 
 
 def cost_in_words(workers: int) -> str:
-    """Describe the increase in loss that DiLoCo has caused with a similar number of workers."""
+    """Describe DiLoCo's measured loss increase over DDP, for a worker count near `workers`."""
     nearest = nearest_measured(workers)
     lowest, highest = MEASURED[nearest]
     size = min(REPORTS["diloco"].losses)
@@ -126,7 +129,7 @@ def cost_in_words(workers: int) -> str:
 
 
 def evidence_in_words(workers: int) -> str:
-    """Describe the measurements from which times to the same loss are estimated."""
+    """Return a note for the user on the benchmarks behind the estimated times to reach a loss."""
     low, high = WORTH_OF_TWO
     return (
         "These estimates come from small models (benchmarks/README.md). There, one machine needed"

@@ -53,7 +53,10 @@ class Target(NamedTuple):
         return cls(metric, value)
 
     def shortfall(self, record: Mapping[str, Any]) -> float:
-        """Return a record's distance to the target: at most 0 if reached, infinite for NaN."""
+        """Return how far the test metric in `record` falls short of the target value.
+
+        The result is at most 0 if the target is reached, and infinite if the metric is NaN.
+        """
         if f"eval_{self.metric}" not in record:
             raise UserError(
                 f"the task has no test {self.metric}; use another metric or another task",
@@ -125,7 +128,12 @@ class Found(NamedTuple):
 
     @property
     def rank(self) -> tuple[float, ...]:
-        """A sort key that prefers success with all seeds, then more seeds, then less time."""
+        """A sort key that puts the best result first.
+
+        Results whose seeds all reached the target lead, ordered by more seeds and then by less
+        time. The others follow by their number of successful seeds and their distance to the
+        target.
+        """
         if self.time_s is not None:
             return 0, -len(self.times_s), self.time_s
         return 1, -len(self.reached_s), math.inf if self.shortfall is None else self.shortfall
@@ -137,15 +145,16 @@ Advance = Callable[[Sequence[A], float], list[ArmProgress]]  # runs arms up to a
 def race(
     arms: Sequence[A], advance: Advance[A], budget_s: float, notify: Callable[[str], None] = print
 ) -> dict[A, ArmProgress]:
-    """Run successive halving until an arm reaches the target or all arms have ended.
+    """Run successive halving over `arms` until one reaches the target or all have ended.
 
     After each round, the better half of the arms, but at least MIN_ARMS, continue with twice the
-    time. Arms that have no evaluation yet, because their steps are long, also continue. If all of
-    these end without reaching the target, the eliminated arms resume.
+    time. Arms that have no evaluation yet, because their steps are long, also continue. If all
+    continuing arms end without reaching the target, the eliminated arms resume.
 
     Args:
-        arms: The competitors.
-        advance: `advance(arms, budget_s)` runs arms up to a simulated time.
+        arms: The competing training runs, such as a method with a learning rate.
+        advance: `advance(arms, budget_s)` trains arms up to a simulated time, and returns their
+            progress.
         budget_s: The simulated time of the first round.
         notify: Receives a line of progress after each round.
 
@@ -190,7 +199,12 @@ class Search:
     def fastest(
         self, estimates: Sequence[Estimate], notify: Callable[[str], None] = print
     ) -> tuple[list[Found], int]:
-        """Race the candidates to the target, and return the outcome as `results` does."""
+        """Train the candidates in the simulator to find which reaches the target first.
+
+        Returns:
+            Each trained candidate's result at its best learning rate, the best first, and the total
+            number of steps of all runs.
+        """
         lrs, seeds, every = self.options.lr, self.options.seeds, self.options.every
         kept = undominated(estimates)
         notify(f"{len(kept)} of {len(estimates)} candidates, {len(lrs)} learning rates each")
@@ -211,7 +225,11 @@ class Search:
 
     @contextmanager
     def runs(self) -> Iterator[Advance[Arm]]:
-        """Provide an `advance` function that resumes runs from checkpoints in a process pool."""
+        """Start a process pool for training runs, and yield a function `advance(arms, budget_s)`.
+
+        The function trains each arm (a candidate, learning rate and seed) up to `budget_s`
+        simulated seconds, resuming from the arm's checkpoint. It returns the progress of each arm.
+        """
         max_steps, every = self.options.max_steps, self.options.every
         directories: dict[Arm, Path] = {}
         runner = Processes(self.options.jobs, threads=1)
@@ -237,7 +255,7 @@ class Search:
             yield advance
 
     def _point(self, arm: Arm) -> Point:
-        """Return the sweep point that runs `arm` in the simulator."""
+        """Build the simulator run for `arm` (a candidate, learning rate and seed)."""
         steps, every = self.options.max_steps, self.options.every
         config = config_of(self.base, arm.candidate, arm.lr, steps, arm.seed, every)
         # The user's values for these keys apply only to the config that the plan writes.
@@ -267,29 +285,32 @@ class AbortOnFailure(Observer):
     """Ends a search when one of its runs fails."""
 
     def failure(self, point: Point, error: str) -> None:
+        """Raise RunError for the failed run `point`, which aborts the search."""
         raise RunError(f"the run {point.label} has failed: {error}")
 
 
 class StopAtTarget(Watcher):
-    """Stops a run at a step, or when it reaches the target."""
+    """Stops a run when it reaches `step` or the `target` accuracy or loss."""
 
     def __init__(self, target: Target, step: int):
         self._target, self._step, self._stops = target, step, False
 
     def advance(self, step: int, record: Record | None) -> None:
+        """Request a stop if `step` has reached the limit or `record` has reached the target."""
         self._stops = step >= self._step
         if record is not None and f"eval_{self._target.metric}" in record:
             self._stops |= self._target.shortfall(record) <= 0
 
     def wants_stop(self) -> bool:
+        """Return whether the latest step has reached the step limit or the target."""
         return self._stops
 
 
 def undominated(estimates: Sequence[Estimate]) -> list[Estimate]:
-    """Drop the estimates that another estimate dominates.
+    """Keep only the Pareto-optimal estimates.
 
-    The criteria are the step time and the transient stages for iid and non-iid data. Estimates
-    without a transient stage are kept.
+    The criteria are the step time, and the steps before linear speed-up for iid and for non-iid
+    data. Estimates for which these steps are unknown are kept.
     """
     costs = {
         i: (e.discounted_step_s, *e.transient_steps)
@@ -305,7 +326,7 @@ def undominated(estimates: Sequence[Estimate]) -> list[Estimate]:
 
 
 def results(latest: Mapping[Arm, ArmProgress]) -> tuple[list[Found], int]:
-    """Summarize the arms of a search.
+    """Summarize a search, given the latest progress of each of its training runs.
 
     Returns:
         Each candidate's result at its best learning rate, the best first, and the total number of

@@ -56,6 +56,7 @@ def _rows(estimates: list[HostEstimate], top: int) -> list[HostEstimate]:
 
 
 def _table(plan: HostPlan, rows: list[HostEstimate]) -> Table:
+    """Build the table of time, memory and loss, with one row for each estimate in `rows`."""
     options = plan.options
     title = (
         f"{options.hosts} hosts with {options.gpus_per_host} GPUs each,"
@@ -119,7 +120,10 @@ def _bucket_notes(plan: HostPlan) -> Iterator[str]:
 
 
 def _loss(estimate: HostEstimate) -> str:
-    """Return the text of an estimate's cell in the loss column."""
+    """Format the published loss increase over DDP for a table cell, or a placeholder text.
+
+    An asterisk marks a result that was published for fewer workers or a shorter period.
+    """
     if estimate.candidate.method == "parallel_sgd":
         return "baseline" if estimate.candidate.is_ddp else "see below"
     if estimate.reported is None:
@@ -231,6 +235,7 @@ def _code(value: object) -> str:
 
 
 def _wrapped(text: str, indent: str = "") -> list[str]:
+    """Wrap `text` into lines with `indent`, indenting all but the first by two more spaces."""
     return wrapped(text, indent, hanging="  ")
 
 

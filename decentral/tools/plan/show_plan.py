@@ -49,7 +49,10 @@ def _best_over_one(plan: Plan) -> Range:
 
 
 def one_machine_notice(time_over_one: Range) -> Iterator[Text]:
-    """Yield a paragraph that recommends a single machine if `time_over_one` shows little gain."""
+    """Yield a paragraph that recommends a single machine, if more machines save under 10%.
+
+    `time_over_one` is the best method's training time divided by that of one machine.
+    """
     if one_machine_is_as_good(time_over_one):
         text = (
             "One machine alone is likely to be as good or better, if the training fits on it. The"
@@ -59,7 +62,7 @@ def one_machine_notice(time_over_one: Range) -> Iterator[Text]:
 
 
 def _parallel_sgd(plan: Plan) -> Iterator[Text]:
-    """Yield a paragraph that compares Parallel SGD with one machine, if it is a candidate."""
+    """Yield a paragraph that compares Parallel SGD with one machine, if the plan includes it."""
     for e in [e for e in plan.estimates if e.candidate.method == "parallel_sgd"][:1]:
         gradients = e.candidate.precision or "exact gradients"
         text = (
@@ -72,7 +75,10 @@ def _parallel_sgd(plan: Plan) -> Iterator[Text]:
 
 
 def _time_over_one(plan: Plan, candidate: Candidate, step_s: float) -> Range:
-    """Return a candidate's time to reach a loss with steps of `step_s`, relative to one machine."""
+    """Return a candidate's time to reach a loss, divided by the time that one machine needs.
+
+    `step_s` is the duration of one of the candidate's steps.
+    """
     steps = steps_over_one_machine(candidate, plan.cluster.workers)
     return steps.times(step_s / plan.cluster.compute_s)
 
@@ -91,7 +97,7 @@ def wrapped(text: str, indent: str = "", hanging: str = "") -> list[str]:
 
 
 def _estimates_table(plan: Plan, top: int) -> Table:
-    """Build the table of the `top` best estimates, with step times and transient stages."""
+    """Tabulate the `top` best estimates, with step times and steps before linear speed-up."""
     work, rows = plan.work, plan.estimates
     n = plan.cluster.workers
     data = {"iid": "similar", "non_iid": "different"}[work.data]
@@ -155,7 +161,7 @@ def empty_table(title: str, caption: str | None, columns: Sequence[str]) -> Tabl
 
 
 def _names(candidate: Candidate) -> tuple[str, str, str]:
-    """Return a candidate's cells for the columns method, topology or bits, and period."""
+    """Return the three table cells that identify a candidate: method, topology/bits, period."""
     every = {"gossip_aga": "varies", "parallel_sgd": "step"}.get(candidate.method)
     if every is None:
         every = "never" if candidate.period is None else f"{candidate.period} steps"
@@ -175,4 +181,5 @@ def _order(value: float) -> str:
 
 
 def _time(seconds: float | None) -> str:
+    """Format a duration with a suitable unit, or return a dash for None."""
     return "-" if seconds is None else written(seconds, "seconds", 3)

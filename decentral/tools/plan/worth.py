@@ -72,15 +72,16 @@ NON_IID_FACTOR = {"periodic": 3.0, "gossip": 6.0}
 
 
 def drift_steps(candidate: Candidate, workers: int, data: str, memory: float = 1.0) -> float:
-    """Return the factor by which drift between models increases a candidate's steps over DDP's.
+    """Return how many times more steps than DDP a method needs because its models drift apart.
 
-        1 + (workers - 1) * drift
+    The factor is `1 + (workers - 1) * drift`, where `drift` is fitted to benchmark runs.
 
     Args:
         candidate: A synchronous method.
         workers: The number of workers.
         data: `iid` or `non_iid`.
-        memory: For gossip, the steps that a disagreement lasts: `topology.theory.c_beta`.
+        memory: For gossip, the number of steps for which a disagreement between workers persists
+            (`topology.theory.c_beta`).
     """
     if candidate.topology is not None:
         drift, factor = LOCAL_DRIFT * (math.sqrt(memory) - 1), NON_IID_FACTOR["gossip"]
@@ -109,9 +110,10 @@ def nearest_measured(workers: int) -> int:
 
 
 def kept(candidate: Candidate, workers: int) -> Range:
-    """Return the fraction of DDP's gain over one machine that a candidate keeps.
+    """Return the fraction of DDP's gain over one machine that a method retained in benchmarks.
 
-    Every method other than parallel_sgd gets the value measured for DiLoCo.
+    The gain is the speed-up in steps, minus 1. Every method other than parallel_sgd gets the value
+    measured for DiLoCo.
     """
     shares = KEPT[nearest_measured(workers)]
     if candidate.method != "parallel_sgd":
@@ -120,13 +122,13 @@ def kept(candidate: Candidate, workers: int) -> Range:
 
 
 def extra_steps(candidate: Candidate, workers: int) -> Range:
-    """Return the steps that a candidate needs to reach a loss, relative to DDP."""
+    """Return a candidate's number of steps to reach a loss, divided by that of DDP."""
     ddp, share = ddp_worth(workers), kept(candidate, workers)
     return Range(ddp.low / _worth(ddp.low, share.high), ddp.high / _worth(ddp.high, share.low))
 
 
 def steps_over_one_machine(candidate: Candidate, workers: int) -> Range:
-    """Return the steps that a candidate needs to reach a loss, relative to one machine."""
+    """Return a candidate's number of steps to reach a loss, divided by that of one machine."""
     ddp, share = ddp_worth(workers), kept(candidate, workers)
     return Range(1 / _worth(ddp.high, share.high), 1 / _worth(ddp.low, share.low))
 
@@ -143,4 +145,5 @@ def one_machine_is_as_good(time_over_one_machine: Range) -> bool:
 
 
 def _worth(full_worth: float, share: float) -> float:
+    """Return the speed-up of a method that retains `share` of the gain `full_worth - 1` of DDP."""
     return 1 + share * (full_worth - 1)
