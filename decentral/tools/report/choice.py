@@ -74,7 +74,7 @@ def choose(
 
 
 def _is_named(run: Run, name: str, patterns: Sequence[str]) -> bool:
-    """Return whether the run's name or folder matches a pattern, or there are no patterns."""
+    """Return whether `name` or the run's folder name matches a pattern; True without patterns."""
     names = name, run.path.resolve().name
     return not patterns or any(
         fnmatchcase(candidate, pattern) for candidate in names for pattern in patterns
@@ -82,6 +82,7 @@ def _is_named(run: Run, name: str, patterns: Sequence[str]) -> bool:
 
 
 def _value_matches(value: Any, wanted: Any) -> bool:
+    """Return whether `value` equals `wanted`, or matches it as a glob pattern."""
     return value == wanted or (isinstance(wanted, str) and fnmatchcase(str(value), wanted))
 
 

@@ -85,12 +85,15 @@ def is_local_model_metric(column: str) -> bool:
 
 
 def is_worker_metric(column: str) -> bool:
-    """Return whether a column measures the workers rather than the mean model or a cost."""
+    """Return whether a column is the training loss, consensus distance or a local-model metric."""
     return column in ("loss", "consensus_distance") or is_local_model_metric(column)
 
 
 def moment(column: str) -> str:
-    """Describe when a column is measured relative to the averaging, or return "" if irrelevant."""
+    """Return a caption phrase for when a metric is measured, such as "after the step's average".
+
+    The phrase is empty for metrics whose timing does not matter.
+    """
     if column == "loss":
         return "over the steps since the last record"
     if column == "consensus_distance" or column.startswith("drift_"):
@@ -99,7 +102,7 @@ def moment(column: str) -> str:
 
 
 def quantity(column: str) -> str:
-    """Return the quantity that a column measures. Charts of one quantity share their y range."""
+    """Return the key under which charts share a y range: "loss" for the losses, else `column`."""
     if "accuracy" in column:  # sharing a range with the worst worker would flatten the other curves
         return column
     if "loss" in column and (column in TITLES or is_local_model_metric(column)):
@@ -150,9 +153,10 @@ def _just_averaged(run: Run) -> list[bool]:
 
 
 def measured(groups: Sequence[Group], asked: Collection[str] = ()) -> list[str]:
-    """Return the names of the result columns: first in the order of TITLES, then alphabetically.
+    """Return the names of the metrics that the runs recorded, in display order.
 
-    An optional column (see `Run.asked`) is included only if the user requested it in `asked`.
+    Axes (such as `step`) and settings (such as `lr`) are excluded. Optional statistics over
+    workers, such as `eval_accuracy_worst`, are included only if they are in `asked`.
     """
     runs = [run for group in groups for run in group.runs]
     columns = [item for run in runs for item in run.columns.items()]
@@ -163,7 +167,7 @@ def measured(groups: Sequence[Group], asked: Collection[str] = ()) -> list[str]:
 
 
 def changing(groups: Sequence[Group]) -> list[str]:
-    """Return the columns in SETTINGS whose value changes during at least one run."""
+    """Return the recorded settings, such as `lr` or `period`, that change during any run."""
     columns = [item for group in groups for run in group.runs for item in run.columns.items()]
     changing = {name for name, values in columns if len(np.unique(values[np.isfinite(values)])) > 1}
     return [name for name in SETTINGS if name in changing]

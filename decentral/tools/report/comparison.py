@@ -87,10 +87,14 @@ def holm(p: Sequence[float], weights: Sequence[float] | None = None) -> list[flo
 
 
 def seeds_needed(effect: float, freedom: float) -> int | None:
-    """Return the minimum number of seeds n at which the t-test reaches POWER.
+    """Return the minimum number of seeds n at which a two-sided t-test has 80% power.
 
-    The t statistic has `(n - 1) * freedom` degrees of freedom and noncentrality `effect * sqrt(n)`.
-    Returns None if n exceeds MAX_SEEDS.
+    Args:
+        effect: The difference of the means divided by its standard deviation for one seed.
+        freedom: The degrees of freedom per additional seed; the test has `(n - 1) * freedom`.
+
+    Returns:
+        n, or None if it exceeds MAX_SEEDS.
     """
     from scipy import stats
 

@@ -78,7 +78,11 @@ def is_log(column: str, curves: Sequence[np.ndarray]) -> bool:
 
 
 def curve(number: int, group: Group, column: str) -> Curve | None:
-    """Compute a group's curve, or return None if its runs share no step with finite values."""
+    """Compute the mean and range of the metric `column` over the seeds in `group`.
+
+    `number` is the index of the group in the report. Return None if there is no step at which all
+    runs have a finite value.
+    """
     others = {axis.name: axis.column for axis in axes([group])}
     stacked = over_seeds(group.shown, [column], list(others.values()))
     if stacked is None:

@@ -14,7 +14,10 @@ METHOD = "method"
 
 
 def value(group: Group, key: str) -> Any:
-    """Return a group's value of a config key or of `method`, or None if the key is missing."""
+    """Return the value of the config `key` that the runs in `group` share, or None if missing.
+
+    The special key `method` gives the name of their method.
+    """
     if key == METHOD:
         return group.method
     raw = groups.value_of(group.config, key)
@@ -67,13 +70,16 @@ def table(
 def method_grid(
     run_groups: Sequence[Group], picked: Collection[str], result: Column
 ) -> list[Table]:
-    """Build the table of methods against one other key, if the groups form such a grid.
+    """Tabulate `result` with a row per method and a column per value of one other config key.
 
-    The groups must differ only in their method, in one other key, and in `picked`, the keys that a
-    sweep has tuned for each method. Each cell may hold at most one group.
+    Args:
+        run_groups: The runs, grouped by config.
+        picked: The keys that a sweep has tuned for each method. Differences in them are ignored.
+        result: The result to show in the cells.
 
     Returns:
-        A list with the table, or an empty list.
+        A list with the table. It is empty unless exactly one other key varies, and each cell has at
+        most one group.
     """
     # One-machine runs lack many keys, such as `workers`, and appear in all columns.
     different = groups.differing(

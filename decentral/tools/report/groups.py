@@ -46,6 +46,7 @@ class Group:
 
     @property
     def finished(self) -> list[Run]:
+        """The runs that have completed successfully."""
         return [run for run in self.runs if run.finished]
 
     @property
@@ -95,7 +96,10 @@ def value_of(config: Mapping[str, Any], key: str) -> Any:
 
 
 def with_sections(keys: Iterable[str]) -> dict[str, None]:
-    """Return the keys as an ordered set, preceded by each section that has a `name` key."""
+    """Return the dotted `keys` as an ordered set, preceded by the sections that have a name.
+
+    For example, the key `topology.name` also adds `topology`.
+    """
     known = dict.fromkeys(keys)
     return dict.fromkeys(key.rpartition(".")[0] for key in known if key.endswith(".name")) | known
 
@@ -143,10 +147,14 @@ def group(
 
 
 def _shared_keys(run: Run, length: float) -> dict[str, Any]:
-    """Return the flat config that all seeds of a run share. A budget replaces `steps`.
+    """Return the run's flattened config without the keys that may differ between seeds.
 
-    A run of `compare.one_machine` (its `length` is not NaN) gets no keys for workers and links. It
-    therefore appears in every panel and column of these keys, like a method without a topology.
+    If the run has a budget, the budget replaces `steps`.
+
+    Args:
+        run: The run.
+        length: The relative training length of a one-machine reference run, or NaN for other runs.
+            Reference runs get no keys for workers and links, so they match every value of those.
     """
     if run.planned is None or run.budget is None:
         keys = flat(run.config, IGNORED)
@@ -178,6 +186,7 @@ def _shorten_custom_graph_names(configs: Sequence[dict[str, Any]]) -> None:
 
 
 def _key(config: Mapping[str, Any]) -> str:
+    """Serialize a config to a canonical string, for use as a dict key."""
     return json.dumps(config, sort_keys=True, default=str)
 
 
@@ -220,9 +229,10 @@ def name(groups: Sequence[tuple[str, Mapping[str, Any]]]) -> list[str]:
 
 
 def _without_repeats(configs: Sequence[Mapping[str, Any]], keys: Sequence[str]) -> list[str]:
-    """Drop keys that duplicate an earlier key in both last name component and value.
+    """Return `keys` without those that only repeat an earlier key.
 
-    For example, the `lr` argument of a launched loop often equals `optimizer.lr`.
+    A key repeats another if both end in the same name and have equal values in `configs`. For
+    example, a training script's `lr` argument often equals `optimizer.lr`.
     """
     kept: list[str] = []
     for key in keys:
@@ -234,7 +244,7 @@ def _without_repeats(configs: Sequence[Mapping[str, Any]], keys: Sequence[str]) 
 
 
 def _with_file_name(config: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return the config with `topology.file` replaced by the file name as `topology.name`."""
+    """Return the flat config with `topology.file` removed and its file name in `topology.name`."""
     if "topology.file" not in config:
         return config
     name = {"topology.name": Path(config["topology.file"]).name}
@@ -242,7 +252,7 @@ def _with_file_name(config: Mapping[str, Any]) -> Mapping[str, Any]:
 
 
 def label_words(config: Mapping[str, Any], keys: Sequence[str]) -> list[str]:
-    """Format the values of `keys` for a label, each with the shortest unambiguous key name."""
+    """Format the config's value of each key for a label, such as `["H=8", "ring", "lr 0.1"]`."""
     ends = Counter(key.rpartition(".")[2] for key in keys)
     words = []
     for key in keys:
@@ -275,7 +285,7 @@ def short(value: Any) -> str:
 
 
 def by_method(groups: Sequence[Group]) -> list[list[int]]:
-    """Return the group indices of each method, in the order in which the methods first appear."""
+    """Partition the indices of `groups` by method, in order of first appearance."""
     indices: dict[str, list[int]] = defaultdict(list)
     for index, group in enumerate(groups):
         indices[group.method].append(index)

@@ -10,10 +10,11 @@ LAST = ("steps", "engine", "network", "on_worker_failure", "record", "ray", "sim
 
 
 def shortened(configs: Sequence[Mapping[str, Any]], keys: Sequence[str]) -> list[dict[str, Any]]:
-    """Reduce each config to the keys that its label needs.
+    """Reduce each config to the keys that distinguish it from the others, for a short label.
 
-    The configs are split by the most important of the differing `keys`, then each subset by the
-    next key, and so on. A config keeps only the keys that split one of its subsets.
+    `keys` are the keys whose values differ. They are visited in order of importance, and a config
+    keeps a key only if it separates configs that the earlier keys did not. With at most MAX_KEYS
+    keys, nothing is removed.
     """
     if len(keys) <= MAX_KEYS:
         return [dict(config) for config in configs]

@@ -46,10 +46,10 @@ class Look(NamedTuple):
 
 
 def look_of(method: str) -> Look:
-    """Return a method's default look.
+    """Return the default colour and dash pattern of a method's curve.
 
-    The look depends on the index in METHODS for a built-in method, and on a hash of the name
-    otherwise. Spellings such as `Local-SGD` count as built-in methods.
+    They depend on the index in METHODS for a built-in method, and on a hash of the name otherwise.
+    Spellings such as `Local-SGD` count as built-in methods.
     """
     if (place := _method_index(method)) < len(METHODS):
         dash, colour = divmod(place, len(BUILT_IN))
@@ -65,15 +65,15 @@ def _method_index(method: str) -> int:
 
 
 def choose(curves: Sequence[tuple[str, str]], methods: Iterable[str] = ()) -> list[Look]:
-    """Choose a look for each curve.
+    """Choose a colour and a dash pattern for each curve.
 
-    Each method gets a distinct colour while there are enough colours. Its first variant gets the
-    method's look, and further variants get the same colour with other dashes. If there is only one
-    method, its variants get distinct colours. Up to MAX_LOOKS curves are distinguishable.
+    Each method gets a distinct colour while there are enough colours. Curves of the same method
+    differ in their dashes. If there is only one method, its curves get distinct colours instead. Up
+    to MAX_LOOKS curves are distinguishable.
 
     Args:
-        curves: The (method, variant) pair of each curve.
-        methods: Additional methods whose looks stay reserved for use in other figures.
+        curves: The method name and the label of each curve.
+        methods: Additional methods whose styles stay reserved for use in other figures.
     """
     variants: dict[str, list[str]] = {}
     for method, variant in sorted(set(curves)):
@@ -98,7 +98,7 @@ def choose(curves: Sequence[tuple[str, str]], methods: Iterable[str] = ()) -> li
 
 
 def _other_colour(wanted: int, taken: Collection[int]) -> int:
-    """Return the unused colour that differs most from the colours in `taken`.
+    """Replace the colour index `wanted` by the unused one that differs most from `taken`.
 
     Colours from the same palette as `wanted` (built-in or custom) are preferred, so that a custom
     method does not take the colour that a built-in method has in another figure.
@@ -112,18 +112,22 @@ def _other_colour(wanted: int, taken: Collection[int]) -> int:
 
 
 def _rgb(colour: int) -> bytes:
+    """Return the red, green and blue bytes of the colour at index `colour` in COLOURS."""
     return bytes.fromhex(COLOURS[colour][1:])
 
 
 def _numbered(number: int) -> Look:
-    """Return a distinct look for each `number` below MAX_LOOKS, varying both colour and dash."""
+    """Return a distinct pair of colour and dash pattern for each `number` below MAX_LOOKS."""
     colours, dashes = len(COLOURS), len(DASHES)
     shift = number // math.lcm(colours, dashes)  # shift the dashes when the pairs would repeat
     return Look(number % colours, (number + shift) % dashes)
 
 
 def _unused_look(wanted: Look, taken: Collection[Look]) -> Look:
-    """Return `wanted` if it is unused, else the first unused look, trying other dashes first."""
+    """Return a line style that is not in `taken`, staying as close to `wanted` as possible.
+
+    Other dash patterns are tried before other colours. If all styles are taken, return `wanted`.
+    """
     for colour, dash in product(range(len(COLOURS)), range(len(DASHES))):
         look = Look((wanted.colour + colour) % len(COLOURS), (wanted.dash + dash) % len(DASHES))
         if look not in taken:

@@ -68,7 +68,10 @@ def networks(
 
 
 def network(groups: Sequence[Group], runs_code: bool) -> Network:
-    """Build the picture for groups that share a topology and data split, from their first seed.
+    """Build the picture of the topology and data split that all runs in `groups` share.
+
+    The data split shown is that of the first seed. `runs_code` allows calling a user-defined
+    topology function.
 
     Raises:
         UserError: If there are too many workers, a graph file no longer exists, or the topology is

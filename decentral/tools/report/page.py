@@ -103,7 +103,10 @@ def html(
 def _data(
     results: Results, charts: Sequence[Chart], axes: Sequence[Axis], visible: Sequence[int], x: str
 ) -> str:
-    """Serialize the chart data as JSON that is safe to embed in a script element."""
+    """Serialize the chart data as JSON that is safe to embed in a script element.
+
+    `visible` holds the indices of the curves shown initially, and `x` names the initial axis.
+    """
     groups = [
         {
             "label": group.label,

@@ -51,6 +51,7 @@ class StyledFigure(Figure):
     style: Style = ()
 
     def savefig(self, fname: Any, **options: Any) -> None:
+        """Save the figure with the style that it was drawn in, and without a creation date."""
         kind = options.get("format") or str(fname).rpartition(".")[2].lower()
         with styles.context(self.style):  # pyright: ignore
             super().savefig(fname, **{"metadata": WITHOUT_DATE.get(kind), **options})
@@ -188,6 +189,7 @@ def _unit(axis: Axis, values: Sequence[np.ndarray]) -> tuple[float, str]:
 
 
 def _line_style(look: Look, kind: Kind) -> dict[str, Any]:
+    """Return the matplotlib colour, dash and marker arguments of a curve in a `kind` of plot."""
     colour, dashes = COLOURS[look.colour], DASHES[look.dash] or (None, None)
     if kind == "names":
         return {"color": colour, "marker": MARKERS[look.dash], "linestyle": "none"}
@@ -197,7 +199,11 @@ def _line_style(look: Look, kind: Kind) -> dict[str, Any]:
 def _plot_curve(
     area: Axes, curve: Curve, x: np.ndarray, factor: float, look: dict[str, Any], kind: Kind
 ) -> None:
-    """Plot one curve with its band or error bars, dividing the y values by `factor`."""
+    """Plot one curve on `area` at the coordinates `x`, with its band or error bars.
+
+    The y values are divided by `factor`. `look` holds matplotlib style arguments. The `kind` values
+    `points` and `names` get error bars, and the others get a band.
+    """
     mean, low, high = (values / factor for values in (curve.mean, curve.low, curve.high))
     if kind in ("points", "names"):
         area.errorbar(x, mean, yerr=[mean - low, high - mean], elinewidth=0.8, **look)
@@ -212,6 +218,11 @@ def _plot_curve(
 def _set_axes(
     area: Axes, x: Scale, y: Scale, x_factor: float, y_factor: float, text: Callable[[str], str]
 ) -> None:
+    """Apply the scales, ticks and limits of `x` and `y` to the panel `area`.
+
+    Tick positions are divided by `x_factor`, and limits by `y_factor`, to match the displayed
+    units. `text` converts each tick label for matplotlib.
+    """
     if x.log:
         area.set_xscale("log", nonpositive="mask")
     elif x.ticks is None:
@@ -229,7 +240,7 @@ def _set_axes(
 def _columns(blocks: Sequence[Sequence[Line2D]], rows: int) -> list[list[Line2D]]:
     """Split legend entries into columns of at most `rows` entries.
 
-    A block that fits into one column is not split.
+    Each of the `blocks` holds the entries of one method, which stay in one column if they fit.
     """
     columns: list[list[Line2D]] = [[]]
     for block in blocks:
@@ -293,7 +304,10 @@ def _break_lines(text: Text, room: float, renderer: Any) -> None:
 
 
 def _limits(curves: Sequence[Curve]) -> tuple[float, float] | None:
-    """Return a vertical range from the curves' lowest floor, or None to show all values."""
+    """Return y limits from the lowest `Curve.floor` to the highest value, with a margin.
+
+    A floor cuts off the low accuracies of early training. Return None to show all values.
+    """
     floors = [curve.floor for curve in curves if curve.floor is not None]
     top = max(float(curve.high.max()) for curve in curves)
     if not floors or min(floors) == top:

@@ -10,13 +10,10 @@ MAX_LABELS = 5  # group labels listed before a warning; more are only counted
 
 
 def collect(groups: Sequence[Group]) -> list[str]:
-    """Collect the warnings that concern a report.
+    """Collect the warnings that the runs in `groups` and their sweeps have recorded.
 
-    Args:
-        groups: The groups in the report.
-
-    Returns:
-        The warnings of their sweeps, then each distinct warning of their runs with its groups.
+    The sweeps' warnings come first. Each distinct warning of a run follows once, prefixed with the
+    labels of the groups in which it occurred.
     """
     runs = [run for group in groups for run in group.runs]
     labels_of: dict[str, dict[str, None]] = {}

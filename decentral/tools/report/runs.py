@@ -73,6 +73,7 @@ class Run:
 
     @property
     def finished(self) -> bool:
+        """Whether the run has completed successfully."""
         return self.status == "done"
 
     @property
@@ -175,7 +176,7 @@ def read(path: Path) -> Run:
 
 
 def read_sites(url: str) -> Run:
-    """Read the run of sites in the bucket at `url`. Raise UserError if there is none."""
+    """Read the multi-site run in the bucket at `url`. Raise UserError if there is none."""
     from decentral.tools.report import sites  # it imports torch
 
     config, rows, rounds, table = sites.read(url)
@@ -192,7 +193,10 @@ def _code(path: Path, config: Config) -> str | None:
 
 
 def _columns(rows: Sequence[dict[str, Any]]) -> dict[str, np.ndarray]:
-    """Convert records to float64 arrays by column name. See `Run.columns`."""
+    """Convert metric records to one float64 array per numeric column, by column name.
+
+    A missing value becomes NaN. A value that is null or exceeds MAX_MAGNITUDE becomes inf.
+    """
 
     def is_number(value: Any) -> bool:
         return isinstance(value, int | float) and not isinstance(value, bool)
@@ -237,7 +241,12 @@ def _summary(path: Path) -> tuple[str, str | None, list[str]]:
 
 
 def _labels(split: Path, workers: int) -> tuple[np.ndarray, np.ndarray] | None:
-    """Read the classes and each worker's class counts from split.npz, if it has them."""
+    """Read how the class labels are distributed over the workers from the file `split`.
+
+    Returns:
+        The class labels [classes] and the sample counts [workers, classes], or None if the file is
+        missing or has no counts.
+    """
     try:
         with (
             records.open_file(split, MAX_SPLIT) as file,

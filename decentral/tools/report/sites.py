@@ -30,13 +30,12 @@ class Sites(NamedTuple):
 
 
 def read(url: str) -> Sites:
-    """Read the run at `url`, with one record for each round that has closed so far.
+    """Read the multi-site run at `url`, with one metric record for each finished round.
 
-    A round counts as many steps as its fastest site took. If all sites are equally fast, the steps
-    are therefore per site, as they are per worker in other runs.
+    Each round advances the step count by the number of steps that its fastest site took.
 
     Raises:
-        UserError: If there is no run at `url`, or no round has closed.
+        UserError: If there is no run at `url`, or no round has finished.
     """
     overview = Overview(url)
     try:

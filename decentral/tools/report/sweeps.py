@@ -50,7 +50,10 @@ def baseline(runs: Sequence[Run]) -> str | None:
 
 
 def pick_metric(runs: Sequence[Run]) -> str | None:
-    """Return `compare.pick.by` of the first sweep of these runs that picks values."""
+    """Return the metric by which the runs' sweep tunes values (`compare.pick.by`), or None.
+
+    If several sweeps tune values, the first is used.
+    """
     for sweep in dict.fromkeys(filter(None, map(_sweep, runs))):
         with suppress(UserError, KeyError, TypeError, AttributeError):
             return str(read(sweep / "compare.yaml")["compare"]["pick"].get("by", "validation_loss"))
@@ -58,28 +61,31 @@ def pick_metric(runs: Sequence[Run]) -> str | None:
 
 
 def worths(runs: Sequence[Run]) -> list[str]:
-    """Format each run's worth (see `compare.one_machine`), or a dash if it was not measured."""
+    """Format each run's speed-up over one machine, or a dash if its sweep did not measure it."""
     rows = [row if row.get("worth_by") else {} for row in _rows_of(runs)]
     return [written_worth(_number(row.get("worth")), row.get("worth_bound")) for row in rows]
 
 
 def worth_column(runs: Sequence[Run]) -> str | None:
-    """Return the column that a sweep used to measure the worth of these runs, if any."""
+    """Return the name of the loss by which a sweep compared the runs with one machine, or None."""
     return next((row["worth_by"] for row in _rows_of(runs) if row.get("worth_by")), None)
 
 
 def lengths(runs: Sequence[Run]) -> list[float]:
-    """Return the relative training length of each `compare.one_machine` run, NaN for other runs."""
+    """Return each run's relative training length if it is a one-machine reference, else NaN.
+
+    A length of 2 means that it trained twice as long as the runs that it is compared with.
+    """
     return [
         _number(row.get("length")) if row.get("worth_by") else math.nan for row in _rows_of(runs)
     ]
 
 
 def split_references(runs: Sequence[Run], only: Sequence[str]) -> tuple[list[Run], list[Run]]:
-    """Separate the one-machine runs that train shorter or longer than the compared runs.
+    """Split off the one-machine runs that train shorter or longer than the compared runs.
 
-    These reference runs only serve to measure the worth. They are not separated if the user has
-    named runs in `only`, or if there are no other runs.
+    These reference runs only serve to measure the speed-up over one machine. Nothing is split off
+    if the user has selected runs with the name patterns `only`, or if there are no other runs.
 
     Returns:
         The runs to compare, and the reference runs.
@@ -113,13 +119,17 @@ def in_order(runs: Sequence[Run]) -> list[Run]:
 
 
 def keep_picked(runs: Sequence[Run], asked: Collection[str]) -> tuple[list[Run], set[str]]:
-    """Keep only the runs with the best values found by `compare.pick`.
+    """Keep only the runs with the best values of the keys that their sweep has tuned.
 
-    Runs of sweeps without a pick are kept. If a picked key is in `asked`, the user wants to see its
-    other values too, so all runs are kept and no keys are returned.
+    Runs of sweeps without tuning (`compare.pick`) are kept.
+
+    Args:
+        runs: The runs to filter.
+        asked: The config keys that the user wants to see. If a tuned key is among them, all runs
+            are kept and the returned set is empty.
 
     Returns:
-        The remaining runs, and the picked keys.
+        The remaining runs, and the tuned config keys.
     """
     choices = cache(_choices)
     keys = set()
@@ -142,7 +152,7 @@ def _sweep(run: Run) -> Path | None:
 
 
 def _names(sweep: Path) -> dict[str, str]:
-    """Map each run directory to its method's current name, which may have changed since the run."""
+    """Map the name of each run directory in a sweep to the method name in its table.csv."""
     return {name: row["method"] for name, row in _rows(sweep).items() if "method" in row}
 
 
@@ -166,6 +176,7 @@ def _rows_of(runs: Sequence[Run]) -> list[dict[str, str]]:
 
 
 def _number(text: str | None) -> float:
+    """Parse a CSV cell as a float, and return NaN if it is empty or invalid."""
     try:
         return float(text or "nan")
     except ValueError:
@@ -173,7 +184,12 @@ def _number(text: str | None) -> float:
 
 
 def _choices(sweep: Path) -> tuple[set[str], set[str]] | None:
-    """Return the keys of `compare.pick` and the names of the picked run directories, or None."""
+    """Read the result of hyperparameter tuning from the directory of a sweep.
+
+    Returns:
+        The tuned config keys and the directory names of the best runs, or None if the sweep has no
+        such result.
+    """
     try:
         keys = read(sweep / "compare.yaml")["compare"]["pick"]["keys"]
         rows = read(sweep / "picked.yaml")["picked"]

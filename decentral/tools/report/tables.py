@@ -107,15 +107,18 @@ class Results:
 
     @property
     def is_main_chosen(self) -> bool:
-        """Whether a sweep's pick, budget or worth determined `main`, which is then shown first."""
+        """Whether a sweep's settings determined the `main` metric, which is then shown first.
+
+        This is the case if the sweep tunes values, has a budget, or compares with one machine.
+        """
         return bool(self.before or self.after)
 
 
 def main_column(groups: Sequence[Group]) -> str | None:
-    """Return the name of the column that ranks the groups, or None if no candidate is recorded.
+    """Return the name of the metric by which the runs are ranked, or None if none is recorded.
 
-    This is the metric that the sweep picks by, or else the first available column of MAIN. A
-    validation metric is replaced by the test metric, because picking biases the validation metric.
+    This is the metric that the sweep tunes for, or else the first recorded metric in MAIN. A
+    validation metric is replaced by its test metric, because tuning biases the validation metric.
     """
     known = names.measured(groups)
     runs = [run for group in groups for run in group.finished]
@@ -133,7 +136,10 @@ def main_column(groups: Sequence[Group]) -> str | None:
 
 
 def ranked(groups: Sequence[Group]) -> list[Group]:
-    """Sort groups by their mean of the main column, best first and non-finite means last."""
+    """Sort groups of runs by their final main metric, averaged over seeds, the best first.
+
+    Groups whose mean is not finite come last.
+    """
     main = main_column(groups) or "loss"
     sign = -1 if higher_is_better(main) else 1
 
@@ -184,12 +190,16 @@ def final_results(
 
 
 def _value(group: Group, key: str) -> str:
+    """Format the runs' value of the config `key` for a table cell, or a dash if it is missing."""
     value = value_of(group.config, key)
     return "–" if value is None else short(value)
 
 
 def cost(axis: names.Axis, column: str, target: float) -> Column:
-    """Build the result "steps (or bytes, or time) until `column` reaches `target`"."""
+    """Build a table column for the cost until the metric `column` reaches `target`.
+
+    `axis` selects the kind of cost, such as steps, bytes or time.
+    """
     goal = f"{names.title(column)} {'≥' if higher_is_better(column) else '≤'} {target:g}"
     name = f"{axis.column} to {column} {target:g}"
     title = f"{axis.title} to {goal}"
@@ -206,7 +216,7 @@ def first_at(run: Run, column: str, target: float, axis: str) -> float:
 
 
 def _compared(column: Column, groups: Sequence[Group], baseline: Group) -> list[Cell]:
-    """Compute each group's cell of one column, including its comparison with the baseline."""
+    """Compute the result `column` for each group of runs, with a t-test against `baseline`."""
     values = [{run.config.seed: column.value(run) for run in group.finished} for group in groups]
     values = [
         {s: value for s, value in by_seed.items() if not math.isnan(value)} for by_seed in values
@@ -227,9 +237,10 @@ def _compared(column: Column, groups: Sequence[Group], baseline: Group) -> list[
 def _corrected(
     cells: list[list[Cell]], columns: Sequence[Column], main: Column
 ) -> list[list[Cell]]:
-    """Apply the Holm correction to all p-values together.
+    """Return `cells`, indexed [column][group], with Holm-corrected p-values added.
 
-    If the groups are truly equal, 95% of reports then show no corrected p-value below 0.05.
+    All p-values are corrected together, and the `main` column gets 80% of the weight. If the groups
+    are truly equal, 95% of reports then show no corrected p-value below 0.05.
     """
     counts = [sum(cell.comparison is not None for cell in row) for row in cells]
     others = sum(counts) - counts[columns.index(main)]
@@ -246,10 +257,10 @@ def _corrected(
 
 
 def choose_columns(results: Results, wanted: Sequence[str]) -> list[Column]:
-    """Return the results named in `wanted`, followed by the costs of reaching the targets.
+    """Select the result columns named in `wanted`, plus the costs of reaching any targets.
 
-    `bytes` and `time` are valid names too. If `wanted` is empty, return the main result and its
-    costs, which is as much as fits into a paper.
+    `bytes` and `time` are valid names too. An empty `wanted` selects the main metric. If there are
+    no targets either, the bytes sent and the simulated time are added.
 
     Raises:
         UserError: If a name is unknown.
@@ -263,7 +274,10 @@ def choose_columns(results: Results, wanted: Sequence[str]) -> list[Column]:
 
 
 def finals(results: Results, columns: Sequence[Column] | None = None) -> Table:
-    """Tabulate each group's mean and standard deviation over seeds of `columns` (default: all)."""
+    """Tabulate the final results, with one row per config: mean ± standard deviation over seeds.
+
+    `columns` selects the results to show; by default, all.
+    """
     if columns is None:
         columns = results.columns
         if results.is_main_chosen:
@@ -300,11 +314,15 @@ def finals(results: Results, columns: Sequence[Column] | None = None) -> Table:
 
 
 def _worth_column(groups: Sequence[Group]) -> str:
+    """Return the name of the loss by which the runs were compared with one machine, or `loss`."""
     return sweeps.worth_column([group.runs[0] for group in groups]) or "loss"
 
 
 def one_machine(groups: Sequence[Group]) -> list[Table]:
-    """Tabulate the shorter and longer one-machine runs. Return an empty list if there are none."""
+    """Tabulate the steps and final loss of the one-machine reference runs in `groups`.
+
+    Return a list with the table, or an empty list if there are no groups.
+    """
     name = _worth_column(groups)
     loss = Column(name, names.title(name), partial(Run.final, column=name))
     rows = [
@@ -320,7 +338,7 @@ def one_machine(groups: Sequence[Group]) -> list[Table]:
 
 
 def _moments(columns: Sequence[Column], results: Results) -> list[str]:
-    """Return caption sentences that state when the columns were measured."""
+    """Return caption sentences on when each metric is measured, such as before the averaging."""
     # In a launched run, the user's loop decides when to measure.
     if any(group.config["engine"] == "launch" for group in results.groups):
         return []
@@ -361,13 +379,15 @@ def for_page(results: Results) -> list[Table]:
 
 
 def _cell(column: Column, cell: Cell) -> str:
+    """Format a cell's values as mean ± standard deviation, in the unit of `column`."""
     return format_cell(column, [*cell.values.values()])
 
 
 def format_cell(column: Column, values: Sequence[float], typical: float = 0.0) -> str:
-    """Format the mean and spread of a result over seeds.
+    """Format the `values` of all seeds as mean ± standard deviation, in the unit of `column`.
 
-    `typical` is passed on to `written_with_spread`.
+    NaN is ignored. If any value is infinite, return a count such as `1 of 3 finite` instead. A
+    nonzero `typical` is a standard deviation that sets the number of decimal places.
     """
     values = [value for value in values if not math.isnan(value)]
     finite = sum(map(math.isfinite, values))
@@ -431,7 +451,10 @@ def _range(values: Sequence[int]) -> str:
 
 
 def for_papers(results: Results, wanted: Sequence[str]) -> list[Table]:
-    """Build compact tables of the `wanted` results and of the differences in the main result."""
+    """Build compact tables for a paper: the final results and the differences from the baseline.
+
+    `wanted` names the result columns of the first table. The second covers only the main metric.
+    """
     final_table = finals(results, choose_columns(results, wanted))
     statuses = {group.status for group in results.groups}
     if len(statuses) == 1 and all(group.finished == group.runs for group in results.groups):
@@ -462,7 +485,10 @@ def markdown(tables: Sequence[Table]) -> str:
 
 
 def _escaped(table: Table, escape: Callable[[str], str], bold: str) -> list[list[str]]:
-    """Return the header and rows, escaped with `escape`. The best cells use the `bold` format."""
+    """Return the header and the rows of `table`, with `escape` applied to each cell.
+
+    The best cells are highlighted with the format string `bold`, such as `**{}**`.
+    """
     rows = [
         [
             bold.format(escape(cell)) if (number, place) in table.best else escape(cell)

@@ -11,13 +11,13 @@ QUANTILES = {"p10": 0.1, "median": 0.5, "p90": 0.9}  # the fraction of workers w
 
 
 def columns(rows: Sequence[Mapping[str, Any]], steps: np.ndarray) -> dict[str, np.ndarray]:
-    """Compute columns of statistics over workers for each per-worker metric.
+    """Compute statistics over the workers for each per-worker metric of a run.
 
-    For `eval_accuracy`, the columns are `eval_accuracy_workers` (the mean) and the same name with
-    the suffixes `worst`, `best`, `spread` (the standard deviation) and the keys of QUANTILES.
+    For `eval_accuracy`, the columns are `eval_accuracy_SUFFIX` with the suffixes `workers` (the
+    mean), `worst`, `best`, `spread` (the standard deviation), `p10`, `median` and `p90`.
 
     Args:
-        rows: The result of `read_workers`.
+        rows: One mapping per evaluation, with its `step` and a list of worker values per metric.
         steps: The step of each record, shape [records].
 
     Returns:
