@@ -157,12 +157,19 @@ class _Models:
         return None if manifest is None else [*map(state_dict_key, manifest.names)]
 
     def files(self, index: int) -> FragmentFiles:
+        """Return an accessor for the bucket's files of the model fragment at `index`."""
         return FragmentFiles(self._store, self.run.id, index)
 
     def restore(self, index: int, number: int | None) -> Head:
-        """Load the model after round `number` (None: the latest) into the fragment at `index`.
+        """Load one fragment of the shared model from the bucket into `self.fragments[index]`.
 
-        Later fragments may be one round behind the first. They get their latest round instead.
+        Args:
+            index: The index of the fragment (a slice of the flattened parameters).
+            number: The round after which to take the model; None for the latest. A fragment other
+                than the first may not have reached this round, and then gets its latest round.
+
+        Returns:
+            The round number and the step and token counts of the loaded model.
         """
         files = self.files(index)
         fragment = self.fragments[index]

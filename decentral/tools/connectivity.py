@@ -69,6 +69,7 @@ class Interpolation:
         return float(np.max(np.array(self.loss) - straight))
 
     def json(self) -> dict[str, Any]:
+        """Return all fields and the loss barrier as a JSON-serializable dict."""
         return asdict(self) | {"barrier": self.barrier}
 
 
@@ -205,7 +206,7 @@ def _two_workers(
 
 
 def interpolation_table(line: Interpolation) -> Table:
-    """Build the table of losses along the line that `decentral connectivity` prints."""
+    """Build the table of the loss and accuracy at each point between the two models."""
     matched = ", after matching hidden units" if line.matched else ""
     table = Table(
         title=f"from {line.ends[0]}\nto {line.ends[1]}",

@@ -32,7 +32,7 @@ class Axis:
     block: int = 1
 
     def rows(self, tensors: Tensors) -> Tensor:
-        """Return this axis's tensor with one row per unit, as float64 [units, entries]."""
+        """Return `tensors[self.tensor]` reshaped to one row per hidden unit, in float64."""
         tensor = tensors[self.tensor]
         units = tensor.shape[self.axis] // self.block
         return tensor.movedim(self.axis, 0).reshape(units, -1).double()
@@ -73,7 +73,11 @@ class Chain:
         return max(results, key=lambda orders: self._similarity(a, b, orders))
 
     def _improve(self, a: Tensors, b: Tensors, orders: list[Tensor]) -> list[Tensor]:
-        """Optimize one layer's permutation at a time until the similarity stops increasing."""
+        """Refine the permutations `orders` in place to bring `b` closer to `a`, and return them.
+
+        One layer is optimized at a time, until the inner product of `a` and the permuted `b` stops
+        increasing.
+        """
         best = self._similarity(a, b, orders)
         while True:
             for layer in range(len(self.units)):
@@ -86,7 +90,11 @@ class Chain:
     def _best(
         self, a: Tensors, b: Tensors, orders: list[Tensor], layer: int, only_inputs: bool = False
     ) -> Tensor:
-        """Solve the assignment problem for one layer's permutation, keeping other layers fixed."""
+        """Return the permutation of the units in `layer` that best matches network `b` to `a`.
+
+        The other layers keep their permutations from `orders`. If `only_inputs` is set, the units'
+        outgoing weights are ignored.
+        """
         units = self.units[layer]
         others = self.permuted(b, [*orders[:layer], torch.arange(units), *orders[layer + 1 :]])
         gain = torch.zeros(units, units, dtype=torch.float64)
@@ -96,7 +104,7 @@ class Chain:
         return torch.from_numpy(linear_sum_assignment(gain.numpy(), maximize=True)[1]).long()
 
     def _similarity(self, a: Tensors, b: Tensors, orders: list[Tensor]) -> float:
-        """Return the inner product of `a` and the permuted `b`."""
+        """Return the inner product of `a` and `b`, with the units of `b` permuted by `orders`."""
         moved = self.permuted(b, orders)
         return sum(float((a[name].double() * moved[name].double()).sum()) for name in a)
 
@@ -137,6 +145,7 @@ def chain_of(model: nn.Module) -> Chain:
 
 
 def _unsupported_error(what: str) -> UserError:
+    """Build the error for a model that --match does not support. `what` gives the reason."""
     return UserError(
         "works only for a torch.nn.Sequential of Linear, Conv2d without groups, BatchNorm, Flatten,"
         f" pooling and activations, but {what}; remove --match",

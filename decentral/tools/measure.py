@@ -155,7 +155,11 @@ def measure_command(
 
 
 def measure_for_plan(config: Path, out: Path | None, notify: Callable[[str], None]) -> None:
-    """Measure the cluster with a config's workers, and write it to `out`, for `decentral plan`."""
+    """Measure the cluster for `decentral plan --measure`, and write its graph file to `out`.
+
+    `config` is the config file that defines the workers. Raises UserError if `out` is None or
+    exists.
+    """
     if out is None:
         raise UserError("needs a graph file to write to; add --cluster FILE.gml", "--measure")
     if out.exists():
@@ -167,7 +171,10 @@ def measure_for_plan(config: Path, out: Path | None, notify: Callable[[str], Non
 
 
 def overrides(cluster: nx.Graph, out: Path) -> list[str]:
-    """Return the KEY=VALUE overrides that make a run use the cluster measured into `out`."""
+    """Return the KEY=VALUE config overrides that make a run use a measured cluster.
+
+    `cluster` is the measured graph, and `out` is the file that it was written to.
+    """
     keys = ("compute_ms", "all_reduce_gbps")
     measured = [f"network.{key}={cluster.graph[key]}" for key in keys]
     return ["topology.name=null", f"topology.file={out}", *measured]
@@ -240,9 +247,10 @@ def _step_s(worker: ClusterWorker) -> float:
 
 
 def _distances(worker: ClusterWorker) -> dict[str, tuple[float, float]]:
-    """Return the round-trip time and one connection's maximum bytes per second, by node address.
+    """Return (round-trip seconds, maximum bytes per second of one connection) by node address.
 
-    Nodes for which the operating system reports no round-trip time are omitted.
+    The values are for this worker's links. Nodes for which the operating system reports no
+    round-trip time are omitted.
     """
     seconds = worker.round_trips()
     buffer = send_buffer()
@@ -250,12 +258,17 @@ def _distances(worker: ClusterWorker) -> dict[str, tuple[float, float]]:
 
 
 def _links(worker: ClusterWorker, pairs: Pairs, seconds: float) -> dict[Pair, tuple[float, float]]:
-    """Measure the latency and bandwidth of each pair in `pairs` that includes this worker."""
+    """Measure this worker's links among `pairs`, for about `seconds` each.
+
+    Returns:
+        (latency in seconds, bytes per second) for each pair that includes this worker.
+    """
     comm = worker.new_comm()  # a new one, because it keeps buffers of all sizes that it received
     return {pair: link(comm, sum(pair) - comm.rank, seconds) for pair in pairs if comm.rank in pair}
 
 
 def _all_reduce(worker: ClusterWorker, seconds: float) -> float:
+    """Measure the all-reduce bandwidth in bytes per second, for about `seconds`."""
     return all_reduce(worker.new_comm(), seconds)
 
 
@@ -305,10 +318,16 @@ def _bandwidth(
 ) -> float:
     """Measure a bandwidth in bytes per second, with messages of increasing size.
 
-    The size doubles until an exchange takes an eighth of `seconds` and several latencies, or
-    reaches its limit. The best of three exchanges counts, because other programs can only slow an
-    exchange down. `exchange_s` must return the same time on all workers, so that they agree on the
-    next size.
+    The size doubles until an exchange takes an eighth of `seconds` and several latencies, or until
+    MAX_MESSAGE_BYTES. The fastest of three exchanges of that size is used, because other programs
+    can only slow an exchange down.
+
+    Args:
+        exchange_s: Exchanges a tensor and returns the duration in seconds. It must return the same
+            value on all workers, so that they agree on the next size.
+        latency_s: The duration of a tiny exchange, which is subtracted.
+        device: The device of the messages.
+        seconds: The approximate duration of the measurement.
     """
     size = MIN_MESSAGE_BYTES
     enough_s = max(seconds / 8, MIN_LATENCY_MULTIPLE * latency_s)

@@ -89,7 +89,7 @@ def page(rows: list[dict[str, str]]) -> str:
 
 
 def _choice(row: dict[str, str]) -> str:
-    """Format a method's row of the overview table."""
+    """Format a method's Markdown table row: its name, when to use it, traffic and extra memory."""
     advice = _ADVICE.search(row["summary"])
     assert advice is not None, f"{row['name']} does not say when to take it"
     sends = re.sub(r"all-reduce of | to each neighbour| at a global average", "", row["sends"])
@@ -101,7 +101,11 @@ def _choice(row: dict[str, str]) -> str:
 
 
 def _facts(row: dict[str, str], shown: set[str]) -> list[str]:
-    """Return the list items of a method's section, and add its equation to `shown`."""
+    """Return a method's bullet points: equation, options, required topology and source.
+
+    `shown` holds the equations that are already on the page. The method's equation is omitted if it
+    is in `shown`, and added to `shown` otherwise.
+    """
     facts = [] if row["equation"] in shown else [f"`{row['equation']}`"]
     shown.add(row["equation"])
     if row["options"]:
@@ -113,4 +117,5 @@ def _facts(row: dict[str, str], shown: set[str]) -> list[str]:
 
 
 def _wrapped(text: str, indent: str = "") -> str:
+    """Wrap `text` to 100 columns, prefixing all lines but the first with `indent`."""
     return fill(text, 100, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False)

@@ -31,7 +31,7 @@ def rows_of(sites: Sequence[SiteFigures]) -> list[list[str]]:
 
 
 def reported_errors(sites: Sequence[SiteFigures]) -> list[str]:
-    """Return the errors that excluded sites have reported.
+    """Return a line `SITE: ERROR` for each site whose status reports an error.
 
     The texts come from the bucket and are untrusted, so unprintable characters are removed.
     """

@@ -40,7 +40,10 @@ def facts_table(facts: dict[str, Any]) -> Table:
 
 
 def methods_table(facts: dict[str, Any]) -> Table:
-    """Build the table of each method's communication time and transient stage."""
+    """Tabulate each method's communication time per step and its time until linear speed-up.
+
+    `facts` is the result of `topology.describe`.
+    """
     n = facts["n"]
     table = Table(
         title="communication of a step, and steps until speed-up",
@@ -68,7 +71,7 @@ def methods_table(facts: dict[str, Any]) -> Table:
 
 
 def _order(value: float | None) -> str:
-    """Format a transient stage with two digits; None means that it never ends."""
+    """Format a number of steps or seconds with two significant digits, and None as `never`."""
     return "never" if value is None else f"{value:.2g}"
 
 

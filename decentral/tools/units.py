@@ -21,7 +21,10 @@ def scale(size: float, unit: str) -> tuple[float, str]:
 
 
 def written(value: float, unit: str = "number", digits: int = 4) -> str:
-    """Format `value` with `digits` significant digits, scaling `bytes` and `seconds` to a unit."""
+    """Format `value` with `digits` significant digits.
+
+    If `unit` is `bytes` or `seconds`, the value is scaled to a suitable unit, as in `1.5 MB`.
+    """
     factor, name = scale(value, unit)
     value /= factor
     text = f"{value:.{digits}g}"
@@ -36,8 +39,11 @@ def written(value: float, unit: str = "number", digits: int = 4) -> str:
 def written_with_spread(values: Sequence[float], unit: str = "number", typical: float = 0.0) -> str:
     """Format the mean and standard deviation of `values`, such as `0.944 ± 0.012`.
 
-    The standard deviation gets two significant digits. If `typical` is not 0, it determines the
-    decimal places instead, so that all cells of a table have the same number.
+    Args:
+        values: The samples.
+        unit: `bytes` and `seconds` are scaled to a suitable unit, such as MB.
+        typical: A standard deviation whose first two digits set the number of decimal places, so
+            that all cells of a table match. If 0, the standard deviation of `values` is used.
     """
     mean, spread = float(np.mean(values)), deviation(values)
     has_shared_precision = typical and len(values) > 1 and abs(mean) >= 1e-3
@@ -78,5 +84,8 @@ def without_folders(texts: Sequence[str]) -> list[str]:
 
 
 def written_worth(worth: float, bound: str | None) -> str:
-    """Format a speed-up `worth`, or if it is not finite, its `bound` (such as `> 8`) or a dash."""
+    """Format `worth`, a speed-up over one machine, with two decimal places.
+
+    If `worth` is not finite, return `bound` (a text such as `> 8`), or a dash if there is none.
+    """
     return f"{worth:.2f}" if math.isfinite(worth) else bound or "–"

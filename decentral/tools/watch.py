@@ -48,7 +48,10 @@ def watch(
 
 
 class _Run:
-    """Displays the records of one run as they are written."""
+    """Displays the records of the run in `directory` as they are written.
+
+    The run gets a progress bar in `bars`, labelled with `name`.
+    """
 
     def __init__(self, directory: Path, bars: Bars, name: str):
         if not is_run(directory):
@@ -78,14 +81,13 @@ class _Run:
         return end is not None
 
     def _new_records(self) -> Iterator[dict[str, Any]]:
-        """Yield the records written since the last call.
+        """Yield the records appended to metrics.jsonl since the last call.
 
-        If a resumed run has replaced the file, yield all records of the new file. The file is
-        reopened
-        each time, because on a shared file system an open file may not show what others write.
+        If a resumed run has replaced the file, yield all records of the new file.
         """
         metrics = self._directory / "metrics.jsonl"
         try:
+            # Reopen each time: on a shared file system, an open file may not show new writes.
             with open_file(metrics, MAX_METRICS) as file:
                 inode = os.fstat(file.fileno()).st_ino
                 if inode != self._inode:

@@ -17,7 +17,9 @@ TABLE_EVERY = 10  # rounds between two tables, unless the state of a site change
 def watch_sites(
     url: str, notify: Callable[[str], None], wait: Callable[[], None] = lambda: time.sleep(POLL_S)
 ) -> None:
-    """Show the rounds of the model's first fragment and the sites' states, until interrupted.
+    """Show the finished rounds of a run and the status of its sites, until interrupted.
+
+    If the model is synchronized in several fragments, only the rounds of the first are shown.
 
     Args:
         url: The bucket of the run.
@@ -62,7 +64,13 @@ def watch_sites(
 
 
 def line(number: int, closed: Closed | None, previous_sites: set[str]) -> str:
-    """Describe round `number` in one line, naming the `previous_sites` that are now missing."""
+    """Describe a finished round in one line: its number of sites, steps and loss.
+
+    Args:
+        number: The number of the round.
+        closed: The round's manifest, or None if that file is missing or damaged.
+        previous_sites: The sites of the previous round. Any that are now absent are named.
+    """
     if closed is None:
         return f"round {number}: its file is missing or damaged"
     if closed.back_to is not None:
@@ -79,6 +87,7 @@ def line(number: int, closed: Closed | None, previous_sites: set[str]) -> str:
 
 
 def _table(rows: list[list[str]]) -> Iterator[str]:
+    """Yield the header and the `rows` of the table of sites, as aligned lines of text."""
     widths = [max(map(len, column)) for column in zip(HEAD, *rows, strict=True)]
     for row in (HEAD, *rows):
         cells = [cell.ljust(width) for cell, width in zip(row, widths, strict=True)]
