@@ -47,28 +47,20 @@ class Bucket:
             `s3://bucket/run`.
         quorum: The number of sites that must contribute before a round can close; at least 1.
         grace_s: The seconds that a round with a quorum waits for the other live sites. None waits
-            for
-            each site's measured download and upload time. A round closes as soon as all live sites
-            have
-            contributed.
+            for each site's measured download and upload time. A round closes as soon as all live
+            sites have contributed.
         patience_s: The seconds that a round waits for a site that has begun to upload, and that
-            `close`
-            waits for an unreachable bucket.
+            `close` waits for an unreachable bucket.
         delay: The maximum number of steps that a site trains while it waits for a round to close;
-            None
-            for no limit. With `delay=0` and a quorum of all sites, the sites stay synchronized as
-            they
-            would without a bucket.
+            None for no limit. With `delay=0` and a quorum of all sites, the sites stay synchronized
+            as they would without a bucket.
         site: A label for this site, of at most 64 characters from a-z, 0-9 and `-`. By default the
-            host
-            name with a random suffix.
+            host name with a random suffix.
         total_steps: The run ends when the sites together have trained this number of steps. The
-            first
-            site sets the value for the run.
+            first site sets the value for the run.
         total_tokens: Like `total_steps`, in tokens. At most one of the two may be set.
         outlier_factor: A pseudo-gradient is excluded if its norm exceeds this multiple of the norms
-            in
-            recent rounds; at least 1. None disables the check.
+            in recent rounds; at least 1. None disables the check.
 
     Raises:
         UserError: If a value is out of range, or both totals are set.
@@ -85,6 +77,7 @@ class Bucket:
     outlier_factor: float | None = 10.0
 
     def __post_init__(self) -> None:
+        """Validate the settings, and convert `total_steps` and `total_tokens` to int."""
         for name, minimum in MIN_VALUES.items():
             value = getattr(self, name)
             if value is not None and not (isinstance(value, Real) and float(value) >= minimum):

@@ -22,12 +22,14 @@ COMPARE_EVERY = 16  # claims between two checks for sites with other data
 
 
 def block_size(samples: int | None, in_step: int, period: int) -> int:
-    """Return the number of samples in a block: those of one period, or fewer for short epochs.
+    """Return the size of a block, the number of samples that a site reserves at a time.
+
+    A block lasts for `period` steps, or for fewer steps if the data set is small.
 
     Args:
         samples: The size of the data set, or None if it is endless.
-        in_step: The samples that a site uses in one step.
-        period: The steps between two rounds.
+        in_step: The number of samples that a site uses in one step.
+        period: The number of steps between two rounds.
     """
     steps = period if samples is None else min(period, samples // (MIN_BLOCKS * in_step))
     return max(1, steps) * in_step
@@ -71,11 +73,15 @@ class Claims:
 
     @property
     def wants_more(self) -> bool:
-        """Whether the site should claim another block."""
+        """Whether the site has fewer than `BLOCKS_AHEAD` blocks of samples in reserve."""
         return len(self.blocks) < BLOCKS_AHEAD
 
     def advance(self) -> None:
-        """Try to claim one block."""
+        """Try to reserve the next block of samples for this site, by creating its file.
+
+        On success, append the block's number to `blocks`. The first call also adopts the run's
+        sample order.
+        """
         store, folder = self._store, self._folder
         if self._next is None:
             create(store, f"{folder}/order.json", self.order)
@@ -103,7 +109,7 @@ class Claims:
             self._next = max(number, *numbers_in(store, hundred)) + 1
 
     def _compare_sizes(self) -> None:
-        """Warn about each data set of another size that the run has used."""
+        """Warn if the run has also used a data set whose size differs from this site's."""
         for name in self._store.names(self._root):
             if name not in self._known and (name.isdecimal() or name == "numbers"):
                 self._known.add(name)
@@ -116,5 +122,5 @@ class Claims:
 
 
 def _described(folder: str) -> str:
-    """Describe, for a warning, the data set whose claims are in `folder`."""
+    """Describe a data set for a warning. `folder` is its size in digits, or "numbers"."""
     return "batches from a function" if folder == "numbers" else f"{int(folder):,} samples"

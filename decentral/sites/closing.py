@@ -16,9 +16,12 @@ MIN_WAIT_S = 10.0  # wait for a live site, in addition to its measured transfer 
 
 
 def wait_s(over: Bucket, heartbeat: Heartbeat, has_begun: bool) -> float:
-    """Return the seconds that a round with a quorum waits for a live site.
+    """Return how many seconds a round that has its quorum waits for one more live site.
 
-    `has_begun` is whether that site has begun to upload.
+    Args:
+        over: The settings with the timeouts `grace_s` and `patience_s`.
+        heartbeat: The awaited site's heartbeat, which holds its measured transfer time.
+        has_begun: Whether the awaited site has begun to upload.
     """
     if has_begun:
         return max(over.patience_s, over.grace_s or 0)
@@ -28,16 +31,15 @@ def wait_s(over: Bucket, heartbeat: Heartbeat, has_begun: bool) -> float:
 
 
 def merges(sites: int, message: int, mean: int) -> bool:
-    """Return whether one site should upload the mean so that the other sites download only that.
+    """Return whether one site should average the pseudo-gradients on behalf of all sites.
 
-    Merging delays the round by one transfer, so it must save a third of all downloaded bytes.
-    Without a
-    codec, that is the case from four sites on.
+    The other sites then download only the mean. This delays the round by one transfer, so it is
+    chosen only if it saves a third of all downloaded bytes: from four sites on, without a codec.
 
     Args:
-        sites: The number of counted contributions.
-        message: The bytes of one encoded pseudo-gradient.
-        mean: The bytes of the mean.
+        sites: The number of contributions in the mean.
+        message: The size of one encoded pseudo-gradient, in bytes.
+        mean: The size of the mean, in bytes.
     """
     return sites * (sites - 1) * message > 1.5 * ((sites - 1) * message + sites * mean)
 
@@ -49,14 +51,14 @@ def closed_round(
     fragment: Fragment,
     outlier_factor: float | None,
 ) -> Closed:
-    """Build the manifest that closes the round at `head`, excluding invalid contributions.
+    """Build the manifest that closes a round and lists the contributions that it accepts.
 
     Args:
-        head: The position of the fragment before the round.
+        head: The fragment's round number and training totals before the round.
         closer: The id of the site that closes the round.
-        contributions: The contributions that have been uploaded.
-        fragment: The fragment that the round updates.
-        outlier_factor: See `Bucket`.
+        contributions: The uploaded contributions. Invalid ones and outliers are excluded.
+        fragment: The fragment of the model that the round updates.
+        outlier_factor: The maximum ratio of a norm to the usual norm, or None for no limit.
     """
     valid = [each for each in contributions if each.after == head.closer and fits(each, fragment)]
     valid.sort(key=lambda each: (each.site, each.id))
@@ -84,11 +86,14 @@ def closed_round(
 def usual_norm(contribution: Contribution, in_round: Sequence[Contribution], head: Head) -> float:
     """Return the reference norm for testing whether `contribution` is an outlier; 0 if unknown.
 
-    The reference is the largest norm of recent rounds or the median of this round, whichever is
-    larger,
-    scaled up for a contribution with more steps. Larger updates are thus accepted if most sites
-    make
-    them, or if the site's schedule has raised its learning rate.
+    The reference is the larger of two values. The first is the largest median norm of recent
+    rounds, scaled by any increase of the site's learning rate. The second is the median norm of
+    this round. Norms measured over fewer steps than `contribution` are scaled up in proportion.
+
+    Args:
+        contribution: The contribution to test.
+        in_round: The valid contributions to the same round.
+        head: The record of the run before this round, which holds the recent norms.
     """
 
     def for_steps(norm: float, steps: int) -> float:
@@ -103,7 +108,11 @@ def usual_norm(contribution: Contribution, in_round: Sequence[Contribution], hea
 def _is_outlier(
     contribution: Contribution, in_round: Sequence[Contribution], head: Head, factor: float | None
 ) -> bool:
-    """Return whether the norm of `contribution` is not finite or exceeds `factor` x the usual."""
+    """Return whether the norm of `contribution` is not finite or is unusually large.
+
+    The limit is `factor` times `usual_norm(contribution, in_round, head)`. There is no limit if
+    `factor` is None or the usual norm is unknown.
+    """
     if contribution.norm is None:
         return True
     return (
@@ -113,7 +122,10 @@ def _is_outlier(
 
 
 def _clipped(contributions: list[Contribution], fragment: Fragment) -> list[Contribution]:
-    """Replace tensor norms by clipping factors; drop contributions with a non-finite factor."""
+    """Return the contributions with a clipping factor in place of each tensor's norm.
+
+    Contributions with a non-finite factor are dropped. If clipping is off, nothing changes.
+    """
     clips = fragment.plan.clips
     if clips is None or not contributions:
         return contributions

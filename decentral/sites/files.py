@@ -45,7 +45,7 @@ class Damaged(StorageError):
 
 
 def buffers_file(run: str) -> str:
-    """Return the name of the `Buffers` manifest of the run with this id."""
+    """Return the path of the file that lists the model's buffer names. `run` is the run's id."""
     return f"{run}/buffers.json"
 
 
@@ -60,6 +60,7 @@ def read(store: Store, name: str, kind: type[M]) -> M | None:
 
 @lru_cache(maxsize=16)
 def _parsed(content: bytes, kind: type[M]) -> Any:
+    """Parse and validate the JSON `content` as a manifest of the class `kind`."""
     return kind.model_validate_json(content)
 
 
@@ -83,7 +84,7 @@ def numbers_in(store: Store, folder: str) -> list[int]:
 
 
 def last_number(store: Store, folder: str) -> int | None:
-    """Return the highest number in `folder`, whose entries are in subfolders of 100, or None."""
+    """Return the highest N among the entries `folder/<N // 100>/<N>`, or None if there are none."""
     for hundred in reversed(numbers_in(store, folder)):
         if numbers := numbers_in(store, f"{folder}/{hundred}"):
             return numbers[-1]
@@ -98,7 +99,7 @@ def write_piece(store: Store, name: str, piece: Tensor) -> int:
 
 
 def read_piece(store: Store, name: str, size: int, checksum: int) -> Tensor:
-    """Read a piece as uint8 [size]. Raise Damaged if it is missing or fails its checksum."""
+    """Read a file of raw tensor bytes as uint8 [size]. Raise Damaged if missing or corrupt."""
     content = store.get(name, size)
     if content is None:
         raise Damaged(f"{name} is missing")
@@ -127,24 +128,27 @@ class Heartbeats:
             return None
 
     def write(self, site: str, heartbeat: Heartbeat) -> None:
+        """Create or replace the heartbeat file of the site with the id `site`."""
         self.store.put(f"{self._folder}/{site}.json", heartbeat.model_dump_json().encode())
 
     def remove(self, site: str) -> None:
+        """Delete the heartbeat file of the site with the id `site`."""
         self.store.remove(f"{self._folder}/{site}.json")
 
 
 class FragmentFiles:
-    """The files of one fragment: its rounds and its saved models."""
+    """Reads and writes the rounds and saved models of one model fragment in a bucket.
+
+    `run` is the id of the run, and `fragment` is the index of the fragment.
+    """
 
     def __init__(self, store: Store, run: str, fragment: int):
         self.store = store
         self.folder = f"{run}/part-{fragment}"
 
     def round(self, number: int) -> str:
-        """Return the folder with the status files of round `number`.
-
-        Rounds are grouped by hundreds, because s3fs also lists the parent of an empty folder.
-        """
+        """Return the folder with the status files (`ready`, `closed.json`) of round `number`."""
+        # Rounds are grouped by hundreds, because s3fs also lists the parent of an empty folder.
         return f"{self.folder}/rounds/{number // 100}/{number:06}"
 
     def work(self, number: int) -> str:
@@ -152,7 +156,7 @@ class FragmentFiles:
         return f"{self.folder}/work/{number:06}"
 
     def state(self, name: str) -> str:
-        """Return the folder with the pieces of the saved model `name`."""
+        """Return the folder with the tensor files of the saved model `name`."""
         return f"{self.folder}/states/{name}"
 
     def model_file(self, number: int) -> str:
@@ -176,7 +180,11 @@ class FragmentFiles:
         return closed
 
     def close(self, number: int, closed: Closed) -> Closed | None:
-        """Close round `number` with `closed`, unless another site was first; return the winner."""
+        """Try to close round `number` by writing the manifest `closed`.
+
+        Returns:
+            `closed`, or the manifest of another site if that site closed the round first.
+        """
         if create(self.store, f"{self.round(number)}/closed.json", closed):
             return closed
         return self.closed(number)
@@ -193,11 +201,15 @@ class FragmentFiles:
         self.store.create(f"{self.work(number)}/sent/{site}.comes", b"1")
 
     def submit(self, number: int, contribution: Contribution) -> None:
-        """Write the manifest that completes a contribution to round `number`."""
+        """Write the manifest `contribution`, which marks its upload to round `number` as done."""
         create(self.store, f"{self.work(number)}/sent/{contribution.id}.json", contribution)
 
     def senders(self, number: int) -> tuple[list[str], list[str]]:
-        """List the sites that have finished, and that have begun, uploading to round `number`."""
+        """List the ids of the sites that contribute to round `number`.
+
+        Returns:
+            The sites that have finished uploading, and the sites that have at least begun.
+        """
         names = self.store.names(f"{self.work(number)}/sent")
         files = [match for match in map(SITE_FILE.fullmatch, names) if match]
         return [f[1] for f in files if f[2] == "json"], [f[1] for f in files if f[2] == "comes"]
@@ -217,7 +229,7 @@ class FragmentFiles:
         return [each for each in self.store.each([partial(read_valid, s) for s in sites]) if each]
 
     def models(self) -> list[int]:
-        """List the rounds before which the outer model is saved, in ascending order."""
+        """List the numbers of the rounds at whose start the outer model was saved, ascending."""
         return numbers_in(self.store, f"{self.folder}/models")
 
     def model(self, number: int) -> Saved:

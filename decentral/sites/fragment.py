@@ -48,24 +48,34 @@ BLOCK = 2**18  # elements that an outer step processes at a time, so that they s
 class Weights(Protocol):
     """Access to the local model theta, as one flat tensor."""
 
-    def read(self, place: slice, into: Tensor) -> None: ...
+    def read(self, place: slice, into: Tensor) -> None:
+        """Copy the slice `place` of the flattened local model into the tensor `into`."""
+        ...
 
-    def write(self, place: slice, values: Tensor) -> None: ...
+    def write(self, place: slice, values: Tensor) -> None:
+        """Overwrite the slice `place` of the flattened local model with `values`."""
+        ...
 
 
 class Amount(Protocol):
     """The amount of training in a contribution."""
 
     @property
-    def steps(self) -> int: ...
+    def steps(self) -> int:
+        """The number of local steps in the contribution."""
+        ...
+
     @property
-    def tokens(self) -> int: ...
+    def tokens(self) -> int:
+        """The number of tokens in the contribution, or 0 if the site does not report them."""
+        ...
 
 
 def weights_of(contributions: Sequence[Amount]) -> list[float]:
-    """Return the weight of each contribution, which grows with its data and its batch size.
+    """Return the weight of each contribution in the mean of a round.
 
-    The largest weight is 1, so that sums do not overflow.
+    The weight is tokens^2 / steps, or the number of steps if any site reports no tokens. The
+    weights are scaled to a maximum of 1, so that sums do not overflow.
     """
     by_tokens = all(each.tokens for each in contributions)
     weights = [c.tokens**2 / c.steps if by_tokens else c.steps for c in contributions]
@@ -74,10 +84,11 @@ def weights_of(contributions: Sequence[Amount]) -> list[float]:
 
 
 def is_short(plan: Plan, number: int, contributions: Sequence[Amount]) -> bool:
-    """Return whether round `number` only averages, because no site trained for a whole period.
+    """Return whether round `number` takes a plain average instead of an outer optimizer step.
 
-    Round 0 is never short: fragments are sent early in it, but there is no momentum yet.
+    This is the case if every contribution has fewer than `plan.period` steps, except in round 0.
     """
+    # Round 0 is exempt: fragments are sent early in it, but there is no momentum yet.
     return number > 0 and max(each.steps for each in contributions) < plan.period
 
 
@@ -87,21 +98,21 @@ def cut(size: int, max_length: int) -> list[slice]:
 
 
 class Fragment:
-    """The tensors of one fragment of the model, flat and on the CPU.
+    """The tensors of one fragment (a contiguous slice) of the model, flat and on the CPU.
 
     Args:
         plan: The method's settings.
         place: The fragment's slice of the flat model.
         dtype: The dtype of the tensors.
-        piece: The maximum number of elements in a file.
+        piece: The maximum number of elements in a piece, which is transferred as one file.
 
     Attributes:
-        state: The state of the outer optimizer, including phi. Empty until a model is loaded.
-        sent: s, while the site's contribution is in flight.
-        error: The error feedback e, or None if there is none yet.
-        messages: The codec's encoding of each piece of that contribution.
+        state: The state of the outer optimizer, including the outer model. Empty until loaded.
+        sent: The local model as it was sent, while the site's contribution is in flight.
+        error: The codec's error feedback, or None if there is none yet.
+        messages: The codec's encoding of each piece of the contribution in flight.
         pieces: The slices of the fragment that each have a file.
-        message_sizes: The bytes of the message of each piece.
+        message_sizes: The encoded size of each piece, in bytes.
     """
 
     remembers = "state", "sent", "error", "messages"
@@ -143,7 +154,10 @@ class Fragment:
     # This site's contribution.
 
     def send(self, weights: Weights) -> bool:
-        """Copy the local model into `sent`, unless it is not finite; then return False."""
+        """Snapshot this fragment of the local model `weights` in `sent`, for a later upload.
+
+        Return False, and store nothing, if the values are not all finite.
+        """
         sent = self.empty()
         for block in cut(self.size, BLOCK):
             weights.read(self._in_model(block), sent[block])
@@ -153,7 +167,7 @@ class Fragment:
         return True
 
     def message(self, number: int, key: Tensor) -> Tensor:
-        """Return the encoded pseudo-gradient of piece `number` as uint8; `key` seeds the codec."""
+        """Return piece `number` of the pseudo-gradient, encoded as uint8. `key` seeds the codec."""
         if self.plan.wire is None:
             return self._gradient(number).view(torch.uint8)
         if number not in self.messages:
@@ -161,7 +175,7 @@ class Fragment:
         return self.messages[number]
 
     def decoded(self, number: int, message: Tensor) -> Tensor | None:
-        """Decode the `message` of piece `number`. Return None if the message is invalid."""
+        """Decode `message`, piece `number` of a pseudo-gradient. Return None if it is invalid."""
         if self.plan.wire is None:
             return message.view(self.dtype)
         try:
@@ -170,7 +184,7 @@ class Fragment:
             return None
 
     def _gradient(self, number: int) -> Tensor:
-        """Return the pseudo-gradient d of piece `number`, including the error feedback."""
+        """Return piece `number` of the pseudo-gradient: outer model - sent model + codec error."""
         assert self.sent is not None, "`send` comes first"
         piece = self.pieces[number]
         gradient = pseudo_gradient(self.phi[piece], self.sent[piece])
@@ -191,11 +205,11 @@ class Fragment:
         """Take the outer step of a closed round, and update the local model.
 
         Args:
-            mean: The mean pseudo-gradient dbar.
-            short: Whether the round only averages; see `is_short`.
-            weights: The local model theta, or None to update only the outer model.
-            k: The factor k of the module's equations, or None if this site's contribution did not
-                count.
+            mean: The round's mean pseudo-gradient.
+            short: If True, subtract `mean` from the outer model and bypass the outer optimizer.
+            weights: The local model, or None to update only the outer model.
+            k: The fraction that this site keeps of the difference between its sent model and the
+                mean of all sent models. None if the round did not include its contribution.
 
         Returns:
             Whether the local model is finite.
@@ -221,7 +235,16 @@ class Fragment:
     def _update_local(
         self, weights: Weights, block: slice, old: Tensor, mean: Tensor, k: float | None
     ) -> bool:
-        """Update a block of theta after phi has moved from `old`. Return whether it is finite."""
+        """Apply an outer step to a slice of the local model. Return whether the slice is finite.
+
+        Args:
+            weights: The local model, updated in place.
+            block: The slice to update, relative to this fragment.
+            old: That slice of the outer model before the outer step.
+            mean: That slice of the mean pseudo-gradient.
+            k: The fraction that this site keeps of the difference between its sent model and the
+                mean of all sent models. None if the round did not include its contribution.
+        """
         theta = torch.empty_like(old)
         phi = self.phi[block]
         keep = self.plan.keep
@@ -237,7 +260,7 @@ class Fragment:
         return all_finite(theta)
 
     def _update_error(self) -> None:
-        """Store the codec's error on the counted contribution as the next error feedback."""
+        """Store the compression error of the sent pseudo-gradient as the next error feedback."""
         error = self.empty() if self.error is None else self.error
         for number, piece in enumerate(self.pieces):
             decoded = self.decoded(number, self.messages[number])
@@ -246,9 +269,10 @@ class Fragment:
         self.error = error
 
     def restart(self, weights: Weights) -> None:
-        """Reset the local model to the sent model, if a contribution is in flight.
+        """Discard unsent local progress by overwriting this fragment of the model `weights`.
 
-        Otherwise reset it to the outer model, and clear the error feedback.
+        If a contribution is in flight, restore the model as it was sent. Otherwise restore the
+        outer model and clear the error feedback.
         """
         sent = self.sent
         weights.write(self.place, self.phi if sent is None else sent)

@@ -22,7 +22,10 @@ class Clock(NamedTuple):
 
 
 def is_recent(heartbeat: Heartbeat, date: float) -> bool:
-    """Return whether the date in `heartbeat` is close enough to `date` for its site to be alive."""
+    """Return whether the site that wrote `heartbeat` may be alive at the Unix time `date`.
+
+    The site must not have ended, and its heartbeat must be recent, allowing for clock skew.
+    """
     return (
         not heartbeat.has_ended and date - heartbeat.date < MAX_MISSED * heartbeat.every_s + SKEW_S
     )
@@ -31,9 +34,8 @@ def is_recent(heartbeat: Heartbeat, date: float) -> bool:
 class Roster:
     """One site's cache of the heartbeats of the other sites.
 
-    A site is alive while its heartbeat keeps changing, as measured by the observer's clock. The
-    date
-    in a heartbeat only avoids waiting for a site that died long ago.
+    A site is alive while its heartbeat keeps changing, as measured by the observer's `clock`. The
+    timestamp in a heartbeat only avoids waiting for a site that died long ago.
     """
 
     remembers = ("seen",)
@@ -74,7 +76,7 @@ class Roster:
         return heartbeat
 
     def wake(self, site: str) -> None:
-        """Expire the cached heartbeat of a site that seemed dead but has written a file."""
+        """If `site` is presumed dead, expire its cached heartbeat so that it is read again."""
         if site in self.seen and self._clock.now() >= self.seen[site][1]:
             self.seen[site] = self.seen[site][0], self.seen[site][1], 0.0
 

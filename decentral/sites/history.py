@@ -24,13 +24,13 @@ STATE = re.compile(r"(\d{1,15})-[0-9a-f]{12}")
 
 
 def model_download(files: FragmentFiles, fragment: Fragment, saved: Saved) -> Copying:
-    """Return a transfer that downloads the `saved` outer state into new tensors."""
+    """Prepare a download of the `saved` outer model and optimizer state into new tensors."""
     state, folder = fragment.empty_state(), files.state(saved.folder)
     return Copying(state, folder, fragment.pieces[0].stop, saved.checksums)
 
 
 def mean_download(files: FragmentFiles, fragment: Fragment, closed: Closed) -> Copying | None:
-    """Return a transfer that downloads a round's mean, or None if no site has uploaded it."""
+    """Prepare a download of a round's mean pseudo-gradient. Return None if it is not uploaded."""
     work = files.work(closed.head.number - 1)
     saved = read(files.store, f"{work}/mean.json", Saved)
     if saved is None:
@@ -42,22 +42,25 @@ def mean_download(files: FragmentFiles, fragment: Fragment, closed: Closed) -> C
 
 
 def model_upload(files: FragmentFiles, fragment: Fragment, folder: str) -> Copying:
-    """Return a transfer that uploads the fragment's outer state to `folder`."""
+    """Prepare an upload of the fragment's outer model and optimizer state to `folder`."""
     return Copying(fragment.state, files.state(folder), fragment.pieces[0].stop)
 
 
 def state_folder(head: Head, writer: str) -> str:
-    """Return the name of the folder in which the site `writer` saves the model at `head`."""
+    """Return the folder name for a model that site `writer` saves before round `head.number`."""
     return f"{head.number:06}-{writer}"
 
 
 def manifest_of(upload: Copying, head: Head) -> Saved:
-    """Return the manifest of a completed upload."""
+    """Return the manifest of a completed `upload`: its folder, checksums and round (`head`)."""
     return Saved(folder=upload.folder.rpartition("/")[2], head=head, checksums=upload.checksums)
 
 
 def commit_model(files: FragmentFiles, saved: Saved) -> None:
-    """Write the manifest of an uploaded model, or remove its pieces if another site was first."""
+    """Publish an uploaded model by writing its manifest `saved`.
+
+    If another site has already published a model for the same round, delete this upload instead.
+    """
     number = saved.head.number
     if not create(files.store, files.model_file(number), saved) and files.model(number) != saved:
         with suppress(StorageError):  # the credentials may not permit deletion
@@ -65,12 +68,18 @@ def commit_model(files: FragmentFiles, saved: Saved) -> None:
 
 
 def save(files: FragmentFiles, fragment: Fragment, head: Head, writer: str) -> None:
-    """Save the fragment's outer model at `head`, unless another site saves it first."""
+    """Upload and publish the fragment's outer model as the model before round `head.number`.
+
+    `writer` is this site's id. If another site publishes that model first, this upload is deleted.
+    """
     commit_model(files, _upload(files, fragment, head, state_folder(head, writer)))
 
 
 def _upload(files: FragmentFiles, fragment: Fragment, head: Head, folder: str) -> Saved:
-    """Upload the fragment's complete outer state to `folder`, and return its manifest."""
+    """Upload the fragment's outer model and optimizer state to `folder`.
+
+    Return a manifest, not yet written, that describes the model as preceding round `head.number`.
+    """
     copying = model_upload(files, fragment, folder)
     while not copying.upload(files.store):
         pass
@@ -81,7 +90,7 @@ def restore(files: FragmentFiles, fragment: Fragment, number: int | None = None)
     """Load the outer model before round `number` (default: the newest model) into `fragment`.
 
     Returns:
-        The position of the loaded model in the run.
+        The round number of the loaded model, and the steps and tokens trained until then.
 
     Raises:
         Damaged: If a required file is missing or damaged.
@@ -108,7 +117,7 @@ def restore(files: FragmentFiles, fragment: Fragment, number: int | None = None)
 
 
 def _load(files: FragmentFiles, fragment: Fragment, saved: Saved) -> Head:
-    """Download the `saved` outer state into `fragment`, and return its position."""
+    """Download the `saved` outer model and optimizer state into `fragment`; return `saved.head`."""
     fragment.state = {}  # frees the old state before the new state is allocated
     copying = model_download(files, fragment, saved)
     while not copying.download(files.store):
@@ -118,7 +127,10 @@ def _load(files: FragmentFiles, fragment: Fragment, saved: Saved) -> Head:
 
 
 def _replay(files: FragmentFiles, fragment: Fragment, head: Head) -> Head:
-    """Apply the round at `head` to the fragment's outer model, and return the next position."""
+    """Apply the closed round `head.number` to the fragment's outer model.
+
+    Return the round number and the training totals after that round.
+    """
     closed = files.closed(head.number)
     if closed is not None and closed.model is not None:
         return _load(files, fragment, closed.model)
@@ -144,9 +156,10 @@ def _mean(files: FragmentFiles, fragment: Fragment, closed: Closed) -> Tensor:
 
 
 def kept_models(models: Sequence[int]) -> list[int]:
-    """Return the saved models to keep: the newest two, and older ones at growing intervals.
+    """Select the saved models to keep. Models are identified by their round numbers.
 
-    The oldest model in each span of rounds is kept, and the spans double in length with their age.
+    The newest two are kept. Older models are thinned out, with gaps that double as their age
+    doubles.
     """
     kept: list[int] = []
     for number in sorted(models):
@@ -159,10 +172,10 @@ def kept_models(models: Sequence[int]) -> list[int]:
 
 
 def remove_old(files: FragmentFiles) -> None:
-    """Remove the models that `kept_models` omits, and pseudo-gradients that are no longer needed.
+    """Delete the saved models and pseudo-gradients of a fragment that are no longer needed.
 
-    Pseudo-gradients are kept back to the newest model that is `SAVE_EVERY` rounds older than the
-    last.
+    `kept_models` selects the models to keep. Enough pseudo-gradients are kept to rebuild the newest
+    saved model from a model that is at least `SAVE_EVERY` rounds older.
     """
     store, models = files.store, files.models()
     kept = kept_models(models)
@@ -184,12 +197,12 @@ def remove_old(files: FragmentFiles) -> None:
 def roll_back(files: FragmentFiles, fragment: Fragment, old: Head, writer: str) -> int:
     """Roll the run back by closing the open round with an earlier outer model.
 
-    Sites apply that round like any other round.
+    Sites load that model when they apply the round.
 
     Args:
         files: The fragment's files.
         fragment: Holds the earlier outer model.
-        old: The position of that model in the run.
+        old: The round number and the training totals of that model.
         writer: The id under which the round is closed.
 
     Returns:

@@ -30,12 +30,13 @@ class Gone(StorageError):
 
 
 def open_run(store: Store, key: str = "over") -> Run:
-    """Read the manifest of the run in a bucket.
+    """Read the manifest of the run in the bucket `store`.
 
-    Its `format` is 1 if only sites of release 0.2 have trained in the run.
+    The manifest's `format` is 1 if only sites of release 0.2 have trained in the run. `key` is the
+    name of the option that holds the bucket's URL, for error messages.
 
     Raises:
-        UserError: If the bucket has no run that this version can read. The error names `key`.
+        UserError: If the bucket has no run that this version can read.
     """
     try:
         run = _read_run(store, key)
@@ -48,7 +49,10 @@ def open_run(store: Store, key: str = "over") -> Run:
 
 
 def _read_run(store: Store, key: str) -> Run | None:
-    """Read and validate the run's manifest in either format. Return None if there is none."""
+    """Read the run's manifest, of the current or the old format. Return None if there is none.
+
+    `key` is the name of the option that holds the bucket's URL, for error messages.
+    """
     content = read_json(store, RUN)
     if content is None:
         return None
@@ -85,7 +89,7 @@ def begin_or_join(store: Store, proposed: Run) -> Run:
     """Create the run `proposed` if the bucket has no run, and return the bucket's run.
 
     Raises:
-        UserError: If the existing run has another model, method or total.
+        UserError: If the existing run has a different model, method, or step or token limit.
     """
     create(store, RUN, proposed)
     run = open_run(store)
@@ -116,7 +120,7 @@ def _shared_settings(run: Run) -> dict[str, Any]:
 
 
 def layout_of(run: Run) -> Layout:
-    """Return the flat layout of the run's model."""
+    """Return the layout of the run's parameters in one flat tensor."""
     shapes = {each.name: torch.empty(each.shape, device="meta") for each in run.parameters}
     return Layout(shapes)
 
@@ -133,7 +137,7 @@ def dtypes_of(run: Run) -> Mapping[str, torch.dtype]:
 
 
 def plan_for(run: Run, algorithm: Algorithm) -> Plan:
-    """Return the `Plan` of `algorithm` for the run's model."""
+    """Return the settings of `algorithm` for the run's model: outer optimizer, fragments, codec."""
     matrices = []
     start = 0
     for each in run.parameters:
@@ -168,7 +172,7 @@ def take_model(
         site: The id of this site.
 
     Returns:
-        The position of the model in the run.
+        The round number of the model, and the steps and tokens trained until then.
 
     Raises:
         StorageError: If a request fails.

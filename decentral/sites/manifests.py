@@ -50,7 +50,7 @@ class Run(Manifest):
     total_tokens: PositiveInt | None = None
 
     def share(self, steps: float, tokens: float) -> float:
-        """Return the fraction of the run that `steps` and `tokens` make up; 0 if it is endless."""
+        """Return `tokens / total_tokens` or `steps / total_steps`; 0 if neither total is set."""
         if self.total_tokens is not None:
             return tokens / self.total_tokens
         return 0.0 if self.total_steps is None else steps / self.total_steps

@@ -18,7 +18,9 @@ def state_dict_key(name: str) -> str:
 
 
 def write_model(path: Path, run: Run, flat: Tensor, about: Mapping[str, str] | None = None) -> None:
-    """Write the model `flat` to `path` atomically, with `about` as metadata.
+    """Write the flattened parameters `flat` to the safetensors file `path`, atomically.
+
+    `run` provides the parameters' names, shapes and dtypes. `about` is stored as metadata.
 
     Raises:
         OSError: If the file cannot be written.

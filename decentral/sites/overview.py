@@ -28,8 +28,7 @@ class Overview:
 
     Attributes:
         rounds: The closed rounds of each fragment that `update` has read. A round whose file is
-            missing
-            or damaged is None.
+            missing or damaged is None.
 
     Raises:
         UserError: If there is no run at `url`.
@@ -76,7 +75,10 @@ class Overview:
             rounds.append(newest)
 
     def _format_1_rounds(self, fragment: int, last: Closed | None) -> Iterator[Closed]:
-        """Yield the format-1 rounds of `fragment` after `last`, converted to the current format."""
+        """Yield the rounds of `fragment` that release 0.2 closed, converted to the current format.
+
+        Start after the round `last`, or at round 0 if `last` is None.
+        """
         head = Head() if last is None else last.head
         for old in upgrade.closed_rounds(Files(self.store, fragment), head.number):
             counted = [upgrade.as_contribution(each) for each in old]
@@ -87,7 +89,7 @@ class Overview:
             yield Closed(after=NOBODY, head=head, counted=counted)
 
     def progress(self) -> str | None:
-        """Describe the progress towards the run's total, or return None if it has no total."""
+        """Return a text such as `500 of 1,000 steps (50%)`, or None if the run has no limit."""
         known = [each for each in (self.rounds or [[]])[0] if each is not None]
         head = known[-1].head if known else Head()
         run = self.run
@@ -157,7 +159,10 @@ class SiteFigures:
     heartbeat: Heartbeat | None = None
 
     def add(self, contributions: Sequence[Contribution], rounds_after: int) -> None:
-        """Add the site's `contributions` to a round that `rounds_after` closed rounds follow."""
+        """Update the site's statistics with its accepted `contributions` to one round.
+
+        `rounds_after` is the number of rounds that have closed since that round.
+        """
         steps, seconds = sum(c.steps for c in contributions), sum(c.seconds for c in contributions)
         self.counted += 1
         self.absent = rounds_after

@@ -38,7 +38,10 @@ class Plan(NamedTuple):
     clips: Clipping | None = None
 
     def turns(self) -> list["Turn"]:
-        """Return the initial `Turn` of each fragment, staggered evenly over the period."""
+        """Create a step counter for each model fragment, which determines when it is sent.
+
+        The counters start at different values, so that the sends are spread evenly over the period.
+        """
         every = self.period // len(self.places)
         return [Turn(self.period - (n + 1) * every) for n in range(len(self.places))]
 
@@ -50,9 +53,12 @@ class Plan(NamedTuple):
 def plan_of(
     algorithm: Algorithm, layout: Layout, matrices: Sequence[tuple[slice, torch.Size]]
 ) -> Plan:
-    """Return the `Plan` of `algorithm` for a model with this `layout` and these hidden `matrices`.
+    """Extract the settings that sites need from `algorithm`: outer optimizer, fragments, codec.
 
-    The algorithm must have passed `site_errors`.
+    Args:
+        algorithm: The method, for which `site_errors` must have found no error.
+        layout: The layout of the model's parameters in one flat tensor.
+        matrices: The flat slice and the shape of each weight matrix of a hidden layer.
     """
     rule, limit = algorithm.rule, algorithm.clip_changes
     clips = None if limit is None else Clipping(limit, layout)
@@ -79,9 +85,16 @@ class Turn:
     is_sent: bool = False
 
     def is_due(self, period: int, others_are_ready: bool) -> bool:
-        """Return whether to send the fragment: after `period` steps, or once other sites wait."""
+        """Return whether to send the model fragment now.
+
+        It is due after `period` steps, or earlier if the round has its quorum (`others_are_ready`).
+        It is never due while its previous contribution is in flight.
+        """
         return not self.is_sent and (self.steps >= period or others_are_ready)
 
     def must_wait(self, delay: int | None) -> bool:
-        """Return whether the site has trained `delay` steps since sending and must now wait."""
+        """Return whether the site must pause training until the result of the round arrives.
+
+        `delay` is the number of steps allowed after sending the fragment, or None for no limit.
+        """
         return self.is_sent and delay is not None and self.steps >= delay

@@ -75,7 +75,16 @@ class Round:
 
 
 class Rounds:
-    """Runs the rounds of one fragment at the site `id`.
+    """Makes the storage requests of one site for the rounds of one model fragment.
+
+    Args:
+        files: The fragment's files in the bucket.
+        fragment: The fragment's tensors.
+        head: The round number and the training totals to start from.
+        id: The id of this site.
+        over: This site's settings for rounds, such as the quorum.
+        roster: Tracks which other sites are alive.
+        clock: The site's clock.
 
     Attributes:
         now: The current round.
@@ -111,7 +120,10 @@ class Rounds:
         self.upload_s = self.download_s = 0.0
 
     def begin(self, arrived: Arrived) -> None:
-        """Begin the next round after the site has applied `arrived`; save the model if due."""
+        """Begin the next round, once the site has applied the previous round's result `arrived`.
+
+        If it is this site's turn to save the outer model in the bucket, queue that upload.
+        """
         closed, head = arrived.closed, arrived.head
         saver = min(closed.counted, key=lambda each: each.needs_s).id if closed.counted else None
         is_due = arrived.state is None and head.number % history.SAVE_EVERY == 0
@@ -121,8 +133,9 @@ class Rounds:
         self.now = Round(head, self._time())
 
     def due_s(self, idle_backoff: int = 1) -> float:
-        """Return the time at which `advance` next has work.
+        """Return the time on the site's clock at which to call `advance` next.
 
+        The result is -inf if there is work now, and inf while a result waits for the training loop.
         `idle_backoff` multiplies the polling interval while the round has no quorum.
         """
         now = self.now
@@ -138,7 +151,10 @@ class Rounds:
         return now.looked_s + pause * (1 if now.is_ready else idle_backoff)
 
     def advance(self) -> None:
-        """Make the next few requests. Raise StorageError if one fails or a file is damaged."""
+        """Make the next few storage requests of the current round, or of a pending model upload.
+
+        Raise StorageError if a request fails or a file is damaged.
+        """
         phases: dict[str, Callable[[], None]] = {
             "look": self._look,
             "fetch": self._fetch,
@@ -156,14 +172,20 @@ class Rounds:
 
     @property
     def _is_polling(self) -> bool:
+        """Whether the site is still waiting for the current round to close."""
         return self.now.phase == "look"
 
     @property
     def _is_uploading(self) -> bool:
+        """Whether the site has a contribution to the open round that is not fully uploaded."""
         return self._is_polling and self.now.offer is not None and not self.now.has_written
 
     def _look(self) -> None:
-        """Poll whether the round is closed. If it is open, upload to it or try to close it."""
+        """Poll the bucket for the current round, and enter the download phase if it is closed.
+
+        While the round is open, continue any upload of this site's contribution. Once that upload
+        is complete, try to close the round.
+        """
         now, files, number = self.now, self.files, self.now.head.number
         if not (now.is_ready or now.offer is not None) and files.is_ready(number):
             now.is_ready = True
@@ -206,7 +228,10 @@ class Rounds:
             self.now.is_ready = True
 
     def _try_to_close(self) -> Closed | None:
-        """Close and return the round if it has its quorum and awaits no site; else return None."""
+        """Close the round if it has its quorum and no live site must still be waited for.
+
+        Return the manifest of the closed round, or None if the round stays open.
+        """
         now, files, number = self.now, self.files, self.now.head.number
         written, begun = files.senders(number)
         time = self._time()
@@ -226,9 +251,10 @@ class Rounds:
         return files.close(number, closed)
 
     def _missing_contributions(self, written: list[str]) -> int:
-        """Return the number of contributions that are missing from the quorum.
+        """Return how many more contributions the round needs to reach its quorum.
 
-        If this site is leaving and no other site is alive, sites that have ended count as present.
+        `written` holds the ids of the sites that have finished uploading. If this site is leaving
+        and no further live site could contribute, sites that have ended count towards the quorum.
         """
         lacks = self._over.quorum - len(written)
         if lacks > 0 and self.is_leaving:
@@ -240,7 +266,10 @@ class Rounds:
         return max(0, lacks)
 
     def _awaited_until(self, written: list[str], begun: list[str]) -> float | None:
-        """Return the deadline of a live site that the round still waits for, or None."""
+        """Return until when the round waits for a late live site, or None if it can close now.
+
+        `written` and `begun` hold the ids of the sites that have finished and begun uploading.
+        """
         since = self.now.quorum_s
         over = self._over
         assert since is not None, "called only once the round has its quorum"
@@ -257,7 +286,10 @@ class Rounds:
         return None
 
     def _fetch(self) -> None:
-        """Choose how to download the result of the closed round, and enter that phase."""
+        """Choose how to obtain the result of the closed round, and enter that phase.
+
+        The site downloads either all pseudo-gradients, or their mean, or a complete saved model.
+        """
         now, files, closed = self.now, self.files, self._closed
         number = now.head.number
         counts = any(each.id == self._id for each in closed.counted)
@@ -283,7 +315,11 @@ class Rounds:
         now.looked_s = self._time()
 
     def _awaits_mean(self) -> bool:
-        """Return whether a merger has uploaded the mean or still may; if it has, start reading."""
+        """Return whether to rely on another site to upload the round's mean pseudo-gradient.
+
+        If the mean is in the bucket, start its download and return True. Otherwise return True
+        while a site responsible for the upload is alive, for at most `patience_s` seconds.
+        """
         now, mergers = self.now, self._closed.mergers
         try:
             now.copying = history.mean_download(self.files, self.fragment, self._closed)
@@ -323,7 +359,7 @@ class Rounds:
             now.phase = "publish"
 
     def _publish(self) -> None:
-        """Upload the next pieces of the mean for the other sites, and finally its manifest."""
+        """Upload the next pieces of the mean pseudo-gradient, and finally its manifest."""
         now, store = self.now, self.files.store
         assert now.copying is not None, "set when the phase began"
         if now.copying.upload(store):
@@ -350,7 +386,10 @@ class Rounds:
             raise error
 
     def _begin_jump(self, min_round: int) -> bool:
-        """Start downloading the newest saved model. Return False if it precedes `min_round`."""
+        """Start downloading the newest saved model, to skip the rounds before it.
+
+        Return False, and do nothing, if no model is saved for round `min_round` or later.
+        """
         now, newest = self.now, max(self.files.models(), default=-1)
         if newest < min_round:
             return False
@@ -360,7 +399,10 @@ class Rounds:
         return True
 
     def _jump(self) -> None:
-        """Download the next pieces of a saved model, or switch to a newer one if it is damaged."""
+        """Download the next pieces of the saved model that replaces this site's outer model.
+
+        If the saved model is damaged, switch to a newer one, or raise Damaged if there is none.
+        """
         now = self.now
         assert now.copying is not None, "set when the phase began"
         assert now.coming is not None, "set when the phase began"
@@ -375,7 +417,7 @@ class Rounds:
                 raise error
 
     def _hand_over(self) -> None:
-        """Make the downloaded result available to the training loop."""
+        """Pass the round's downloaded result to the training loop, by setting `now.arrived`."""
         now = self.now
         self.download_s = self._time() - now.closed_s
         now.copying = None
@@ -394,5 +436,6 @@ class Rounds:
 
     @property
     def _closed(self) -> Closed:
+        """The manifest of the current round, which must already be closed."""
         assert self.now.closed is not None, "the round is closed"
         return self.now.closed

@@ -34,6 +34,7 @@ class SimulatedStore:
         self.bytes_read = 0
 
     def get(self, name: str, max_bytes: int) -> bytes | None:
+        """Return the whole file `name`, or None if it is absent. `max_bytes` is ignored."""
         folder, _, file = name.rpartition("/")
         content = self.folders.get(folder, {}).get(file)
         self._count("get", len(content or b""))
@@ -41,6 +42,7 @@ class SimulatedStore:
         return content
 
     def create(self, name: str, content: bytes) -> bool:
+        """Write the file `name` unless it exists. Return whether this call wrote it."""
         folder, _, file = name.rpartition("/")
         self._count("put", len(content))
         if file in self.folders.get(folder, {}):
@@ -49,10 +51,12 @@ class SimulatedStore:
         return True
 
     def put(self, name: str, content: bytes) -> None:
+        """Write or replace the file `name`."""
         self._count("put", len(content))
         self._add(name, content)
 
     def names(self, folder: str) -> list[str]:
+        """List the files and subfolders of `folder`, sorted by name."""
         self._count("list", 0)
         return sorted(self.folders.get(folder, {}))
 
@@ -61,7 +65,10 @@ class SimulatedStore:
         remove(self.folders, name)
 
     def each(self, calls: Sequence[Callable[[], T]]) -> list[T]:
-        """Run `calls` as if concurrently: they share the bandwidth, and overlap their latency."""
+        """Run `calls` in order and return their results, but simulate concurrent requests.
+
+        In simulated time, the requests share the bandwidth and their latencies overlap.
+        """
         results = [call() for call in calls]
         self.now -= (len(calls) + len(calls) // -MAX_CONCURRENT) * self.link_s(0)
         return results
@@ -80,7 +87,7 @@ class SimulatedStore:
 
 
 def remove(folders: Folders, name: str) -> None:
-    """Remove a file, or a folder with its content."""
+    """Remove the file or folder `name`, with its content, from the simulated bucket `folders`."""
     for inside in [*folders.get(name, ())]:
         remove(folders, f"{name}/{inside}")
     folder, _, file = name.rpartition("/")

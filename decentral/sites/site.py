@@ -45,6 +45,7 @@ class Work:
     seconds: float = 0.0
 
     def __add__(self, other: "Work") -> "Work":
+        """Return the field-by-field sum of the two totals."""
         pairs = zip(vars(self).values(), vars(other).values(), strict=True)
         return Work(*(value + added for value, added in pairs))
 
@@ -56,10 +57,10 @@ class Site:
         store: The bucket.
         run: The run's manifest.
         plan: The method's settings.
-        over: This site's settings for rounds.
+        over: This site's settings for rounds, such as the quorum.
         weights: The local model, which must equal the outer model in `fragments`.
-        fragments: The outer model that the site starts from.
-        heads: The position of each fragment in the run.
+        fragments: The outer model that the site starts from, cut into contiguous slices.
+        heads: The round number and the training totals at which each fragment starts.
         id: A random id of this process.
         label: The name of the site in messages and reports.
         clock: The site's clock.
@@ -67,10 +68,10 @@ class Site:
         joined_s: The time that downloading the model took, as a first estimate of the link's speed.
 
     Attributes:
-        unsent: For each fragment, the work that has not been contributed yet.
-        offered: For each fragment, the work in the contribution to the open round.
+        unsent: For each fragment, the steps and tokens that have not been contributed yet.
+        offered: For each fragment, the steps and tokens in the contribution to the open round.
         sites: The estimated progress of all sites divided by this site's, in steps and in tokens.
-        peers: The number of other sites behind that estimate.
+        peers: The number of other sites included in that estimate.
     """
 
     # Checkpoints of the simulator store these attributes by name (stacked.py).
@@ -145,12 +146,12 @@ class Site:
 
     @property
     def has_news(self) -> bool:
-        """Whether a round has arrived or a contribution is due, so that `exchange` has work."""
+        """Whether `exchange` has work: a round's result has arrived or a contribution is due."""
         return any(r.now.arrived or self._is_due(n) for n, r in enumerate(self.rounds))
 
     @property
     def must_wait(self) -> bool:
-        """Whether `delay` forbids another step until a round has arrived."""
+        """Whether training must pause, having taken `Bucket.delay` steps awaiting a round."""
         return any(turn.must_wait(self.over.delay) for turn in self.turns)
 
     def exchange(self) -> bool:
@@ -207,7 +208,10 @@ class Site:
         return True
 
     def _apply_round(self, number: int, arrived: Arrived) -> bool:
-        """Apply a closed round to fragment `number`. Return whether the local model is finite."""
+        """Apply `arrived`, the downloaded result of a round, to model fragment `number`.
+
+        Return False if the local model was not finite after the update.
+        """
         rounds = self.rounds[number]
         fragment = rounds.fragment
         closed = arrived.closed
@@ -258,7 +262,10 @@ class Site:
         return is_finite
 
     def _update_progress_ratio(self, contribution: Contribution, closed: Closed) -> None:
-        """Update `sites` and `peers` from a round that counted this site's contribution."""
+        """Update the estimated ratio of all sites' progress to this site's, and the peer count.
+
+        Both are taken from the round `closed`, which included this site's `contribution`.
+        """
         steps = sum(each.steps for each in closed.counted) / contribution.steps
         tokens = (
             sum(each.tokens for each in closed.counted) / contribution.tokens
@@ -269,24 +276,30 @@ class Site:
         self.peers = len(closed.counted) - 1
 
     def _restart(self, number: int, keeps_model: bool = False) -> None:
-        """Discard the unsent work of a fragment, and reset its weights unless `keeps_model`."""
+        """Discard the local steps that model fragment `number` has not contributed yet.
+
+        The fragment's weights are also reset to before those steps, unless `keeps_model` is True.
+        """
         if not keeps_model:
             self.rounds[number].fragment.restart(self._weights)
         self.unsent[number] = self._carried[number] = Work()
 
     def _restart_all(self) -> None:
-        """Restart all fragments, because each has trained together with the invalid fragment."""
+        """Discard the uncontributed local steps of all fragments, and reset their weights.
+
+        All fragments are trained together, so invalid values in one fragment affect the others.
+        """
         for number in range(len(self.rounds)):
             self._restart(number)
 
     # The progress of the run, and its end.
 
     def trained(self) -> tuple[float, float]:
-        """Estimate the steps and the tokens that all sites have trained by now.
+        """Return an estimate of the (steps, tokens) that all sites together have trained by now.
 
-        The closed rounds are exact. Since then, the other sites are assumed to have kept the pace
-        of the last round relative to this site. A pause makes that ratio arbitrarily large, so
-        each of them counts with at most one period more than this site.
+        The totals of closed rounds are exact. For the time since, the other sites are assumed to
+        have kept the speed that they had in the last round, relative to this site. Each of them is
+        assumed to be at most one period ahead of this site.
         """
         steps = tokens = 0.0
         is_finished = self.is_finished
@@ -298,6 +311,7 @@ class Site:
             new_steps = unsent.steps + offered.steps - carried.steps
             new_tokens = unsent.tokens + offered.tokens - carried.tokens
             of_peers = (self.sites[0] - 1) * new_steps
+            # A pause of this site can make the measured ratio arbitrarily large.
             limit = self.peers * (new_steps + self.plan.period)
             ratios = self.sites
             if of_peers > limit:
@@ -317,11 +331,14 @@ class Site:
         return all(self._is_at_end(rounds.now.head) for rounds in self.rounds)
 
     def _is_at_end(self, head: Head) -> bool:
-        """Return whether the fragment at `head` has reached the run's total."""
+        """Return whether the steps or tokens counted in `head` have reached the run's limit."""
         return self.run.share(head.steps, head.tokens) >= 1
 
     def set_leaving(self, is_leaving: bool) -> None:
-        """Enter or exit the leaving mode, in which the site stops and contributes all its work."""
+        """Set whether the site is about to leave the run.
+
+        A leaving site contributes its remaining steps at once, without completing the period.
+        """
         for rounds in self.rounds:
             rounds.is_leaving = is_leaving
             rounds.now.list_s = 0.0
@@ -336,7 +353,7 @@ class Site:
         )
 
     def leave_failure(self) -> str | None:
-        """Return why a leaving site's work cannot enter the outer model, or None if it can."""
+        """Return why the last steps of this leaving site cannot enter the outer model, or None."""
         return self.standing.leave_failure([each.now for each in self.rounds], self.open_steps > 0)
 
     # Methods that access the bucket.
@@ -363,7 +380,10 @@ class Site:
         return max(0.0, due_s - self.clock.now())
 
     def _next_job(self) -> tuple[float, Rounds | Claims]:
-        """Return the time at which the next job is due, and the job."""
+        """Return when the next storage requests are due, and the object that will make them.
+
+        That object either runs the rounds of a model fragment or reserves training samples.
+        """
         # Fragments take turns, so all but the next fragment can be polled less often.
         following = max(range(len(self.turns)), key=lambda number: self.turns[number].steps)
         jobs = [
@@ -371,19 +391,19 @@ class Site:
             for number, rounds in enumerate(self.rounds)
         ]
         due_s, number = min(jobs)
-        # Claims alternate with rounds; otherwise a loop that outruns its claims would starve
-        # rounds.
+        # Claims alternate with rounds; otherwise a loop that uses samples faster than it can claim
+        # them would starve the rounds.
         has_turn = not self._has_claimed or due_s > self.clock.now()
         if self.claims is not None and self.claims.wants_more and has_turn:
             return self._again_s, self.claims
         return max(due_s, self._again_s), self.rounds[number]
 
     def _name_of(self, job: Rounds | Claims) -> str:
-        """Return the key under which `Standing` tracks failed requests of `job`."""
+        """Return the key under which failed storage requests of `job` are tracked."""
         return job.files.folder if isinstance(job, Rounds) else "data"
 
     def watch(self) -> None:
-        """Warn if this site's work does not reach the outer model.
+        """Warn if storage failures or a missing quorum have long kept the rounds from closing.
 
         The training loop calls this method too, because the other threads may hang in a request.
         """

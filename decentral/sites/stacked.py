@@ -40,7 +40,10 @@ FIELDS_OF_0_3 = {
 
 
 class Alone(AsynchronousRule):
-    """A step rule for purely local steps. The sites take the outer steps of `method` in rounds."""
+    """A step rule that takes only local steps and never communicates.
+
+    It wraps the algorithm `method`, whose outer steps the sites take separately, through a bucket.
+    """
 
     exchanges = 0.0
 
@@ -48,6 +51,7 @@ class Alone(AsynchronousRule):
         self.method = method
 
     def adapt(self, own: OwnModel, gradient: Tensor, time: float) -> None:
+        """Take a local optimizer step on the worker's model `own`. `time` is ignored."""
         own.descend(gradient)
 
 
@@ -57,20 +61,26 @@ def through_bucket(method: Algorithm) -> Algorithm:
 
 
 class FlatWeights:
-    """The `Weights` of a site whose model is one flat tensor."""
+    """Gives a site read and write access to its local model, which is the flat tensor `x`."""
 
     def __init__(self, x: Tensor):
         self.x = x
 
     def read(self, place: slice, into: Tensor) -> None:
+        """Copy the slice `place` of the flat model into the tensor `into`."""
         into.copy_(self.x[place])
 
     def write(self, place: slice, values: Tensor) -> None:
+        """Overwrite the slice `place` of the flat model with `values`."""
         self.x[place] = values
 
 
 class SiteReplicas(StackedReplicas):
-    """The simulated sites and their bucket. `SiteQueue` in clock/ schedules their events."""
+    """Simulates one site per worker, and their bucket. `SiteQueue` schedules their events.
+
+    `plan` is the method's settings, and `over` the settings for rounds, such as the quorum. The
+    other arguments are passed to `StackedReplicas`.
+    """
 
     def __init__(self, *args: Any, plan: Plan, over: Bucket, **options: Any):
         super().__init__(*args, **options)
@@ -120,7 +130,7 @@ class SiteReplicas(StackedReplicas):
         return self._settings.lr(step)
 
     def exchange(self, event: AsyncEvent) -> None:
-        """Apply the arrived rounds and prepare the due contributions of the site `event.worker`."""
+        """Let site `event.worker` apply its downloaded rounds and queue its due contributions."""
         site = self.sites[event.worker]
         before = site.bytes_sent
         if not site.exchange():
@@ -142,7 +152,7 @@ class SiteReplicas(StackedReplicas):
                     remove(self._folders, files.work(number))
 
     def _parts(self) -> dict[str, Any]:
-        """Return the objects that have state, by their names in a checkpoint."""
+        """Return the stateful objects of all sites, by their keys in a checkpoint."""
         parts: dict[str, Any] = {}
         for worker, site in enumerate(self.sites):
             named = {"site": site, "roster": site.roster, "standing": site.standing}
@@ -172,7 +182,11 @@ class SiteReplicas(StackedReplicas):
                 setattr(part, name, saved["parts"][key][name.lstrip("_")])
 
     def _convert_0_3(self, lists: list[list[Any]], folders: Folders) -> dict[str, Any]:
-        """Convert the state in a checkpoint of release 0.3 to named fields."""
+        """Convert the sites' state in a checkpoint of release 0.3 to the current, named fields.
+
+        `lists` holds the attribute values of each stateful object, in a fixed order. `folders` is
+        the content of the simulated bucket.
+        """
         parts = {
             key: dict(zip(FIELDS_OF_0_3[key.split("/")[1]], values, strict=True))
             for key, values in zip(self._parts(), lists, strict=True)

@@ -26,10 +26,12 @@ SAME_DATA = (
 
 
 class Standing:
-    """Tracks the outcome of a site's contributions and storage requests.
+    """Tracks whether a site's contributions are accepted and its storage requests succeed.
+
+    `over` holds the quorum and the timeouts, and `warn` receives warnings for the user.
 
     Attributes:
-        trouble: The reason why the site's work persistently does not count, or None.
+        trouble: The reason why the site's contributions are persistently not accepted, or None.
         gone: The error message if the run has been removed from the bucket.
         leaving_s: The time at which the site began to wait for its last round.
     """
@@ -56,7 +58,10 @@ class Standing:
     # Outcomes of closed rounds.
 
     def counted(self, fragment: int, contribution: Contribution, closed: Closed) -> None:
-        """Record that this site's `contribution` counted; warn if another site has its data."""
+        """Record that the round `closed` accepted this site's `contribution` for `fragment`.
+
+        Warn if another site in that round appears to train on the same batches.
+        """
         self._lost.pop(fragment, None)
         self._misses[fragment] = 0
         self.trouble = None
@@ -65,7 +70,10 @@ class Standing:
                 self._warn_once("same", SAME_DATA.format(contribution.site, other.site))
 
     def missed(self, fragment: int, needs_s: float) -> None:
-        """Record that a round closed before this site's contribution arrived."""
+        """Record that a round of `fragment` closed without this site; warn if that keeps happening.
+
+        The warning quotes `needs_s`, the site's time to download a round, take a step and upload.
+        """
         self._misses[fragment] = misses = self._misses.get(fragment, 0) + 1
         self._late = (
             f"its contributions come too late. It needs {needs_s:.1f} s to download a round, take a"
@@ -78,7 +86,10 @@ class Standing:
     def left_out(
         self, fragment: int, contribution: Contribution, closed: Closed, head: Head
     ) -> None:
-        """Record and warn that this site's `contribution` was excluded as an outlier."""
+        """Record and warn that round `closed` excluded this site's `contribution` as an outlier.
+
+        `fragment` is the index of the model fragment. `head` holds the norms of the earlier rounds.
+        """
         usual = usual_norm(contribution, [*closed.counted, *closed.left_out], head)
         size = (
             "is not finite"
@@ -94,7 +105,10 @@ class Standing:
         )
 
     def not_finite(self, fragment: int, steps: int, number: int) -> None:
-        """Record and warn that the local model was not finite after `steps`, in round `number`."""
+        """Record and warn that the local model had NaN or infinite values and was reset.
+
+        This was found in round `number` of model fragment `fragment`, after `steps` local steps.
+        """
         self._record_discard(
             fragment,
             f"the model is not finite after {steps} steps. Look at its data, GPU and learning rate",
@@ -102,7 +116,10 @@ class Standing:
         )
 
     def jumped(self, fragment: int, number: int, steps: int) -> None:
-        """Record that the site discarded `steps` steps to load the model of round `number`."""
+        """Record and warn that the site lost `steps` local steps by skipping to round `number`.
+
+        A site skips ahead by loading a saved model for `fragment`. Do nothing if `steps` is 0.
+        """
         if steps:
             self._record_discard(
                 fragment,
@@ -131,19 +148,25 @@ class Standing:
                 )
 
     def _record_discard(self, fragment: int, reason: str, key: str) -> None:
-        """Record why the work of `fragment` was discarded, and warn once per `key`."""
+        """Record why the local steps of model fragment `fragment` were discarded.
+
+        Also warn with `reason`, unless a warning with the same `key` was issued before.
+        """
         self._lost[fragment] = self.trouble = reason
         self._warn_once(key, f"This site goes on from the common model: {reason}.")
 
     # Outcomes of storage requests.
 
     def reached(self, job: str) -> None:
-        """Record that a storage request of `job` has succeeded."""
+        """Record that a storage request succeeded, and clear any failure under the key `job`."""
         self._failures.pop(job, None)
         self.gone = None if job == "run" else self.gone
 
     def failed(self, job: str, error: StorageError) -> float:
-        """Record a failed storage request of `job`. Return for how many seconds it has failed."""
+        """Record a failed storage request under the key `job`. Warn at the start of an outage.
+
+        Return the seconds for which the requests of `job` have been failing without a success.
+        """
         reason = f"{error}. Check the connection and the keys; new keys are read at each attempt"
         if isinstance(error, Gone):
             reason = self.gone = str(error)
@@ -158,9 +181,11 @@ class Standing:
         return self._now() - since_s
 
     def watch(self, rounds: Sequence[Round], periods: int) -> None:
-        """Warn if the rounds have been unable to close for a long time.
+        """Warn if storage failures or a missing quorum have long kept the rounds from closing.
 
-        `periods` is the number of periods that the site has trained since its work last counted.
+        Args:
+            rounds: The current round of each model fragment.
+            periods: The number of periods trained since a round last accepted this site's steps.
         """
         if (stuck := self._blockage(rounds)) is not None:
             since_s, reason = stuck
@@ -171,7 +196,14 @@ class Standing:
                 )
 
     def leave_failure(self, rounds: Sequence[Round], has_open_steps: bool) -> str | None:
-        """Return why a leaving site's work cannot enter the outer model, or None if it can."""
+        """Return why the last steps of a leaving site cannot enter the outer model.
+
+        Return None if they have entered it, or if waiting longer may still succeed.
+
+        Args:
+            rounds: The current round of each model fragment.
+            has_open_steps: Whether the site has steps that are not yet in the outer model.
+        """
         assert self.leaving_s is not None, "called only while the site is leaving"
         misses = max(self._misses.values(), default=0)
         if not has_open_steps:
@@ -186,7 +218,7 @@ class Standing:
         return self._late if misses >= MISSES_TO_WARN and has_tried else None
 
     def _blockage(self, rounds: Sequence[Round]) -> tuple[float, str] | None:
-        """Return since when and why this site's rounds cannot close, or None if they can."""
+        """Return (start time, reason) if failed requests or a missing quorum block the `rounds`."""
         if failures := [*self._failures.values()]:
             return min(failures)
         for each in rounds:
@@ -198,13 +230,14 @@ class Standing:
         return None
 
     def _warn_repeatedly(self, text: str) -> None:
-        """Set `trouble` to `text`, and warn at most once every `REPEAT_S`."""
+        """Store `text` as the site's current problem, and warn at most every `REPEAT_S` seconds."""
         self.trouble = text
         if self._now() >= self._warned_s + REPEAT_S:
             self._warned_s = self._now()
             self._warn(text)
 
     def _warn_once(self, key: str, text: str) -> None:
+        """Warn with `text`, unless a warning with the same `key` was issued before."""
         if key not in self._said:
             self._said.add(key)
             self._warn(text)

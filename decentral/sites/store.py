@@ -31,11 +31,14 @@ class Store(Protocol):
     url: str
 
     def get(self, name: str, max_bytes: int) -> bytes | None:
-        """Read file `name`, or return None if absent. May stop after `max_bytes` + 1 bytes."""
+        """Return the content of the file `name`, or None if it is absent.
+
+        A file larger than `max_bytes` may be truncated to `max_bytes + 1` bytes.
+        """
         ...
 
     def create(self, name: str, content: bytes) -> bool:
-        """Write a file atomically unless it exists. Return True to the one caller that wrote it."""
+        """Write a file atomically unless it exists. Return whether this call created it."""
         ...
 
     def put(self, name: str, content: bytes) -> None:
@@ -64,24 +67,31 @@ class RetryingStore:
         self.url = store.url
 
     def get(self, name: str, max_bytes: int) -> bytes | None:
+        """Read the file `name`, retrying on failure. Return None if it is absent."""
         return self._with_retries(self._store.get, name, max_bytes)
 
     def create(self, name: str, content: bytes) -> bool:
+        """Write a file unless it exists, retrying on failure. Return False if it exists."""
         return self._with_retries(self._store.create, name, content)
 
     def put(self, name: str, content: bytes) -> None:
+        """Write or replace a file, retrying on failure."""
         self._with_retries(self._store.put, name, content)
 
     def names(self, folder: str) -> list[str]:
+        """List the entries of `folder`, retrying on failure."""
         return self._with_retries(self._store.names, folder)
 
     def remove(self, name: str) -> None:
+        """Remove a file or a folder, without retries."""
         self._store.remove(name)
 
     def each(self, calls: Sequence[Callable[[], T]]) -> list[T]:
+        """Run `calls` concurrently through the wrapped store, and return their results in order."""
         return self._store.each(calls)
 
     def _with_retries(self, request: Callable[..., T], *arguments: object) -> T:
+        """Return `request(*arguments)`, retrying after a StorageError once per configured pause."""
         for pause_s in self._pauses_s:
             with suppress(StorageError):
                 return request(*arguments)
@@ -103,6 +113,7 @@ class BucketStore(Storage):
         self._has_failed = False
 
     def get(self, name: str, max_bytes: int) -> bytes | None:
+        """Read at most `max_bytes + 1` bytes of the file `name`. Return None if it is absent."""
         with self._translating_errors("read", name), suppress(FileNotFoundError):
             if self._is_local:
                 os.lstat(f"{self._root}/{name}")
@@ -117,6 +128,7 @@ class BucketStore(Storage):
         return None
 
     def create(self, name: str, content: bytes) -> bool:
+        """Write a file atomically unless it exists. Return whether this call created it."""
         with self._translating_errors("write", name):
             try:
                 if self._is_local:
@@ -131,6 +143,7 @@ class BucketStore(Storage):
         return True
 
     def put(self, name: str, content: bytes) -> None:
+        """Write or replace a file atomically."""
         with self._translating_errors("write", name):
             if self._is_local:
                 self._write_local(name, content, os.replace)
@@ -138,10 +151,12 @@ class BucketStore(Storage):
                 self._fs.pipe_file(f"{self._root}/{name}", content)
 
     def names(self, folder: str) -> list[str]:
+        """List the files and subfolders of `folder`, sorted by name."""
         with self._translating_errors("read", folder):
             return sorted(self.files(folder))
 
     def each(self, calls: Sequence[Callable[[], T]]) -> list[T]:
+        """Run `calls` in threads, `MAX_CONCURRENT` at a time; return their results in order."""
         results: list[T] = []
         for start in range(0, len(calls), MAX_CONCURRENT):
             first, *others = calls[start : start + MAX_CONCURRENT]
@@ -186,7 +201,10 @@ class BucketStore(Storage):
 
     @contextmanager
     def _testing_conditional_writes(self) -> Iterator[None]:
-        """Report a StorageError as a lack of conditional writes; a plain write has just worked."""
+        """Convert a StorageError into a UserError saying that conditional writes are unsupported.
+
+        Use this context only after an ordinary write has succeeded, which rules out other causes.
+        """
         try:
             yield
         except StorageError as error:
@@ -201,7 +219,11 @@ class BucketStore(Storage):
 
     @contextmanager
     def _translating_errors(self, verb: str, name: str) -> Iterator[None]:
-        """Convert all errors to StorageError, and reload the credentials after a failure."""
+        """Convert any error in the context into StorageError("cannot `verb` `name`: ...").
+
+        If the previous request to a remote storage failed, first reconnect to reload the
+        credentials.
+        """
         try:
             if self._has_failed and not self._is_local:
                 self._has_failed = False

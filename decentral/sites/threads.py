@@ -13,7 +13,7 @@ MAX_SLEEP_S = 5.0  # between two calls of `Site.advance`
 
 
 class Threads:
-    """The two background threads of a site.
+    """The two background threads of `site`: one runs its rounds, and one writes heartbeats.
 
     Attributes:
         error: The exception that ended one of the threads. The training loop raises it.
@@ -30,7 +30,7 @@ class Threads:
         self._rounds = threading.Thread(target=self._guarded, args=(self._advance,), daemon=True)
 
     def start(self) -> None:
-        """Write the first heartbeat, so that other sites wait for this site; start the threads."""
+        """Write the first heartbeat, which announces this site, and then start both threads."""
         self._pause_s = self._site.beat()
         self._beats.start()
         self._rounds.start()
@@ -40,7 +40,11 @@ class Threads:
         self._has_work.set()
 
     def stop(self, saves: bool = False) -> None:
-        """Ask the threads to exit. With `saves`, the site first calls `Site.end`."""
+        """Ask the threads to exit, without waiting for them.
+
+        If `saves` is True, the site first completes any upload of the outer model. If it is the
+        last live site, it also saves the newest outer model in the bucket.
+        """
         if not self._stops.is_set():
             self._saves = saves
             self._stops.set()
@@ -48,6 +52,7 @@ class Threads:
 
     @property
     def is_stopped(self) -> bool:
+        """Whether `stop` has been called. The threads may still be running."""
         return self._stops.is_set()
 
     def have_ended(self, wait_s: float = 0.0) -> bool:
@@ -70,7 +75,7 @@ class Threads:
             self._pause_s = self._site.beat()
 
     def _advance(self) -> None:
-        """Advance the rounds until the site stops, and then announce its end."""
+        """Make the site's storage requests until `stop` is called; then write a last heartbeat."""
         while not self._stops.is_set():
             self._has_work.clear()
             self._has_work.wait(

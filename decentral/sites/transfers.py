@@ -48,7 +48,7 @@ class Sending:
         return len(self.checksums) == len(fragment.pieces)
 
     def step(self, store: Store, fragment: Fragment) -> None:
-        """Encode and upload the next pieces."""
+        """Encode and upload the next few pieces of the fragment's pseudo-gradient."""
         numbers = range(len(fragment.pieces))[len(self.checksums) :][:MAX_CONCURRENT]
         messages = {n: fragment.message(n, torch.tensor(self.key ^ n)) for n in numbers}
         write = partial(write_piece, store)
@@ -58,7 +58,11 @@ class Sending:
             self.measure(fragment, number, message)
 
     def measure(self, fragment: Fragment, number: int, message: Tensor) -> None:
-        """Add the decoded `message` of piece `number` to the norms and the sketch."""
+        """Decode `message`, piece `number` of the pseudo-gradient, and update running statistics.
+
+        These are the squared norms, and a fingerprint (`sketch`) that reveals sites with the same
+        data.
+        """
         value = fragment.decoded(number, message)
         clips = fragment.plan.clips
         if value is None:
@@ -73,7 +77,7 @@ class Sending:
         self.sketch = self.sketch + added - subtracted
 
     def manifest(self, fragment: Fragment) -> Contribution:
-        """Return the contribution's manifest, completed with the checksums, norms and sketch."""
+        """Return the contribution's manifest, with the checksums and statistics of the upload."""
         measured: dict[str, object] = {
             "checksums": self.checksums,
             "size": sum(fragment.message_sizes),
@@ -102,10 +106,10 @@ class Merging:
     done: int = 0
 
     def step(self, files: FragmentFiles, fragment: Fragment) -> Tensor | None:
-        """Add the next pieces. Return the mean after the last piece, and None before.
+        """Download the next few pieces of the round's pseudo-gradients, and add them to the sum.
 
-        Raises:
-            Damaged: If a piece is missing or corrupt.
+        Return the weighted mean once all pieces have been added, and None until then. Raise Damaged
+        if a piece is missing or corrupt.
         """
         counted, weights = self.closed.counted, weights_of(self.closed.counted)
         count = len(fragment.pieces) * len(counted)
@@ -124,7 +128,7 @@ class Merging:
     def _value(
         self, files: FragmentFiles, fragment: Fragment, piece: int, contribution: Contribution
     ) -> Tensor:
-        """Return one piece of the pseudo-gradient of `contribution`, decoded and clipped."""
+        """Return the piece with index `piece` of a site's pseudo-gradient, decoded and clipped."""
         name = f"{files.work(self.closed.head.number - 1)}/{contribution.id}/gradient-{piece}"
         if not fits(contribution, fragment):
             raise Damaged(f"{name} belongs to another model")
@@ -144,7 +148,10 @@ class Merging:
 
 
 def fits(contribution: Contribution, fragment: Fragment) -> bool:
-    """Return whether `contribution` has the number of pieces and norms that `fragment` requires."""
+    """Return whether `contribution` has one checksum for each piece (file) of `fragment`.
+
+    If clipping is enabled, a finite contribution must also have one norm for each tensor.
+    """
     clips = fragment.plan.clips
     has_norms = clips is None or len(contribution.tensors) == clips.tensors
     return len(contribution.checksums) == len(fragment.pieces) and (
@@ -171,7 +178,7 @@ class Copying:
     done: int = 0
 
     def upload(self, store: Store) -> bool:
-        """Upload the next pieces. Return whether the upload is complete."""
+        """Upload the next few pieces of the tensors. Return whether the upload is complete."""
         pieces, is_last = self._next()
         calls = [partial(write_piece, store, f"{self.folder}/{n}-{i}", t) for n, i, t in pieces]
         for (name, _, _), checksum in zip(pieces, store.each(calls), strict=True):
@@ -180,7 +187,11 @@ class Copying:
         return is_last
 
     def download(self, store: Store) -> bool:
-        """Download the next pieces. Return True when complete; raise Damaged for a bad piece."""
+        """Download the next few pieces of the tensors. Return whether the download is complete.
+
+        Raises:
+            Damaged: If a piece is missing, corrupt or not finite.
+        """
         pieces, is_last = self._next()
         store.each([partial(self._read, store, *piece) for piece in pieces])
         self.done += len(pieces)

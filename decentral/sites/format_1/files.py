@@ -50,6 +50,7 @@ class Contribution(NamedTuple):
 
     @property
     def name(self) -> str:
+        """The name of the contribution's file: `SITE_STEPS_TOKENS_LOSS_SIZE`."""
         return f"{self.site}_{self.steps}_{self.tokens}_{self.loss:.4f}_{self.size}"
 
     @classmethod
@@ -62,14 +63,17 @@ class Contribution(NamedTuple):
 
 
 class Files:
-    """Reads the files of one fragment. Methods raise Damaged if a file is missing or invalid."""
+    """Reads the files of the model fragment with index `fragment` in a bucket of release 0.2.
+
+    Methods raise Damaged if a file is missing or invalid.
+    """
 
     def __init__(self, store: Store, fragment: int):
         self._store = store
         self.fragment = fragment
 
     def closed(self, number: int) -> list[Contribution] | None:
-        """Return the contributions that count in round `number`, or None if it is not closed."""
+        """Return the contributions that round `number` accepted, or None if it is not closed."""
         names = read_json(self._store, f"{self._round(number)}/closed.json")
         if names is None:
             return None
@@ -95,7 +99,7 @@ class Files:
         return torch.frombuffer(bytearray(content), dtype=torch.uint8)
 
     def models(self) -> list[int]:
-        """List the rounds before which the outer model is saved."""
+        """List the numbers of the rounds at whose start the outer model was saved, ascending."""
         return numbers_in(self._store, f"part-{self.fragment}/models")
 
     def started(self, like: Mapping[str, Tensor]) -> dict[str, Tensor]:
@@ -103,7 +107,10 @@ class Files:
         return self._tensors("start", like)
 
     def saved(self, number: int, like: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """Read the outer state saved before round `number`, which must be shaped as `like`."""
+        """Read the outer model and optimizer state that were saved before round `number`.
+
+        The tensors must have the names, shapes and dtypes of `like`.
+        """
         return self._tensors(f"part-{self.fragment}/models/{number:06}", like)
 
     def _tensors(self, name: str, like: Mapping[str, Tensor]) -> dict[str, Tensor]:
@@ -120,6 +127,7 @@ class Files:
         return tensors
 
     def _round(self, number: int) -> str:
+        """Return the folder of round `number`."""
         return f"part-{self.fragment}/{number // 100}/{number:06}"
 
 

@@ -21,8 +21,10 @@ from decentral.sites.plan import Plan
 class OuterModel:
     """One fragment of the outer model, which all sites share. Tensors are flat, [M], on the CPU.
 
+    The fragment starts as the slice `place` of the flat model `x`. `plan` is the method's settings.
+
     Attributes:
-        message_size: The bytes of an encoded pseudo-gradient.
+        message_size: The size of an encoded pseudo-gradient, in bytes.
     """
 
     def __init__(self, plan: Plan, place: slice, x: Tensor):
@@ -33,12 +35,17 @@ class OuterModel:
 
     @property
     def phi(self) -> Tensor:
+        """The outer model of this fragment, [M]."""
         return self.state["outer_model"]
 
     def step(
         self, number: int, contributions: Sequence[Contribution], messages: Sequence[Tensor]
     ) -> None:
-        """Take the outer step of round `number`, skipping malformed or non-finite messages."""
+        """Average the pseudo-gradients of round `number`, and take the outer step.
+
+        `messages` holds the encoded pseudo-gradient of each of the `contributions`. Malformed and
+        non-finite messages are skipped.
+        """
         total = torch.zeros_like(self.phi)
         weight = 0.0
         for each, value in self._valid_gradients(contributions, messages):
@@ -55,7 +62,7 @@ class OuterModel:
     def _valid_gradients(
         self, contributions: Sequence[Contribution], messages: Sequence[Tensor]
     ) -> Iterator[tuple[float, Tensor]]:
-        """Yield the weight and the clipped value of each valid pseudo-gradient."""
+        """Decode and clip `messages`; yield (averaging weight, pseudo-gradient) for valid ones."""
         clips = self._plan.clips
         values = map(self._decoded, messages)
         valid = (
@@ -84,7 +91,10 @@ class OuterModel:
 
 
 class LocalFragment:
-    """A site's local state for a fragment: the model as it was sent, and the error feedback."""
+    """A site's local state for a fragment: the model as it was sent, and the error feedback.
+
+    `plan` is the method's settings. `phi`, the fragment's outer model, gives the shape and dtype.
+    """
 
     def __init__(self, plan: Plan, phi: Tensor):
         self._plan = plan
@@ -92,9 +102,10 @@ class LocalFragment:
         self.sent: tuple[Tensor, Tensor | None] | None = None  # theta, and `error` after it
 
     def encode(self, theta: Tensor, phi: Tensor, key: Tensor) -> Tensor | None:
-        """Encode the pseudo-gradient of `theta` as uint8 [B]. Return None if it is not finite.
+        """Encode the pseudo-gradient as uint8 [B]. Return None if it is not finite.
 
-        `phi` is the outer model, and `key` holds random bits for the codec.
+        The pseudo-gradient is the outer model `phi` minus the local model `theta`. `key` seeds the
+        codec.
         """
         plan = self._plan
         gradient = pseudo_gradient(phi, theta)
@@ -109,9 +120,10 @@ class LocalFragment:
         return encoded.message
 
     def follow(self, theta: Tensor, old: Tensor, new: Tensor, counts: bool) -> Tensor:
-        """Return the local model `theta` updated for a round that moved phi from `old` to `new`.
+        """Return the local model `theta`, updated for a round's outer step.
 
-        `counts` is whether the round included this site's pseudo-gradient.
+        `old` and `new` are the outer model before and after the round. `counts` is whether the
+        round included this site's pseudo-gradient.
         """
         reference = old
         sent, self.sent = self.sent, None

@@ -14,10 +14,13 @@ from decentral.training.segment import AsyncEvent
 
 
 class SiteReplicas1(StackedReplicas):
-    """Executes the steps and rounds that `SiteQueue1` schedules.
+    """Simulates workers that train through a bucket, with the round rules of release 0.2.
 
-    All workers have the same outer model after a round. It is therefore computed once, by the first
-    worker that applies the round, and kept until the last worker has applied it.
+    `SiteQueue1` schedules the steps and rounds. All workers have the same outer model after a
+    round. It is therefore computed once, by the first worker that applies the round, and kept until
+    the last worker has applied it.
+
+    `plan` is the method's settings. The other arguments are passed to `StackedReplicas`.
     """
 
     def __init__(self, *args: Any, plan: Plan, **options: Any):
@@ -44,7 +47,11 @@ class SiteReplicas1(StackedReplicas):
         return torch.cat([fragment.phi for fragment in self._outer]).to(self.x.device)
 
     def exchange(self, event: AsyncEvent) -> None:
-        """Execute an event: a worker sends a fragment, counts in a round, or applies a round."""
+        """Execute one simulated event of a worker, for one model fragment and one round.
+
+        A "send" event stores the worker's pseudo-gradient, and "count" includes it in the round's
+        mean. Any other event applies the closed round to the worker's model.
+        """
         kind, worker, fragment, _, number = event
         if kind == "send":
             self._send(worker, fragment, number)

@@ -35,10 +35,10 @@ RULES = {"piece": 2**62, "spread": 0.0, "leaves_out_outliers": False, "is_upgrad
 
 
 def described(about: Mapping[str, Any]) -> dict[str, Any]:
-    """Convert the content of a format-1 run.json to the fields of a `Run`.
+    """Convert `about`, the content of a run.json of release 0.2, to the fields of a `Run`.
 
-    Format 1 does not record which parameters are hidden matrices, so they are guessed from their
-    names.
+    That file does not record which parameters are weight matrices of hidden layers, so `is_matrix`
+    is guessed from their names and shapes.
     """
     matches = [PARAMETER.fullmatch(str(v)) for k, v in about.items() if k.startswith("parameter ")]
     named = [(each[1], each[2], json.loads(each[3])) for each in matches if each]
@@ -59,12 +59,15 @@ def described(about: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def continued(proposed: Run) -> Run:
-    """Return the run that a site `proposed`, changed to follow the rules of format 1."""
+    """Return a copy of the manifest `proposed` with the training rules of release 0.2.
+
+    A run keeps these rules when it is upgraded. For example, it excludes no outliers.
+    """
     return proposed.model_copy(update=RULES)
 
 
 def closed_rounds(files: Files, first: int = 0) -> Iterator[list[OldContribution]]:
-    """Yield the counted contributions of each closed round, starting at round `first`."""
+    """Yield the accepted contributions of each closed round, starting at round `first`."""
     for number in count(first):
         contributions = files.closed(number)
         if contributions is None or any(each.site == FENCE for each in contributions):
@@ -83,7 +86,7 @@ def restore(files: Files, fragment: Fragment, number: int | None = None) -> Head
     """Load the outer model before round `number` (default: the newest model) into `fragment`.
 
     Returns:
-        The position of the loaded model in the run.
+        The round number of the loaded model, and the steps and tokens trained until then.
 
     Raises:
         Damaged: If a required file is missing or damaged.
@@ -112,7 +115,18 @@ def restore(files: Files, fragment: Fragment, number: int | None = None) -> Head
 def carry_over(
     store: Store, number: int, new: FragmentFiles, fragment: Fragment, site: str
 ) -> None:
-    """Migrate fragment `number`: block older sites, and save its model in the current format."""
+    """Migrate one model fragment in a bucket of release 0.2 to the current format.
+
+    Sites of release 0.2 are blocked from continuing. The newest outer model and the contributions
+    to the open round are then written in the current format.
+
+    Args:
+        store: The bucket.
+        number: The index of the fragment.
+        new: The fragment's files in the current format.
+        fragment: Receives the outer model.
+        site: The id of this site.
+    """
     old = Files(store, number)
     size = fragment.message_sizes[0]
     open_round = len([*closed_rounds(old)])
@@ -136,7 +150,7 @@ def carry_over(
 def _resubmit(
     old: Files, new: FragmentFiles, fragment: Fragment, number: int, contribution: OldContribution
 ) -> None:
-    """Copy the format-1 `contribution` to the open round `number` in the current format."""
+    """Copy a `contribution` to round `number` from the format-1 files `old` to the files `new`."""
     converted = as_contribution(contribution)
     message = old.read(number, contribution)
     sending = Sending(converted, f"{new.work(number)}/{converted.id}", 0)
