@@ -41,6 +41,7 @@ class Budget(Keys):
 
     @model_validator(mode="after")
     def _check_one_unit(self) -> "Budget":
+        """Raise ValueError unless exactly one of `seconds` and `bytes` is set."""
         if (self.seconds is None) == (self.bytes is None):
             raise ValueError("must have one of seconds and bytes, such as {seconds: 3600}")
         return self
@@ -57,7 +58,7 @@ class Budget(Keys):
 
     @property
     def unit(self) -> str:
-        """`seconds` or `bytes`."""
+        """The unit of the budget: "seconds" or "bytes"."""
         return "bytes" if self.seconds is None else "seconds"
 
 
@@ -71,12 +72,15 @@ class BudgetRecord(Keys):
     """The cost of a final average over all workers, as a fraction of the budget."""
 
     def planned_config(self, fitted: Config) -> Config:
-        """Return the config of the run as it was before its steps were fitted."""
+        """Return the config as the user wrote it, given the config `fitted` to the budget."""
         return load(fitted, self.planned)
 
 
 def applies_to_one_machine(key: str) -> bool:
-    """Return whether a dotted key of a config applies to one machine."""
+    """Return whether the dotted config `key` also applies to a single-machine baseline run.
+
+    Keys that describe how several workers cooperate, such as `topology`, do not apply.
+    """
     if key.startswith("network."):
         return key.split(".")[1] in KEPT_NETWORK_KEYS
     replaced = (*REMOVED_KEYS, "workers", "algorithm")

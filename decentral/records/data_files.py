@@ -21,11 +21,13 @@ MAX_READ = 2**32  # above this many bytes, hash only names and sizes; reading wo
 
 
 def replace(value: Any, by: Callable[[str], str], is_custom: bool = False) -> Any:
-    """Return a dumped config, or a part of it, with each path replaced by `by(path)`.
+    """Return a copy of `value` with each file path replaced by `by(path)`.
 
-    A string counts as a path if it is absolute, as `load` makes all paths. In the options of
-    user-defined functions (`is_custom`), any string that names an existing file or folder counts
-    too.
+    Args:
+        value: A dumped config, or a part of it. Every string that is an absolute path is replaced.
+        by: Returns the replacement for a path.
+        is_custom: Whether `value` belongs to the options of a user-defined function. There, the
+            relative paths of existing files and folders are replaced too.
     """
     if isinstance(value, Mapping):
         is_custom = is_custom or ":" in str(value.get("name"))
@@ -53,7 +55,7 @@ def contents(config: Config) -> dict[str, str]:
 
 
 def of_own_code(config: Config) -> list[str]:
-    """Return the paths passed to user-defined functions, which may also write to them."""
+    """Return the paths that the config passes to user-defined functions as options."""
     seen: dict[str, str] = {}
     for section in config.model_dump(include={"task", "topology", "algorithm"}).values():
         if section is not None and ":" in str(section.get("name")):
@@ -65,12 +67,12 @@ def check_unchanged(before: Mapping[str, str], config: Config) -> dict[str, str]
     """Verify that the files of a resumed run still have the content that they had at its start.
 
     Args:
-        before: The result of `contents` that the run recorded.
+        before: The content hash of each path, as recorded at the start of the run.
         config: The config of the resumed run, which may use different paths.
 
     Returns:
-        For each path, the first recorded path with the same content. Configs that are equal after
-        this replacement differ only in the location of their files.
+        A mapping from each old or new path to the first recorded path with the same content.
+        Applying it makes two configs equal if they differ only in the location of their files.
 
     Raises:
         UserError: If a recorded file is missing or has changed.
@@ -89,7 +91,7 @@ def check_unchanged(before: Mapping[str, str], config: Config) -> dict[str, str]
 
 
 def _key_of(path: str, section: Mapping[str, Any]) -> str | None:
-    """Return the dotted key whose value is `path`, or None if the path is inside a list."""
+    """Return the dotted key in `section` whose value is `path`, or None. Lists are not searched."""
     for key, value in section.items():
         if value == path:
             return key

@@ -29,7 +29,7 @@ def is_notebook() -> bool:
 
 
 def default_watcher() -> Watcher:
-    """Return the watcher for runs started from Python, which is silent outside of notebooks."""
+    """Return the progress display for runs started from Python; it is silent outside notebooks."""
     return Notebook() if is_notebook() else Watcher()
 
 
@@ -48,17 +48,21 @@ class Notebook(Watcher):
         self._records: list[Record] = []
 
     def say(self, line: str) -> None:
+        """Print a message about the run."""
         print(line)
 
     def begin(self, steps: int, step: int) -> None:
+        """Show the progress bar for a run of `steps` steps, of which `step` are finished."""
         self._steps, self._step = steps, step
         self._draw()
 
     def evaluate(self) -> None:
+        """Show "evaluating" next to the progress bar."""
         self._status = "evaluating"
         self._draw()
 
     def advance(self, step: int, record: "Record | None") -> None:
+        """Move the progress bar to `step`, and add the losses in `record`, if any, to the chart."""
         self._step = step
         if record is not None:
             self._records.append(record)
@@ -66,10 +70,12 @@ class Notebook(Watcher):
         self._draw()
 
     def end(self) -> None:
+        """Draw the final state of the display, even if it was redrawn a moment ago."""
         self._drawn_at = -math.inf
         self._draw()
 
     def _draw(self) -> None:
+        """Redraw the progress bar and the loss chart, at most once every `REDRAW_S` seconds."""
         now = time.monotonic()
         if now - self._drawn_at >= REDRAW_S:
             self._drawn_at = now
@@ -104,7 +110,7 @@ def bar_of(done: int, total: int, text: str) -> str:
 def result_of(
     title: str, rows: Iterable[tuple[str, str]], records: Sequence[Mapping[str, Any]]
 ) -> str:
-    """Render the results of a run as an HTML table next to a loss chart."""
+    """Render HTML with a table of (name, value) `rows` next to the loss chart of `records`."""
     lines = "".join(
         f'<tr><td style="text-align:left">{escape(name)}</td>'
         f'<td style="text-align:right">{escape(value)}</td></tr>'
@@ -161,7 +167,7 @@ def loss_chart(records: Sequence[Mapping[str, Any]]) -> str:
 
 
 def _curve(records: Sequence[Mapping[str, Any]], name: str) -> np.ndarray:
-    """Return up to MAX_POINTS finite (step, value) pairs of a column, including both ends."""
+    """Return up to MAX_POINTS finite (step, value) pairs of the metric `name`, evenly sampled."""
     points = np.array([(row["step"], row.get(name)) for row in records], float).reshape(-1, 2)
     points = points[np.isfinite(points).all(axis=1)]
     count = min(len(points), MAX_POINTS)
@@ -169,6 +175,7 @@ def _curve(records: Sequence[Mapping[str, Any]], name: str) -> np.ndarray:
 
 
 def _text(x: float, y: float, text: str, anchor: str, colour: str = "currentColor") -> str:
+    """Return an SVG element with `text` at (`x`, `y`). `anchor` is its horizontal alignment."""
     return (
         f'<text x="{x:.1f}" y="{y:.1f}" text-anchor="{anchor}" fill="{colour}" stroke="none">'
         f"{text}</text>"

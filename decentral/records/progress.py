@@ -59,6 +59,7 @@ class SafeConsole(Console):
     def render(
         self, renderable: RenderableType, options: ConsoleOptions | None = None
     ) -> Iterator[Segment]:
+        """Render `renderable` for the console, with the control characters in its text escaped."""
         for segment in super().render(renderable, options):
             yield segment if segment.control else segment._replace(text=visible(segment.text))
 
@@ -83,13 +84,13 @@ class Watcher:
         """Handle the start of an evaluation, which ends before the next call to `advance`."""
 
     def advance(self, step: int, record: "Record | None") -> None:
-        """Handle the completion of `step` steps. `record` is None if this step has no record."""
+        """Handle progress up to `step`. `record` holds that step's metrics, or is None."""
 
     def end(self) -> None:
         """Handle the end of training."""
 
     def wants_stop(self) -> bool:
-        """Return whether the run should write a checkpoint and stop after the current segment."""
+        """Return whether the run should write a checkpoint and stop at the next opportunity."""
         return False
 
 
@@ -108,6 +109,7 @@ class Bars(Progress):
         )
 
     def stop(self) -> None:
+        """Stop the live display of the bars, if they are enabled."""
         if not self.disable:  # otherwise rich prints an empty line
             super().stop()
 
@@ -125,16 +127,21 @@ class RunDisplay(Watcher):
         self._long_evaluation = Timer(0, lambda: None)
 
     def say(self, line: str) -> None:
+        """Print a message, prefixed with the name of the run."""
         print_line(self._bars.console, self._name + line)
 
     def begin(self, steps: int, step: int) -> None:
+        """Add a progress bar for a run of `steps` steps, of which `step` are finished."""
         self._steps = steps
         self._next_line = step
         self._bars.start()
         self._bar = self._bars.add_task("", total=steps, completed=step, name=escape(self._name))
 
     def evaluate(self) -> None:
-        """Show "evaluating" on the bar, or without a bar print it once LONG_S has passed."""
+        """Show "evaluating" on the progress bar.
+
+        If there is no bar, print that word instead, once the evaluation has taken `LONG_S` seconds.
+        """
         self._update(description="evaluating")
         if self._bars.disable:
             self._long_evaluation = Timer(LONG_S, self.say, ["evaluating"])
@@ -142,6 +149,11 @@ class RunDisplay(Watcher):
             self._long_evaluation.start()
 
     def advance(self, step: int, record: "Record | None") -> None:
+        """Move the progress bar to `step`, and show the metrics in `record`, if any.
+
+        Evaluations are also printed as lines. Without a bar, so are about `PLAIN_LINES` other
+        records.
+        """
         self._update(completed=step)
         if record is None:
             return
@@ -151,10 +163,12 @@ class RunDisplay(Watcher):
             self._next_line = step + max(1, self._steps // PLAIN_LINES)
 
     def end(self) -> None:
+        """Stop the progress bar, and cancel any pending "evaluating" message."""
         self._long_evaluation.cancel()
         self._bars.stop()
 
     def _update(self, **shown: Any) -> None:
+        """Pass `shown` to rich's `Progress.update`, and cancel any pending "evaluating" message."""
         assert self._bar is not None, "begin comes first"
         self._long_evaluation.cancel()
         self._bars.update(self._bar, **shown)
@@ -172,6 +186,7 @@ class Terminal(RunDisplay):
         self._stop = False
 
     def __enter__(self) -> "Terminal":
+        """Install the signal handlers that request a graceful stop."""
         # Under nohup, keep ignoring SIGHUP, so that the run continues when the terminal closes.
         is_nohup = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
         numbers = [n for n in STOPPING if not (is_nohup and n == signal.SIGHUP)]
@@ -180,16 +195,23 @@ class Terminal(RunDisplay):
         return self
 
     def __exit__(self, *_: object) -> None:
+        """Restore the previous signal handlers."""
         self._signals.__exit__(None, None, None)
 
     def end(self) -> None:
+        """Stop the progress bar. From now on, SIGTERM and SIGHUP are ignored, and Ctrl-C raises."""
         super().end()
         self._stop = True  # from now on, only Ctrl-C interrupts writing the results
 
     def wants_stop(self) -> bool:
+        """Return whether a signal has requested a stop, or training has already ended."""
         return self._stop
 
     def _handle(self, number: int, frame: FrameType | None) -> None:
+        """Handle the signal `number` by requesting a graceful stop.
+
+        Raise KeyboardInterrupt instead before training begins, or on Ctrl-C while already stopping.
+        """
         if self._bar is None or (self._stop and number == signal.SIGINT):
             raise KeyboardInterrupt
         if not self._stop:  # closing a terminal sends several signals
@@ -200,7 +222,7 @@ class Terminal(RunDisplay):
 
 @contextmanager
 def handling(numbers: Iterable[signal.Signals], handler: Any) -> Iterator[None]:
-    """Install `handler` for these signals within the context. Do nothing off the main thread."""
+    """Install `handler` for the signals `numbers` within the context, if on the main thread."""
     if threading.current_thread() is not threading.main_thread():
         yield
         return
@@ -214,7 +236,7 @@ def handling(numbers: Iterable[signal.Signals], handler: Any) -> Iterator[None]:
 
 @contextmanager
 def delayed_signals() -> Iterator[None]:
-    """Defer the signals in STOPPING until the context exits."""
+    """Defer the Python handlers of SIGINT, SIGTERM and SIGHUP until the context exits."""
     received: list[int] = []
     numbers = [number for number in STOPPING if callable(signal.getsignal(number))]
     try:
@@ -248,10 +270,12 @@ class _NeverFailing:
         self._stream = stream
 
     def __getattr__(self, name: str) -> Any:
+        """Delegate to the wrapped stream, and suppress OSError in `write` and `flush`."""
         method = getattr(self._stream, name)
         return partial(self._call, method) if name in ("write", "flush") else method
 
     def _call(self, method: Callable[..., Any], *arguments: str) -> Any:
+        """Call the stream's `method`. If it raises OSError, redirect the stream to /dev/null."""
         try:
             return method(*arguments)
         except OSError:
@@ -262,10 +286,11 @@ class _NeverFailing:
 
 
 def print_line(console: Console, line: str) -> None:
-    """Print a line without markup or wrapping. Off a terminal, use the faster built-in `print`."""
+    """Print a line to `console` without markup or wrapping."""
     if console.is_terminal:
         console.print(line, highlight=False, markup=False, soft_wrap=True)
     else:
+        # The built-in `print` is faster than rich.
         print(visible(line), file=console.file, flush=True)
 
 
@@ -288,7 +313,10 @@ def _metrics(record: "Record") -> list[str]:
 
 
 def custom_metrics(record: "Record") -> dict[str, str]:
-    """Return the titles of the record's user-defined metrics of the averaged model, by column."""
+    """Map the name of each user-defined test metric in `record` to a title for display.
+
+    Only metrics of the averaged model are included, not those of the workers' local models.
+    """
 
     def is_worker_metric(name: str) -> bool:
         return name.endswith("_workers") or f"{name.removesuffix('worst')}workers" in record
@@ -301,6 +329,7 @@ def custom_metrics(record: "Record") -> dict[str, str]:
 
 
 def summary_title(summary: Mapping[str, Any]) -> str:
+    """Return the heading `NAME: ALGORITHM` for a run's summary."""
     return f"{summary['name']}: {summary['algorithm']}"
 
 

@@ -81,7 +81,10 @@ def check(path: Path) -> None:
 
 
 def write_format(path: Path, files: Mapping[str, str] | None = None) -> None:
-    """Write format.json, including `files`, the hashes returned by `data_files.contents`."""
+    """Write format.json in the run directory `path`, with the format and package versions.
+
+    `files` maps the paths of the run's data files to their content hashes, and is stored too.
+    """
     info = {"format": FORMAT, "version": importlib.metadata.version("decentral")}
     info |= {"files": dict(files)} if files else {}
     write_atomically(path / "format.json", json.dumps(info).encode())
@@ -91,7 +94,7 @@ def check_format(path: Path) -> dict[str, str]:
     """Verify that this release can read the run in `path`.
 
     Returns:
-        The file hashes that were passed to `write_format`.
+        The recorded content hashes of the run's data files, by path.
 
     Raises:
         UserError: If format.json is damaged, or if a later release wrote a newer format.
@@ -122,7 +125,10 @@ def read_config(path: Path) -> Config:
 
 
 def has_ended(path: Path) -> bool:
-    """Return whether no process writes to the run any more. Assume a remote lock holder does."""
+    """Return whether the process that wrote the run in `path` has ended, judging by its lock.
+
+    If a process on another host holds the lock, it is assumed to be still running.
+    """
     try:
         with open_file(path / LOCK) as file:
             holder = re.fullmatch(r"process (\d+) on (\S+)\n", file.read(300).decode())
@@ -250,9 +256,10 @@ class Lines:
 
 
 class RunDirectory:
-    """Writes the files of one run. `started` is true once the first file is written.
+    """Writes the files of one run into the folder `path`. `notify` receives warnings.
 
-    All methods raise RunError if a file cannot be written, or if the directory was removed.
+    `started` is true once the first file is written. All methods raise RunError if a file cannot be
+    written, or if the directory was removed.
     """
 
     def __init__(self, path: Path, notify: Callable[[str], None] = log.warning):
@@ -316,6 +323,7 @@ class RunDirectory:
         return rows
 
     def save_config(self, config: Config) -> None:
+        """Write `config` to config.yaml."""
         write_atomically(self.path / "config.yaml", dump(config).encode())
 
     def save_initial(self, record: Record, worker_metrics: Mapping[str, Any] | None) -> None:
@@ -330,6 +338,12 @@ class RunDirectory:
     def _save_split(
         self, shards: "Sequence[Tensor]", labels: "tuple[Tensor, Tensor] | None"
     ) -> None:
+        """Write split.npz, which records the training samples of each worker.
+
+        Args:
+            shards: The sample indices of each worker.
+            labels: The classes, and each worker's number of samples per class, if known.
+        """
         sizes = np.array([len(shard) for shard in shards])
         split: dict[str, Any] = {"indices": np.concatenate(shards), "sizes": sizes}
         if labels is not None:
@@ -338,7 +352,11 @@ class RunDirectory:
             np.savez(file, **split)
 
     def _save_code(self, config: Config, step: int) -> None:
-        """Copy the user code to `code/`. If it changed before a resume, warn and keep both."""
+        """Copy the user code that `config` refers to into the folder `code/`.
+
+        If the run resumes (`step` > 0) with changed code, warn and keep the old copy in another
+        folder.
+        """
         functions = own_code.functions(config)
         folder = self.path / CODE
         texts = own_code.read(functions, as_imported=True)
@@ -397,6 +415,7 @@ class RunDirectory:
             write_atomically(self.path / "summary.json", text.encode())
 
     def _write_lines(self) -> None:
+        """Write the buffered lines to metrics.jsonl and workers.jsonl."""
         self._metrics.write()
         self._workers.write()
 
@@ -439,11 +458,11 @@ def read(metrics: Path) -> list[dict[str, Any]]:
 
 
 def read_initial(run: Path) -> tuple[list[dict[str, Any]], list[dict[str, Any]]]:
-    """Read the rows of step 0 from initial.json.
+    """Read the metrics of step 0 from initial.json in the run directory `run`.
 
     Returns:
-        The rows to prepend to the results of `read` and of `read_workers`. Each list has one row,
-        or none if that row is missing or invalid.
+        Two lists: one with the record of step 0, and one with its per-worker metrics. A list is
+        empty if its row is missing or invalid.
 
     Raises:
         OSError: If the file exists but cannot be read.
@@ -485,6 +504,7 @@ def read_workers(run: Path) -> list[dict[str, Any]]:
 
 
 def _is_workers_row(row: Any) -> bool:
+    """Return whether `row` is a valid line of workers.jsonl: a step and per-worker lists."""
     if not isinstance(row, dict) or type(row.get("step")) is not int or row["step"] < 0:
         return False
     lists = [values for name, values in row.items() if name != "step"]
@@ -498,6 +518,7 @@ def _is_workers_row(row: Any) -> bool:
 
 
 def higher_is_better(column: str) -> bool:
+    """Return whether the metric named `column` is an accuracy or a score, judging by its name."""
     return "accuracy" in column or "score" in column
 
 
@@ -545,6 +566,10 @@ def remove(folder: Path) -> None:
 
 
 def _is_record(row: Any) -> bool:
+    """Return whether `row` is a valid line of metrics.jsonl: a dict of numbers and nulls.
+
+    The keys `step`, `time_s` and `workers` must have values.
+    """
     return (
         isinstance(row, dict)
         and all(value is None or _is_number(value) for value in row.values())
@@ -555,6 +580,7 @@ def _is_record(row: Any) -> bool:
 
 
 def _is_number(value: Any) -> bool:
+    """Return whether `value` is a float, or an int that fits into int64. Booleans are neither."""
     return type(value) is float or (type(value) is int and -(2**63) <= value < 2**63)
 
 

@@ -78,6 +78,7 @@ class Storage:
         self.address = self._fs.unstrip_protocol(self._root) if self._is_local else self.url
 
     def __reduce__(self) -> tuple[Any, ...]:
+        """Pickle only the absolute URL, so that another process opens its own connection."""
         return Storage, (self.address,)
 
     def at(self, name: str) -> str:
@@ -223,6 +224,7 @@ class Storage:
         return self._is_local and any(map(os.path.islink, paths))
 
     def _create(self, name: str) -> IO[bytes]:
+        """Open the file `name` for binary writing, creating its folder. Refuse symbolic links."""
         path = f"{self._root}/{name}"
         if self._is_linked(name):
             raise StorageError("it is a link, or in a folder that is one; remove the link")
@@ -233,6 +235,7 @@ class Storage:
             return self._fs.open(path, "wb")
 
     def _open(self, name: str) -> IO[bytes]:
+        """Open the file `name` for binary reading. Refuse symbolic links."""
         path = f"{self._root}/{name}"
         if self._is_linked(name):
             raise StorageError(f"{name} is a link, or in a folder that is one")
@@ -264,6 +267,7 @@ class _HashingWriter:
         self.digest = hashlib.sha256()
 
     def write(self, data: Any) -> int:
+        """Write `data` to the file, update the hash and the size, and return `len(data)`."""
         self._file.write(data)
         self.digest.update(data)
         self.size += len(data)

@@ -15,8 +15,10 @@ from decentral.records.run_directory import Record, RunDirectory, open_file
 class RecordWriter:
     """Collects the records of a run, and forwards them to the run directory and the loggers.
 
+    `path` is the run directory, or None to write no files. `notify` receives messages for the user.
+
     Attributes:
-        directory: The run directory, or None if `path` is None and no files are written.
+        directory: The writer of the run directory, or None if `path` is None.
         records: All records so far, including those from before the run was resumed.
     """
 
@@ -34,7 +36,10 @@ class RecordWriter:
         self._loggers = Loggers(build(config, self._path), self._notify)
 
     def start(self, config: Config, step: int, *details: Any) -> None:
-        """Prepare to write the records after `step`. `details` go to `RunDirectory.start`."""
+        """Open the run directory and start the loggers, for a run that has finished `step` steps.
+
+        `details` are the `shards`, `labels` and `files` arguments of `RunDirectory.start`.
+        """
         if self.directory is not None:
             self._failures = _failures_until(self.directory.path, step)
             self.records += self.directory.start(config, step, *details)
@@ -66,7 +71,7 @@ class RecordWriter:
 
 
 def _failures_until(path: Path, step: int) -> list[Any]:
-    """Read the failures up to `step` from an existing summary.json, for a resumed run."""
+    """Read the worker failures up to `step` from summary.json in the run directory `path`."""
     try:
         with open_file(path / "summary.json") as file:
             return [each for each in json.loads(file.read())["failures"] if each["step"] <= step]
@@ -75,9 +80,9 @@ def _failures_until(path: Path, step: int) -> list[Any]:
 
 
 def bytes_of_absent(recorded: int, of_present: int) -> int:
-    """Return the bytes sent by workers that are absent after a resume.
+    """Return the bytes that were sent by workers that a resumed run no longer has.
 
-    Adding this offset keeps `bytes_sent` from decreasing.
+    The resumed run adds this offset to `bytes_sent`, so that the total does not decrease.
 
     Args:
         recorded: Bytes that all workers had sent when the run stopped.

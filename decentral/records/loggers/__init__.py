@@ -102,11 +102,15 @@ class Loggers:
             self._threads.append(_Thread(name, logger, self._notify))
 
     def log(self, record: Record) -> None:
+        """Queue `record` for every logger, without blocking."""
         for thread in self._threads:
             thread.put(record)
 
     def close(self, status: str) -> None:
-        """Wait up to CLOSE_S per logger for pending records. Calling this twice is safe."""
+        """Close all loggers with the run's final `status`: `done`, `stopped` or `failed`.
+
+        Wait up to `CLOSE_S` seconds per logger for pending records. Calling this twice is safe.
+        """
         threads, self._threads = self._threads, []
         for thread in threads:
             thread.put(status)
@@ -130,10 +134,12 @@ class _Thread(threading.Thread):
         self.start()
 
     def put(self, item: Record | str) -> None:
+        """Queue a record to log, or the run's final status, which closes the logger."""
         if self.is_alive():  # the thread ends if its logger fails
             self._items.put(item)
 
     def run(self) -> None:
+        """Log queued records until the final status arrives. On an error, warn and exit."""
         try:
             while not isinstance(item := self._items.get(), str):
                 self._logger.log(item)

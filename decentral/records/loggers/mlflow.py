@@ -31,6 +31,7 @@ class MLflow:
     experiment: str = "decentral"
 
     def start(self, step: int) -> str:
+        """Create or reopen the MLflow run, log the config, and return the run's location."""
         self._client = MlflowClient(tracking_uri=self.tracking_uri)
         self._id = read_or_create(self.directory / "mlflow.id", self._new_run)
         self._client.update_run(self._id, status="RUNNING")
@@ -44,15 +45,18 @@ class MLflow:
         return f"run {self._id} of experiment {self.experiment}, {self._client.tracking_uri}"
 
     def log(self, record: Record) -> None:
+        """Log the values of `record` as MLflow metrics at the record's step."""
         step = int(record["step"] or 0)
         now_ms = int(time.time() * 1000)
         metrics = [Metric(key, value, now_ms, step) for key, value in scalars(record).items()]
         self._client.log_batch(self._id, metrics=metrics)
 
     def close(self, status: str) -> None:
+        """End the MLflow run with the `status` `done`, `stopped` or `failed`."""
         self._client.set_terminated(self._id, STATUS[status])
 
     def _new_run(self) -> str:
+        """Create an MLflow run, and its experiment if necessary. Return the run's id."""
         experiment = self._client.get_experiment_by_name(self.experiment)
         if experiment is None:
             experiment_id = self._client.create_experiment(self.experiment)

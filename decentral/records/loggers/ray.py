@@ -47,6 +47,7 @@ class Gauges:
         self._closed.set()
 
     def _repeat(self) -> None:
+        """Set each gauge to its latest value periodically until `close`, so that Ray keeps it."""
         while not self._closed.wait(REPEAT_S):
             for gauge, value in list(self._set.values()):
                 gauge.set(value, self._tags)
@@ -65,6 +66,7 @@ class RayMetrics:
         self._gauges = Gauges({"run": config.name})
 
     def start(self, step: int) -> str:
+        """Verify that all live Ray nodes export metrics, and return a message with their URL."""
         ports = {n["NodeManagerAddress"]: n["MetricsExportPort"] for n in ray.nodes() if n["Alive"]}
         silent = sorted(address for address, port in ports.items() if port <= 0)
         if silent:
@@ -77,8 +79,10 @@ class RayMetrics:
         return f"metrics on http://{host}:{ports[first]}/metrics{others}"
 
     def log(self, record: Record) -> None:
+        """Set one Ray gauge for each value of `record`."""
         for key, value in {"step": record["step"] or 0, **scalars(record)}.items():
             self._gauges.set(key, f"{key} of the last record", float(value))
 
     def close(self, status: str) -> None:
+        """Stop refreshing the gauges. `status` is ignored."""
         self._gauges.close()

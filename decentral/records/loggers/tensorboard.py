@@ -22,6 +22,10 @@ class TensorBoard:
         self._folder = directory / "tensorboard"
 
     def start(self, step: int) -> str:
+        """Open the event file, log the config, and return a message that names the folder.
+
+        If the run resumes (`step` > 0), previously logged events after `step` are hidden.
+        """
         self._writer = SummaryWriter(
             str(self._folder), purge_step=step + 1 if step else None, flush_secs=FLUSH_S
         )
@@ -32,9 +36,11 @@ class TensorBoard:
         return f"event files in {self._folder}"
 
     def log(self, record: Record) -> None:
+        """Log the values of `record` as scalars at the record's step."""
         for key, value in scalars(record).items():
             self._writer.add_scalar(key, value, record["step"])
 
     def close(self, status: str) -> None:
+        """Log the run's final `status` as text, and close the event file."""
         self._writer.add_text("status", status)
         self._writer.close()

@@ -30,6 +30,7 @@ class WeightsAndBiases:
     mode: Literal["online", "offline"] | None = None
 
     def start(self, step: int) -> str:
+        """Create or resume the W&B run. Return its URL, or the command that syncs it if offline."""
         self._run = wandb.init(
             project=self.project,
             entity=self.entity,
@@ -51,8 +52,10 @@ class WeightsAndBiases:
         return str(self._run.url)
 
     def log(self, record: Record) -> None:
+        """Log the values of `record`, including its step, to the W&B run."""
         self._run.log({"step": record["step"], **scalars(record)})
 
     def close(self, status: str) -> None:
+        """Finish the W&B run, with the `status` `done`, `stopped` or `failed` in its summary."""
         self._run.summary["status"] = status
         self._run.finish(exit_code=1 if status == "failed" else 0)
