@@ -23,12 +23,15 @@ State = dict[str, Any]
 
 
 def is_launched(path: Path) -> bool:
-    """Return whether `path` is a `launch` folder of da9c37b, which has records but no config."""
+    """Return whether `path` has metrics but no config, as `launch` runs of release 0.1.0 do."""
     return not os.path.lexists(path / "config.yaml") and (path / "metrics.jsonl").is_file()
 
 
 def launched_config(name: str, records: Sequence[State]) -> State:
-    """Reconstruct a partial config from the `records` of a `launch` run of da9c37b."""
+    """Reconstruct a partial config for a `launch` run of release 0.1.0, which stored none.
+
+    `name` is the run's name. The numbers of steps and workers are taken from its `records`.
+    """
     steps = max((record["step"] for record in records), default=1)
     workers = max((record["workers"] for record in records), default=1)
     sections = dict.fromkeys(("task", "optimizer", "algorithm"), "unknown")
@@ -36,23 +39,25 @@ def launched_config(name: str, records: Sequence[State]) -> State:
 
 
 def kept_split(partition: Any) -> dict[str, str]:
-    """Return the config changes with which a resumed run of 5bfc166 keeps its data split."""
+    """Return config overrides that keep the data split when resuming a run of release 5bfc166.
+
+    That release drew Dirichlet splits differently. `partition` is the config's `task.partition`.
+    """
     same = partition is None or partition.kind != "dirichlet"
     return {} if same else {"task.partition.kind": "dirichlet_5bfc166"}
 
 
 def kept_rounds(stored: Mapping[str, Any]) -> dict[str, int]:
-    """Return the config changes with which a bucket run of a098c8f keeps its rules for rounds.
+    """Return config overrides that keep the round rules when resuming a bucket run of 0.2.0.
 
-    Args:
-        stored: The config in the run's checkpoint.
+    `stored` is the config in the run's checkpoint. The result is empty for any other run.
     """
     over = stored.get("over")
     return {"over.format": 1} if isinstance(over, Mapping) and "format" not in over else {}
 
 
 def kept_reading(task: Any, version: str) -> dict[str, int]:
-    """Return the config changes with which a run of 0.3.0 reads its table as it did then.
+    """Return config overrides that keep the table parsing of 0.3.0 for a run of that release.
 
     Args:
         task: The `task` section of the run's config.
@@ -63,7 +68,11 @@ def kept_reading(task: Any, version: str) -> dict[str, int]:
 
 
 def dirichlet(labels: Tensor, workers: int, seed: int, *, alpha: float) -> list[Tensor]:
-    """Split the samples by label as 5bfc166 did: the last workers to draw get the leftovers."""
+    """Return each worker's sample indices, with the Dirichlet label split of release 5bfc166.
+
+    Workers draw class proportions with concentration `alpha` and take their samples in random
+    order. The last workers get whichever samples remain.
+    """
     rng = np.random.default_rng(seed)
     count = len(labels)
     shuffled = rng.permutation(count)
@@ -89,9 +98,9 @@ PARTITIONS: dict[str, Callable[..., list[Tensor]]] = {"dirichlet_5bfc166": diric
 
 
 def coordinator_state(content: State, latest: int) -> State:
-    """Upgrade the `content` of a checkpoint's coordinator.json to the format `latest`.
+    """Upgrade the `content` of a checkpoint's coordinator.json to the format number `latest`.
 
-    Content that no release wrote is returned unchanged. Content of 5bfc166 gets an empty config,
+    Unrecognized content is returned unchanged. Content from release 5bfc166 gets an empty config,
     because that release kept the config only in the run directory.
     """
     try:
@@ -106,7 +115,7 @@ def coordinator_state(content: State, latest: int) -> State:
 
 
 def _as_format_3(content: State) -> State:
-    """Convert the coordinator state of 5bfc166 to format 3."""
+    """Convert a coordinator.json of release 5bfc166, which has no format number, to format 3."""
     queue = content["queue"]
     if queue is not None:  # all workers waited for each other at the end of a segment
         begun, now = queue["begun"], [queue["time_s"]] * len(queue["begun"])
@@ -118,7 +127,11 @@ def _as_format_3(content: State) -> State:
 
 
 def schedule_state(state: Mapping[str, float]) -> dict[str, float]:
-    """Upgrade the state of an averaging schedule so that it has the key `highest_lr` if needed."""
+    """Return a copy of an averaging schedule's saved `state`, upgraded to the current keys.
+
+    The old key `initial_lr` becomes `highest_lr`. A state with only `period` and `last` gets an
+    infinite `highest_lr`.
+    """
     state = dict(state)
     if "initial_lr" in state:
         state["highest_lr"] = state.pop("initial_lr")
@@ -131,15 +144,21 @@ def schedule_state(state: Mapping[str, float]) -> dict[str, float]:
 
 
 def under_way(state: State, replica: Any) -> State:
-    """Return the gradients and exchanges in progress from an asynchronous workers' checkpoint.
+    """Return the in-flight gradients and exchanges in the saved `state` of asynchronous workers.
 
-    Checkpoints of 5bfc166 have none, so the empty state of the newly built `replica` is used.
+    Release 5bfc166 did not save them. In that case, return the empty entry of the new `replica`.
     """
     return (state if "under_way" in state else replica.state_dict())["under_way"]
 
 
 def method_state(saved: Mapping[str, Tensor], x: Tensor, replica: Any) -> dict[str, Tensor]:
-    """Convert the `saved` method state of the models `x` to the names that `replica` uses."""
+    """Convert an algorithm's state tensors from an older checkpoint to their current form.
+
+    Args:
+        saved: The state tensors by name, such as the outer momentum.
+        x: The flat parameters that were saved with the state.
+        replica: The replica that will load the state. It determines the expected names.
+    """
     state = dict(saved)
     rule = replica.rule
     if "outer_momentum_buffer" in replica.state.keys() - state.keys():
@@ -159,9 +178,9 @@ def method_state(saved: Mapping[str, Tensor], x: Tensor, replica: Any) -> dict[s
 
 
 def replaced(path: Path) -> Path:
-    """Return where `decentral.save` of da9c37b moved the old checkpoint while replacing `path`.
+    """Return the backup path that `decentral.save` of release 0.1.0 used when overwriting `path`.
 
-    The old checkpoint is still there if the process was killed during the save.
+    The previous checkpoint is still at the backup path if the process was killed during the save.
     """
     return path.with_name(f".{path.name}.old")
 

@@ -50,7 +50,7 @@ OLD_TITLES = {"workers' loss on their own batches": "training loss"}
 
 
 def add_old_modules() -> None:
-    """Register stubs of the removed modules, which import the names in `MOVED` on first use."""
+    """Register stubs for modules of earlier releases, so that old import paths keep working."""
     for name in GONE:
         module = ModuleType(name, "The names that this module had in earlier releases.")
         vars(module)["__getattr__"] = moved_names(name)
@@ -82,7 +82,11 @@ def arguments(given: Sequence[str]) -> list[str]:
 
 
 def make_step_rule(rule: Any, base: type) -> None:
-    """Add `base` to the classes of a user's step rule, which earlier releases did not require."""
+    """Make a user's step rule an instance of `base`, by changing its class in place.
+
+    Earlier releases did not require this base class. Objects without a `step` attribute are
+    unchanged.
+    """
     rule_class = type(rule)
     if hasattr(rule, "step") and not isinstance(rule, base):
         texts = {name: "" for name in ("equation", "source", "sends") if not hasattr(rule, name)}
@@ -92,7 +96,8 @@ def make_step_rule(rule: Any, base: type) -> None:
 def steps_of(experiment: Any) -> int:
     """Return the run's number of steps as an int that also has the attributes of `experiment`.
 
-    `Watcher.begin` receives this value; in earlier releases it received the experiment itself.
+    The result is passed to `Watcher.begin`. Current watchers expect the number of steps there,
+    whereas watchers written for earlier releases expect the experiment.
     """
 
     class Steps(int):
