@@ -158,9 +158,11 @@ def _metrics(
     batch: tuple[Tensor, ...],
     is_shared: bool,
 ) -> Tensor:
-    """Run `Task.evaluate` for m models, and return values and weights, [2, names, m].
+    """Compute the metrics `names` of m models on one batch, as a tensor [2, names, m].
 
-    If `is_shared`, all models use the same batch. Otherwise `batch` stacks one batch per model.
+    Index 0 holds the values, and index 1 their weights for averaging over batches. `x` [m, D] and
+    `buffers` [m, B] are the models' parameters and buffers. If `is_shared`, all models use the same
+    batch. Otherwise `batch` stacks one batch per model.
     """
 
     def evaluate_one(x: Tensor, buffers: Tensor, batch: tuple[Tensor, ...]) -> Tensor:
@@ -185,10 +187,10 @@ def _metrics(
 
 
 def averaged_buffers(model: FlatModel, experiment: Experiment, x: Tensor, mean: Tensor) -> Tensor:
-    """Return the buffers [B] of the averaged model `x` [D].
+    """Return the buffers [B] to use with the averaged parameters `x` [D].
 
-    These are `mean`, the mean of the workers' buffers, with recomputed BatchNorm statistics if the
-    config has `buffers: recalibrate`.
+    By default, return `mean`, the mean of the workers' buffers. If the config has `buffers:
+    recalibrate`, return a copy of `mean` with the BatchNorm statistics recomputed.
     """
     if experiment.config.buffers != "recalibrate":
         return mean
@@ -197,7 +199,10 @@ def averaged_buffers(model: FlatModel, experiment: Experiment, x: Tensor, mean: 
 
 
 def recalibration_batches(shards: Sequence[Tensor], seed: int) -> Tensor:
-    """Draw batches from all workers' data without replacement: int64 indices [batches, batch]."""
+    """Draw the batches on which BatchNorm statistics are recomputed, without replacement.
+
+    Return int64 sample indices [batches, batch size], drawn from the `shards` of all workers.
+    """
     samples = torch.cat(list(shards))
     batches, batch = RECALIBRATION
     batch = min(batch, len(samples)) or 1  # the shards of a stream are empty

@@ -36,7 +36,7 @@ Product = Callable[[Tensor], Tensor]  # v [D] -> H v [D]
 
 
 class Diagnostics:
-    """Computes the columns of config.diagnostics for an averaged model."""
+    """Measures the averaged model's gradient norms, sharpness and Hessian trace, as configured."""
 
     def __init__(self, experiment: Experiment, device: str):
         config = experiment.config
@@ -63,7 +63,10 @@ class Diagnostics:
         self._sample = fixed_sample(shards, max_samples, config.seed, self._weights)
 
     def measure(self, step: int, x: Tensor, buffers: Tensor) -> dict[str, float]:
-        """Return the diagnostic columns at `step` for parameters `x` [D] and `buffers` [B]."""
+        """Return the configured diagnostics, by name, for parameters `x` [D] and `buffers` [B].
+
+        `step` seeds the random batches and vectors.
+        """
         device = self._model.device
         config = self._config
         metrics: dict[str, float] = {}
@@ -101,7 +104,10 @@ class Diagnostics:
 
 
 def diagnostics_of(experiment: Experiment, device: str) -> Diagnostics | None:
-    """Build the run's `Diagnostics`, or return None if none concern the averaged model."""
+    """Build the run's `Diagnostics`. Return None if the config enables none for the model.
+
+    These diagnostics are the gradient norms, sharpness and Hessian trace of the averaged model.
+    """
     chosen = experiment.config.diagnostics
     return Diagnostics(experiment, device) if chosen is not None and chosen.of_the_model else None
 

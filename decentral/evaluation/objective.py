@@ -38,16 +38,14 @@ class Objective:
     parts: Sequence[WeightedSamples]
 
     def gradient(self, x: Tensor) -> Tensor:
-        """Return the gradient of F at `x`, [D]."""
+        """Return the gradient [D] of the loss on the fixed samples, at the flat parameters `x`."""
         total = torch.zeros_like(x)
         for leaves, loss in self._losses(x):
             self._add(total, torch.autograd.grad(loss, leaves, materialize_grads=True))
         return total
 
     def hessian_product(self, x: Tensor, v: Tensor) -> Tensor:
-        """Return the Hessian of F at `x` times `v`, [D].
-
-        This is the gradient of x -> <gradient of F, v>.
+        """Return the Hessian of the loss at the flat parameters `x`, times the vector `v`, [D].
 
         Raises:
             RuntimeError: If an operation of the model has no second derivative.
@@ -68,7 +66,11 @@ class Objective:
         return total
 
     def _losses(self, x: Tensor) -> Iterator[tuple[tuple[Tensor, ...], Tensor]]:
-        """Yield the leaf parameters and the weighted loss of each part's forward pass."""
+        """Run a forward pass with the flat parameters `x` on each batch of the fixed samples.
+
+        Yields:
+            The parameters as autograd leaves, and the batch's loss multiplied by its weight.
+        """
         for number, (samples, weight) in enumerate(self.parts):
             batch = self.model.cast(fetch(self.task.train, samples))
             # If the model draws random numbers, they are the same for each product.
@@ -90,10 +92,10 @@ class Objective:
 def fixed_sample(
     shards: Sequence[Tensor], per_worker: int, seed: int, weights: Sequence[int] | None = None
 ) -> list[WeightedSamples]:
-    """Draw at most `per_worker` samples from each shard, and return the parts of an `Objective`.
+    """Draw at most `per_worker` samples from each shard, and group them into weighted batches.
 
-    Samples are drawn without replacement and depend only on `seed`. The objective is the mean of
-    the workers' losses, weighted by `weights` (equally by default).
+    Samples are drawn without replacement and depend only on `seed`. The weighted sum of the batch
+    losses is the mean of the workers' losses, weighted by `weights` (equally by default).
     """
     drawn = []
     for worker, shard in enumerate(shards):
@@ -107,7 +109,9 @@ def fixed_sample(
 def weighted_parts(
     samples: Sequence[Tensor], weights: Sequence[int] | None
 ) -> list[WeightedSamples]:
-    """Return the parts of an `Objective` that is the weighted mean of the workers' losses.
+    """Group the workers' samples into batches, each with a weight for its mean loss.
+
+    The weighted sum of the batch losses equals the weighted mean of the workers' losses.
 
     Args:
         samples: The sample indices of each worker, [m_i].
@@ -128,7 +132,10 @@ def weighted_parts(
 
 
 def split(samples: Tensor, weight: float = 1.0) -> list[WeightedSamples]:
-    """Split `samples` [m] into parts that fit a forward pass, with weights that sum to `weight`."""
+    """Split the indices `samples` into batches that each fit into one forward pass.
+
+    Each batch gets a share of `weight` in proportion to its size.
+    """
     return [
         WeightedSamples(chunk, weight * len(chunk) / len(samples))
         for chunk in samples.split(MAX_PASS_SAMPLES)

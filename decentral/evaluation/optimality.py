@@ -17,7 +17,10 @@ GAP_TOLERANCE = 1e-13  # a negative gap within this fraction of the loss is roun
 
 
 class Optimality:
-    """Computes f(x) - f* and ||x - x*|| in float64. f is the mean loss on all workers' samples."""
+    """Measures how far a model x is from the known `optimum` x*, in float64.
+
+    It computes f(x) - f(x*) and ||x - x*||, where f is the mean loss on all workers' samples.
+    """
 
     def __init__(self, experiment: Experiment, optimum: Tensor):
         task = self._task = experiment.task
@@ -29,12 +32,12 @@ class Optimality:
         self._optimal_loss = self._loss(self._optimum)
 
     def columns(self, state: Mapping[str, Tensor], known: Mapping[str, float]) -> dict[str, float]:
-        """Return the optimality gap and the distance to the optimum, as columns of a record.
+        """Return the optimality gap and the distance to the optimum, by metric name.
 
         Args:
             state: The `state_dict` of the averaged model.
-            known: The other columns of the same evaluation. A float64 run reuses their training
-                loss.
+            known: The metrics already computed for this model. A float64 run takes the training
+                loss from here instead of computing it again.
         """
         x = torch.cat([state[name].flatten() for name in self._names]).double()
         gap = (known[TRAIN_LOSS] if self._is_float64 else self._loss(x)) - self._optimal_loss
@@ -43,11 +46,12 @@ class Optimality:
         return {GAP: gap, DISTANCE: float((x - self._optimum).norm())}
 
     def _loss(self, x: Tensor) -> float:
+        """Return the mean loss of the flat parameters `x` on all workers' training samples."""
         return evaluate(self._model, self._task, x, self._model.b, self._samples, ())["loss"]
 
 
 def optimality_of(experiment: Experiment, notify: Callable[[str], None]) -> Optimality | None:
-    """Build the run's `Optimality`, or return None if the optimum is unknown.
+    """Build the run's `Optimality` metrics, or return None if the task's optimum is unknown.
 
     If the task has a solver, this solves the problem on the pooled samples of all workers. `notify`
     receives a warning if no optimum is found, or if the run's settings cannot converge to it.
@@ -113,7 +117,7 @@ def _objective_mismatches(experiment: Experiment) -> Iterator[str]:
 
 
 def _pooled(experiment: Experiment, samples: Tensor) -> tuple[Tensor, ...]:
-    """Fetch the training samples with these indices, without a copy if they are the whole set."""
+    """Fetch the training samples with the indices `samples`, avoiding a copy of the whole set."""
     train = experiment.task.train
     tensors = tensors_of(train)
     return tensors if tensors and len(samples) == length(train) else fetch(train, samples)

@@ -46,7 +46,7 @@ def own_metrics(
 
 
 def columns(metrics: Mapping[str, Sequence[float]]) -> dict[str, float]:
-    """Reduce per-worker metrics to record columns: their mean, and the worst worker's value.
+    """Summarize each per-worker metric as its mean, `NAME_workers`, and its worst, `NAME_worst`.
 
     Losses are included only if there are no other metrics.
     """
@@ -70,8 +70,8 @@ def evaluate_workers(
 ) -> Tensor:
     """Return the test loss and metrics of m local models, as float64 [1 + metrics, m].
 
-    `x` is [m, D] and `buffers` is [m, B]. Worker i uses the test samples i mod `every`,
-    i mod `every` + `every`, and so on, so that different workers use different samples.
+    `x` [m, D] and `buffers` [m, B] are the parameters and buffers of `workers`. `every` subsamples
+    the test set: worker i is evaluated on `test[i % every :: every]`.
     """
     assert task.test is not None, "the caller has checked it"
     samples = length(task.test)
@@ -94,7 +94,11 @@ def _evaluate_on_local_tests(
     x: Tensor,
     buffers: Tensor,
 ) -> Tensor:
-    """Evaluate model i on the test samples `parts[i]`, and return float64 [names, m]."""
+    """Evaluate each of m models on its own test samples, and return float64 [names, m].
+
+    Model i has the parameters `x[i]` and `buffers[i]`, and uses the test indices `parts[i]`.
+    `names` lists the metrics to compute.
+    """
     assert task.test is not None, "`parts` index the test set"
     if len({len(part) for part in parts}) == 1:
         return means(model, task, names, task.test, torch.stack([*parts]), x, buffers)
