@@ -46,6 +46,7 @@ class Algorithm:
     clip_changes: float | None = None
 
     def __post_init__(self) -> None:
+        """Add `StepRule` as a base class of a user's rule, if the rule lacks it."""
         make_step_rule(self.rule, StepRule)
 
     @property
@@ -83,12 +84,12 @@ class Algorithm:
 
     @property
     def evaluations(self) -> int:
-        """Number of loss evaluations that a step uses in place of a gradient."""
+        """Number of loss evaluations per step of a gradient-free method. 0 for other methods."""
         return self.rule.evaluations
 
     @property
     def takes_weights(self) -> bool:
-        """Whether averages can weight workers by their samples. Otherwise losses are scaled."""
+        """Whether the method's averages can weight each worker by its number of samples."""
         rule = self.rule
         return not self.needs_topology and (rule.plain_average or rule.takes_weights)
 
@@ -114,5 +115,8 @@ def gossip(rule: StepRule | AsynchronousRule, schedule: Schedule | None = None) 
 
 
 def local(schedule: Schedule, source: str, outer: Outer | None = None) -> Algorithm:
-    """Build a method whose workers train alone between global averages."""
+    """Build a method whose workers train alone between global averages.
+
+    `source` cites the method's paper. `outer` is the optional outer optimizer.
+    """
     return Algorithm(AdaptThenCombine(), Averaging.NOBODY, schedule, outer, source=source)

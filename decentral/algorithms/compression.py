@@ -20,9 +20,11 @@ class Identity(Compressor):
     """Send each number without compression."""
 
     def encode(self, x: Tensor, key: Tensor) -> Tensor:
+        """Return the raw bytes of `x`. `key` is unused."""
         return _bytes(x)
 
     def decode(self, message: Tensor, like: Tensor) -> Tensor:
+        """Reinterpret the bytes of `message` as the dtype of `like`."""
         return message.view(like.dtype)
 
 
@@ -30,9 +32,11 @@ class BFloat16(Compressor):
     """Send each number as bfloat16, in two bytes."""
 
     def encode(self, x: Tensor, key: Tensor) -> Tensor:
+        """Round `x` to bfloat16, and return its bytes. `key` is unused."""
         return _bytes(x.to(torch.bfloat16))
 
     def decode(self, message: Tensor, like: Tensor) -> Tensor:
+        """Read `message` as bfloat16 values, and convert them to the dtype of `like`."""
         return message.view(torch.bfloat16).to(like.dtype)
 
 
@@ -47,7 +51,11 @@ class _Levels(Compressor):
     top: int  # number of levels above 0
 
     def _quantize(self, x: Tensor) -> tuple[Tensor, Tensor]:
-        """Return the codes (level + top + 1), uint8 [..., D], and the scales, [..., blocks]."""
+        """Round `x`, [..., D], to evenly spaced levels, with one scale per block.
+
+        Returns:
+            The level indices, shifted to be positive, uint8 [..., D], and the scales [..., blocks].
+        """
         size = x.shape[-1]
         whole = size - size % self.block
         if 0 < whole < size:  # copy only the last block for padding
@@ -62,6 +70,7 @@ class _Levels(Compressor):
         return quantized.flatten(-2)[..., :size], scale.squeeze(-1)
 
     def _dequantize(self, quantized: Tensor, scale: Tensor, like: Tensor) -> Tensor:
+        """Convert the level indices and scales of `_quantize` to floats of `like`'s dtype."""
         size = quantized.shape[-1]
         blocks = torch.nn.functional.pad(quantized, (0, -size % self.block)).to(like.dtype)
         blocks = blocks.unflatten(-1, (-1, self.block)).sub_(self.top + 1)
@@ -75,10 +84,12 @@ class Int8(_Levels):
     top = 127
 
     def encode(self, x: Tensor, key: Tensor) -> Tensor:
+        """Quantize `x` to one byte per number, and append the block scales. `key` is unused."""
         quantized, scale = self._quantize(x)
         return torch.cat([quantized, _bytes(scale)], dim=-1)
 
     def decode(self, message: Tensor, like: Tensor) -> Tensor:
+        """Dequantize an 8-bit message to floats with the length and dtype of `like`."""
         size = like.shape[-1]
         scale = _floats(message[..., size:], torch.float32)
         return self._dequantize(message[..., :size], scale, like)
@@ -91,12 +102,14 @@ class Int4(_Levels):
     top = 7
 
     def encode(self, x: Tensor, key: Tensor) -> Tensor:
+        """Quantize `x` to 4 bits per number, and append the block scales. `key` is unused."""
         quantized, scale = self._quantize(x)
         quantized = torch.nn.functional.pad(quantized, (0, quantized.shape[-1] % 2)).contiguous()
         words = quantized.view(torch.int16)  # several times as fast as strided indexing
         return torch.cat([(words | words >> 4).to(torch.uint8), _bytes(scale)], dim=-1)
 
     def decode(self, message: Tensor, like: Tensor) -> Tensor:
+        """Dequantize a 4-bit message to floats with the length and dtype of `like`."""
         size = like.shape[-1]
         pairs, scale = message[..., : (size + 1) // 2], message[..., (size + 1) // 2 :]
         words = pairs.to(torch.int16)
@@ -114,11 +127,13 @@ class Rotated(Compressor):
         self.quantizer = Quantizer(bits, size=128, block_size=32, unbiased=False)
 
     def encode(self, x: Tensor, key: Tensor) -> Tensor:
+        """Rotate and quantize `x` in groups of 128, and return the bytes. `key` is unused."""
         size = self.quantizer.size
         groups = torch.nn.functional.pad(x.float(), (0, -x.shape[-1] % size))
         return self.quantizer.encode(groups.unflatten(-1, (-1, size))).flatten(-2)
 
     def decode(self, message: Tensor, like: Tensor) -> Tensor:
+        """Dequantize `message` and undo the rotation, with the length and dtype of `like`."""
         groups = self.quantizer.decode(message.unflatten(-1, (-1, self.quantizer.record_bytes)))
         return groups.flatten(-2)[..., : like.shape[-1]].to(like.dtype)
 
@@ -127,16 +142,21 @@ class Sign(Compressor):
     """Send the sign of each number, in one bit, and one scale ||x||_1 / D: D / 8 + 4 bytes."""
 
     def encode(self, x: Tensor, key: Tensor) -> Tensor:
+        """Encode `x` as one sign bit per number, plus its mean magnitude. `key` is unused."""
         scale = x.abs().mean(dim=-1, keepdim=True).to(torch.float32)
         return torch.cat([_packed(x >= 0), _bytes(scale)], dim=-1)
 
     def decode(self, message: Tensor, like: Tensor) -> Tensor:
+        """Return the sent signs times the sent magnitude, with the length and dtype of `like`."""
         signs = _unpacked(message[..., :-4])[..., : like.shape[-1]].to(like.dtype) * 2 - 1
         return signs * _floats(message[..., -4:], torch.float32).to(like.dtype)
 
 
 class TopK(Compressor):
-    """Send the k largest numbers by magnitude, and their positions: (itemsize + 4) k bytes."""
+    """Send the largest `fraction` of the numbers by magnitude, and their positions.
+
+    For k sent numbers, a message has (itemsize + 4) k bytes.
+    """
 
     sparse = True
 
@@ -144,11 +164,13 @@ class TopK(Compressor):
         self.fraction = fraction
 
     def encode(self, x: Tensor, key: Tensor) -> Tensor:
+        """Encode the largest-magnitude values of `x` and their indices. `key` is unused."""
         places = x.abs().topk(_count(self.fraction, x.shape[-1]), dim=-1).indices
         values = x.gather(-1, places)
         return torch.cat([_bytes(values), _bytes(places.to(torch.int32))], dim=-1)
 
     def decode(self, message: Tensor, like: Tensor) -> Tensor:
+        """Return a tensor as long as `like`, with the sent values and zeros elsewhere."""
         count = _count(self.fraction, like.shape[-1])
         values = _floats(message[..., : -4 * count], like.dtype)
         places = _floats(message[..., -4 * count :], torch.int32).to(torch.int64)
@@ -156,7 +178,7 @@ class TopK(Compressor):
 
 
 class TopKTwoBits(Compressor):
-    """Send the largest numbers of each block of 4,096, with two bits each, and their positions.
+    """Send the largest `fraction` of each block of 4,096 numbers, with two bits per number.
 
     One bit is the sign. The other selects one of two magnitudes: the mean of the sent magnitudes
     that are above their average, or the mean of the rest. With its position, a number takes 14
@@ -170,6 +192,7 @@ class TopKTwoBits(Compressor):
         self.fraction = fraction
 
     def encode(self, x: Tensor, key: Tensor) -> Tensor:
+        """Encode each block's largest values as 2 bits and an index each. `key` is unused."""
         block, count = self._sizes(x)
         blocks = torch.nn.functional.pad(x, (0, -x.shape[-1] % block)).unflatten(-1, (-1, block))
         places = blocks.abs().topk(count, dim=-1).indices
@@ -182,6 +205,7 @@ class TopKTwoBits(Compressor):
         return torch.cat([_packed(bits.flatten(-3)), _bytes(scales.float().flatten(-2))], dim=-1)
 
     def decode(self, message: Tensor, like: Tensor) -> Tensor:
+        """Return a tensor as long as `like`, with the dequantized values and zeros elsewhere."""
         block, count = self._sizes(like)
         blocks = -(-like.shape[-1] // block)
         scales = _floats(message[..., -8 * blocks :], torch.float32).to(like.dtype)
@@ -201,7 +225,10 @@ class TopKTwoBits(Compressor):
 
 
 class RandomK(Compressor):
-    """Send k random numbers, and the key that determines their positions: itemsize k + 8 bytes."""
+    """Send a random `fraction` of the numbers, and the seed that determines their positions.
+
+    For k sent numbers, a message has itemsize k + 8 bytes.
+    """
 
     sparse = True
 
@@ -209,15 +236,17 @@ class RandomK(Compressor):
         self.fraction = fraction
 
     def encode(self, x: Tensor, key: Tensor) -> Tensor:
+        """Encode the values of `x` at random indices seeded by `key`, followed by `key`."""
         places = self._places(key.unsqueeze(-1), x)
         return torch.cat([_bytes(x.gather(-1, places)), _bytes(key.unsqueeze(-1))], dim=-1)
 
     def decode(self, message: Tensor, like: Tensor) -> Tensor:
+        """Return a tensor as long as `like`, with the sent values and zeros elsewhere."""
         places = self._places(_floats(message[..., -8:], torch.int64), like)
         return _scattered(_floats(message[..., :-8], like.dtype), places, like)
 
     def _places(self, key: Tensor, like: Tensor) -> Tensor:
-        """Return the random positions that `key` selects in a tensor shaped as `like`."""
+        """Return the indices to send: random indices into `like`'s last axis, seeded by `key`."""
         order = hash64(key, torch.arange(like.shape[-1], device=key.device))
         return order.topk(_count(self.fraction, like.shape[-1]), dim=-1).indices
 
@@ -252,15 +281,18 @@ def _packed(bits: Tensor) -> Tensor:
 
 
 def _unpacked(packed: Tensor) -> Tensor:
+    """Unpack bytes [..., M] into bits [..., 8 M], the lowest bit first."""
     places = torch.arange(8, dtype=torch.uint8, device=packed.device)
     return ((packed.unsqueeze(-1) >> places) & 1).flatten(-2)
 
 
 def _mean_where(chosen: Tensor, x: Tensor) -> Tensor:
+    """Return the mean of `x` over the last axis where `chosen` is True, or 0 if it never is."""
     return (x * chosen).sum(dim=-1) / chosen.sum(dim=-1).clamp(min=1)
 
 
 def _bytes(x: Tensor) -> Tensor:
+    """Reinterpret the memory of `x` as uint8."""
     return x.contiguous().view(torch.uint8)
 
 

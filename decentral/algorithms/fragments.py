@@ -25,12 +25,15 @@ from decentral.training.interfaces import Compressor, Outer
 
 
 def cut_evenly(size: int, count: int) -> list[slice]:
-    """Cut a flat model into `count` fragments of equal size, also through the middle of tensors."""
+    """Return `count` near-equal slices of a flat model of `size`, ignoring tensor boundaries."""
     return [slice(n * size // count, (n + 1) * size // count) for n in range(count)]
 
 
 def cut_between_tensors(sizes: Sequence[int], count: int) -> list[slice]:
-    """Cut a flat model into `count` fragments of similar size, between tensors of these sizes."""
+    """Split a flat model into at most `count` slices of similar size, at tensor boundaries.
+
+    `sizes` holds the number of elements of each tensor.
+    """
     total = sum(sizes)
     fragments = []
     begin = place = 0
@@ -48,12 +51,12 @@ def pseudo_gradient(phi: Tensor, theta: Tensor) -> Tensor:
 
 
 def add_error_(d: Tensor, error: Tensor, decay: float = 1.0) -> None:
-    """Add the codec's previous error (`Encoded.error`) to `d` in place, as error feedback."""
+    """Apply error feedback in place: add `decay` times the last compression `error` to `d`."""
     d.add_(error, alpha=decay)
 
 
 def codec_error(d: Tensor, decoded: Tensor, out: Tensor | None = None) -> Tensor:
-    """Return d - Q(d), the next error feedback, in `out` or as a new tensor."""
+    """Return the compression error `d - decoded`, in `out` if given. `d` is the original tensor."""
     return torch.sub(d, decoded, out=out)
 
 
@@ -78,7 +81,7 @@ class Encoded:
 
     @cached_property
     def decoded(self) -> Tensor:
-        """Q(d), as receivers decode it. It can be computed while the message is in flight."""
+        """The pseudo-gradient after encoding and decoding, as the receivers will see it."""
         if self._pieces is None:
             return self._codec.decode(self.message, self._d)
         pieces = self._codec.decode(self.message, piece_of(self._d, self._pieces))
@@ -86,12 +89,15 @@ class Encoded:
 
     @property
     def error(self) -> Tensor:
-        """The compression error d - Q(d), as a new tensor."""
+        """The compression error: the pseudo-gradient minus its decoded form, as a new tensor."""
         return codec_error(self._d, self.decoded)
 
 
 def piece_of(d: Tensor, pieces: int) -> Tensor:
-    """Return an empty tensor as long as one piece of `d`, as the `like` argument of `decode`."""
+    """Return an uninitialized vector of length ceil(d.shape[-1] / pieces), with `d`'s dtype.
+
+    It serves as the `like` argument of `Compressor.decode` for one piece of `d`.
+    """
     return d.new_empty(-(-d.shape[-1] // pieces))
 
 
@@ -108,12 +114,17 @@ def outer_step(outer: Outer, state: dict[str, Tensor], mean: Tensor, lr: float) 
 
 
 def blend_(theta: Tensor, phi: Tensor, keep: float) -> None:
-    """Blend phi into theta as Streaming DiLoCo does: theta <- keep theta + (1 - keep) phi."""
+    """Blend the outer model `phi` into the local model `theta` in place (Streaming DiLoCo).
+
+    theta <- keep theta + (1 - keep) phi
+    """
     theta.mul_(keep).add_(phi.to(theta.device), alpha=1 - keep)
 
 
 def with_progress(theta: Tensor, phi: Tensor, reference: Tensor, keep: float) -> Tensor:
-    """Blend phi into theta, but keep the local progress that theta has made since `reference`.
+    """Blend the outer model `phi` into the local model `theta`, keeping recent local progress.
+
+    The progress is the change of `theta` since its earlier value `reference`.
 
     Returns:
         keep theta + (1 - keep) (phi + theta - reference), as a new tensor.

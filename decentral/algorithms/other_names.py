@@ -58,9 +58,10 @@ OTHER_NAMES = (
 
 
 def refuse_other_name(name: str, key: str) -> None:
-    """Raise UserError with the equivalent config keys if `name` is listed in OTHER_NAMES.
+    """Raise UserError if `name` is a paper's name for a method that has another name here.
 
-    Case, hyphens, underscores and spaces are ignored, so `D-PSGD` matches.
+    The error is reported for the config key `key`, and lists the settings to use instead. Case,
+    hyphens, underscores and spaces are ignored, so `D-PSGD` matches.
     """
     for other in OTHER_NAMES:
         if _normalize(name) in map(_normalize, other.names):
@@ -70,4 +71,5 @@ def refuse_other_name(name: str, key: str) -> None:
 
 
 def _normalize(name: str) -> str:
+    """Return `name` in lower case, without hyphens, underscores and spaces."""
     return re.sub(r"[-_ ]", "", name.lower())

@@ -30,8 +30,9 @@ from decentral.training.interfaces import Outer
 class SlowMo(Outer):
     """Slow momentum on the global averages (Wang et al. 2020, arXiv 1910.00643).
 
-    Usual values are alpha 1 and beta 0.4 to 0.7. The result is the plain average with beta 0 and
-    alpha 1, and whenever the local learning rate gamma is 0.
+    `beta` is the outer momentum, usually 0.4 to 0.7. `alpha` is the outer learning rate, usually 1.
+    The result is the plain average with beta 0 and alpha 1, and whenever the local learning rate
+    gamma is 0.
     """
 
     uses_lr = True
@@ -41,6 +42,10 @@ class SlowMo(Outer):
         self.beta, self.alpha = beta, alpha
 
     def step(self, x: Tensor, state: dict[str, Tensor], lr: float) -> None:
+        """Replace the global average `x` by the next model, with SlowMo's momentum step.
+
+        `state` holds the previous model and the momentum. `lr` is the local learning rate.
+        """
         old, momentum = state["outer_model"], state["outer_momentum"]
         if lr > 0:
             momentum.mul_(self.beta).add_((old - x) / lr)
@@ -49,7 +54,11 @@ class SlowMo(Outer):
 
 
 class TorchOptimizer(Outer):
-    """An element-wise optimizer of torch, with d = x_old - xbar as its gradient."""
+    """An element-wise torch optimizer, used as the outer optimizer.
+
+    Its gradient is the pseudo-gradient: the previous outer model minus the global average. `name`
+    and `options` select the optimizer. `key` is its config key, for error messages.
+    """
 
     def __init__(self, name: str, options: dict[str, Any], key: str = "algorithm.outer"):
         self._make = optimizer(name, options, key)
@@ -68,6 +77,10 @@ class TorchOptimizer(Outer):
             self.counts += ("outer_steps",)
 
     def step(self, x: Tensor, state: dict[str, Tensor], lr: float) -> None:
+        """Replace the global average `x` by the next model, with a step of the torch optimizer.
+
+        The gradient is the outer model in `state` minus `x`. The local rate `lr` is unused.
+        """
         old, torch_state = state["outer_model"], {}
         if self._starts_from_zeros or (state["outer_steps"] > 0).any():
             torch_state = {name: state[f"outer_{name}"] for name in self._tensors}
@@ -135,14 +148,20 @@ class IsoLoCo(Outer):
         self._places: list[tuple[slice, torch.Size]] = []
 
     def for_model(self, model: nn.Module) -> "IsoLoCo":
+        """Return a copy of this optimizer that knows where the hidden matrices of `model` are."""
         return self.for_matrices(places_of_matrices(model))
 
     def for_matrices(self, places: Sequence[tuple[slice, torch.Size]]) -> "IsoLoCo":
+        """Return a copy for matrices with these (slice in the flat model, shape) pairs."""
         configured = copy(self)
         configured._places = [*places]
         return configured
 
     def step(self, x: Tensor, state: dict[str, Tensor], lr: float) -> None:
+        """Replace the global average `x` by the next model, with DiLoCo's outer step.
+
+        The singular values of each matrix's pseudo-gradient are equalized first. `lr` is unused.
+        """
         pseudo_gradient = state["outer_model"] - x
         for place, shape in self._places:
             matrices = pseudo_gradient[..., place].unflatten(-1, shape)
@@ -181,15 +200,24 @@ class GASLoC(Outer):
         self.lr, self.momentum = lr, momentum
 
     def start(self, x: Tensor, fragments: int = 1) -> dict[str, Tensor]:
+        """Return the initial optimizer state. The model `x` counts as the last sent message."""
         return super().start(x, fragments) | {"outer_sent": x.clone()}
 
     def message(self, x: Tensor, state: dict[str, Tensor]) -> Tensor:
+        """Return the message for neighbours: the outer model, moved towards the local model `x`.
+
+        The message and the momentum term for `step` are also stored in `state`.
+        """
         moved = torch.lerp(state["outer_model"], x, self.lr)
         torch.sub(moved, state["outer_sent"], out=state["outer_momentum"]).mul_(self.momentum)
         state["outer_sent"].copy_(moved)
         return moved
 
     def step(self, x: Tensor, state: dict[str, Tensor], lr: float) -> None:
+        """Add the momentum term to `x`, the average of the neighbours' messages, in place.
+
+        The result is stored in `state` as the new outer model. `lr` is unused.
+        """
         x += state["outer_momentum"]
         state["outer_model"].copy_(x)
 

@@ -26,11 +26,11 @@ class OuterSettings(NamedTuple):
 
 
 def outer_settings(rounds: float | None, workers: int) -> OuterSettings:
-    """Return the recommended outer settings for a run of `rounds` rounds (None if unknown).
+    """Return the recommended outer learning rate and momentum for a DiLoCo run.
 
-    The mean of many workers' changes is shorter than each single change, and momentum compensates
-    for that if there are enough rounds. The thresholds lie between the measured cases: 2 and 8
-    workers, and 10, 30, 100 and 300 rounds.
+    `rounds` is None if unknown. With many workers and rounds the momentum is higher, because
+    averaging over more workers shrinks the mean update. The thresholds lie between the measured
+    cases: 2 and 8 workers, and 10, 30, 100 and 300 rounds.
     """
     if workers <= 4 or (rounds is not None and rounds < 20):
         return OuterSettings(0.7, 0.5)
@@ -45,12 +45,12 @@ class Objection(NamedTuple):
 
     @property
     def arguments(self) -> str:
-        """The better settings as arguments of `decentral.wrap`."""
+        """The recommended settings as arguments of `decentral.wrap`: `lr=0.7, momentum=0.5`."""
         return f"lr={self.better.lr}, momentum={self.better.momentum}"
 
     @property
     def keys(self) -> str:
-        """The better settings as keys on a command line."""
+        """The recommended settings as command-line overrides, such as `algorithm.lr=0.7`."""
         return f"algorithm.lr={self.better.lr} algorithm.momentum={self.better.momentum}"
 
 

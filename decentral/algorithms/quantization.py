@@ -67,6 +67,7 @@ class Quantizer(NamedTuple):
 
     @property
     def record_bytes(self) -> int:
+        """The size in bytes of one encoded group: its levels, its scale and its random seed."""
         return self.size * self.bits // 8 + HEADER_BYTES
 
     def row_bytes(self, width: int) -> int:
@@ -74,7 +75,7 @@ class Quantizer(NamedTuple):
         return round_up(width, self.size) // self.size * self.record_bytes
 
     def encode(self, groups: Tensor) -> Tensor:
-        """Encode float32 [..., size] as records, uint8 [..., record_bytes].
+        """Quantize each group of numbers, float32 [..., size], to uint8 [..., record_bytes].
 
         A group of zeros decodes to zeros. A group with an infinity or a NaN decodes to NaN.
         """
@@ -100,7 +101,7 @@ class Quantizer(NamedTuple):
         return records.view(*groups.shape[:-1], self.record_bytes)
 
     def decode(self, records: Tensor) -> Tensor:
-        """Decode records, uint8 [..., record_bytes], to float32 [..., size].
+        """Decode quantized groups, uint8 [..., record_bytes], to float32 [..., size].
 
         The result has the same bits on every device, because no operation rounds.
         """
@@ -113,7 +114,7 @@ class Quantizer(NamedTuple):
         return x.view(*records.shape[:-1], self.size)
 
     def _norm_and_deviation(self, x: Tensor) -> tuple[Tensor, Tensor]:
-        """Return each group's norm, and the standard deviation for which its levels are chosen."""
+        """Return each row's norm, and the standard deviation that sets its quantization step."""
         if self.bits <= 2:
             norm = torch.linalg.vector_norm(x, dim=-1, keepdim=True)
             return norm, norm / self.size**0.5
@@ -136,7 +137,7 @@ class Quantizer(NamedTuple):
         return result
 
     def _pack(self, levels: Tensor) -> Tensor:
-        """Pack the lowest bits of int8 levels into bytes, the first level into the lowest bits."""
+        """Pack int8 quantization levels into bytes, `self.bits` bits each, lowest bits first."""
         if self.bits == 8:
             return levels.view(torch.uint8)
         count = 8 // self.bits
@@ -154,21 +155,22 @@ def round_up(number: int, multiple: int) -> int:
 
 @cache
 def _hadamard(size: int, factor: float, device: torch.device) -> Tensor:
+    """Return the Hadamard matrix of order `size`, multiplied by `factor`, in float32."""
     return torch.tensor(hadamard(size) * factor, dtype=torch.float32, device=device)
 
 
 @cache
 def _sign_table(size: int, device: torch.device) -> Tensor:
-    """Return the signs for each of the 256 seeds, float32 [256, size]."""
+    """Return a row of random signs for each of the 256 seeds, float32 [256, size]."""
     return signs(hash64(torch.arange(256, device="cpu")), size, torch.float32).to(device)
 
 
 @cache
 def _level_table(bits: Bits, device: torch.device) -> Tensor:
-    """Return the float32 levels that each of the 256 bytes stands for.
+    """Return a lookup table from each of the 256 byte values to the float32 levels it packs.
 
-    The levels of a byte are one element of a wider type where there is one: looking up elements is
-    three times as fast as looking up rows.
+    With 2, 4 or 8 `bits`, the table is 1-D, and each entry must be viewed as float32 after the
+    lookup. Looking up single elements is three times as fast as looking up rows.
     """
     half = 2 ** (bits - 1)
     byte = torch.arange(256, device=device).unsqueeze(-1)

@@ -35,9 +35,13 @@ class Exchanges(Protocol):
     n: int
     failure: PeerError | None
 
-    def start_scatter(self, messages: Tensor, step: int) -> Pending: ...
+    def start_scatter(self, messages: Tensor, step: int) -> Pending:
+        """Start sending message j to worker j. The result holds one message from each worker."""
+        ...
 
-    def start_gather(self, message: Tensor, step: int) -> Pending: ...
+    def start_gather(self, message: Tensor, step: int) -> Pending:
+        """Start an all-gather of `message`. The result holds the message of every worker."""
+        ...
 
 
 class _BFloat16(NamedTuple):
@@ -47,9 +51,11 @@ class _BFloat16(NamedTuple):
     record_bytes: int = 2
 
     def encode(self, groups: Tensor) -> Tensor:
+        """Round `groups` to bfloat16, and return the bytes."""
         return groups.to(torch.bfloat16, memory_format=torch.contiguous_format).view(torch.uint8)
 
     def decode(self, records: Tensor) -> Tensor:
+        """Read the bytes `records` as bfloat16 values, and return them as float32."""
         aligned = records.clone(memory_format=torch.contiguous_format)
         return aligned.view(torch.bfloat16).float()
 
@@ -80,7 +86,7 @@ class Chunk:
         self._sizes: list[int] = []  # of each entry of `_rows`, with its padding
 
     def add(self, rows: _Rows) -> None:
-        """Append `rows` to the chunk. Each row is padded to whole groups."""
+        """Append `rows` to the chunk, each padded to a multiple of the codec's group size."""
         size = rows.height * round_up(rows.width, self.codec.size)
         self._rows.append(rows)
         self._sizes.append(size)
@@ -91,7 +97,11 @@ class Chunk:
         return round_up(self.groups, pieces) // pieces * self.codec.record_bytes
 
     def read(self, flat: Tensor, pieces: int) -> Tensor:
-        """Return the rows as equal pieces of groups, float32 [..., pieces, groups, size]."""
+        """Extract the chunk's values from the flat gradient, padded and split into equal pieces.
+
+        Returns:
+            float32 [..., pieces, groups, size]. A group is the unit that the codec encodes.
+        """
         size = self.codec.size
         parts = []
         for rows in self._rows:
@@ -106,7 +116,10 @@ class Chunk:
         return _concatenate(parts).float().unflatten(-1, (pieces, -1, size))
 
     def write(self, values: Tensor, flat: Tensor) -> None:
-        """Copy `values`, [..., M] in the order of `read`, into the rows."""
+        """Write decoded `values`, [..., M], to the chunk's positions in the gradient `flat`.
+
+        This is the inverse of `read`, and drops its padding.
+        """
         parts = values[..., : sum(self._sizes)].split(self._sizes, dim=-1)
         for rows, part in zip(self._rows, parts, strict=True):
             if rows.width % self.codec.size:
@@ -126,7 +139,11 @@ class Chunk:
 def split_into_chunks(
     shapes: tuple[tuple[int, ...], ...], bits: Bits, is_cpu: bool = True
 ) -> tuple[Chunk, ...]:
-    """Divide a flat gradient, in which tensors of these shapes follow each other, into chunks."""
+    """Divide a flat gradient into chunks: sets of rows that one codec encodes together.
+
+    `shapes` lists the gradient's tensors in order. `bits` is the number of bits per quantized
+    value. `is_cpu` selects smaller chunks, which fit into a CPU's cache.
+    """
     chunk_size = CPU_CHUNK_SIZE if is_cpu else GPU_CHUNK_SIZE
     chunks: dict[Quantizer | _BFloat16, list[Chunk]] = {}
     start = 0
@@ -155,13 +172,13 @@ def split_into_chunks(
 def count_pieces(workers: int) -> int:
     """Return the number of pieces that a gradient is cut into for averaging over `workers`.
 
-    With one piece, the mean takes one exchange instead of two.
+    Up to two workers exchange their whole gradients. With more, each worker averages one piece.
     """
     return 1 if workers <= 2 else workers
 
 
 def encoded_size(chunks: Sequence[Chunk], workers: int) -> int:
-    """Return the bytes of a quantized gradient, with the padding that makes its pieces equal."""
+    """Return the size in bytes of the encoded `chunks`, padded to split evenly among `workers`."""
     pieces = count_pieces(workers)
     return pieces * sum(chunk.piece_bytes(pieces) for chunk in chunks)
 

@@ -58,7 +58,10 @@ class Schedule:
         """
 
     def next_watch(self, step: int) -> int | None:
-        """Return the first step >= `step` after which `watch` must be called, or None for never."""
+        """Return the first step >= `step` at which to measure the consensus distance, or None.
+
+        The caller passes the measurement to `watch`.
+        """
         return None
 
     def watch(self, step: int, consensus_distance: float, gradient_norm: float, lr: float) -> None:
@@ -101,6 +104,7 @@ class AtRandom(Schedule):
         self._probability = probability
 
     def next_average(self, step: int) -> int:
+        """Return the first step >= `step` whose seeded random draw selects a global average."""
         block = math.ceil(2 / self._probability)  # most blocks of this length contain an average
         while True:
             coins = uniform_float(hash64(_COINS, self.seed, torch.arange(step, step + block)))
@@ -156,13 +160,19 @@ class ConsensusControl(Schedule):
         self.state = {"gradient_norm": math.nan, "average_at": -1}
 
     def next_average(self, step: int) -> int | None:
+        """Return the step of the planned global average, or None if none is due from `step` on."""
         planned = int(self.state["average_at"])
         return planned if planned >= step else None
 
     def next_watch(self, step: int) -> int:
+        """Return the first step >= `step` at which to measure the consensus distance."""
         return step + (-(step + 1)) % self._every
 
     def watch(self, step: int, consensus_distance: float, gradient_norm: float, lr: float) -> None:
+        """Plan a global average for the next step if `consensus_distance` is too large.
+
+        The threshold is `fraction` times `lr` times a moving average of `gradient_norm`.
+        """
         previous = self.state["gradient_norm"]
         smooth = gradient_norm if math.isnan(previous) else 0.75 * previous + 0.25 * gradient_norm
         self.state["gradient_norm"] = smooth
@@ -209,9 +219,14 @@ class Adaptive(Schedule):
         return int(self.state["period"])
 
     def next_average(self, step: int) -> int:
+        """Return the step one period after the last global average, but at least `step`."""
         return max(step, int(self.state["last"]) + self.period)
 
     def observe(self, step: int, loss: float, lr: float) -> None:
+        """Update the period after the global average at `step`: it grows as `loss` falls.
+
+        During warm-up, only the estimate of the initial loss is updated. `lr` is unused.
+        """
         if step < 0:
             return
         initial = self.state["initial_loss"]
@@ -246,9 +261,14 @@ class PostLocal(Schedule):
 
     @property
     def period(self) -> int:
+        """The number of steps between global averages: 1 until the switch to local SGD."""
         return self._long if self.state["local"] else 1
 
     def observe(self, step: int, loss: float, lr: float) -> None:
+        """Switch from averaging at every step to local SGD, if the switch is due after `step`.
+
+        It is due at step `start`, or without `start` when `lr` first decays. `loss` is unused.
+        """
         if self._start is not None:
             switches = step + 1 >= self._start
         else:
@@ -286,9 +306,14 @@ class QuadraticRule(Schedule):
         return int(self.state["period"])
 
     def next_average(self, step: int) -> int:
+        """Return the step one period after the last global average, but at least `step`."""
         return max(step, int(self.state["last"]) + self.period)
 
     def observe(self, step: int, loss: float, lr: float) -> None:
+        """Set the period to (alpha / lr)^2, rounded down, after the global average at `step`.
+
+        The period is at least `base_period`, and equals it during warm-up. `loss` is unused.
+        """
         warms_up = step + 1 < (self.peak if self._warmup is None else self._warmup)
         if self._warmup is None and lr > self.state["highest_lr"]:
             self.state["highest_lr"] = lr

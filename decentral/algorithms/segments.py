@@ -12,7 +12,11 @@ from decentral.training.segment import Segment
 
 
 def next_segment(algorithm: Algorithm, start: int, stops: Collection[int]) -> Segment:
-    """Return the segment from step `start` to the first of `stops` or the schedule's next event."""
+    """Return the next range of steps for the workers to run, beginning at step `start`.
+
+    The range ends with the schedule's next global average or measurement, or just before the
+    smallest step in `stops`, whichever comes first.
+    """
     schedule = algorithm.schedule
     average, watch = schedule.next_average(start), schedule.next_watch(start)
     stop = min([*stops, *(step + 1 for step in (average, watch) if step is not None)])

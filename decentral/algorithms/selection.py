@@ -37,9 +37,10 @@ that has an option of the same name builds that part itself."""
 
 
 def choose_algorithm(config: Config | Choices) -> Algorithm:
-    """Build the method that `config` selects, with any PARTS that its options replace.
+    """Build the training method that `config` selects.
 
-    `method_errors` in validation.py checks whether the parts are compatible.
+    The options `schedule`, `outer` and `wire` replace the method's default components. Their
+    compatibility is checked separately, by `method_errors` in validation.py.
     """
     chosen = config.algorithm
     options = chosen.options
@@ -118,11 +119,11 @@ def check_topology(topology: Topology, algorithm: Algorithm) -> None:
 
 
 def check_unset(config: Config | Choices, algorithm: Mapping[str, Any], topology: Any) -> None:
-    """Raise UnknownOption for a misspelt option whose value is None.
+    """Raise UnknownOption if the user has set a misspelt option to None.
 
-    A config drops such options, so `algorithm` and `topology` are the user's original arguments.
-    None is also allowed for an option of another method or topology, so that one call can serve
-    several of them.
+    Validation misses such options, because `config` drops None values. They are looked up in
+    `algorithm` and `topology`, the user's original arguments. An option that belongs to another
+    method or topology may be None, so that one call can serve several methods.
     """
     common_keys = "name", *SHARED, *PARTS
     _check_unset(algorithm, "algorithm", config.algorithm.name, PRESETS, common_keys)
@@ -143,7 +144,15 @@ def _check_unset(
     table: Mapping[str, Callable[..., Any]],
     common_keys: Sequence[str],
 ) -> None:
-    """Raise UnknownOption for an option set to None that no entry of `table` accepts."""
+    """Raise UnknownOption if an option is set to None and no known factory accepts it.
+
+    Args:
+        options: The user's options for one component, such as the method.
+        key: The component's config key, for errors.
+        name: The name of the selected factory.
+        table: All built-in factories for this component, by name.
+        common_keys: Options that are valid for every factory.
+    """
     for option in [option for option, value in options.items() if value is None]:
         factory = name.object if isinstance(name, ObjectName) else table.get(name)
         if factory is None and ":" in name:
@@ -158,7 +167,7 @@ def _check_unset(
 
 
 def _shared(gossip_period: PositiveInt = 1, clip_changes: AtLeastOne | None = None) -> None:
-    """Declare, by this signature, the options that all methods accept."""
+    """Do nothing. The signature declares the options that all methods accept, for validation."""
 
 
 SHARED = tuple(inspect.signature(_shared).parameters)

@@ -28,7 +28,10 @@ TOLERANCE = 2e-3  # the error of the estimated growth factor
 
 
 def require_stable(rule: StepRule, topology: Topology, method: str) -> None:
-    """Raise UserError if the workers of `method` would drift apart on this topology."""
+    """Raise UserError if `rule` makes the workers' models drift apart on `topology`.
+
+    `method` is the method's name, for the error message.
+    """
     growth = growth_without_gradients(rule, topology)
     if growth > 1 + TOLERANCE:
         raise UserError(
@@ -66,7 +69,7 @@ def growth_without_gradients(rule: StepRule, topology: Topology) -> float:
 
 
 def _replica(rule: StepRule, topology: Topology) -> SynchronousReplica:
-    """Build stacked workers with different random models and zero gradients."""
+    """Build a simulation of `rule` on `topology`, with random models and zero gradients."""
     gradient = NoGradient(topology.n)
     return SynchronousReplica(
         rule,
@@ -95,7 +98,9 @@ class NoGradient:
         self.variance: Tensor | None = None
 
     def __call__(self, step: int) -> Tensor:
+        """Return a zero loss for each worker. The gradient stays zero."""
         return self.losses(step)
 
     def losses(self, step: int) -> Tensor:
+        """Return a zero loss for each worker."""
         return self.value[:, 0]

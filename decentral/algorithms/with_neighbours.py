@@ -256,10 +256,11 @@ def _between_neighbours(
     wire: dict[str, Any] | None,
     source: str,
 ) -> Algorithm:
-    """Build a method that takes outer steps between neighbours.
+    """Build a method in which workers take outer steps with their neighbours, as in NoLoCo.
 
-    `mixing` is the learning rate and momentum that the outer step applies to the mixing itself,
-    for the check that workers reach consensus.
+    `mixing` is the (learning rate, momentum) that `outer` applies to the neighbours' average. It is
+    only used to check that the workers reach consensus. `wire` is the config of the codec, and
+    `source` cites the paper. The other arguments are passed to `OuterSteps`.
     """
     codec = None if wire is None else call_chosen(WIRE, wire, "algorithm.wire", "wire")
     rule = OuterSteps(outer, period, fragments, delay, keep, codec, neighbours=True)

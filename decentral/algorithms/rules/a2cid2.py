@@ -36,31 +36,45 @@ class A2CiD2(AsynchronousRule):
         self.exchanges, self.eta, self.alpha = exchanges, eta, alpha
 
     def prepared(self, matchings: Matchings) -> "A2CiD2":
+        """Return a copy with defaults for eta and alpha, derived from how often workers pair up."""
         return self.accelerated(*acceleration(matchings.laplacian(self.exchanges)))
 
     def accelerated(self, chi1: float, chi2: float) -> "A2CiD2":
-        """Return a copy of the rule in which an unset eta or alpha has the paper's value."""
+        """Return a copy of the rule in which an unset eta or alpha has the paper's value.
+
+        `chi1` and `chi2` are the paper's measures of how poorly the workers are connected.
+        """
         eta = 1 / (2 * math.sqrt(chi1 * chi2)) if self.eta is None else self.eta
         alpha = math.sqrt(chi1 / chi2) / 2 if self.alpha is None else self.alpha
         return A2CiD2(self.exchanges, eta, alpha)
 
     def state(self, x: Tensor) -> dict[str, Tensor]:
+        """Return the initial state: a second model y equal to `x`, and the last event's time, 0."""
         return {"y": x.clone(), "time": torch.zeros_like(x[..., :1], dtype=torch.float64)}
 
     def adapt(self, own: OwnModel, gradient: Tensor, time: float) -> None:
+        """Take an optimizer step with `gradient`, and apply the same change to the second model y.
+
+        First, the two models in `own` decay towards each other up to `time`.
+        """
         self._flow(own, time)
         before = own.x.clone()
         own.descend(gradient)
         own.state["y"] += own.x - before
 
     def meet(self, own: OwnModel, difference: Tensor, time: float) -> None:
+        """Average with a neighbour, given `difference`: the neighbour's model minus the local one.
+
+        The two models in `own` first decay towards each other up to `time`. Then x moves by half of
+        `difference`, and the second model y by alpha times `difference`.
+        """
         assert self.alpha is not None, "set by `prepared`"
         self._flow(own, time)
         own.x.add_(difference, alpha=0.5)
         own.state["y"].add_(difference, alpha=self.alpha)
 
     def _flow(self, own: OwnModel, time: float) -> None:
-        """Move x and y towards each other, by the time that has passed since the last event."""
+        """Decay the worker's two models towards each other, from its last event to `time`."""
         assert self.eta is not None, "set by `prepared`"
         x, y, last = own.x, own.state["y"], own.state["time"]
         decay = math.exp(-2 * self.eta * (time - last.item()))

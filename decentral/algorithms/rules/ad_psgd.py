@@ -28,7 +28,9 @@ class ADPSGD(AsynchronousRule):
         self.exchanges = exchanges
 
     def adapt(self, own: OwnModel, gradient: Tensor, time: float) -> None:
+        """Take an optimizer step on the worker's model `own` with `gradient`. `time` is unused."""
         own.descend(gradient)
 
     def meet(self, own: OwnModel, difference: Tensor, time: float) -> None:
+        """Average with a neighbour: add half of `difference`, its model minus the local model."""
         own.x.add_(difference, alpha=0.5)

@@ -24,5 +24,6 @@ class AdaptThenCombine(StepRule):
     plain_average = True
 
     def step(self, replica: Replica) -> None:
+        """Take a local optimizer step, then average the models as the schedule prescribes."""
         replica.local_step()
         replica.average()

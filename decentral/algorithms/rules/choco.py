@@ -15,9 +15,9 @@ class Choco(StepRule):
         q    = Q(x - xhat),    xhat <- xhat + q        (q alone is sent)
         x_i  <- x_i + gamma_c sum_j W_ij (xhat_j - xhat_i)
 
-    A worker stores its own xhat and sum_j W_ij xhat_j, so its memory does not depend on the number
-    of neighbours. Global averages, group averages and steps without an exchange do not change the
-    copies.
+    Q is the `compressor`, and gamma_c is `consensus_step`. A worker stores its own xhat and
+    sum_j W_ij xhat_j, so its memory does not depend on the number of neighbours. Global averages,
+    group averages and steps without an exchange do not change the copies.
 
     Source: Koloskova et al. 2019 (arXiv 1902.00340), algorithm 2.
     """
@@ -36,6 +36,7 @@ class Choco(StepRule):
         self.consensus_step = consensus_step
 
     def step(self, replica: Replica) -> None:
+        """Take a local step, send neighbours a compressed model update, and move towards them."""
         x = replica.x
         public = replica.state.setdefault("public", torch.zeros_like(x))
         mixed_public = replica.state.setdefault("heard", torch.zeros_like(x))

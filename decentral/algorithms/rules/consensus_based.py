@@ -64,6 +64,7 @@ class ConsensusBased(StepRule):
             self.sends = "D + 1 to each neighbour, all-reduce of 1"
 
     def step(self, replica: Replica) -> None:
+        """Move each model towards a mean of the models that favours low losses, and add noise."""
         x, lr = replica.x, replica.lr
         average_ = replica.mix_ if self.neighbours else replica.mean_
         size = x.shape[-1]

@@ -29,6 +29,7 @@ class D2(StepRule):
     starts_anew = True
 
     def step(self, replica: Replica) -> None:
+        """Take a local step, then gossip with a correction for the workers' different data."""
         replica.local_step()
         if replica.averaging is not Averaging.NEIGHBOURS:
             replica.average()

@@ -35,6 +35,7 @@ class DecentLaM(StepRule):
         self.mixing_momentum = 1.0, beta, 0.0  # m holds (x - W x) / gamma
 
     def step(self, replica: Replica) -> None:
+        """Take a local step, average, and apply a momentum that includes past averaging."""
         before, lr = replica.x.clone(), replica.lr
         momentum = replica.state.setdefault("momentum", torch.zeros_like(before))
         replica.local_step()

@@ -31,6 +31,7 @@ class Extra(StepRule):
     survives = frozenset()  # the corrections sum to 0 only if every W is the same
 
     def step(self, replica: Replica) -> None:
+        """Average while computing the gradient, then step and add a bias correction."""
         x = replica.x
         if not replica.state:
             replica.state["correction"] = torch.zeros_like(x)

@@ -27,9 +27,11 @@ class FedProx(StepRule):
         self.mu = mu
 
     def start(self, replica: Replica) -> None:
+        """Store the initial model as the reference point of the proximal term."""
         replica.state["last_average"] = replica.x.clone()
 
     def step(self, replica: Replica) -> None:
+        """Take a local step with a pull towards the last global average, then average if due."""
         last_average = replica.state["last_average"]
         replica.local_step(self.mu * (replica.x - last_average))
         replica.average()

@@ -37,6 +37,7 @@ class GlobalUpdateTracking(StepRule):
         self.mu = mu
 
     def step(self, replica: Replica) -> None:
+        """Step along the corrected gradient, average the models, and update the correction."""
         x, lr = replica.x.clone(), replica.lr
         r = replica.state.setdefault("correction", torch.zeros_like(x))
         g = replica.gradient()
@@ -91,6 +92,7 @@ class QuasiGlobalUpdateTracking(StepRule):
         self.beta, self.mu = beta, mu
 
     def step(self, replica: Replica) -> None:
+        """Step along the corrected gradient, average, and update the correction with momentum."""
         x, lr = replica.x.clone(), replica.lr
         r = replica.state.setdefault("correction", torch.zeros_like(x))
         a = replica.state.setdefault("averaging", torch.zeros_like(x))

@@ -24,6 +24,7 @@ class GradientTracking(StepRule):
     starts_anew = True
 
     def step(self, replica: Replica) -> None:
+        """Step along an estimate of the mean gradient, then average models and estimates."""
         state = replica.state
         gradient = replica.gradient()
         if state:

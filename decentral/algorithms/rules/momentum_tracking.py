@@ -31,6 +31,7 @@ class MomentumTracking(StepRule):
         self.beta = beta
 
     def step(self, replica: Replica) -> None:
+        """Average the models, and step along an estimate of the mean momentum of all workers."""
         state = replica.state
         u = state.setdefault("momentum", torch.zeros_like(replica.x))
         c = state.setdefault("correction", torch.zeros_like(replica.x))

@@ -32,16 +32,16 @@ class OuterSteps(StepRule):
     """Workers train alone, and take outer steps on one fragment of the model at a time.
 
     theta is the local model, phi the outer model, and d the pseudo-gradient. The parameters are cut
-    into P fragments. Each is sent every H steps, which is called its turn:
+    into `fragments` parts. Each is sent every H = `period` steps, which is called its turn:
 
         theta   <- theta - gamma g(theta)                             at every step
         d       <- phi_p - theta_p + decay e_p,  e_p <- d - Q(d)      when fragment p has its turn
         phi_p   <- outer step with the gradient mean_j Q(d_j)         `delay` steps later
         theta_p <- keep theta_p + (1 - keep) phi_p
 
-    Q is the codec, which quantizes or sparsifies. Its error e is added to the next message (error
-    feedback). With one fragment, no delay, no codec and keep 0, this is DiLoCo. A delay needs
-    memory for D more floats, and so does a codec.
+    Q is the codec `wire`, which quantizes or sparsifies. Its error e is added to the next message
+    (error feedback). With one fragment, no delay, no codec and keep 0, this is DiLoCo. A delay
+    needs memory for D more floats, and so does a codec.
 
     With `neighbours`, workers exchange models along the topology, and each has its own phi. The
     outer optimizer then gets W theta_p in place of the average. With heavy-ball momentum this is
@@ -124,9 +124,11 @@ class OuterSteps(StepRule):
         self._may_begin_early = delay - 1 > (self._sums_after if scatters else 0)
 
     def is_local(self, step: int) -> bool:
+        """Return whether no fragment of the model is due to be sent or processed at `step`."""
         return not any(self._fragment(step, lag) is not None for lag, _ in self._actions)
 
     def start(self, replica: Replica) -> None:
+        """Create the outer optimizer's state, and the tensors for error feedback and delays."""
         in_host_memory = torch.device(replica.outer_device).type == "cpu" and not replica.x.is_cpu
         if in_host_memory and self._may_begin_early:  # overlap the outer step with GPU training
             self._actions = (self.delay - 1, self._begin_outer_step), *self._exchanges
@@ -137,6 +139,7 @@ class OuterSteps(StepRule):
             replica.state["sent"].copy_(replica.x)
 
     def step(self, replica: Replica) -> None:
+        """Take a local step, then send, reduce or merge the model fragments that are due."""
         replica.local_step()
         replica.record(replica.x)
         for lag, act in self._actions:
@@ -147,12 +150,12 @@ class OuterSteps(StepRule):
                 act(replica, fragment)
 
     def _fragment(self, step: int, lag: int) -> int | None:
-        """Return the fragment whose turn was `lag` steps before `step`, or None."""
+        """Return the index of the model fragment sent `lag` steps before `step`, or None."""
         turn, rest = divmod(step + 1 - lag, self._every)
         return None if rest or turn < 1 else (turn - 1) % self.fragments
 
     def _places(self, replica: Replica, fragment: int) -> tuple[Any, slice]:
-        """Return the index that selects `fragment` from a tensor [..., D]."""
+        """Return the index `(..., slice)` that selects part number `fragment` of the flat model."""
         return ..., cut_evenly(replica.x.shape[-1], self.fragments)[fragment]
 
     def _outer_state(self, replica: Replica, fragment: int) -> dict[str, Tensor]:
@@ -164,7 +167,10 @@ class OuterSteps(StepRule):
         }
 
     def _send(self, replica: Replica, fragment: int) -> None:
-        """Start sending the pseudo-gradient of `fragment`, or its parameters to neighbours."""
+        """Start sending the pseudo-gradient of part number `fragment` of the model.
+
+        If workers average with neighbours, the outer optimizer's `message` is sent instead.
+        """
         places, state = self._places(replica, fragment), replica.state
         local, outer = replica.x[places], self._outer_state(replica, fragment)
         if self._neighbours:
@@ -187,10 +193,12 @@ class OuterSteps(StepRule):
             state["sent"][places] = sent if encoded is None else encoded.decoded
 
     def _start(self, replica: Replica, fragment: int, sent: Tensor, step: int) -> Encoded | None:
-        """Start averaging the tensor `sent` over all workers, or over the neighbours at `step`.
+        """Start averaging `sent`, the message for a model fragment, and store the pending exchange.
+
+        The average is over all workers, or over the neighbours at `step` if the method gossips.
 
         Returns:
-            The encoded pseudo-gradient if there is one, for error feedback. Otherwise None.
+            The encoded pseudo-gradient, for error feedback. None with gossip or without a codec.
         """
         comm, wire = replica.comm, self.wire
         if self._neighbours:
@@ -211,18 +219,19 @@ class OuterSteps(StepRule):
     def _start_encoded(
         self, replica: Replica, fragment: int, message: Tensor, start: Start, step: int
     ) -> None:
-        """Start an exchange of an encoded message, and keep the message for checkpoints.
+        """Call `start(message, step)`, a scatter or gather, and store the pending exchange.
 
-        Encoding the decoded values again would not reproduce it: the scale may round differently.
+        If merges are delayed, the encoded `message` of this fragment is also kept for checkpoints.
         """
         replica.in_flight[fragment] = start(message, step)
         if self.delay:
+            # Encoding the decoded values again could give other bytes, because scales are rounded.
             replica.state[f"message_{fragment}"] = message
 
     def _start_again(self, replica: Replica, fragment: int, lag: int) -> None:
         """Restart the exchange of `fragment` after loading a checkpoint or a change of workers.
 
-        `lag` is the number of steps since the fragment's turn.
+        `lag` is the number of steps since this fragment of the model was first sent.
         """
         message = replica.state.get(f"message_{fragment}")
         comm = replica.comm
@@ -237,7 +246,11 @@ class OuterSteps(StepRule):
             self._sum(replica, fragment)
 
     def _sum(self, replica: Replica, fragment: int) -> None:
-        """Average this worker's piece of all encoded messages, and send the mean to all workers."""
+        """Run the second half of the compressed all-reduce of a model fragment.
+
+        This worker averages the pieces that it has received, and starts sending the encoded mean to
+        all workers. Does nothing with neighbours, with a sparse codec, or without a codec.
+        """
         wire = self.wire
         if self._neighbours or wire is None or wire.sparse:
             return
@@ -254,7 +267,7 @@ class OuterSteps(StepRule):
         self._start_encoded(replica, fragment, encoded.message, gather, replica.step)
 
     def _begin_outer_step(self, replica: Replica, fragment: int) -> None:
-        """Start the outer step of `fragment` in a CPU thread. `_merge` waits for the result."""
+        """Wait for the average of a model fragment, and start its outer step in a CPU thread."""
         if fragment not in replica.in_flight:  # after loading a checkpoint; `_merge` restarts it
             return
         average = self._average(replica, fragment)
@@ -281,7 +294,10 @@ class OuterSteps(StepRule):
             replica.average_buffers(lambda buffers: buffers.copy_(mixed(buffers, replica.step)))
 
     def _average(self, replica: Replica, fragment: int) -> Tensor:
-        """Wait for the mean pseudo-gradient of `fragment`, or the neighbours' mean model."""
+        """Wait for the exchange of a model fragment, and return the decoded mean pseudo-gradient.
+
+        If workers average with neighbours, the result is the mean of their models instead.
+        """
         mean, wire = replica.in_flight.pop(fragment)(), self.wire
         if replica.comm.failure is not None or self._neighbours or wire is None:
             return mean
@@ -292,7 +308,10 @@ class OuterSteps(StepRule):
         return pieces.flatten(-2)[..., : local.shape[-1]]
 
     def _outer_step(self, replica: Replica) -> TakeStep:
-        """Return a function that takes an outer step with the current settings, in any thread."""
+        """Return a function `(average, outer state) -> new outer model` that takes an outer step.
+
+        It captures the current learning rate, so it can run later in another thread.
+        """
         lr, threads = replica.common_lr, replica.outer_threads
 
         def take(average: Tensor, outer: dict[str, Tensor]) -> Tensor:
@@ -307,8 +326,9 @@ class OuterSteps(StepRule):
 class BegunStep:
     """An outer step that runs in a background thread. Calling it waits for the new outer model.
 
-    The thread works on a copy of the state. So a checkpoint that is saved before the call holds the
-    state from before the step, and the step is repeated after loading.
+    The thread runs `take(average, outer)` on a copy of the outer optimizer's state `outer`. A
+    checkpoint that is saved before the call therefore holds the state from before the step, and the
+    step is repeated after loading.
     """
 
     def __init__(self, take: TakeStep, average: Tensor, outer: dict[str, Tensor]):
@@ -318,10 +338,12 @@ class BegunStep:
         thread.shutdown(wait=False)
 
     def _take(self, take: TakeStep, average: Tensor) -> tuple[Tensor, dict[str, Tensor]]:
+        """Run the outer step `take` on a copy of the state. Return the new model and state."""
         copies = {name: tensor.clone() for name, tensor in self._outer.items()}
         return take(average, copies), copies
 
     def __call__(self) -> Tensor:
+        """Wait for the background outer step, store its new state, and return the outer model."""
         new, outer = self._taken.result()
         for name, tensor in outer.items():
             self._outer[name].copy_(tensor)

@@ -29,6 +29,7 @@ class Parallel(StepRule):
     takes_weights = True
 
     def step(self, replica: Replica) -> None:
+        """Take an optimizer step with the mean gradient of all workers, and average the buffers."""
         replica.descend(replica.mean_gradient())
         replica.average_buffers(replica.mean_)
         replica.average()
@@ -51,6 +52,7 @@ class QuantizedParallel(Parallel):
         self.bits: Bits = bits
 
     def average_gradient_(self, replica: Replica, gradient: Tensor) -> None:
+        """Replace `gradient` by the mean of all workers' quantized gradients, in place."""
         comm = replica.comm
         if comm.n == 1 or not gradient.numel():
             return

@@ -60,6 +60,10 @@ class PrimalAveraging(StepRule):
             self.sends = "D to each neighbour"
 
     def step(self, replica: Replica) -> None:
+        """Take a gossip step on the fast model, then update its moving average `replica.x`.
+
+        If `pause` is set, every `pause`-th step only updates and exchanges the moving average.
+        """
         x, state, lr = replica.x, replica.state, replica.lr
         number = replica.step + 1
         y = state.setdefault("fast_model", x.clone())

@@ -35,6 +35,7 @@ class ProxSkip(StepRule):
         self.probability = probability
 
     def step(self, replica: Replica) -> None:
+        """Step with a drift-corrected gradient. At a global average, update the correction."""
         replica.local_step(correction_of(replica))
         if replica.averaging is Averaging.EVERYONE:
             average_and_correct(replica, replica.x.new_tensor(replica.lr / self.probability))

@@ -29,6 +29,7 @@ class PushSum(StepRule):
     survives = frozenset({"lost"})  # a late message would count twice
 
     def step(self, replica: Replica) -> None:
+        """Take a local step, mix the weighted models and the weights, and divide the two."""
         z = replica.x
         weight = replica.state.setdefault("weight", z.new_ones(*z.shape[:-1], 1))
         local_step = replica.start_local_step()

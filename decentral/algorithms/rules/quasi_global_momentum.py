@@ -32,6 +32,7 @@ class QuasiGlobalMomentum(StepRule):
         self.beta, self.mu = beta, mu
 
     def step(self, replica: Replica) -> None:
+        """Step with momentum, average, and update the momentum from the model's total change."""
         before, lr = replica.x.clone(), replica.lr
         momentum = replica.state.setdefault("momentum", torch.zeros_like(before))
         replica.descend(self.beta * momentum + replica.gradient())

@@ -32,6 +32,7 @@ class Relay(StepRule):
     survives = frozenset()  # each message depends on all earlier messages
 
     def step(self, replica: Replica) -> None:
+        """Take a local step, relay sums of models along the tree, and average what has arrived."""
         x, state, comm = replica.x, replica.state, replica.comm
         replica.local_step()
         if replica.averaging is not Averaging.NEIGHBOURS:

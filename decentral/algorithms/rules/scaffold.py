@@ -55,12 +55,14 @@ class Scaffold(StepRule):
             self.remembers += ("last_average",)
 
     def start(self, replica: Replica) -> None:
+        """Initialize the round's sum of learning rates, and store the initial model if needed."""
         x = replica.x
         replica.state["lr_sum"] = x.new_zeros(*x.shape[:-1], 1, dtype=accumulation_dtype(x.dtype))
         if self.server_lr != 1 or replica.activity() is not None:
             replica.state["last_average"] = x.clone()
 
     def step(self, replica: Replica) -> None:
+        """Step with a drift-corrected gradient. At a global average, update the correction."""
         lr_sum = replica.state["lr_sum"]
         replica.local_step(correction_of(replica))
         lr_sum += replica.lr
@@ -80,7 +82,8 @@ class Scaffold(StepRule):
 def _average_drawn_and_correct(replica: Replica, lr_sum: Tensor, is_drawn: Tensor) -> None:
     """Average the models and update the corrections after a round with partial participation.
 
-    `is_drawn`, bool [..., 1], marks the workers that have trained.
+    `lr_sum` is the sum of the round's learning rates. `is_drawn`, bool [..., 1], marks the workers
+    that have trained in the round.
     """
     x, state, correction = replica.x, replica.state, correction_of(replica)
     if "control" not in state:
@@ -100,7 +103,10 @@ def _average_drawn_and_correct(replica: Replica, lr_sum: Tensor, is_drawn: Tenso
 
 
 def correction_of(replica: Replica) -> Tensor:
-    """Return SCAFFOLD's correction c, [..., D], which is reset to 0 when workers leave or join."""
+    """Return the correction that SCAFFOLD adds to the gradient, [..., D], initially zero.
+
+    It is reset to zero when workers leave or join.
+    """
     if "correction" not in replica.state:
         replica.state["correction"] = torch.zeros_like(replica.x)
     return replica.state["correction"]

@@ -41,6 +41,7 @@ class ZerothOrder(StepRule):
         self.evaluations = 2 * directions
 
     def step(self, replica: Replica) -> None:
+        """Estimate the mean gradient by finite differences along random directions, and step."""
         x, before = replica.x, replica.x.clone()
         slopes, losses = [], []
         for r in range(self.directions):
@@ -62,6 +63,6 @@ class ZerothOrder(StepRule):
         replica.average()
 
     def direction(self, replica: Replica, r: int) -> Tensor:
-        """Return the random direction u_r of this step, [D], which is the same on all workers."""
+        """Return this step's `r`-th random direction, [D], which is the same on all workers."""
         x = replica.x
         return normal(hash64(replica.shared_key(), r), x.shape[-1], x.dtype)
