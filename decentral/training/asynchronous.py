@@ -36,7 +36,7 @@ class AsynchronousRule(Rule):
     busy, if there is one."""
 
     def prepared(self, matchings: Matchings) -> "AsynchronousRule":
-        """Return the rule with the options filled in that depend on `matchings`."""
+        """Return the rule with defaults that depend on how workers pair up. By default, `self`."""
         return self
 
     def state(self, x: Tensor) -> dict[str, Tensor]:
@@ -114,15 +114,18 @@ class Settings:
         return float(self.at(step)[0]["lr"])
 
     def _current_groups(self) -> list[dict[str, Any]]:
+        """Return a copy of each parameter group's current hyperparameters."""
         groups = self._optimizer.param_groups
         return [{k: v for k, v in group.items() if k != "params"} for group in groups]
 
 
 class AsynchronousReplica:
-    """The base class for all workers of the simulator, [n, D], or one worker of a cluster, [D].
+    """The base class for the workers of an asynchronous method.
 
-    `x` and `buffers` hold the models. The gradient object has a separate copy of them, because a
-    model may change while its gradient is computed.
+    It holds all workers of the simulator, [n, D], or one worker of a cluster, [D]. `x` and
+    `buffers` are the models. The `gradient` object has a separate copy of them, because a model may
+    change while its gradient is computed. `watches_drift` measures the distance from the last
+    global average. `loss_scale` is a weight per worker that scales its optimizer steps.
     """
 
     def __init__(
@@ -194,9 +197,10 @@ class AsynchronousReplica:
         finished[worker] += 1
 
     def meet(self, own: OwnModel, difference: Tensor, time: float) -> None:
-        """Average through the rule, given the `difference` between two workers' messages.
+        """Average the model `own` with a neighbour's, at the logical `time`.
 
-        Non-finite elements of the difference count as 0, so each worker keeps its value there.
+        `difference` is the neighbour's parameters and averaged buffers minus this worker's. Its
+        non-finite elements count as 0.
         """
         difference = difference.nan_to_num(0.0, 0.0, 0.0)
         x, buffers = difference.split([len(own.x), self._shared])
@@ -208,7 +212,7 @@ class AsynchronousReplica:
         return torch.cat([own.x, own.buffers[: self._shared]])
 
     def report(self, segment: Segment) -> Report:
-        """Take the global average of `segment`, if it has one, and return the measurements."""
+        """Finish a range of steps: take its global average, if any, and return its measurements."""
         self.step = segment.stop
         self._measured.choose(segment, last=True)
         if segment.record or segment.global_average:
@@ -283,6 +287,7 @@ class StackedReplicas(AsynchronousReplica):
         self._before = self.buffers.clone()  # the buffers at the start of these gradients
 
     def run(self, segment: Segment) -> Report:
+        """Simulate the gradient and exchange events of `segment`, and return the measurements."""
         with torch.no_grad():
             for event in segment.async_events:
                 if event.kind == "start":
@@ -294,7 +299,10 @@ class StackedReplicas(AsynchronousReplica):
         return self.report(segment)
 
     def exchange(self, event: AsyncEvent) -> None:
-        """Start ("meet") or complete ("part") an exchange between two workers."""
+        """Simulate the start or the end of an exchange between two workers.
+
+        A "meet" event stores the difference of their models. A "part" event averages with it.
+        """
         _, worker, other, time, _ = event
         own = self._local_models[worker]
         if event.kind == "meet":
@@ -306,12 +314,14 @@ class StackedReplicas(AsynchronousReplica):
         self.meet(self._local_models[other], -difference, time)
 
     def _begin(self, worker: int) -> None:
+        """Start a gradient of `worker`: copy its current model, and queue the computation."""
         own, gradient = self._local_models[worker], self._gradient
         gradient.parameters[worker] = own.x
         gradient.buffers[worker] = self._before[worker] = own.buffers
         self._waiting.append(worker)
 
     def _finish(self, event: AsyncEvent) -> None:
+        """Apply the gradient of `event.worker`. If it is still queued, compute the queue first."""
         gradient, worker = self._gradient, event.worker
         if worker in self._waiting:
             losses = gradient.for_workers(self._waiting, self._finished[self._waiting].tolist())

@@ -29,11 +29,13 @@ class BufferAverages:
         self._initial = first.clone() if self._is_mask.any() else None
 
     def message(self, buffers: Tensor) -> Tensor:
-        """Return the message for `buffers`: a new tensor in which masks are replaced by 0."""
+        """Return a copy of `buffers` to send, with masks (constants such as -inf) replaced by 0."""
         return torch.where(self._masks(buffers), 0, buffers)
 
     def result(self, buffers: Tensor, averaged: Tensor, n: int) -> Tensor:
-        """Return the new value of `buffers`, given the average of the messages of `n` workers.
+        """Return the new value of `buffers`, given `averaged`, the mean of `n` workers' messages.
+
+        Masks (constants such as -inf) and values that are equal on all workers stay unchanged.
 
         Raises:
             UserError: If a value is still a mask on this worker, but no longer on another one.
@@ -48,16 +50,16 @@ class BufferAverages:
         return torch.where(masks | _equal_on_all_workers(buffers, averaged, n), buffers, averaged)
 
     def average(self, buffers: Tensor, mean: Mean, n: int) -> Tensor:
-        """Return the new value of `buffers` after averaging with `mean` over `n` workers."""
+        """Return the average of `buffers` over `n` workers, using the collective `mean`."""
         if not buffers.numel():
             return buffers
         return self.result(buffers, mean(self.message(buffers)), n)
 
     def mean(self, buffers: Tensor, mean: Mean, n: int) -> Tensor:
-        """Average like `average`, for a global mean whose traffic is not counted.
+        """Return the mean of `buffers` over `n` workers, ignoring masks (constants such as -inf).
 
-        Such a mean can afford a second message, which is used to exclude, for each value, the
-        workers on which it is still a mask.
+        Each element is averaged over the workers on which it is not a mask. This can take two calls
+        of the collective `mean`, so use it only where traffic is not counted.
         """
         if self._initial is None:
             return self.average(buffers, mean, n)
@@ -68,7 +70,10 @@ class BufferAverages:
         )
 
     def _masks(self, buffers: Tensor) -> Tensor:
-        """Return which values are masks, as a bool tensor that broadcasts against `buffers`."""
+        """Return which elements still hold a non-finite or huge initial value, such as -inf.
+
+        The result is a bool tensor that broadcasts against `buffers`.
+        """
         if self._initial is None:
             return buffers.new_zeros((), dtype=torch.bool)
         return self._is_mask & (
@@ -87,10 +92,10 @@ def with_change(now: Tensor, before: Tensor, after: Tensor) -> Tensor:
 
 
 def _equal_on_all_workers(buffers: Tensor, averaged: Tensor, n: int) -> Tensor:
-    """Return which values are equal on all workers.
+    """Return which elements of `buffers` are equal on all `n` workers, as a bool tensor.
 
-    The simulator compares them directly. A single worker infers equality if the average differs
-    from its local value by no more than the rounding error of a sum of `n` terms.
+    The simulator compares the workers directly. A single worker infers equality if the mean,
+    `averaged`, differs from its local value by no more than the rounding error of the sum.
     """
     if buffers.dim() > 1:
         return (buffers == buffers[:1]).all(dim=0)

@@ -41,7 +41,7 @@ class Layout:
         return next(name for name, stop in zip(self.shapes, stops, strict=True) if place < stop)
 
     def sizes(self, start: int, stop: int) -> list[int]:
-        """Return the number of elements of each tensor in [start, stop), omitting zeros."""
+        """Cut the index range [start, stop) at tensor boundaries, and return the parts' sizes."""
         ends = itertools.accumulate(map(math.prod, self.shapes.values()))
         cuts = [start, *(end for end in ends if start < end < stop), stop]
         return [after - before for before, after in itertools.pairwise(cuts) if before < after]
@@ -113,7 +113,10 @@ class FlatModel:
         return {n: b for n, b in self.module.named_buffers() if not b.is_floating_point()}
 
     def assigned_buffers(self, given: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """Return the buffers that a forward pass has assigned in place of the `given` ones."""
+        """Return the module's buffers that are no longer the tensor objects in `given`, by name.
+
+        This detects assignments such as `self.buffer = new` in a forward pass.
+        """
         current = {name: self.module.get_buffer(name) for name in given}
         return {name: buffer for name, buffer in current.items() if buffer is not given[name]}
 
@@ -129,11 +132,11 @@ class FlatModel:
         return copied
 
     def sum_shards(self, values: Tensor) -> Tensor:
-        """Sum `values` over the processes that share the model. This class has only one process."""
+        """Return `values` unchanged. A sharded subclass sums them over the model's processes."""
         return values
 
     def state_dict(self, x: Tensor, buffers: Tensor, counters: dict[str, Tensor]) -> dict[str, Any]:
-        """Return the module's state_dict on the CPU, filled with the given values."""
+        """Build a CPU state_dict from the flat parameters `x`, `buffers` and `counters`."""
         views = self.parameters.views(x) | self.buffers.views(buffers) | counters
         named = *self.module.named_parameters(), *self.module.named_buffers()
         tied = {id(tensor): views[name] for name, tensor in named if name in views}
@@ -150,9 +153,10 @@ def trained_parts(module: nn.Module) -> dict[str, Tensor]:
 
 
 def _slots(module: nn.Module) -> dict[str, str]:
-    """Map each attribute of `_Caller` that holds a parameter or buffer to that tensor's first name.
+    """Map every attribute path of a parameter or buffer to that tensor's canonical name.
 
-    Layers may share a tensor. A layer that occurs several times in the module counts once.
+    Paths have the prefix `module.`. All paths of a tied tensor map to its first name. A layer that
+    occurs several times in the module counts once.
     """
     names = {id(t): name for name, t in (*module.named_parameters(), *module.named_buffers())}
     return {
@@ -164,13 +168,14 @@ def _slots(module: nn.Module) -> dict[str, str]:
 
 
 class _Caller(nn.Module):
-    """Lets functional_call replace the tensors of `module` while any function of it runs."""
+    """Wraps `module`, so that `functional_call` can run any function of it, not only `forward`."""
 
     def __init__(self, module: nn.Module):
         super().__init__()
         self.module = module
 
     def forward(self, function: Callable[[nn.Module], T]) -> T:
+        """Return `function(self.module)`."""
         return function(self.module)
 
 
@@ -181,6 +186,7 @@ def local(tensor: Tensor) -> Tensor:
 
 
 def _shard(tensor: Tensor) -> Tensor:
+    """Return the local shard of a DTensor, or a plain tensor itself."""
     # Only a DTensor has this attribute. Importing DTensor for isinstance takes over a second.
     shard = getattr(tensor, "_local_tensor", None)
     return tensor if shard is None else shard

@@ -19,12 +19,10 @@ from decentral.training.measurements import squared_norm
 
 
 def lower_precision(autocast: str | None, device: str) -> torch.autocast:
-    """Return an autocast context for the dtype named `autocast`, disabled if that is None.
-
-    The cache of converted weights is off. It would work only for a single worker, and it sums the
-    gradients of a shared weight in a different order, so the engines would round differently.
-    """
+    """Return an autocast context for the dtype named `autocast`, disabled if that is None."""
     dtype = None if autocast is None else getattr(torch, autocast)
+    # The cache of converted weights would work only for a single worker. It also sums the gradients
+    # of a shared weight in a different order, so the engines would round differently.
     return torch.autocast(device, dtype, enabled=dtype is not None, cache_enabled=False)
 
 
@@ -64,7 +62,11 @@ def average_and_clip(
     clip_norm: float | None,
     sum_shards: Callable[[Tensor], Tensor] | None = None,
 ) -> Tensor:
-    """Turn a sum of gradients into their clipped mean, in place, and return the mean loss."""
+    """Average and clip an accumulated `gradient` in place, and return the mean of `losses`.
+
+    `losses` has one entry per micro-batch. `clip_norm` is the maximum norm, or None. `sum_shards`
+    sums a value over all processes, if the gradient is sharded.
+    """
     if len(losses) > 1:
         gradient.div_(len(losses))
     if clip_norm is not None:

@@ -46,7 +46,10 @@ class GradientOfSome(Gradient, Protocol):
     """The gradient of stacked workers that are at different steps."""
 
     def for_workers(self, rows: Sequence[int], steps: Sequence[int]) -> Tensor:
-        """Compute only `rows` of `value`, each at its step in `steps`, and return their losses."""
+        """Compute the gradients of the workers `rows` only, and return their losses.
+
+        Worker `rows[i]` uses its batch of step `steps[i]`. The gradients are stored in `value`.
+        """
         ...
 
 
@@ -72,7 +75,10 @@ class Outer:
         return self
 
     def for_matrices(self, places: Sequence[tuple[slice, torch.Size]]) -> "Outer":
-        """Return the optimizer configured for hidden matrices with these slices and shapes."""
+        """Return the optimizer configured for a model's hidden weight matrices.
+
+        `places` holds each matrix's slice in the flat parameters, and its shape.
+        """
         return self
 
     def start(self, x: Tensor, fragments: int = 1) -> dict[str, Tensor]:
@@ -104,10 +110,10 @@ class Outer:
     def apply(
         self, average: Tensor, state: dict[str, Tensor], lr: float, threads: int | None = None
     ) -> Tensor:
-        """Run `step` on the device of the state, with `threads` threads, and return the next model.
+        """Take an outer step from the global `average`, and return the next model.
 
-        If `average` has the device and dtype of the outer model, it is updated in place and
-        returned.
+        The step runs on the device of `state`, with `threads` CPU threads. `lr` is the local
+        learning rate. `average` is updated in place if it has the outer model's device and dtype.
         """
         new = average.to(state["outer_model"])
         with host_threads(threads):

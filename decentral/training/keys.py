@@ -23,5 +23,5 @@ class Keys(NamedTuple):
 
     @classmethod
     def from_seed(cls, seed: int, workers: Tensor) -> "Keys":
-        """Derive the keys of `workers`, int64 [...], on their device."""
+        """Derive a random key for each worker id in `workers`, and a shared key, from `seed`."""
         return cls(hash64(_METHODS, seed, workers), hash64(_SHARED, seed).to(workers.device))

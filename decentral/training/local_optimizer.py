@@ -78,6 +78,10 @@ class LocalOptimizer:
     def _start_plain_step(
         self, step: int, comm: Comm, correction: Tensor | None
     ) -> Callable[[], None]:
+        """Compute the gradient, and return a function that takes the optimizer step.
+
+        `correction`, if given, is added to the gradient.
+        """
         self.passes.compute_gradient(step, comm)
         if correction is None:
             return self.optimizer.step
@@ -86,7 +90,10 @@ class LocalOptimizer:
     def _start_stacked_step(
         self, step: int, comm: Comm, correction: Tensor | None, skips: Tensor
     ) -> Callable[[], None]:
-        """Start the step of stacked workers, leaving those in `skips`, bool [n], unchanged."""
+        """Compute all simulated workers' gradients, and return a function that steps them.
+
+        Workers marked in `skips`, bool [n], stay unchanged. `correction` is added to the gradient.
+        """
         taken = self._step_counts()
         trains = ~skips
         if _can_step_together(self.optimizer, taken, trains):
@@ -109,7 +116,10 @@ class LocalOptimizer:
         return finish
 
     def _start_skipped_step(self, step: int, comm: Comm, skips: Tensor) -> Callable[[], None]:
-        """Start a step in which a single worker does not train."""
+        """Record a zero loss for a worker that skips `step`, and return a stand-in for its step.
+
+        The returned function does nothing, except that it creates the optimizer's state in step 0.
+        """
         self.passes.count(torch.zeros_like(skips, dtype=self._x.dtype), step, comm)
         if step > 0:
             return lambda: None
@@ -126,7 +136,7 @@ class LocalOptimizer:
         return create_state
 
     def _step_counts(self) -> Tensor:
-        """Return `steps_taken`, initializing it from the optimizer's counter on first use."""
+        """Return the number of optimizer steps that each worker has taken, int64 [...]."""
         if self.steps_taken is None:
             taken = _steps_taken(self.optimizer)
             self.steps_taken = torch.full(self._x.shape[:-1], taken, device=self._x.device)
@@ -209,9 +219,10 @@ def _step_each(
 
 
 def _can_step_together(optimizer: Optimizer, counts: Tensor, trains: Tensor) -> bool:
-    """Return whether one step of `optimizer` is right for all workers that train.
+    """Return whether a single `optimizer.step()` is correct for all simulated workers that train.
 
-    The arguments are those of `_step_each`.
+    `counts` holds the number of steps that each worker has taken, which matters for Adam's bias
+    correction, for example. `trains`, bool [n], marks the workers that take this step.
     """
     if not counts.any() or not any(optimizer.state.values()):
         return True
@@ -219,10 +230,10 @@ def _can_step_together(optimizer: Optimizer, counts: Tensor, trains: Tensor) -> 
 
 
 def _forget_blank_state(optimizer: Optimizer) -> None:
-    """Drop the zeros that stand in for the state of a worker that has not trained yet.
+    """Clear the placeholder optimizer state of a worker that is about to take its first step.
 
-    An optimizer without a step counter recognizes its first step by the missing state: SGD then
-    applies no dampening.
+    Only states without a step counter are cleared. SGD, for example, recognizes its first step by
+    the missing state, and then applies no dampening.
     """
     for state in optimizer.state.values():
         if "step" not in state:
@@ -230,4 +241,5 @@ def _forget_blank_state(optimizer: Optimizer) -> None:
 
 
 def _has_counter(optimizer: Optimizer) -> bool:
+    """Return whether the optimizer's state has a `step` counter, as Adam's does."""
     return any("step" in state for state in optimizer.state.values())

@@ -15,9 +15,10 @@ CHECK_EVERY = 32  # steps between two checks for non-finite losses
 
 
 class Measurements:
-    """The measurements of a replica during a segment. Tensors have one element per worker, [...].
+    """Collects a replica's losses, norms and distances over a segment (a range of steps).
 
-    The `wants_*` flags select what to measure in the current step.
+    Results have one element per worker of the parameters `x`, [..., D]. The `wants_*` flags select
+    what to measure in the current step.
     """
 
     def __init__(self, x: Tensor):
@@ -33,19 +34,23 @@ class Measurements:
         self._recent: deque[tuple[int, Tensor]] = deque(maxlen=CHECK_EVERY)  # steps and losses
 
     def reset(self) -> None:
-        """Start a new segment."""
+        """Clear the accumulated losses and measurements, before a new range of steps."""
         self._loss.zero_()
         self._not_finite_at.fill(math.inf)
         self.deviation = self.drift = self.moved = self.gradient_square = None
 
     def choose(self, segment: Segment, last: bool) -> None:
-        """Set the `wants_*` flags for a step. `last` says whether the step ends `segment`."""
+        """Select what to measure in the current step, by setting the `wants_*` flags.
+
+        The measurements that `segment` requests are taken only in its `last` step.
+        """
         self.wants_distances = last and segment.record
         self.wants_drift = last and segment.drift
         self.wants_movement = last and segment.watch
         self.wants_gradient_norm = last and (segment.watch or segment.measure)
 
     def add_losses(self, step: int, losses: Tensor) -> None:
+        """Add each worker's loss at `step` to its running sum."""
         self._loss += losses
         self._recent.append((step, losses))
         self._last = losses
@@ -55,7 +60,7 @@ class Measurements:
         self._loss += self._last
 
     def add_loss_of(self, worker: int, step: int, loss: Tensor) -> None:
-        """Add the loss of one asynchronous worker at its local `step`."""
+        """Add `loss` to one asynchronous worker's running sum. `step` is its own step count."""
         self._loss.view(-1)[worker] += loss
         if not loss.isfinite():
             self._not_finite_at[worker] = min(self._not_finite_at[worker], step)
@@ -63,9 +68,10 @@ class Measurements:
     def add_distances(
         self, x: Tensor, mean: Tensor, anchor: Tensor | None, activity: Tensor | None = None
     ) -> None:
-        """Measure the squared distances of `x` from the mean over all workers and from `anchor`.
+        """Record each worker's squared distance from the `mean` model, and from `anchor`.
 
-        `activity` (see `Weighting.activity`) excludes idle workers from the consensus distance.
+        `anchor` is the model after the last global average, and is used only if drift is measured.
+        `activity` weights the distances from the mean, and is 0 for idle workers.
         """
         self.deviation = squared_distance(x, mean)
         if activity is not None:
@@ -74,7 +80,7 @@ class Measurements:
             self.drift = squared_distance(x, anchor)
 
     def check_losses(self) -> np.ndarray:
-        """Note each worker's first non-finite loss, and return its sum of losses in this segment.
+        """Return each worker's sum of losses, and record the first step with a non-finite loss.
 
         This synchronizes with the GPU, so it is not called in every step.
         """
@@ -88,7 +94,7 @@ class Measurements:
         return total
 
     def report(self, **others: Any) -> Report:
-        """Return the segment's report. `others` supplies the fields that are not measured here."""
+        """Return a `Report` of the measurements since `reset`, with the extra fields `others`."""
         return Report(
             loss=self.check_losses(),
             not_finite_at=self._not_finite_at.copy(),
@@ -110,7 +116,10 @@ def mean_of_finite(values: np.ndarray) -> float:
 
 
 def consensus_distance(deviation: np.ndarray) -> float:
-    """Return sqrt((1/n) sum_i ||x_i - xbar||^2) from the squared distances (Kong et al. 2021)."""
+    """Return the root mean square distance of the workers' models from their mean.
+
+    `deviation` holds each worker's squared distance ||x_i - xbar||^2 (Kong et al. 2021).
+    """
     return math.sqrt(mean_of_finite(deviation))
 
 
@@ -130,6 +139,7 @@ def squared_distance(x: Tensor, other: Tensor) -> Tensor:
 
 
 def _squared_length(x: Tensor) -> Tensor:
+    """Return ||x||^2 over the last axis. The norm is taken in x's dtype, and squared in float64."""
     return torch.linalg.vector_norm(x, dim=-1).double().square_()
 
 

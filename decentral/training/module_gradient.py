@@ -74,14 +74,17 @@ class ModuleGradient:
 
     @sampler.setter
     def sampler(self, sampler: Sampler) -> None:
+        """Replace the sampler, and create a new batch reader for it."""
         self._sampler = sampler
         self._read = Reader(self._task.train, sampler, self._readers, self._model.device != "cpu")
 
     def __call__(self, step: int) -> Tensor:
+        """Compute the gradient for `step` into `value`, time the work, and return the loss."""
         with self.stopwatch, self._slowed(step):
             return self._gradient(step)
 
     def _gradient(self, step: int) -> Tensor:
+        """Store the mean gradient of `step`'s micro-batches in `value`, and return the loss."""
         self.parameters.grad = self.value
         self.value.zero_()
         losses = []
@@ -104,6 +107,7 @@ class ModuleGradient:
         return average_and_clip(losses, self.value, self._clip_norm, self._model.sum_shards)
 
     def losses(self, step: int) -> Tensor:
+        """Return the mean loss over the micro-batches of `step`, without computing a gradient."""
         with self.stopwatch, self._slowed(step), torch.no_grad():
             self._module.load(self._views)
             losses = [self._loss(micro) for micro in self.batches.of(step)]
@@ -126,5 +130,6 @@ class ModuleGradient:
         return time.perf_counter()
 
     def _loss(self, micro: int) -> Tensor:
+        """Read the micro-batch with index `micro`, and return the model's loss on it."""
         batch = self._model.cast(self._read(micro))
         return self._module.loss([part[0] for part in batch], self.sampler.seed(micro))

@@ -44,7 +44,7 @@ class ModulePass:
         self.tensors: list[Tensor] = [*self.parameters, *self._buffers.values()]
 
     def load(self, values: Sequence[Tensor]) -> None:
-        """Copy values into the module, and discard its gradients."""
+        """Copy `values` into the module's parameters and then buffers, and clear its gradients."""
         copy_tensors(values, self.tensors[: len(values)])
         for parameter in self.parameters:
             parameter.grad = None
@@ -56,7 +56,9 @@ class ModulePass:
             return self._task.compute(self._forward, batch)[0]
 
     def store(self, places: Sequence[Tensor]) -> None:
-        """Copy the module's values to `places`, including parameters, which a pass may modify.
+        """Copy the module's parameters and then its buffers into the tensors `places`.
+
+        Parameters are included because a forward pass may modify them.
 
         Raises:
             UserError: If a buffer in the module's state_dict has changed its shape.
@@ -78,9 +80,13 @@ class ModulePass:
         copy_tensors(self.tensors[: len(places)], places)
 
     def of_row(self, models: Tensors, batch: Tensors, seed: int, differentiates: bool) -> Tensors:
-        """Run a complete pass for one worker, with the arguments and results of `StackedPass`.
+        """Run a forward pass for one simulated worker, and a backward pass if `differentiates`.
 
-        `models` is modified in place.
+        `models` holds the worker's parameters and then its buffers, and is updated in place. All
+        input and output tensors have a leading axis of size 1.
+
+        Returns:
+            A flat tuple of the loss, the buffers and, after a backward pass, the gradients.
         """
         values = [tensor[0] for tensor in models]
         self.load(values)
@@ -93,7 +99,13 @@ class ModulePass:
         return loss.detach().unsqueeze(0), *models[len(self.parameters) :], *gradients
 
     def _note_reshaped(self, name: str, is_assigned: bool) -> None:
-        """Stop tracking a resized cache, or raise UserError if the buffer must be averaged."""
+        """Mark the buffer `name`, whose shape has changed, as a cache that is no longer tracked.
+
+        `is_assigned` says whether the module has replaced the tensor, rather than resized it.
+
+        Raises:
+            UserError: If the buffer was resized in place, or is part of the state_dict.
+        """
         if name not in self.model.reshaped:
             if not is_assigned or name in self.model.module.state_dict():
                 raise UserError(

@@ -22,6 +22,9 @@ def pace_of(step_s: np.ndarray) -> tuple[float, ...]:
 
 
 def trains(pace: Sequence[float], step: int) -> np.ndarray:
-    """Return which workers train in `step`, bool [n]. In step 0, all with a positive pace do."""
+    """Return which workers train in `step`, bool [n].
+
+    `pace` is the fraction of steps in which each worker trains. Step 0 skips only a pace of 0.
+    """
     share = np.array(pace)
     return np.ceil((step + 1) * share - ROUNDING) > np.ceil(step * share - ROUNDING)

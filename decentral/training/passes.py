@@ -33,7 +33,7 @@ class Passes:
     def prepare(self, segment: Segment, step: int, activity: Tensor | None) -> None:
         """Select the measurements for `step`, and the workers that skip it.
 
-        `activity` is the result of `Weighting.activity`.
+        `activity` is a weight per worker that is 0 for idle workers, or None if all participate.
         """
         self.measured.choose(segment, step == segment.stop - 1)
         self.weights = activity
@@ -44,13 +44,14 @@ class Passes:
             self.weights = weights.to(x).reshape(x.shape[:-1])
 
     def compute_gradient(self, step: int, comm: Comm) -> None:
+        """Compute the gradient on the batch of `step`, and record its loss and its compute cost."""
         losses = self.gradient(step)
         self.count(losses if self.weights is None else losses * self.weights, step, comm)
         if self.measured.wants_gradient_norm:
             self.measured.gradient_square = squared_norm(self.gradient.value[..., self.counted])
 
     def count(self, losses: Tensor, step: int, comm: Comm) -> None:
-        """Count one pass for the clock, and record `losses` if they are the first of the step."""
+        """Charge one pass to the simulated clock, and record `losses` if the step has none yet."""
         if not self.has_loss:
             self.measured.add_losses(step, losses)
             self.has_loss = True

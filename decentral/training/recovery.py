@@ -41,7 +41,10 @@ class Repair:
         self._warned: set[int] = set()  # rows that have already caused a warning
 
     def __call__(self, replica: SynchronousReplica) -> None:
-        """Recover the workers that the last step excluded. Call this after each step."""
+        """Restore the workers that the last step's averages excluded as non-finite.
+
+        Call this after each step.
+        """
         comm = replica.comm
         if comm.left_out is None and comm.masked is None:
             return
@@ -135,7 +138,7 @@ def _state_tensors(replica: SynchronousReplica) -> list[Tensor]:
 
 
 def blank_state(replica: SynchronousReplica) -> dict[str, Any]:
-    """Return the state that a joining worker loads before it takes the mean of the others.
+    """Return a placeholder state_dict for a joining worker, which then takes the others' mean.
 
     Its tensors are on the "meta" device, so they have a shape and a dtype but no values. Only
     scalars and buffers keep their values, because a mean cannot restore integer buffers, and does
@@ -147,12 +150,12 @@ def blank_state(replica: SynchronousReplica) -> dict[str, Any]:
 
 
 def with_zeros(blank: dict[str, Any]) -> dict[str, Any]:
-    """Return a `blank_state` with its meta tensors replaced by zeros on the CPU."""
+    """Return the state_dict `blank` with its meta tensors replaced by zeros on the CPU."""
     return tree_map_only(
         Tensor, lambda t: torch.zeros_like(t, device="cpu") if t.is_meta else t, blank
     )
 
 
 def rows_of(state: dict[str, Any], rows: Tensor, n: int) -> dict[str, Any]:
-    """Select `rows`, int64 [m], from the state of `n` stacked workers."""
+    """Return the state_dict of the workers `rows`, int64 [m], out of `n` simulated workers."""
     return tree_map_only(Tensor, lambda t: t[rows] if t.dim() and len(t) == n else t, state)

@@ -107,6 +107,7 @@ class Replica:
 
     @x.setter
     def x(self, tensor: Tensor) -> None:
+        """Raise UserError unless `tensor` is the current x, which may only be modified in place."""
         if tensor is not self._x:  # `replica.x -= v` assigns the same tensor
             raise UserError(REBOUND, "algorithm")
 
@@ -117,7 +118,7 @@ class Replica:
 
     @property
     def shared_buffers(self) -> Tensor:
-        """The float buffers that are averaged: all of them, or an empty tensor [..., 0]."""
+        """The float buffers to average, [..., B]. Empty, [..., 0], if buffers stay local."""
         return self.buffers if self._options.average_buffers else self.buffers[..., :0]
 
     @property
@@ -168,7 +169,10 @@ class Replica:
         self.start_local_step(correction)()
 
     def start_local_step(self, correction: Tensor | None = None) -> Callable[[], None]:
-        """Compute the gradient at x now, and return a function that applies `local_step` later."""
+        """Compute the gradient now, and return a function that takes the optimizer step later.
+
+        `correction`, if given, is added to the gradient.
+        """
         scale = self.loss_scale
         if scale is not None and correction is not None:  # the scale applies to the gradient only
             correction = (correction / scale).to(correction.dtype)
@@ -180,12 +184,15 @@ class Replica:
     def losses(self) -> Tensor:
         """Compute the losses at x on this step's batch, [...], without a gradient.
 
-        A rule that uses no gradient calls `count` once in each step.
+        The losses are not recorded. A gradient-free rule passes them to `count` once per step.
         """
         return self.passes.gradient.losses(self.step)
 
     def count(self, losses: Tensor) -> None:
-        """Count a forward pass for the clock. The step's first `losses`, [...], are recorded."""
+        """Charge a forward pass to the simulated clock, and record `losses`, [...].
+
+        Only the first losses of each step are recorded as its training loss.
+        """
         self.passes.count(losses, self.step, self.comm)
 
     # Averages.
@@ -198,24 +205,25 @@ class Replica:
         self._start_average(self.x)()
 
     def start_average(self) -> Callable[[], None]:
-        """Start sending x, and return a function that completes `average`.
+        """Start averaging the models, and return a function that applies the result.
 
-        x must not change in between. Buffers may: b_i <- sum_j W(k)_ij b_j + (change of b_i).
+        x must not change between the two calls. Changes to the buffers in between are added to the
+        buffers' average.
         """
         return self._start_average(self.x)
 
     def mix_(self, v: Tensor) -> None:
-        """Average v in place as the schedule prescribes: v_i <- sum_j W(k)_ij v_j.
+        """Average v in place with this step's mixing matrix: v_i <- sum_j W(k)_ij v_j.
 
-        With a wire format, Q_j is v_j after rounding, and v_i <- v_i + sum_j W_ij (Q_j - Q_i),
-        which preserves the mean exactly.
+        If neighbours use a codec, the update is v_i <- v_i + sum_j W_ij (Q_j - Q_i), where Q_j is
+        v_j after encoding and decoding. This form preserves the mean exactly.
         """
         self._start_mix(v)(v)
 
     def mean_(self, v: Tensor, include_idle: bool = False) -> None:
         """Replace v by its mean over all workers, regardless of the schedule.
 
-        With `participation` it is the mean of the drawn workers, unless `include_idle` is set.
+        With partial participation, idle workers are left out unless `include_idle` is set.
         """
         if v.numel():
             self._start_mean(v, include_idle=include_idle)(v)
@@ -226,9 +234,11 @@ class Replica:
             v *= self.weighting.weights(self.step).to(v).unsqueeze(-1)
 
     def average_buffers(self, average_: Callable[[Tensor], object] | None = None) -> None:
-        """Average only the float buffers, as `mix_` does or with a function such as `mean_`.
+        """Average the model's float buffers, but not its parameters.
 
-        No wire format rounds them: it would change constants, and can make a variance negative.
+        `average_` is a function that averages a tensor in place, such as `mean_`. The default is
+        this step's mixing matrix. No codec is applied, because rounding would change constants and
+        can make a variance negative.
         """
         with self.buffer_message() as message:
             if average_ is None:
@@ -238,7 +248,10 @@ class Replica:
 
     @contextmanager
     def buffer_message(self) -> Iterator[Tensor]:
-        """Yield the buffers to send, [..., B] or [..., 0], for the block to average in place."""
+        """Yield a copy of the float buffers to average in place, and write it back on exit.
+
+        The copy is [..., B], or [..., 0] if buffers are not averaged.
+        """
         buffers = self.shared_buffers
         message = self.buffer_averages.message(buffers) if buffers.numel() else buffers
         yield message
@@ -246,7 +259,11 @@ class Replica:
             buffers.copy_(self.buffer_averages.result(buffers, message, self.comm.n))
 
     def start_change(self, v: Tensor, step: int, wire: Compressor) -> Pending:
-        """Start sending v encoded by `wire`. The result yields sum_j W(step)_ij (Q_j - Q_i)."""
+        """Start gossiping v, encoded by the codec `wire`, and return a function that waits.
+
+        That function returns the change to add to v: sum_j W(step)_ij (Q_j - Q_i), where Q_j is
+        worker j's v after encoding and decoding.
+        """
         message = wire.encode(v, self.key())
         mixed = self.comm.start_mix(message, step, lambda m: wire.decode(m, v))
         return lambda: mixed() - wire.decode(message, v)
@@ -267,9 +284,10 @@ class Replica:
         return clips is not None
 
     def record(self, x: Tensor, mean: Tensor | None = None) -> None:
-        """Record the consensus distance and the drift of x, if this step is recorded.
+        """Record the consensus distance of x and its distance from the last global average.
 
-        A rule that does not call `average` calls this after its local step, before it averages.
+        Does nothing unless this step is measured. A step rule that does not use `average` must call
+        this between its local step and its own averaging.
 
         Args:
             x: The workers' models, [..., D].
@@ -284,17 +302,29 @@ class Replica:
         self.passes.measured.add_distances(x, mean, self.anchor, self.activity())
 
     def _average_gradient_(self, gradient: Tensor) -> None:
+        """Replace `gradient` by its mean over all workers, in place."""
         self.mean_(gradient)
 
     def _start_mean(
         self, v: Tensor, counted: bool = True, of_group: bool = False, include_idle: bool = False
     ) -> PendingMean:
+        """Start averaging `v` over the workers, and return a function that waits for the mean.
+
+        Args:
+            v: The values to average.
+            counted: Whether the exchange counts in the traffic statistics.
+            of_group: Whether to average only within each group of workers.
+            include_idle: Whether to include workers that do not participate in this round.
+        """
         if self.weighting is None:
             return self.comm.start_mean(v, self.step, counted, of_group)
         return self.weighting.start_mean(self.comm, v, self.step, counted, of_group, include_idle)
 
     def _start_average(self, x: Tensor) -> Callable[[], None]:
-        """Start averaging the buffers and `x`, which is `self.x` or a copy of it."""
+        """Start averaging `x` and the buffers, and return a function that updates the model.
+
+        `x` is `self.x` or a copy. After a global average, the function also runs the outer step.
+        """
         everyone = self.averaging is Averaging.EVERYONE
         if not everyone:  # a global average records the distance itself, without a message
             self.record(x)
@@ -317,7 +347,10 @@ class Replica:
         return finish
 
     def _start_buffers(self) -> Callable[[], None]:
-        """Start averaging the buffers. Changes to them until the average completes are kept."""
+        """Start averaging the float buffers, and return a function that applies the result.
+
+        Changes made to the buffers in the meantime are added to the average.
+        """
         buffers = self.shared_buffers
         if self.averaging is Averaging.NOBODY or not buffers.numel():
             return lambda: None
@@ -333,10 +366,10 @@ class Replica:
         return finish
 
     def _start_mix(self, v: Tensor, exact: bool = False) -> Finish:
-        """Start `mix_`, without the wire format if `exact` is set.
+        """Start averaging `v` with this step's mixing matrix. `exact` bypasses the codec.
 
         Returns:
-            A function that adds the change of v to its argument, which may be v itself.
+            A function that waits, and adds (average - v) to its argument, which may be v itself.
         """
         if self.averaging is Averaging.NOBODY or not v.numel():
             return lambda target: None

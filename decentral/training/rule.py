@@ -113,7 +113,7 @@ class Rule:
         """Initialize `replica.state` before the first training step."""
 
     def is_local(self, step: int) -> bool:
-        """Return whether `step` is a purely local step, regardless of the schedule."""
+        """Return whether the rule itself skips all communication at `step`. False by default."""
         return False
 
 
@@ -125,5 +125,5 @@ class StepRule(Rule):
         raise NotImplementedError
 
     def average_gradient_(self, replica: "Replica", gradient: "Tensor") -> None:
-        """Replace `gradient`, [..., D], by its mean over all workers, for `mean_gradient`."""
+        """Replace `gradient`, [..., D], by its mean over all workers, in place."""
         replica.mean_(gradient)

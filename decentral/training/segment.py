@@ -93,7 +93,7 @@ class Segment:
     async_events: Iterable[AsyncEvent] = ()  # only for an asynchronous method in the simulator
 
     def of_workers(self, workers: Sequence[int]) -> "Segment":
-        """Return the segment with `pace` restricted to `workers`."""
+        """Return this segment with the per-worker field `pace` reduced to the given `workers`."""
         if self.pace is None:
             return self
         return replace(self, pace=tuple(self.pace[worker] for worker in workers))
@@ -124,7 +124,7 @@ class Report:
 
 
 def combine_reports(first: Report, second: Report) -> Report:
-    """Merge the reports of two consecutive segments."""
+    """Merge the measurements of two consecutive ranges of steps into one report."""
     return replace(
         second,
         loss=first.loss + second.loss,
@@ -134,7 +134,7 @@ def combine_reports(first: Report, second: Report) -> Report:
 
 
 def joined(reports: Sequence[Report]) -> Report:
-    """Concatenate the workers' reports of one segment, in the given order."""
+    """Merge several workers' reports of the same steps, concatenating their arrays in order."""
     first = reports[0]
     arrays = {}
     for name in (*PER_WORKER, *SQUARES):
@@ -147,7 +147,7 @@ def joined(reports: Sequence[Report]) -> Report:
 
 
 def of_worker(parts: Sequence[Report]) -> Report:
-    """Merge the reports of one segment from the processes that make up a worker."""
+    """Merge the reports of a worker's processes, which cover the same steps, into one report."""
 
     def merge(one: Report, other: Report) -> Report:
         # One process may have completed an exchange that failed for the other.

@@ -28,10 +28,10 @@ _ABSENT = object()
 
 
 class Snapshot:
-    """The current state of some objects and, recursively, of the objects that they contain.
+    """Saves the state of some objects, recursively, so that changes can be detected and undone.
 
     Args:
-        ignored: Tensors that may be modified in place.
+        ignored: Tensors whose in-place changes are not tracked.
         **roots: The objects. Each keyword, such as `model`, is the prefix of the reported names.
     """
 
@@ -65,7 +65,7 @@ class Snapshot:
         return (value for _, _, copied in self._mappings for value in copied.values())
 
     def _assigned(self) -> Iterator[tuple[str, dict[Any, Any], Any, Any]]:
-        """Yield the name, dictionary, key and old value of each entry that has changed."""
+        """Yield (name, dictionary, key, old value) for each attribute or entry that has changed."""
         for name, mapping, copied in self._mappings:
             for key in copied | mapping:
                 old = copied.get(key, _ABSENT)
@@ -73,6 +73,7 @@ class Snapshot:
                     yield f"{name}.{key}", mapping, key, old
 
     def _visit(self, obj: Any, name: str) -> None:
+        """Save the state of `obj` under the dotted path `name`, and recurse into its contents."""
         if isinstance(obj, PLAIN + NOT_STATE) or id(obj) in self._seen:
             return
         self._seen.add(id(obj))
@@ -93,7 +94,7 @@ class Snapshot:
 
 @contextmanager
 def restoring(**roots: object) -> Iterator[None]:
-    """Restore the state of `roots` on exit. Use this around trial passes."""
+    """Snapshot the objects `roots`, and undo the changes to their Python state on exit."""
     snapshot = Snapshot((), **roots)
     try:
         yield
@@ -103,18 +104,22 @@ def restoring(**roots: object) -> Iterator[None]:
 
 @cache
 def _is_library_class(kind: type) -> bool:
-    """Return whether a class belongs to a library, like loggers and files, and is not tracked."""
+    """Return whether `kind` comes from the standard library or from an installed package.
+
+    Snapshots skip such objects, such as loggers and files. `SimpleNamespace` does not count.
+    """
     if kind.__module__.partition(".")[0] in sys.stdlib_module_names:
         return kind is not SimpleNamespace
     return "-packages" in (getattr(sys.modules.get(kind.__module__), "__file__", None) or "")
 
 
 def _same(new: object, old: object) -> bool:
+    """Return whether both are the same object, or equal scalars or strings of the same type."""
     return new is old or (type(new) is type(old) and isinstance(old, PLAIN) and new == old)
 
 
 def _content(obj: Any) -> Any:
-    """Capture the state of a mutable object, for `_differs` and `_restore_content`."""
+    """Return the saved state of a tensor, array, random generator, list, deque or set."""
     if isinstance(obj, Tensor):
         # The version counts writes, except through `.data`. Reading a GPU tensor would synchronize.
         is_plain = type(obj) in (Tensor, nn.Parameter) and obj.layout is torch.strided
@@ -129,6 +134,7 @@ def _content(obj: Any) -> Any:
 
 
 def _differs(obj: Any, old: Any) -> bool:
+    """Return whether `obj` has changed since `_content` saved its state as `old`."""
     if isinstance(obj, Tensor):
         version, values = old
         if not obj.is_inference() and obj._version != version:
@@ -147,6 +153,7 @@ def _equal(a: Tensor, b: Tensor) -> bool:
 
 
 def _restore_content(obj: Any, old: Any) -> None:
+    """Restore `obj` in place to the state `old`, which `_content` has saved."""
     if isinstance(obj, Tensor):
         if old[1] is not None and old[1].shape == obj.shape:
             obj.detach().copy_(old[1])

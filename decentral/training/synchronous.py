@@ -32,7 +32,7 @@ class Periods(NamedTuple):
     group: int | None = None
 
     def averaging_at(self, step: int, segment: Segment) -> Averaging:
-        """Return with whom the workers average at a step of `segment`."""
+        """Return who averages at `step`: all workers, each group, neighbours or nobody."""
         if step == segment.stop - 1 and segment.global_average:
             return Averaging.EVERYONE
         if self.group is not None and (step + 1) % self.group == 0:
@@ -119,7 +119,7 @@ class SynchronousReplica(Replica):
         )
 
     def run_step(self, segment: Segment, step: int) -> None:
-        """Run one step of `segment`."""
+        """Run training step `step`, with the averaging and measurements that `segment` requests."""
         self._prepare_step(segment, step)
         passes = self.passes
         is_last = step == segment.stop - 1
@@ -141,20 +141,25 @@ class SynchronousReplica(Replica):
             scheduler.step()
 
     def start_average_early(self, segment: Segment) -> None:
-        """Start averaging a copy of x for the single step of `segment`, before its gradient exists.
+        """Start averaging a copy of the parameters, before the step's gradient is computed.
 
-        The rule receives this average from `start_average`. x may change in between.
+        `segment` must consist of that single step. The step rule later picks up the pending average
+        through `start_average`. The parameters may change in between.
         """
         self._prepare_step(segment, segment.start)
         self._sent = self.x.clone() if self._sent is None else self._sent.copy_(self.x)
         self._pending_average = self._start_average(self._sent)
 
     def start_average(self) -> Callable[[], None]:
+        """Start averaging the models, and return a function that applies the result.
+
+        If `start_average_early` has already started the exchange, that exchange is reused.
+        """
         pending, self._pending_average = self._pending_average, None
         return pending or super().start_average()
 
     def discard_pending_average(self) -> None:
-        """Complete the exchange of `start_average_early` without changing the model."""
+        """Wait for an average that was started early, if there is one, and discard its result."""
         if self._pending_average is not None:
             x, buffers = self.x.clone(), self.buffers.clone()
             self._pending_average()
@@ -207,12 +212,18 @@ class SynchronousReplica(Replica):
         self.comm.continue_from(state["bytes_sent"], history)
 
     def _average_gradient_(self, gradient: Tensor) -> None:
+        """Clip and average `gradient` in place, unless the user's loop has already done so."""
         if not self.has_mean_gradient:
             self.clip_(gradient)
             self.rule.average_gradient_(self, gradient)
         self.has_mean_gradient = False
 
     def _start_average(self, x: Tensor) -> Callable[[], None]:
+        """Start averaging `x`, and return a function that applies the result to the model.
+
+        If clipping is enabled and the rule does not clip by itself, the change of `x` since the
+        last global average is clipped first.
+        """
         # Other rules call `clip_` themselves, on the changes that they send.
         if self._options.clips is not None and self.rule.plain_average:
             assert self.anchor is not None, "clipping keeps an anchor"
@@ -221,19 +232,21 @@ class SynchronousReplica(Replica):
         return super()._start_average(x)
 
     def _set_anchor(self) -> None:
-        """Make the current x the reference for drift and clipping."""
+        """Save the current parameters as the point from which drift and updates are measured."""
         if self.anchor is not None:
             self.anchor.copy_(self.x)
 
     def _prepare_step(self, segment: Segment, step: int) -> None:
+        """Set the step number, and select who averages, who trains and what is measured in it."""
         self.step = step
         self.averaging = self.periods.averaging_at(step, segment)
         self.passes.prepare(segment, step, self.activity())
 
     def _complete_step(self, segment: Segment) -> None:
-        """Record and globally average a step that a worker failure has interrupted.
+        """Finish a step that a worker failure interrupted: take its measurements and its average.
 
-        Some workers may have finished this average, so the state of the rule is averaged too.
+        Only a global average is repeated. It includes the step rule's state, which may differ
+        because some workers finished the original average and others did not.
         """
         self.step = segment.stop - 1  # workers may have been interrupted at different steps
         self.passes.measured.choose(segment, last=True)

@@ -28,7 +28,7 @@ class Participation:
     seed: int
 
     def count(self, workers: int) -> int:
-        """Return the number of drawn workers out of `workers`, which is at least 1."""
+        """Return how many of the `workers` train in each round, which is at least 1."""
         return max(1, round(self.share * workers))
 
     def drawn(self, step: int, members: Sequence[int]) -> np.ndarray:
@@ -38,7 +38,7 @@ class Participation:
 
 @lru_cache(maxsize=4)
 def _drawn(seed: int, number: int, members: tuple[int, ...], count: int) -> np.ndarray:
-    """Draw `count` members without replacement, by selecting those with the smallest hashes."""
+    """Return a bool mask of the `count` members that are sampled to train in round `number`."""
     bits = hash64(_STREAM, seed, number, torch.tensor(members)).numpy()
     drawn = np.zeros(len(members), dtype=bool)
     drawn[np.argsort(bits)[:count]] = True
@@ -70,10 +70,10 @@ class Weighting:
         self._weights = self._select_local(sizes / sizes.mean())
 
     def activity(self, step: int) -> Tensor | None:
-        """Return 0 for workers that are idle in `step` and n / m for the m active ones, or None.
+        """Return per-worker weights that restrict a mean over all workers to the active workers.
 
-        The result is float64 [...], or None without partial participation. Multiplying by it turns
-        a mean over all n workers into the mean over the active workers.
+        The weight, float64 [...], is 0 if the worker is idle in `step`, and n / m if it is one of
+        the m active workers out of n. Returns None without partial participation.
         """
         if self._participation is None:
             return None
@@ -82,7 +82,7 @@ class Weighting:
 
     @property
     def sample_weights(self) -> Tensor:
-        """The weights if all workers take part, float64 [...]. Their mean over the members is 1."""
+        """Each worker's number of samples divided by the mean over all workers, float64 [...]."""
         return self._weights
 
     def weights(self, step: int) -> Tensor:
@@ -99,7 +99,10 @@ class Weighting:
         of_group: bool = False,
         include_idle: bool = False,
     ) -> PendingMean:
-        """Start `Comm.start_mean` with the weights of `step` (`sample_weights` if `include_idle`).
+        """Start a weighted average of `v`, and return a function that waits for the result.
+
+        Workers that are idle in `step` have weight 0, unless `include_idle` is set. `counted` says
+        whether the traffic is counted. `of_group` averages only within each group of workers.
 
         With partial participation, the traffic is counted as an all-reduce of the m active workers
         and a server. That is 2 m messages, as in the FedAvg papers.
@@ -111,7 +114,7 @@ class Weighting:
         return start_weighted_mean(comm, v, weights, step, counted, of_group, among)
 
     def _select_local(self, values: np.ndarray) -> Tensor:
-        """Select the values of the replica's workers from an array over all members."""
+        """Select this process's workers from `values`, which has one entry per present worker."""
         return torch.as_tensor(values[self._rows], device=self._device)
 
 
@@ -139,6 +142,9 @@ def start_weighted_mean(
 
     Each worker also sends its weight, so the result stays correct if a worker is excluded. If the
     remaining weights are all zero, each worker keeps its local `v`.
+
+    `counted` says whether the traffic is counted, and `among` for how many workers. `of_group`
+    averages only within each group of workers. The returned function waits for the mean.
     """
     flat = v.reshape(*weights.shape, -1)
     weight = weights.to(accumulation_dtype(v.dtype)).unsqueeze(-1)
