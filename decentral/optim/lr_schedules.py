@@ -28,6 +28,7 @@ class LinearToZero(lr_scheduler.LambdaLR):
         super().__init__(optimizer, self._factor)
 
     def _factor(self, k: int) -> float:
+        """Return the multiplier of the learning rate at step `k`: max(0, 1 - k / steps)."""
         return max(0.0, 1 - k / self._steps)
 
     def state_dict(self) -> dict[str, Any]:
@@ -75,9 +76,10 @@ STEP_OPTIONS = (
 def stretch_options(
     name: str, options: dict[str, Any], steps: int, new_steps: int
 ) -> dict[str, Any]:
-    """Return the options that change if a schedule for `steps` is stretched to `new_steps`.
+    """Rescale a learning-rate schedule's `options` from a run of `steps` to one of `new_steps`.
 
-    A schedule that ends with the run, such as a cosine after a warm-up, still ends with it.
+    Only the rescaled options are returned. A schedule that ended at the last step of the old run
+    ends at the last step of the new run.
 
     Raises:
         UserError: If the schedule is invalid, or if its length is given in epochs.
@@ -123,6 +125,7 @@ class WarmUp:
         self._set_warmup_lr()
 
     def step(self) -> None:
+        """Advance the warm-up by one step, or the wrapped schedule once the warm-up is over."""
         self._finished += 1
         if self._finished > self._steps:
             self._schedule.step()
@@ -140,6 +143,7 @@ class WarmUp:
             self._set_warmup_lr()
 
     def _set_warmup_lr(self) -> None:
+        """Set each parameter group's learning rate to its value at the current warm-up step."""
         factor = min(1.0, (self._finished + 1) / self._steps)
         for group, lr in zip(self._optimizer.param_groups, self._lrs, strict=True):
             group["lr"] = lr * factor

@@ -110,11 +110,11 @@ def _exclude_schema(weight_decay_exclude: Literal["none", "norms_and_biases"]) -
 def fuses(
     kind: type[torch.optim.Optimizer], options: Mapping[str, Any], tensors: Iterable[Tensor]
 ) -> bool:
-    """Return whether to use torch's fused optimizer, which makes a single pass over memory.
+    """Return whether to create the optimizer `kind` with `fused=True` for these `tensors`.
 
-    It is not used if an option selects another implementation, for non-contiguous tensors such as
-    columns of a matrix (torch 2.13 writes into the gaps on CPUs), or in bfloat16, where torch's
-    fused SGD takes wrong steps.
+    Only SGD, Adam and AdamW are fused, and only if `options` select no other implementation. The
+    tensors must be contiguous, because torch 2.13 writes into the gaps on CPUs. They must not be
+    bfloat16, in which torch's fused SGD takes wrong steps.
     """
     return (
         kind in FUSED
@@ -133,7 +133,10 @@ def fuses(
 def _is_element_wise(
     kind: type[torch.optim.Optimizer], options: tuple[tuple[str, Any], ...]
 ) -> bool:
-    """Return whether three steps on a matrix equal three steps on each element separately."""
+    """Return whether the optimizer `kind` updates each element independently of the others.
+
+    The test compares three steps on a matrix with three steps on each element separately.
+    """
     make = _factory(kind, dict(options))
     generator = torch.Generator().manual_seed(0)
     start = torch.randn(3, 4, dtype=torch.float64, generator=generator)

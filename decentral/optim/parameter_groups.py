@@ -87,9 +87,10 @@ def places_of_matrices(model: nn.Module) -> list[tuple[slice, torch.Size]]:
 
 
 def _on_views(makes: Sequence[MakeOptimizer], places: Mapping[Group, list[slice]]) -> MakeOptimizer:
-    """Return a function that creates one optimizer over grouped views of a flat tensor.
+    """Return a factory for an optimizer whose parameter groups are slices of one flat tensor.
 
-    The optimizer reads the flat tensor's gradient, so callers use it like any other optimizer.
+    `makes` holds the factories of the underlying optimizers. `places` maps each group, given as
+    (index into `makes`, group options), to its slices. Gradients are read from the flat tensor.
     """
     combined: Any = without_compiler(Combined)
 
