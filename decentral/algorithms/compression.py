@@ -64,7 +64,9 @@ class _Levels(Compressor):
         blocks = torch.nn.functional.pad(x, (0, -size % self.block)).unflatten(-1, (-1, self.block))
         largest = torch.maximum(blocks.amax(-1, keepdim=True), -blocks.amin(-1, keepdim=True))
         scale = largest.to(torch.float32) / self.top
-        inverse = torch.where(scale > 0, 1 / scale, 0).to(x.dtype)
+        # At least float32: bfloat16 rounds the top level of int8 to 256, and float16 overflows.
+        dtype = torch.promote_types(x.dtype, torch.float32)
+        inverse = torch.where(scale > 0, 1 / scale, 0).to(dtype)
         # Adding a half and truncating rounds to the nearest level.
         quantized = (blocks * inverse).add_(self.top + 1.5).to(torch.uint8)
         return quantized.flatten(-2)[..., :size], scale.squeeze(-1)

@@ -56,6 +56,8 @@ def columns(metrics: Mapping[str, Sequence[float]]) -> dict[str, float]:
     for name in names:
         values = metrics[name]
         worst = min(values) if higher_is_better(name) else max(values)
+        if any(map(math.isnan, values)):  # min and max skip a NaN, unless it comes first
+            worst = math.nan
         result |= {f"{name}_workers": math.fsum(values) / len(values), f"{name}_worst": worst}
     return result
 

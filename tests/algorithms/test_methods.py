@@ -839,6 +839,20 @@ def test_compressors_take_zeros(name):
     assert torch.equal(compressor.decode(compressor.encode(x, torch.arange(3)), x), x)
 
 
+@pytest.mark.parametrize("size", [1.0, 1e-4])
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
+@pytest.mark.parametrize("name", COMPRESSORS)
+def test_compressors_lose_no_more_in_half_precision(name, dtype, size):
+    compressor = COMPRESSORS[name](**OPTIONS.get(name, {}))
+    x = (size * torch.randn(20, 3000, generator=torch.Generator().manual_seed(0))).to(dtype)
+
+    def error(x):
+        decoded = compressor.decode(compressor.encode(x, hash64(torch.arange(20))), x)
+        return (decoded.float() - x.float()).norm() / x.float().norm()
+
+    assert error(x) <= error(x.float()) + 0.01
+
+
 def test_int8_has_a_scale_for_each_block_of_1024():
     """The largest value of each block is exact, and the others are within half a level."""
     x = torch.randn(3, 2500, dtype=torch.float64, generator=torch.Generator().manual_seed(0))

@@ -9,6 +9,7 @@ import torch
 from torch import nn
 
 import decentral
+from decentral.evaluation.own_models import columns
 from decentral.records.run_directory import read_workers
 from decentral.tasks.own_test import select_worker_test_samples
 
@@ -106,3 +107,8 @@ def test_lines_of_strangers_are_ignored(tmp_path):
     text = "\n".join([*map(json.dumps, [*wrong, good]), "{", "[" * 100_000])
     (tmp_path / "workers.jsonl").write_text(text)
     assert read_workers(tmp_path) == [good]
+
+
+@pytest.mark.parametrize("name", ["eval_loss", "eval_accuracy"])
+def test_a_worker_that_has_diverged_is_the_worst(name):
+    assert np.isnan(columns({"workers": [0, 1, 2], name: [0.5, np.nan, 0.7]})[f"{name}_worst"])
