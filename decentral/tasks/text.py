@@ -130,12 +130,12 @@ def _read(file: str) -> str:
     try:
         with open(file, "rb") as source:
             content = source.read(MAX_BYTES + 1)
-        if len(content) > MAX_BYTES:
-            raise UserError(f"a text has at most 1 GiB; {Path(file).name} is larger", "task.file")
-        return decode(content)
+        if len(content) <= MAX_BYTES:
+            return decode(content)
     except (OSError, ValueError) as error:  # ValueError: no UTF-8, or a null character in the path
         reason = getattr(error, "strerror", None) or error
         raise UserError(f"cannot read the text {file!r}: {reason}", "task.file") from None
+    raise UserError(f"a text has at most 1 GiB; {Path(file).name} is larger", "task.file")
 
 
 def gpt(

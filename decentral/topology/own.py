@@ -28,7 +28,7 @@ def own_graphs(value: Any, n: int, name: str) -> list[nx.Graph]:
     if not items:
         raise UserError(f"{name} returned an empty list", key="topology.name")
     return [
-        _from_matrix(item, n, name) if isinstance(item, np.ndarray) else _from_graph(item, n, name)
+        _from_matrix(item, n) if isinstance(item, np.ndarray) else _from_graph(item, n, name)
         for item in items
     ]
 
@@ -106,10 +106,10 @@ def _from_graph(graph: Any, n: int, name: str) -> nx.Graph:
     return graph
 
 
-def _from_matrix(W: np.ndarray, n: int, name: str) -> nx.Graph:
+def _from_matrix(W: np.ndarray, n: int) -> nx.Graph:
     """Validate a user's mixing matrix [n, n], and convert it to a graph.
 
-    W_ij becomes the attribute `mixing` of the edge j -> i. `name` is unused.
+    W_ij becomes the attribute `mixing` of the edge j -> i.
     """
     is_number = np.issubdtype(W.dtype, np.floating) or np.issubdtype(W.dtype, np.integer)
     if W.shape != (n, n) or not is_number or not (W >= 0).all():
@@ -123,10 +123,12 @@ def _from_matrix(W: np.ndarray, n: int, name: str) -> nx.Graph:
     others = W - np.diag(W.diagonal())
     worst = int(np.abs(sums - 1).argmax())
     if abs(sums[worst] - 1) > ROW_SUM_TOLERANCE or others.max() == 1:
+        found = f"row {worst} sums to {sums[worst]:.6g}"
+        if abs(sums[worst] - 1) <= ROW_SUM_TOLERANCE:
+            found = f"row {others.argmax() // n} gives another worker the weight 1"
         raise UserError(
-            f"every row of a mixing matrix must sum to 1, and no worker may take over another's"
-            f" model; row {worst} sums to {sums[worst]:.6g}. If it is an adjacency matrix A, use"
-            " networkx.from_numpy_array(A)",
+            "every row of a mixing matrix must sum to 1, and no worker may take over another's"
+            f" model; {found}. If it is an adjacency matrix A, use networkx.from_numpy_array(A)",
             key="topology.name",
         )
     others /= max(1.0, others.sum(axis=1).max())  # it can be above 1 by round-off

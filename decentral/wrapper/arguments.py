@@ -46,7 +46,7 @@ SET_DEVICE_ADVICE = (
     'add torch.cuda.set_device(int(os.environ["LOCAL_RANK"])) before you create the model, or use'
     " gloo if processes share a GPU"
 )
-POSITIONAL = {"model", "optimizers", "algorithm", "options"}  # not keyword options of `wrap`
+NOT_KEYWORDS = {"model", "optimizers", "algorithm", "options", "is_site"}  # of `wrap`
 
 
 class Checked(NamedTuple):
@@ -225,7 +225,7 @@ def _unknown_argument(error: UnknownOption, options: Mapping[str, Any]) -> UserE
     """
     if error.option not in options or error.key != f"algorithm.{error.option}":
         return UserError(error.rule, error.key)
-    keywords = inspect.signature(check).parameters.keys() - POSITIONAL
+    keywords = inspect.signature(check).parameters.keys() - NOT_KEYWORDS | {"over"}
     known = [*(option for option in error.known if option != "name"), *sorted(keywords)]
     return UserError(
         f"neither wrap nor {error.name} takes this argument; {allowed(error.option, known)}",

@@ -426,6 +426,7 @@ REFUSED: dict[str, dict[str, Any]] = {
         "period": 2,
         "timeout": 2,
     },
+    r"^ovre: .*did you mean 'over'((?!is_site).)*$": {"algorithm": "diloco", "ovre": "bucket"},
     r"^topology.degree: ring takes no option ((?!null).)*$": {
         "algorithm": "gossip_sgd",
         "topology": {"name": "ring", "degree": 2},
