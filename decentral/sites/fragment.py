@@ -133,7 +133,7 @@ class Fragment:
 
     @property
     def phi(self) -> Tensor:
-        """The outer model of this fragment."""
+        """The fragment's parameters after the latest outer step, as a flat tensor."""
         return self.state["outer_model"]
 
     def empty(self) -> Tensor:

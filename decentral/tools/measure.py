@@ -37,9 +37,8 @@ Pairs = list[Pair]
 ROUND_S = 2.0  # maximum time for a round of pairs; very slow links take longer
 COMPUTE_S = 1.0  # all workers compute for this long
 MAX_PINGS = 20  # small messages per pair
-MIN_LATENCY_MULTIPLE = (
-    8  # a large message takes at least this many latencies, because of TCP's slow start
-)
+# A large message takes at least this many latencies, because of TCP's slow start.
+MIN_LATENCY_MULTIPLE = 8
 MIN_MESSAGE_BYTES, MAX_MESSAGE_BYTES = (
     2**18,
     2**26,

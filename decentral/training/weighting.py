@@ -138,13 +138,22 @@ def start_weighted_mean(
     of_group: bool = False,
     among: int | None = None,
 ) -> PendingMean:
-    """Start computing sum_j w_j v_j / sum_j w_j, for `v` [..., *] and `weights` [...].
+    """Start computing the workers' weighted mean, sum_j w_j v_j / sum_j w_j.
 
     Each worker also sends its weight, so the result stays correct if a worker is excluded. If the
     remaining weights are all zero, each worker keeps its local `v`.
 
-    `counted` says whether the traffic is counted, and `among` for how many workers. `of_group`
-    averages only within each group of workers. The returned function waits for the mean.
+    Args:
+        comm: The communicator.
+        v: The values to average. In the simulator, the first dimension indexes the workers.
+        weights: One weight per worker.
+        step: The current step.
+        counted: Whether the traffic is added to `bytes_sent`.
+        of_group: Whether to average only within each group of workers.
+        among: The number of workers to assume when counting the traffic. Defaults to all.
+
+    Returns:
+        A function that waits for the mean and returns it.
     """
     flat = v.reshape(*weights.shape, -1)
     weight = weights.to(accumulation_dtype(v.dtype)).unsqueeze(-1)

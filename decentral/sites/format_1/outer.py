@@ -35,7 +35,7 @@ class OuterModel:
 
     @property
     def phi(self) -> Tensor:
-        """The outer model of this fragment, [M]."""
+        """The fragment's parameters after the latest outer step, as a flat tensor."""
         return self.state["outer_model"]
 
     def step(

@@ -97,7 +97,7 @@ def results_table(comparison: Comparison) -> Table:
     end = "last step" if budget is None else f"after {written(budget.amount, budget.unit, 3)}"
     title = f"{sweep.name}: mean ± standard deviation over seeds, {end}"
     if sweep.compare.one_machine:
-        caption += "\nWorth: how many times as long one machine needs for the same loss."
+        caption += "\nWorth: the speed-up over one machine, in time to reach the same loss."
     if (winner := _describe_winner(comparison)) is not None:
         caption += f"\n{winner}"
     table = Table(title=title, caption=escape(caption), box=box.SIMPLE_HEAD, pad_edge=False)

@@ -223,7 +223,11 @@ def _check(methods: Sequence[str], known: Sequence[str], kind: str, periods: Seq
 
 
 def _topologies(n: int, file: str | None) -> list[str]:
-    """Return the default topologies for `n` workers, beginning with the cluster's `file`."""
+    """List the topologies to try for `n` workers by default.
+
+    The entries are names of built-in topologies. If the cluster is described by a graph file, its
+    path `file` is the first entry.
+    """
     names = [] if file is None else [file]
     names += ["ring", "one_peer_exponential", "exponential"]
     if any(n % side == 0 for side in range(3, math.isqrt(n) + 1)):

@@ -29,9 +29,8 @@ from decentral.topology.theory import Transient, c_beta
 from decentral.training.asynchronous import AsynchronousRule
 
 AGA_MEAN_PERIOD = 11  # 9% of steps global: Chen et al. 2021 on ImageNet, with a first period of 4
-SETTLING_STEPS = (
-    64  # the clock reaches a steady pace after this many steps, or after n if that is fewer
-)
+# The clock reaches a steady pace after this many steps, or after n if that is fewer.
+SETTLING_STEPS = 64
 # Minimum numbers of gradients and steps over which the time of asynchronous methods is averaged.
 PAIR_GRADIENTS, PAIR_STEPS = 1000, 16
 UNKNOWN_WORK = Work()

@@ -133,8 +133,8 @@ def evidence_in_words(workers: int) -> str:
     low, high = WORTH_OF_TWO
     return (
         "These estimates come from small models (benchmarks/README.md). There, one machine needed"
-        f" {low} to {high} times as many steps as two with DDP. The times include the extra"
-        " steps that each method needed to reach DDP's loss, measured with up to"
-        f" {nearest_measured(workers)} machines. Papers find that DiLoCo needs fewer extra steps"
-        " with billions of parameters."
+        f" {low} to {high} times as many steps as two with DDP to reach the same loss."
+        " Methods that communicate less needed more steps than DDP (measured with up to"
+        f" {nearest_measured(workers)} machines), and the estimates include those steps. Papers"
+        " find that DiLoCo needs fewer extra steps with billions of parameters."
     )

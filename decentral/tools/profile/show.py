@@ -19,9 +19,7 @@ from decentral.tools.units import written
 WIDTH = 80
 MAX_PATHS = 6  # in one list
 DDP_COPIES = 4  # of the model: parameters, gradients and AdamW's two moments
-MAX_COLLECTIVES_SHARE = (
-    0.05  # the script's own collectives get a note above this fraction of a step
-)
+MAX_COLLECTIVES_SHARE = 0.05  # of a step; above it, the script's own collectives get a note
 MAX_SPEED_RATIO = 1.2  # a ratio of slowest to fastest worker above this gets a note
 
 

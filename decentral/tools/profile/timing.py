@@ -40,9 +40,8 @@ MAX_LOCAL_STEPS = 150  # without DDP, if the training is long enough: a few seco
 PHASE_S = 15.0  # target duration of each phase
 UNTIMED = WARM_UP + 3  # DDP rebuilds again within a machine, and the last step only begins
 MAX_SCRIPT_STEPS = 2 * MAX_TIMED_STEPS + UNTIMED  # needed if the training's length is unknown
-OUTLIER_RATIO = (
-    3.0  # a step that exceeds this multiple of the median has an evaluation or a checkpoint
-)
+# A step that exceeds this multiple of the median has an evaluation or a checkpoint.
+OUTLIER_RATIO = 3.0
 TIMEOUT_S = 600.0
 
 Steps = Generator[None, None, Any]  # resumes when the script begins its next step

@@ -78,9 +78,8 @@ def holm(p: Sequence[float], weights: Sequence[float] | None = None) -> list[flo
     shares = np.ones(len(p)) if weights is None else np.array(weights)
     order = np.argsort(p / shares)
     corrected = np.empty(len(p))
-    remaining = np.cumsum(shares[order][::-1])[
-        ::-1
-    ]  # the weight of this p-value and all larger ones
+    # The weight of each p-value and all larger ones.
+    remaining = np.cumsum(shares[order][::-1])[::-1]
     scaled = remaining * np.array(p)[order] / shares[order]
     corrected[order] = np.maximum.accumulate(scaled).clip(max=1)
     return corrected.tolist()

@@ -304,7 +304,7 @@ def finals(results: Results, columns: Sequence[Column] | None = None) -> Table:
     caption = ["Final results: mean ± standard deviation over seeds. The best mean is bold."]
     if is_main_shown and results.after:
         loss = names.title(_worth_column(results.groups))
-        caption.append(f"Worth: how many times as long one machine needs for the same {loss}.")
+        caption.append(f"Worth: the speed-up over one machine, in time to reach the same {loss}.")
     return Table(
         " ".join([*caption, *_moments([column for column, _ in shown], results)]),
         [title for title, _ in table],

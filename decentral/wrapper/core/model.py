@@ -25,9 +25,8 @@ from decentral.training.flat_model import Layout, local
 from decentral.training.segment import Batches
 from decentral.wrapper.core.replica_groups import ReplicaGroups
 
-POSITION_MULTIPLIER = (
-    0x2545F4914F6CDD1D  # large and odd, so equal values hash differently at different positions
-)
+# Large and odd, so equal values hash differently at different positions.
+POSITION_MULTIPLIER = 0x2545F4914F6CDD1D
 
 
 class UserModel:
