@@ -39,10 +39,8 @@ COMPUTE_S = 1.0  # all workers compute for this long
 MAX_PINGS = 20  # small messages per pair
 # A large message takes at least this many latencies, because of TCP's slow start.
 MIN_LATENCY_MULTIPLE = 8
-MIN_MESSAGE_BYTES, MAX_MESSAGE_BYTES = (
-    2**18,
-    2**26,
-)  # the large message is doubled until it takes long enough
+MIN_MESSAGE_BYTES = 2**18  # the large message is doubled until it takes long enough
+MAX_MESSAGE_BYTES = 2**26
 
 
 def measure(

@@ -132,8 +132,8 @@ def evidence_in_words(workers: int) -> str:
     """Return a note for the user on the benchmarks behind the estimated times to reach a loss."""
     low, high = WORTH_OF_TWO
     return (
-        "These estimates come from small models (benchmarks/README.md). There, one machine needed"
-        f" {low} to {high} times as many steps as two with DDP to reach the same loss."
+        "These estimates come from small models (benchmarks/README.md). To reach the same loss, one"
+        f" machine needed {low} to {high} times as many steps as DDP on two machines."
         " Methods that communicate less needed more steps than DDP (measured with up to"
         f" {nearest_measured(workers)} machines), and the estimates include those steps. Papers"
         " find that DiLoCo needs fewer extra steps with billions of parameters."
