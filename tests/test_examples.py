@@ -6,21 +6,22 @@ import textwrap
 
 import pytest
 import torch
+from forked_scripts import launcher
 from pages import ROOT
 from pretrained import write_model, write_text
-from runs import TORCHRUN, python
+from runs import python
 from safetensors.torch import load_file
 
 pytestmark = pytest.mark.system
 
 
-def run(folder, launcher, example, *arguments):
-    """What an example prints."""
-    return python(*launcher, ROOT / "examples" / example, *arguments, cwd=folder)
-
-
-def torchrun(processes):
-    return *TORCHRUN, "--nproc_per_node", processes
+@pytest.fixture(scope="module")
+def run():
+    """Runs an example on a number of processes, and returns what it prints."""
+    with launcher() as torchrun:
+        yield lambda folder, processes, example, *arguments: torchrun(
+            folder, processes, ROOT / "examples" / example, *arguments
+        )
 
 
 @pytest.fixture
@@ -32,12 +33,12 @@ def perplexity(printed):
     return float(re.findall(r"perplexity (\d+\.\d+)", printed)[0])
 
 
-def test_a_llama_is_pretrained_on_sharded_workers_and_resumed_on_others(tmp_path, text):
+def test_a_llama_is_pretrained_on_sharded_workers_and_resumed_on_others(run, tmp_path, text):
     pytest.importorskip("transformers")
     small = "--length", 32, "--save-every", 20
-    first = run(tmp_path, torchrun(4), "pretrain.py", text, "--steps", 20, *small)
+    first = run(tmp_path, 4, "pretrain.py", text, "--steps", 20, *small)
     more = "--steps", 60, "--resume", "--workers", 2
-    second = run(tmp_path, torchrun(2), "pretrain.py", text, *more, *small)
+    second = run(tmp_path, 2, "pretrain.py", text, *more, *small)
     assert "step 20" in first
     assert "step 20" not in second
     assert perplexity(second) < perplexity(first) < 20
@@ -49,10 +50,10 @@ def pretrained(tmp_path, text):
     return write_model(tmp_path / "base", text)
 
 
-def finetune(folder, example, base, *more):
+def finetune(run, folder, example, base, *more):
     """The loss that an example of LoRA prints, and how many bytes it has sent."""
     options = "--model", base, "--length", 16, *more
-    printed = run(folder, torchrun(2), example, folder / "book.txt", *options)
+    printed = run(folder, 2, example, folder / "book.txt", *options)
     loss, sent = re.findall(r"loss (\S+) .* sent (\S+) MB", printed)[0]
     return float(loss), float(sent) * 1e6
 
@@ -62,11 +63,11 @@ def size(path):
 
 
 @pytest.mark.nightly
-def test_only_adapters_are_sent_and_saved(tmp_path, pretrained):
+def test_only_adapters_are_sent_and_saved(run, tmp_path, pretrained):
     options = "--period", 5, "--save-every", 10
-    first, _ = finetune(tmp_path, "lora.py", pretrained, *options, "--steps", 10)
+    first, _ = finetune(run, tmp_path, "lora.py", pretrained, *options, "--steps", 10)
     more = "--steps", 40, "--resume"
-    second, sent = finetune(tmp_path, "lora.py", pretrained, *options, *more)
+    second, sent = finetune(run, tmp_path, "lora.py", pretrained, *options, *more)
     assert second < first
     adapters = (tmp_path / "lora-out/adapter_model.safetensors").stat().st_size
     assert sent < 1.1 * 8 * adapters  # in eight averages
@@ -74,9 +75,9 @@ def test_only_adapters_are_sent_and_saved(tmp_path, pretrained):
     assert size(tmp_path / "lora-out/checkpoint") < 1.1 * 2 * 5 * adapters < size(pretrained)
 
 
-def test_a_trainer_sends_and_saves_only_adapters_and_resumes_exactly(tmp_path, pretrained):
+def test_a_trainer_sends_and_saves_only_adapters_and_resumes_exactly(run, tmp_path, pretrained):
     options = "--period", 7, "--steps", 40, "--save-every", 20
-    whole, sent = finetune(tmp_path, "lora_trainer.py", pretrained, *options)
+    whole, sent = finetune(run, tmp_path, "lora_trainer.py", pretrained, *options)
     last = tmp_path / "lora-out/checkpoint-40"
     mean = load_file(last / "adapter_model.safetensors")
     workers = [load_file(file) for file in last.glob("decentral/parts-*/worker-*/*.safetensors")]
@@ -91,21 +92,21 @@ def test_a_trainer_sends_and_saves_only_adapters_and_resumes_exactly(tmp_path, p
     torch.testing.assert_close(at_the_end, mean)
 
     shutil.rmtree(last)
-    assert finetune(tmp_path, "lora_trainer.py", pretrained, *options, "--resume")[0] == whole
+    assert finetune(run, tmp_path, "lora_trainer.py", pretrained, *options, "--resume")[0] == whole
     torch.testing.assert_close(load_file(last / "adapter_model.safetensors"), mean)
 
 
-def fine_tune_with_trl(folder, pretrained, *more):
+def fine_tune_with_trl(run, folder, pretrained, *more):
     pytest.importorskip("trl")
     lines = textwrap.fill((folder / "book.txt").read_text()[:20_000], 60)
     (folder / "lines.txt").write_text(lines)
     options = "lines.txt", "--model", pretrained, "--steps", 12, "--period", 4, *more
-    printed = run(folder, torchrun(2), "sft_lora.py", *options)
+    printed = run(folder, 2, "sft_lora.py", *options)
     return float(re.findall(r"held-out loss (\S+) after 12 steps", printed)[0])
 
 
-def test_trl_fine_tunes_adapters_and_saves_their_mean(tmp_path, pretrained):
-    fine_tune_with_trl(tmp_path, pretrained)
+def test_trl_fine_tunes_adapters_and_saves_their_mean(run, tmp_path, pretrained):
+    fine_tune_with_trl(run, tmp_path, pretrained)
     middle = tmp_path / "sft-out/checkpoint-6"
     workers = [load_file(file) for file in middle.glob("decentral/*/worker-*/*.safetensors")]
     for name, value in load_file(middle / "adapter_model.safetensors").items():
@@ -115,17 +116,16 @@ def test_trl_fine_tunes_adapters_and_saves_their_mean(tmp_path, pretrained):
 
 
 @pytest.mark.nightly
-def test_trl_resumes_exactly(tmp_path, pretrained):
-    whole = fine_tune_with_trl(tmp_path, pretrained)
+def test_trl_resumes_exactly(run, tmp_path, pretrained):
+    whole = fine_tune_with_trl(run, tmp_path, pretrained)
     shutil.rmtree(tmp_path / "sft-out/checkpoint-12")
-    assert fine_tune_with_trl(tmp_path, pretrained, "--resume") == whole
+    assert fine_tune_with_trl(run, tmp_path, pretrained, "--resume") == whole
 
 
-def test_the_trainer_of_transformers_averages_and_resumes(tmp_path, text):
+def test_the_trainer_of_transformers_averages_and_resumes(run, tmp_path, text):
     pytest.importorskip("transformers")
-    launcher = torchrun(2)
-    first = run(tmp_path, launcher, "trainer.py", text, "--steps", 20)
-    second = run(tmp_path, launcher, "trainer.py", text, "--steps", 40, "--resume")
+    first = run(tmp_path, 2, "trainer.py", text, "--steps", 20)
+    second = run(tmp_path, 2, "trainer.py", text, "--steps", 40, "--resume")
     assert perplexity(second) < perplexity(first) < 30
     steps = {path.name for path in (tmp_path / "trainer-out").glob("checkpoint-*")}
     assert "checkpoint-5" in steps
@@ -181,25 +181,31 @@ dist.destroy_process_group()  # else a thread of gloo may abort the process at i
 """
 
 
-def test_a_trainer_saves_the_mean_and_ends_with_the_best_model(tmp_path):
+def test_a_trainer_saves_the_mean_and_ends_with_the_best_model(run, tmp_path):
     """So does another callback, which may also ask for the checkpoint."""
     pytest.importorskip("transformers")
     (tmp_path / "trainer.py").write_text(TRAINER)
-    run(tmp_path, torchrun(2), tmp_path / "trainer.py")
+    run(tmp_path, 2, tmp_path / "trainer.py")
 
 
 @pytest.mark.parametrize(
-    ("package", "example", "launcher"),
+    ("package", "example"),
     [
-        ("accelerate", "accelerated.py", torchrun(2)),
-        ("lightning", "fabric.py", []),
-        pytest.param("lightning", "lightning_trainer.py", [], marks=pytest.mark.nightly),
+        ("accelerate", "accelerated.py"),
+        ("lightning", "fabric.py"),
+        pytest.param("lightning", "lightning_trainer.py", marks=pytest.mark.nightly),
     ],
 )
-def test_loops_of_other_libraries_average_and_resume(tmp_path, package, example, launcher):
+def test_loops_of_other_libraries_average_and_resume(run, tmp_path, package, example):
     pytest.importorskip(package)
-    first = run(tmp_path, launcher, example)
+
+    def train(*arguments):
+        if package == "lightning":  # which starts the processes itself
+            return python(ROOT / "examples" / example, *arguments, cwd=tmp_path)
+        return run(tmp_path, 2, example, *arguments)
+
+    first = train()
     assert len(re.findall("accuracy", first)) == 1
     assert float(re.findall(r"accuracy (\d\.\d+)", first)[0]) > 0.9
     assert "after 220 steps" in first
-    assert "after 440 steps" in run(tmp_path, launcher, example, "--resume")
+    assert "after 440 steps" in train("--resume")

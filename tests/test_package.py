@@ -31,7 +31,7 @@ def installed(tmp_path_factory):
     (packages / "dependencies.pth").write_text(sysconfig.get_path("purelib"))
     pip = [sys.executable, "-m", "pip", "--python", folder / "venv" / "bin" / "python"]
     wheel = next(folder.glob("*.whl"))
-    subprocess.run([*pip, "install", "-q", "--no-deps", "--no-compile", wheel], check=True)
+    subprocess.run([*pip, "install", "-q", "--no-deps", wheel], check=True)
     (folder / "empty").mkdir()
 
     def run(*words):
@@ -53,12 +53,12 @@ def test_the_installed_package_finds_its_configs_and_graphs_by_name(installed):
     assert done.returncode == 2
     assert "abilene.gml has 11 nodes, but workers is 8" in " ".join(done.stderr.split())
     for command in (
-        "run quickstart engine=sim steps=20 workers=11 topology=abilene --out run",
-        "run quickstart engine=sim steps=20 workers=11 network.file=abilene",
+        "run quickstart engine=sim steps=20 workers=11 topology=abilene network.file=abilene"
+        " --out run",
         "compare compare/digits steps=20 compare.seeds=1 compare.grid.optimizer.lr=[0.1]"
-        " compare.grid.topology.name=[ring] --out sweep",
+        " compare.grid.topology.name=[ring] --out sweep --no-figures",
         "topology geant",
-        "report run",
+        "figure run --out loss.png",  # needs the packaged style sheet
     ):
         done = installed("decentral", *command.split())
         assert done.returncode == 0, done.stderr

@@ -130,7 +130,12 @@ def test_the_example_of_a_help_works(command, capsys, place):
     few = {
         "run": ["steps=2", "engine=sim"],
         "report": ["--no-figures"],
-        "compare": ["steps=2", "compare.seeds=1", "compare.grid.topology.name=[ring]"],
+        "compare": [
+            "steps=2",
+            "compare.seeds=1",
+            "compare.grid.topology.name=[ring]",
+            "--no-figures",
+        ],
     }
     call(capsys, *words, *few.get(words[0], []))
 

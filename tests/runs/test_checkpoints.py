@@ -546,7 +546,7 @@ def test_a_run_can_be_resumed_if_its_storage_fails_at_any_operation(
         assert names_in(bucket) == ["step-00000020"]
     else:
         assert operations < 3  # workers.pt, coordinator.json, and then it counts
-        with pytest.raises(UserError, match=r"holds no (sound )?checkpoint"):
+        with pytest.raises(UserError, match=r"holds no (intact )?checkpoint"):
             decentral.resume(tmp_path / "run")
 
 

@@ -56,9 +56,10 @@ def play(seed):
 
 
 @pytest.mark.slow
-def test_all_sites_agree_and_no_work_counts_twice_or_is_lost_without_a_word():
+@pytest.mark.parametrize("seeds", [300, pytest.param(1000, marks=pytest.mark.nightly)])
+def test_all_sites_agree_and_no_work_counts_twice_or_is_lost_without_a_word(seeds):
     seen = Counter()
-    for seed in range(1000):
+    for seed in range(seeds):
         try:
             world = play(seed)
         except AssertionError as error:

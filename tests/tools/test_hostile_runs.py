@@ -17,6 +17,7 @@ from runs import command, contents, sign
 from decentral.records.loggers import read_or_create
 from decentral.records.progress import SafeConsole
 from decentral.states import load_safely
+from decentral.tools.report import curves
 from decentral.tools.watch import watch
 
 pytestmark = pytest.mark.slow
@@ -191,8 +192,10 @@ def test_a_resumed_run_does_not_write_through_links(crashed, mine):
 
 
 @pytest.mark.system
-def test_a_report_does_not_write_through_links(crashed, mine):
+def test_a_report_does_not_write_through_links(crashed, mine, monkeypatch):
     pytest.importorskip("matplotlib")
+    axes = curves.axes
+    monkeypatch.setattr(curves, "axes", lambda groups: axes(groups)[:1])  # each figure takes time
     report = crashed / "report"
     code, said = command("report", crashed)
     assert code == 0, said

@@ -392,15 +392,21 @@ def test_grad_scaler_scales_and_skips_as_with_the_bare_optimizer(group_of_one):
 @pytest.mark.skipif(shutil.which("g++") is None, reason="torch.compile needs a C++ compiler")
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("compiled_first", [True, False])
-def test_a_compiled_model_trains_as_a_plain_one(group_of_one, compiled_first):
+@pytest.mark.parametrize(
+    "backend", ["aot_eager", pytest.param("inductor", marks=pytest.mark.nightly)]
+)
+def test_a_compiled_model_trains_as_a_plain_one(group_of_one, compiled_first, backend):
+    def compiled(model):
+        return cast(nn.Module, torch.compile(model, backend=backend))
+
     ends = []
     for compiles in (False, True):
         model = network()
-        run = cast(nn.Module, torch.compile(model)) if compiles and compiled_first else model
+        run = compiled(model) if compiles and compiled_first else model
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
         optimizer = decentral.wrap(run, optimizer, "local_sgd", period=2)
         if compiles and not compiled_first:
-            run = cast(nn.Module, torch.compile(model))
+            run = compiled(model)
         for step in range(3):
             optimizer.zero_grad()
             run(batch(step)).square().mean().backward()
