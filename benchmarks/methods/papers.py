@@ -32,7 +32,10 @@ from decentral.tools.report.comparison import compare as compared
 
 CONFIGS = Path(__file__).parents[2] / "configs" / "paper"
 SWEEPS = ("deep_digits", "deep_text", "momentum", "invariant", "generalisation")
-NO_RESULTS = ("method", "seed", "status", "directory", "error", "step", "lr", "time_s", "workers")
+NO_RESULTS = (  # columns of a sweep's table that the papers do not compare
+    *("method", "seed", "status", "directory", "error", "step", "lr", "time_s", "workers"),
+    *("communication_rounds", "train_loss_of_mean"),
+)
 NORM = "gradient_square_full"
 CURVES = ("loss", "eval_loss", "eval_accuracy", NORM, "sharpness")
 SHOWN = (*CURVES, "sim_time_s", "hessian_trace", "loss_change", f"{NORM}_change")  # in the table
