@@ -8,6 +8,7 @@ import re
 import shutil
 import signal
 import sys
+import tempfile
 import time
 from pathlib import Path
 
@@ -15,9 +16,10 @@ import pytest
 import torch
 import torch.distributed as dist
 import yaml
-from sharing import CPUS, SharedCluster
 
 import decentral
+from tests.helpers.offline_ray import offline_environment
+from tests.helpers.sharing import CPUS, SharedCluster
 
 # Imports and the collection of tests create hundreds of thousands of objects, all of which stay.
 # Looking for garbage among them would take seconds.
@@ -42,6 +44,15 @@ os.environ |= {
     "AWS_EC2_METADATA_DISABLED": "true",
 }
 
+# Libraries must not report their use.
+os.environ |= {
+    "HF_HUB_DISABLE_TELEMETRY": "1",
+    "HF_UPDATE_DOWNLOAD_COUNTS": "0",
+    "MLFLOW_DISABLE_TELEMETRY": "true",
+    "SE_AVOID_STATS": "true",
+    "WANDB_ERROR_REPORTING": "false",
+}
+
 # Background jobs of a shell ignore Ctrl-C, and their child processes inherit that. Tests send it.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -51,6 +62,12 @@ if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
 
 # Threads do not help small tensors, and slow them down on busy cores.
 torch.set_num_threads(1)
+
+
+def pytest_configure(config):
+    home = Path(tempfile.mkdtemp(prefix="home-"))
+    config.add_cleanup(lambda: shutil.rmtree(home, ignore_errors=True))
+    os.environ |= offline_environment(home)
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -171,7 +188,7 @@ def write_module(tmp_path, monkeypatch):
 @pytest.fixture
 def small():
     """The config of a run on quadratics, which takes milliseconds. Tests override keys of it."""
-    from runs import small_config  # here, because its imports take time
+    from tests.helpers.runs import small_config  # here, because its imports take time
 
     return small_config()
 
@@ -179,7 +196,7 @@ def small():
 @pytest.fixture(scope="session")
 def crashed_run(tmp_path_factory):
     """A small run that crashed after step 14, with checkpoints of steps 5 and 10."""
-    from runs import crash, small_config
+    from tests.helpers.runs import crash, small_config
 
     folder = tmp_path_factory.mktemp("crashed") / "run"
     crash(small_config(), folder, 14)

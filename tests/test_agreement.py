@@ -12,9 +12,6 @@ import numpy as np
 import pandas
 import pytest
 import torch.distributed as dist
-from method_cases import ASYNCHRONOUS, CASES, IRREGULAR, METHODS, WEIGHTED
-from processes import run_on_ranks
-from rendezvous import hosting, rendezvous
 
 from decentral.algorithms import PRESETS
 from decentral.cluster.worker import ClusterWorker
@@ -23,6 +20,9 @@ from decentral.experiment import build
 from decentral.runs.coordinator import Coordinator
 from decentral.simulator.engine import Simulator
 from decentral.training.segment import joined
+from tests.helpers.method_cases import ASYNCHRONOUS, CASES, IRREGULAR, METHODS, WEIGHTED
+from tests.helpers.processes import run_on_ranks
+from tests.helpers.rendezvous import hosting, rendezvous
 
 pytestmark = pytest.mark.slow
 

@@ -6,12 +6,12 @@ from typing import Any
 import pytest
 import torch
 import yaml
-from runs import Diary, python, same_model, without_time
 from torch import nn
 
 import decentral
 from decentral import topology as topologies
 from decentral.tasks import digits
+from tests.helpers.runs import Diary, python, same_model, without_time
 
 ROOT = Path(__file__).parents[1]
 

@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 import yaml
-from runs import command, contents, small_config
+
+from tests.helpers.runs import command, contents, small_config
 
 ROOT = Path(__file__).parents[1]
 

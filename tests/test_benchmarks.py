@@ -8,16 +8,15 @@ import sys
 from pathlib import Path
 from types import SimpleNamespace
 
-import hosts
 import numpy as np
 import pytest
-import s3
 import typer
-from pretrained import write_model, write_text
-from runs import python
 from typer.testing import CliRunner
 
 from benchmarks.common.driver import Report, Seed, build_app
+from tests.helpers import hosts, s3
+from tests.helpers.pretrained import write_model, write_text
+from tests.helpers.runs import python
 
 pytestmark = pytest.mark.nightly
 

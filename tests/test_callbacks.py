@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 import torch
-from manual_clock import ManualClock
 
 import decentral
 from decentral import runner
 from decentral.runs.coordinator import Coordinator
+from tests.helpers.manual_clock import ManualClock
 
 pytestmark = pytest.mark.slow
 

@@ -9,8 +9,6 @@ import re
 
 import pytest
 import torch
-from harness import Quadratic, run
-from processes import run_on_ranks
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 
@@ -23,6 +21,8 @@ from decentral.algorithms.selection import choose_algorithm, choose_topology
 from decentral.config.reading import load
 from decentral.training.asynchronous import AsynchronousRule
 from decentral.validation import method_errors, refuse
+from tests.helpers.harness import Quadratic, run
+from tests.helpers.processes import run_on_ranks
 
 RING = {"name": "ring"}
 PATH = {"name": "path", "weights": "lazy"}  # all methods take it

@@ -7,8 +7,6 @@ from typing import Any, Literal, get_args, get_origin
 import numpy as np
 import pytest
 import yaml
-from harness import D, N, Quadratic, ring, run
-from pages import NO_CODE, QUICKSTART, README, ROOT, TOLERANCES, blocks, one_block, run_page
 from pydantic import BaseModel
 
 import decentral
@@ -22,6 +20,17 @@ from decentral.topology import GENERATORS
 from decentral.topology.files import MAX_BYTES, MAX_NODES
 from decentral.topology.random_graphs import MAX_LINKS
 from decentral.training.replica import Replica
+from tests.helpers.harness import D, N, Quadratic, ring, run
+from tests.helpers.pages import (
+    NO_CODE,
+    QUICKSTART,
+    README,
+    ROOT,
+    TOLERANCES,
+    blocks,
+    one_block,
+    run_page,
+)
 
 DOCS = ROOT / "docs"
 # launch/README.md is on the site too: test_launch.py runs it, on hosts.

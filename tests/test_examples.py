@@ -6,11 +6,12 @@ import textwrap
 
 import pytest
 import torch
-from forked_scripts import launcher
-from pages import ROOT
-from pretrained import write_model, write_text
-from runs import python
 from safetensors.torch import load_file
+
+from tests.helpers.forked_scripts import launcher
+from tests.helpers.pages import ROOT
+from tests.helpers.pretrained import write_model, write_text
+from tests.helpers.runs import python
 
 pytestmark = pytest.mark.system
 

@@ -16,8 +16,6 @@ import psutil
 import pytest
 import torch
 import torch.distributed as dist
-from processes import run_on_ranks
-from rendezvous import hosting, joined_worker
 from torch import nn
 
 import decentral
@@ -35,6 +33,8 @@ from decentral.simulator.fast.cuda_graph import MAX_GRAPHS, CudaGraphs
 from decentral.simulator.stacked_gradient import StackedGradient
 from decentral.training.segment import Averaging, Segment
 from decentral.wrapper import wrap
+from tests.helpers.processes import run_on_ranks
+from tests.helpers.rendezvous import hosting, joined_worker
 
 pytestmark = [
     pytest.mark.slow,

@@ -31,7 +31,7 @@ def installed(tmp_path_factory):
     (packages / "dependencies.pth").write_text(sysconfig.get_path("purelib"))
     pip = [sys.executable, "-m", "pip", "--python", folder / "venv" / "bin" / "python"]
     wheel = next(folder.glob("*.whl"))
-    subprocess.run([*pip, "install", "-q", "--no-deps", wheel], check=True)
+    subprocess.run([*pip, "install", "-q", "--no-deps", "--no-index", wheel], check=True)
     (folder / "empty").mkdir()
 
     def run(*words):

@@ -10,9 +10,6 @@ import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
-from pretended_gpu import held_bytes, needs_compiler, peak_bytes, run_on_gpus, waits
-from processes import run_on_ranks
-from rendezvous import hosting, joined_worker
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
@@ -33,6 +30,9 @@ from decentral.network.transport import Transport
 from decentral.tools.plan.candidates import Candidate
 from decentral.tools.plan.language_models import model_copies
 from decentral.training.segment import Averaging, Segment
+from tests.helpers.pretended_gpu import held_bytes, needs_compiler, peak_bytes, run_on_gpus, waits
+from tests.helpers.processes import run_on_ranks
+from tests.helpers.rendezvous import hosting, joined_worker
 
 pytestmark = [pytest.mark.system, needs_compiler]
 

@@ -9,11 +9,11 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from runs import same_model
 
 import decentral
 from decentral.errors import RunError, set_existing
 from decentral.optim.without_compiler import without_compiler
+from tests.helpers.runs import same_model
 
 PACKAGE = Path(decentral.__file__).parent
 # Each file, with what it needs them for.

@@ -8,8 +8,9 @@ import subprocess
 import sys
 
 import pytest
-from command_line import call
-from pages import README, ROOT, one_block
+
+from tests.helpers.command_line import call
+from tests.helpers.pages import README, ROOT, one_block
 
 
 def test_ci_runs_the_test_command_as_it_stands_here():

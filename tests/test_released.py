@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 import torch
-from command_line import call
-from processes import run_on_ranks
 from released.make import OPTIONS, SAVED, STEPS, WRAPPED, train, wrapped
 
 import decentral
 from decentral.released.data import dirichlet
+from tests.helpers.command_line import call
+from tests.helpers.processes import run_on_ranks
 
 QUICK = {
     "engine": "sim",

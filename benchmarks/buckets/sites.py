@@ -9,7 +9,7 @@ One is killed halfway, and another one joins then.
 The final loss is compared with that of DiLoCo with four workers, without faults and without a
 bucket, after as many tokens. Time in `optimizer.step` counts as lost, but for that of the inner
 optimizer. Sites sleep for most of a step, so that two cores carry all. Hosts are network namespaces
-on this machine. Needs root, iproute2 and an S3 server: see tests/s3.py.
+on this machine. Needs root, iproute2 and an S3 server: see tests/helpers/s3.py.
 """
 
 import contextlib
@@ -38,8 +38,8 @@ from decentral.sites.manifests import Contribution
 from decentral.sites.overview import Overview
 from decentral.tasks.text import GPT, next_character_loss
 from decentral.wrapper import AveragingOptimizer
-from tests import s3
-from tests.processes import new_context, run_on_ranks
+from tests.helpers import s3
+from tests.helpers.processes import new_context, run_on_ranks
 
 URL, SERVER = "s3://sites/run", "10.77.0.1"
 WORKERS = 4  # at a time

@@ -11,7 +11,7 @@ with the same batch size and schedule.
 
 Each site also logs its samples and learning rates. So the benchmark tells whether a sample was
 trained twice, and how far a site's schedule was from the steps that all had taken by then. It needs
-an S3 server (see tests/s3.py), or `--url`.
+an S3 server (see tests/helpers/s3.py), or `--url`.
 """
 
 import contextlib
@@ -48,8 +48,8 @@ import decentral
 import decentral.hf
 from benchmarks.common import machine
 from decentral.sites.overview import Overview
-from tests import s3
-from tests.processes import new_context
+from tests.helpers import s3
+from tests.helpers.processes import new_context
 
 BATCH, HELD_OUT, LR = 2, 128, 3e-4
 

@@ -16,7 +16,7 @@ import torch
 import torch.distributed as dist
 import typer
 
-from tests import distance, hosts
+from tests.helpers import distance, hosts
 
 __all__ = ["distance", "hosts"]  # for the benchmarks, from the tests
 PORT = 5001

@@ -28,7 +28,7 @@ from torch import nn
 
 import decentral
 from benchmarks.common import machine
-from tests.processes import run_on_ranks
+from tests.helpers.processes import run_on_ranks
 
 # After 0, 80, 160, ... steps of all workers together.
 PUBLISHED = ["1.391600", "1.357046", "1.325124", "1.307899", "1.300403", "1.298819"]

@@ -36,6 +36,7 @@ from rich.table import Table
 
 from benchmarks.common import machine
 from benchmarks.common.ranks import hosts
+from tests.helpers.offline_ray import offline_environment
 
 PROGRAMS = Path(__file__).parent / "lost_workers_programs"
 WORKERS, PERIOD, SAVE_EVERY = 3, 20, 100
@@ -141,6 +142,7 @@ def running(
 ) -> Iterator[subprocess.Popen[bytes]]:
     """Run programs, of which the last one matters, and end all their processes."""
     environment = os.environ | {
+        **offline_environment(folder),
         "LOST_WORKERS": str(folder),
         "OMP_NUM_THREADS": "1",
         "PYTHONPATH": f"{PROGRAMS}:{PROGRAMS.parents[2]}:{os.environ.get('PYTHONPATH', '')}",

@@ -41,7 +41,7 @@ import decentral
 from benchmarks.common import machine
 from decentral.tools.compare.worth import length_for
 from decentral.wrapper import AveragingOptimizer
-from tests.processes import run_on_ranks
+from tests.helpers.processes import run_on_ranks
 
 EXACT = "local_sgd, exact"
 METHODS = ("parallel_sgd", "diloco", "local_sgd", EXACT)

@@ -43,7 +43,7 @@ from benchmarks.common import machine
 from benchmarks.common.ranks import distance
 from decentral.network.transport import Transport
 from decentral.wrapper.peers.peers import Peers
-from tests.pretrained import write_model, write_text
+from tests.helpers.pretrained import write_model, write_text
 
 METHOD: dict[str, Any] = {"algorithm": "local_sgd", "period": 1000}
 WARM_UP = 3  # steps

@@ -42,7 +42,7 @@ from decentral.config.reading import load
 from decentral.experiment import Experiment, build
 from decentral.network.tcp import gloo
 from decentral.tasks import fetch
-from tests.processes import run_on_ranks
+from tests.helpers.processes import run_on_ranks
 
 IN_A_ROW = 8  # steps a timing: whole periods of all that is compared
 PERIOD = 4

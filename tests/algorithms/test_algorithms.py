@@ -10,7 +10,6 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from harness import D, N, Quadratic, replica_of, ring, run
 
 from decentral import topology as topologies
 from decentral.algorithms.schedules import Adaptive, Every, Never
@@ -19,6 +18,7 @@ from decentral.algorithms.with_neighbours import gossip_aga, gossip_pga, gossip_
 from decentral.network.stacked import StackedComm
 from decentral.optim.optimizers import OPTIMIZERS
 from decentral.training.segment import Averaging, Segment
+from tests.helpers.harness import D, N, Quadratic, replica_of, ring, run
 
 
 def test_one_period_of_gossip_pga_by_hand():

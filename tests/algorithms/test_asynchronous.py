@@ -13,8 +13,6 @@ import networkx as nx
 import numpy as np
 import pytest
 import torch
-from harness import D, N, Quadratic
-from processes import run_on_ranks
 
 import decentral
 from decentral import topology as topologies
@@ -29,6 +27,8 @@ from decentral.optim.lr_schedules import lr_schedule
 from decentral.optim.optimizers import optimizer
 from decentral.training.asynchronous import AsynchronousRule, Settings, StackedReplicas
 from decentral.training.segment import AsyncEvent, Averaging, Segment
+from tests.helpers.harness import D, N, Quadratic
+from tests.helpers.processes import run_on_ranks
 
 ASYNCHRONOUS = {"ad_psgd": {}, "a2cid2": {"eta": 0.3, "alpha": 0.7}}
 LR = 0.1

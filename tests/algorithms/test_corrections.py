@@ -5,8 +5,6 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import torch
-from command_line import call
-from harness import D, N, Quadratic, replica_of, ring, run
 
 import decentral
 from decentral import UserError
@@ -18,6 +16,8 @@ from decentral.algorithms.selection import choose_algorithm
 from decentral.config.reading import load, parse_overrides
 from decentral.experiment import build
 from decentral.training.segment import Segment
+from tests.helpers.command_line import call
+from tests.helpers.harness import D, N, Quadratic, replica_of, ring, run
 
 LR, W = 0.1, ring().matrix(0).toarray()
 A, C = Quadratic().a.numpy(), Quadratic().c.numpy()

@@ -5,7 +5,6 @@ import math
 import numpy as np
 import pytest
 import torch
-from harness import D, N, Quadratic, replica_of, ring, run
 
 import decentral
 from decentral import topology as topologies
@@ -19,6 +18,7 @@ from decentral.simulator.engine import Simulator
 from decentral.training.keys import Keys
 from decentral.training.module_gradient import ModuleGradient
 from decentral.training.segment import Segment
+from tests.helpers.harness import D, N, Quadratic, replica_of, ring, run
 
 LR = 0.1
 

@@ -7,8 +7,6 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from command_line import call
-from harness import D, N, Quadratic, replica_of, ring, run
 
 import decentral
 from decentral import topology as topologies
@@ -25,6 +23,8 @@ from decentral.algorithms.schedules import (
 from decentral.counter_random import hash64
 from decentral.training.asynchronous import AsynchronousRule
 from decentral.training.segment import Averaging, Segment
+from tests.helpers.command_line import call
+from tests.helpers.harness import D, N, Quadratic, replica_of, ring, run
 
 # Every preset with options at which it has no momentum of its own, so that its limits are SGD's.
 BARE = {

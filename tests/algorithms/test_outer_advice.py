@@ -7,10 +7,10 @@ from statistics import mean
 
 import pytest
 import yaml
-from command_line import ROOT, call
 
 from decentral.algorithms.outer_advice import against_defaults, outer_settings
 from decentral.tools.plan.quality import cost_in_words
+from tests.helpers.command_line import ROOT, call
 
 
 @pytest.mark.parametrize(

@@ -5,8 +5,6 @@ import os
 import numpy as np
 import pytest
 import torch
-from harness import D, N, Quadratic, replica_of, ring, run
-from processes import run_on_ranks
 
 import decentral
 from decentral import UserError
@@ -14,6 +12,8 @@ from decentral import topology as topologies
 from decentral.algorithms import PRESETS
 from decentral.algorithms.outer import IsoLoCo, TorchOptimizer, with_equal_singular_values
 from decentral.training.segment import Averaging, Segment
+from tests.helpers.harness import D, N, Quadratic, replica_of, ring, run
+from tests.helpers.processes import run_on_ranks
 
 
 def streaming(**options):

@@ -7,8 +7,6 @@ import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
-from harness import D, Quadratic, replica_of
-from processes import run_on_ranks
 from torch import nn
 
 import decentral
@@ -29,6 +27,8 @@ from decentral.training.recovery import Repair
 from decentral.training.replica import AveragingOptions
 from decentral.training.segment import Segment
 from decentral.training.synchronous import Periods, SynchronousReplica
+from tests.helpers.harness import D, Quadratic, replica_of
+from tests.helpers.processes import run_on_ranks
 
 WORKERS, STEPS = 3, 8
 LARGE = 2**20  # float64: more than sockets hold

@@ -6,7 +6,6 @@ import numpy as np
 import pytest
 import scipy.linalg
 import torch
-from processes import run_on_ranks
 
 import decentral
 from decentral.algorithms import COMPRESSORS
@@ -14,6 +13,7 @@ from decentral.algorithms.quantization import BITS, Quantizer
 from decentral.algorithms.quantized_mean import average_in_stages, encoded_size, split_into_chunks
 from decentral.counter_random import hash64, signs
 from decentral.network.stacked import StackedComm
+from tests.helpers.processes import run_on_ranks
 
 SHAPES = (37, 96), (5,), (), (3, 1000), (0, 4), (9, 3, 3, 3), (11, 1), (4, 8), (2, 72)
 
@@ -186,7 +186,7 @@ def test_all_workers_leave_out_a_gradient_that_is_not_finite():
 
 @pytest.mark.slow
 def test_with_8_bits_workers_count_by_their_samples_as_without(quick):
-    task = {"name": "small_models:unequal_shards", "batch_size": 3}
+    task = {"name": "tests.helpers.small_models:unequal_shards", "batch_size": 3}
     config = quick | {"workers": 5, "task": task, "topology": None, "steps": 6}
 
     def weights(weighting, **options):

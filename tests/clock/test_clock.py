@@ -4,17 +4,6 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from published_times import (
-    ALL_REDUCE_MS,
-    BATCH,
-    COMPUTE_MS,
-    EPOCHS_AND_HOURS,
-    IMAGES,
-    MEASURED_MS,
-    ONE_PEER_MS,
-    PERIOD,
-    WORKERS,
-)
 
 import decentral
 from decentral import UserError
@@ -26,6 +15,17 @@ from decentral.config.reading import load
 from decentral.experiment import build
 from decentral.network.comm import Event
 from decentral.network.tcp.distance import halvings, slow_start_s
+from tests.helpers.published_times import (
+    ALL_REDUCE_MS,
+    BATCH,
+    COMPUTE_MS,
+    EPOCHS_AND_HOURS,
+    IMAGES,
+    MEASURED_MS,
+    ONE_PEER_MS,
+    PERIOD,
+    WORKERS,
+)
 
 LATENCY_S = 1e-3
 BANDWIDTH = 1e6  # bytes a second

@@ -13,19 +13,19 @@ import time
 from contextlib import ExitStack
 from datetime import timedelta
 
-import hosts
 import pytest
 import ray
 import torch
 import torch.distributed as dist
 from ray.util.placement_group import placement_group, remove_placement_group
-from sharing import CPUS
 
 import decentral
 from decentral.cluster.ray_processes import Needs, RayProcesses
 from decentral.errors import UserError, WorkerError
 from decentral.network.tcp.gloo_sockets import OwnSockets
 from decentral.records.storage import Storage
+from tests.helpers import hosts
+from tests.helpers.sharing import CPUS
 
 
 def loop(worker, steps=8, before=None):

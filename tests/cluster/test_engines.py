@@ -8,8 +8,6 @@ import numpy as np
 import psutil
 import pytest
 import torch
-from manual_clock import ManualClock
-from runs import assert_same_records, rows_of, summary_of
 from torch import nn
 
 import decentral
@@ -21,6 +19,8 @@ from decentral.simulator.engine import Simulator
 from decentral.simulator.fast.recorded_pass import CALLS_BEFORE
 from decentral.tasks.models import build_model
 from decentral.training.synchronous import SynchronousReplica
+from tests.helpers.manual_clock import ManualClock
+from tests.helpers.runs import assert_same_records, rows_of, summary_of
 
 pytestmark = pytest.mark.slow
 
@@ -71,7 +71,7 @@ def test_engines_agree_on_a_model_with_python_state_whose_worker_is_replaced(clu
         workers=3,
         steps=12,
         dtype="float64",
-        task={"name": "own_layers:task", "stacks": False, "batch_size": 6},
+        task={"name": "tests.helpers.own_layers:task", "stacks": False, "batch_size": 6},
         optimizer={"name": "sgd", "lr": 0.01},
         faults=[{"kind": "kill", "worker": 1, "step": 6}],
         **{"record.every": 3, "record.evaluate_every": 3},

@@ -15,7 +15,6 @@ import psutil
 import pytest
 import ray
 import yaml
-from manual_clock import ManualClock
 
 from decentral.cluster import ray_cluster
 from decentral.config.reading import load
@@ -25,6 +24,7 @@ from decentral.network.timeout import AdaptiveTimeout
 from decentral.runs.coordinator import Coordinator
 from decentral.runs.engine import Engine
 from decentral.training.segment import Report
+from tests.helpers.manual_clock import ManualClock
 
 # How long a worker waits for the others.
 

@@ -5,9 +5,10 @@ import signal
 import subprocess
 import sys
 
-import hosts
 import pytest
-from distance import far_hosts
+
+from tests.helpers import hosts
+from tests.helpers.distance import far_hosts
 
 REASON = hosts.why_not()
 pytestmark = [pytest.mark.system, pytest.mark.skipif(REASON is not None, reason=str(REASON))]

@@ -20,17 +20,18 @@ from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-import hosts
 import jsonschema
 import pandas
 import pytest
 import yaml
-from command_line import call
-from runs import assert_same_records, rows_of, summary_of
 
 import decentral
 from decentral.config.reading import dump, load
 from decentral.config.schema import RecordConfig
+from tests.helpers import hosts
+from tests.helpers.command_line import call
+from tests.helpers.offline_ray import offline_environment
+from tests.helpers.runs import assert_same_records, rows_of, summary_of
 
 ROOT = Path(__file__).parents[2]
 LAUNCH = ROOT / "launch"
@@ -88,7 +89,6 @@ class Machines:
             "PYTHONPATH": os.pathsep.join([str(ROOT), *(p for p in sys.path if p)]),
             "HOME": str(shared / "home"),
             "RAY_TMPDIR": str(shared / "local"),
-            "RAY_USAGE_STATS_ENABLED": "0",
             "RAY_worker_niceness": str(os.nice(0)),  # else 15: workers would yield to all others
             "RAY_raylet_start_wait_time_s": "120",  # 30 are too few on busy cores
             "OMP_NUM_THREADS": "1",
@@ -97,6 +97,8 @@ class Machines:
             (shared / folder).mkdir()
             for name in self.names:
                 (shared / f"{folder}-{name}").mkdir()
+        for home in shared.glob("home*"):  # `command` mounts a machine's own folder on HOME
+            self.environment = offline_environment(home) | self.environment
         for name in self.names:  # as Debian has it: a host name that stands for loopback
             (shared / f"names-{name}").write_text(f"127.0.0.1 localhost\n127.0.1.1 {name}\n")
 

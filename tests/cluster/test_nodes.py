@@ -7,10 +7,10 @@ import time
 import pytest
 import ray
 from ray.cluster_utils import Cluster
-from running import running
 
 from decentral.cluster.fork_server import fork_server
 from decentral.cluster.ray_cluster import private_folder, workers_from
+from tests.helpers.running import running
 
 pytestmark = pytest.mark.slow
 

@@ -8,7 +8,6 @@ import numpy as np
 import pandas
 import pytest
 import ray
-from runs import assert_same_records
 from scipy.sparse import csr_array
 
 import decentral
@@ -27,6 +26,7 @@ from decentral.cluster.placement import (
 from decentral.config.reading import load
 from decentral.experiment import build
 from decentral.runs.coordinator import Coordinator
+from tests.helpers.runs import assert_same_records
 
 
 def links(n, name, **options):

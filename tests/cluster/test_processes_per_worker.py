@@ -12,13 +12,13 @@ import numpy as np
 import psutil
 import pytest
 import torch
-from processes import run_on_ranks
-from runs import assert_same_records
 from torch import nn
 
 import decentral
 from decentral.cluster.sharded_model import ShardedModel
 from decentral.errors import UserError, WorkerError
+from tests.helpers.processes import run_on_ranks
+from tests.helpers.runs import assert_same_records
 
 TEXT = {
     "task": {

@@ -7,12 +7,12 @@ All seconds here are those of the manual clock. test_worker_failures.py kills re
 from itertools import pairwise
 
 import pytest
-from scripted_cluster import NEVER_S, Worker, scripted
 
 from decentral.cluster import worker_group
 from decentral.cluster.worker_group import MAX_RETRIES, RENDEZVOUS_GRACE_S
 from decentral.elastic.rendezvous_server import OVERDUE_S
 from decentral.errors import WorkerError
+from tests.helpers.scripted_cluster import NEVER_S, Worker, scripted
 
 pytestmark = pytest.mark.slow
 

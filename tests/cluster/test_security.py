@@ -18,8 +18,6 @@ import pytest
 import ray
 import ray._private.worker
 import yaml
-from processes import new_context
-from rendezvous import hosting, joined_worker
 
 from decentral.cluster import ray_cluster
 from decentral.cluster.engine import RayEngine
@@ -37,6 +35,9 @@ from decentral.config.schema import RayConfig
 from decentral.errors import RunError
 from decentral.experiment import build
 from decentral.network.tcp.sockets import interface_of
+from tests.helpers.offline_ray import offline_environment
+from tests.helpers.processes import new_context
+from tests.helpers.rendezvous import hosting, joined_worker
 
 pytestmark = pytest.mark.usefixtures("alone")  # tokens are of the process
 
@@ -240,7 +241,7 @@ def holds(folder: Path, text: str) -> bool:
 @pytest.mark.system
 def test_a_run_joins_a_cluster_with_the_users_token_only(no_token, quick, monkeypatch):
     settings = {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": "6" * 64}
-    with cluster(settings) as address:
+    with cluster(settings, no_token) as address:
         for name, value in QUICKLY.items():
             monkeypatch.setenv(name, value)
         with ThreadPoolExecutor() as at_once:
@@ -282,11 +283,11 @@ sys.stdin.read()
 
 
 @contextlib.contextmanager
-def cluster(settings: dict[str, str]) -> Iterator[str]:
+def cluster(settings: dict[str, str], home: Path) -> Iterator[str]:
     """A cluster that another process starts with these settings. Returns its address."""
     process = subprocess.Popen(
         [sys.executable, "-c", CLUSTER],
-        env=os.environ | settings,
+        env=os.environ | offline_environment(home) | settings,
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=subprocess.DEVNULL,

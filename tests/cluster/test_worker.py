@@ -6,7 +6,6 @@ from contextlib import nullcontext
 import pytest
 import ray
 import torch
-from rendezvous import alone
 
 from decentral import UserError
 from decentral.cluster.ray_cluster import check_addresses
@@ -19,6 +18,7 @@ from decentral.simulator.engine import Simulator
 from decentral.tasks import fetch
 from decentral.training.segment import Averaging, Segment
 from decentral.training.synchronous import SynchronousReplica
+from tests.helpers.rendezvous import alone
 
 
 @pytest.mark.parametrize(

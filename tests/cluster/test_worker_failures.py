@@ -16,9 +16,6 @@ import psutil
 import pytest
 import torch
 import yaml
-from command_line import call
-from manual_clock import ManualClock
-from running import running
 
 import decentral
 from decentral import PeerError
@@ -26,6 +23,9 @@ from decentral.cluster.engine import RayEngine
 from decentral.errors import WorkerError
 from decentral.records.storage import Storage
 from decentral.runs.checkpoints import Checkpoints
+from tests.helpers.command_line import call
+from tests.helpers.manual_clock import ManualClock
+from tests.helpers.running import running
 
 pytestmark = pytest.mark.slow
 

@@ -9,7 +9,6 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
-from processes import run_on_ranks
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 from torch.distributed.fsdp import fully_shard
@@ -22,6 +21,7 @@ from decentral.config.reading import load
 from decentral.experiment import build
 from decentral.network.stacked import StackedComm
 from decentral.tasks.task import fetch
+from tests.helpers.processes import run_on_ranks
 
 pytestmark = pytest.mark.slow
 

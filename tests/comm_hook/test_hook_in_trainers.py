@@ -8,12 +8,12 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
-from processes import run_on_ranks, with_accelerate
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 
 import decentral
+from tests.helpers.processes import run_on_ranks, torchrun_environment, with_accelerate
 
 pytestmark = pytest.mark.slow
 
@@ -127,8 +127,7 @@ def in_lightning(rank):
         def configure_optimizers(self):
             return torch.optim.SGD(self.parameters(), LR)
 
-    launcher = {"RANK": str(rank), "GROUP_RANK": str(rank), "WORLD_SIZE": "2", "LOCAL_RANK": "0"}
-    with mock.patch.dict(os.environ, launcher, TORCHELASTIC_RUN_ID="test", LOCAL_WORLD_SIZE="1"):
+    with mock.patch.dict(os.environ, torchrun_environment(rank, 2)):
         quiet = {"logger": False, "enable_checkpointing": False, "enable_progress_bar": False}
         nodes = {"accelerator": "cpu", "strategy": "ddp", "devices": 1, "num_nodes": 2}
         trainer = Trainer(max_epochs=1, use_distributed_sampler=False, **quiet, **nodes)

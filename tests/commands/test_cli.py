@@ -19,8 +19,6 @@ import psutil
 import pytest
 import torch
 import yaml
-from command_line import ROOT, call
-from processes import run_on_ranks
 from rich.console import Console
 from typer.main import get_command
 
@@ -32,6 +30,8 @@ from decentral.tools.connectivity import connectivity
 from decentral.tools.figure import figure
 from decentral.tools.plan.options import PlanOptions
 from decentral.tools.report import write
+from tests.helpers.command_line import ROOT, call
+from tests.helpers.processes import run_on_ranks
 
 COMMANDS = [*get_command(app).commands]  # pyright: ignore
 

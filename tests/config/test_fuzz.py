@@ -16,7 +16,6 @@ import yaml
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from rich.console import Console
-from runs import command, contents, small_config
 
 from decentral import UserError, topology
 from decentral.algorithms import PRESETS
@@ -24,6 +23,7 @@ from decentral.config.reading import load, parse_overrides
 from decentral.config.schema import Config
 from decentral.tools.watch import watch
 from decentral.topology.files import READERS
+from tests.helpers.runs import command, contents, small_config
 
 pytestmark = pytest.mark.slow
 

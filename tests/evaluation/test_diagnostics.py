@@ -9,7 +9,6 @@ import numpy as np
 import pandas
 import pytest
 import torch
-from runs import Diary, same_model
 from torch import nn
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
@@ -24,6 +23,7 @@ from decentral.runs.coordinator import Coordinator
 from decentral.simulator.engine import Simulator
 from decentral.tasks import Task
 from decentral.training.flat_model import FlatModel
+from tests.helpers.runs import Diary, same_model
 
 ALL: dict[str, Any] = {
     "every": 6,

@@ -7,7 +7,6 @@ import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
-from processes import run_on_ranks
 
 from decentral import topology as topologies
 from decentral.network import peer, stacked
@@ -23,6 +22,7 @@ from decentral.network.tcp.messages import HEADER, cut
 from decentral.network.timeout import AdaptiveTimeout
 from decentral.network.transport import Transport
 from decentral.training.measurements import squared_distance
+from tests.helpers.processes import run_on_ranks
 
 CASES = [
     ("ring", {}),

@@ -2,7 +2,6 @@
 
 from types import SimpleNamespace
 
-import harness
 import networkx as nx
 import numpy as np
 import pytest
@@ -10,9 +9,7 @@ import torch
 import yaml
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from processes import run_on_ranks
 from pydantic import TypeAdapter
-from runs import crash, without_time
 
 import decentral
 from decentral import topology as topologies
@@ -30,6 +27,9 @@ from decentral.topology import GENERATORS, WEIGHTS, Topology
 from decentral.training import module_gradient
 from decentral.training.flat_model import FlatModel
 from decentral.training.module_gradient import ModuleGradient
+from tests.helpers import harness
+from tests.helpers.processes import run_on_ranks
+from tests.helpers.runs import crash, without_time
 
 MANY = 20_000
 

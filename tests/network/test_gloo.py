@@ -9,13 +9,13 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
-from processes import run_on_ranks
 
 from decentral.network.agreement import default_store
 from decentral.network.tcp import gloo
 from decentral.network.tcp.gloo_sockets import SO_MAX_PACING_RATE, OwnSockets
 from decentral.network.tcp.groups import connections_of, for_distance, open_group
 from decentral.network.transport import Transport
+from tests.helpers.processes import run_on_ranks
 
 pytestmark = pytest.mark.skipif(
     not hasattr(os, "SCHED_BATCH"), reason="only Linux has these scheduling policies"

@@ -7,7 +7,6 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
-from processes import run_on_ranks
 
 from decentral.errors import PeerError, UserError
 from decentral.network.agreement import default_store
@@ -16,6 +15,7 @@ from decentral.network.tcp import distance, messages, pipelined
 from decentral.network.tcp.groups import for_distance
 from decentral.network.timeout import FixedTimeout
 from decentral.network.transport import Transport
+from tests.helpers.processes import run_on_ranks
 
 pytestmark = pytest.mark.slow
 NEAR, ALL_FAR, SOME_FAR = [1e-3, 0.019], [0.03, 0.05], [1e-4, 0.05]  # round trips

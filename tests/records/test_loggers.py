@@ -19,9 +19,6 @@ import numpy as np
 import pytest
 import torch
 import yaml
-from manual_clock import ManualClock
-from processes import run_on_ranks
-from runs import Diary, crash, python, rows_of
 
 import decentral
 from decentral import UserError, topology
@@ -39,6 +36,9 @@ from decentral.records.loggers import (
     scalars,
 )
 from decentral.training.segment import Averaging, Report, Segment
+from tests.helpers.manual_clock import ManualClock
+from tests.helpers.processes import run_on_ranks
+from tests.helpers.runs import Diary, crash, python, rows_of
 
 ROOT = Path(__file__).parents[2]
 

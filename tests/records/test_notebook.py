@@ -4,10 +4,10 @@ import re
 from xml.etree import ElementTree
 
 import pytest
-from pages import ROOT
 
 import decentral
 from decentral.records import notebook
+from tests.helpers.pages import ROOT
 
 EXAMPLE = ROOT / "examples" / "notebook.ipynb"
 

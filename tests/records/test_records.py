@@ -20,19 +20,6 @@ import pandas
 import pytest
 import torch
 import yaml
-from recorded_runs import GENTLE, MINE, assert_same_run, coordinator_of, use
-from runs import (
-    CrashAt,
-    Diary,
-    PowerCut,
-    crash,
-    rows_of,
-    saved,
-    sign,
-    small_config,
-    summary_of,
-    without_time,
-)
 from torch import nn
 
 import decentral
@@ -48,6 +35,19 @@ from decentral.runs.checkpoints import FORMAT, Checkpoints
 from decentral.simulator.engine import Simulator
 from decentral.tasks import labels
 from decentral.tools.report.runs import read as read_run
+from tests.helpers.recorded_runs import GENTLE, MINE, assert_same_run, coordinator_of, use
+from tests.helpers.runs import (
+    CrashAt,
+    Diary,
+    PowerCut,
+    crash,
+    rows_of,
+    saved,
+    sign,
+    small_config,
+    summary_of,
+    without_time,
+)
 
 NO_CHECKPOINTS: dict[str, Any] = {"checkpoint.every": None}
 RECORD = [

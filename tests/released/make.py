@@ -84,10 +84,9 @@ def save_wrapped(rank: int, folder: str) -> dict[str, list[float]]:
 
 
 def main(release: str) -> None:
-    sys.path.insert(0, str(Path(__file__).parents[1]))
-    from processes import run_on_ranks
-
+    sys.path.insert(0, str(Path(__file__).parents[2]))
     import decentral
+    from tests.helpers.processes import run_on_ranks
 
     here, expected = Path(__file__).parent, {}
     with tempfile.TemporaryDirectory() as folder:

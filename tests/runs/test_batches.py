@@ -6,14 +6,14 @@ import numpy as np
 import pandas
 import pytest
 import torch
-from runs import Diary
-from small_models import assert_close, gradient_of
 
 import decentral
 from decentral.experiment import build
 from decentral.runs.planner import NormTest
 from decentral.simulator.engine import Simulator
 from decentral.training.segment import Batches
+from tests.helpers.runs import Diary
+from tests.helpers.small_models import assert_close, gradient_of
 
 
 def test_steps_take_successive_batches():

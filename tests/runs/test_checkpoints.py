@@ -11,12 +11,9 @@ from typing import Any
 
 import fsspec
 import pytest
-from command_line import call
 from fsspec.implementations.local import LocalFileSystem
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
-from recorded_runs import GENTLE, MINE, assert_same_run, coordinator_of, use
-from runs import CrashAt, Diary, PowerCut, crash, rows_of, saved, small_config, summary_of
 from torch import nn
 
 import decentral
@@ -25,6 +22,18 @@ from decentral.cluster.engine import why_unreadable
 from decentral.config.reading import load
 from decentral.records.storage import Storage, StorageError
 from decentral.runs.checkpoints import Checkpoints
+from tests.helpers.command_line import call
+from tests.helpers.recorded_runs import GENTLE, MINE, assert_same_run, coordinator_of, use
+from tests.helpers.runs import (
+    CrashAt,
+    Diary,
+    PowerCut,
+    crash,
+    rows_of,
+    saved,
+    small_config,
+    summary_of,
+)
 
 
 @pytest.fixture

@@ -7,9 +7,6 @@ import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
-from harness import N, Quadratic, replica_of, ring
-from processes import run_on_ranks
-from runs import Diary
 
 import decentral
 from decentral import topology as topologies
@@ -26,6 +23,9 @@ from decentral.simulator.engine import Simulator
 from decentral.training.recovery import change_workers
 from decentral.training.segment import Averaging, Segment
 from decentral.training.synchronous import SynchronousReplica
+from tests.helpers.harness import N, Quadratic, replica_of, ring
+from tests.helpers.processes import run_on_ranks
+from tests.helpers.runs import Diary
 
 LR = 0.1
 

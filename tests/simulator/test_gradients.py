@@ -10,7 +10,6 @@ import sys
 import numpy as np
 import pytest
 import torch
-from small_models import BATCH, MODELS, assert_close, gradient_of, task_of
 from torch import nn
 from torch.func import vmap
 
@@ -18,6 +17,7 @@ import decentral
 from decentral.simulator.fast.stacked_layers import StackedLayers
 from decentral.simulator.pass_sizes import CHUNK_WORKERS_WITH_CONVOLUTIONS, workers_at_once
 from decentral.training.flat_model import FlatModel, Layout
+from tests.helpers.small_models import BATCH, MODELS, assert_close, gradient_of, task_of
 
 
 def dropping():

@@ -9,7 +9,6 @@ import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
-from own_layers import LAYERS, NOISES, WIDTH, Noisy, Warms
 from torch import nn
 
 import decentral
@@ -19,6 +18,7 @@ from decentral.simulator.stacked_gradient import StackedGradient
 from decentral.tasks import Sampler
 from decentral.training.flat_model import FlatModel
 from decentral.training.module_gradient import ModuleGradient
+from tests.helpers.own_layers import LAYERS, NOISES, WIDTH, Noisy, Warms
 
 pytestmark = pytest.mark.slow
 

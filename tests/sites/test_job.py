@@ -13,8 +13,6 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
-from command_line import call
-from processes import run_on_ranks
 from safetensors.torch import load_file
 from torch import nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
@@ -26,6 +24,8 @@ from decentral import Bucket, RunError, UserError
 from decentral.sites.overview import Overview
 from decentral.tools.watch_sites import watch_sites
 from decentral.wrapper.site.start import ensure_process_group
+from tests.helpers.command_line import call
+from tests.helpers.processes import run_on_ranks
 
 pytestmark = pytest.mark.slow
 

@@ -8,8 +8,6 @@ from pathlib import Path
 import pytest
 import torch
 import torch.distributed as dist
-from command_line import call
-from released_buckets import METHODS, ROUNDS, STEPS, train
 from safetensors.torch import load_file
 
 import decentral
@@ -17,6 +15,8 @@ from decentral.sites.format_1.files import Contribution, Files
 from decentral.sites.format_1.upgrade import FENCE
 from decentral.sites.overview import Overview
 from decentral.sites.store import BucketStore
+from tests.helpers.command_line import call
+from tests.helpers.released_buckets import METHODS, ROUNDS, STEPS, train
 
 pytestmark = pytest.mark.slow
 SAMPLES = sorted((Path(__file__).parents[1] / "released" / "buckets").glob("*.tar.xz"))

@@ -4,7 +4,6 @@ from collections import deque
 
 import pytest
 import torch
-from site_schedules import SIZE, Killed, World
 
 from decentral import Bucket
 from decentral.records.storage import StorageError
@@ -13,6 +12,7 @@ from decentral.sites.claims import Claims, block_size
 from decentral.sites.files import RUN, Damaged, create
 from decentral.sites.manifests import Order
 from decentral.sites.simulated_store import remove
+from tests.helpers.site_schedules import SIZE, Killed, World
 
 MODEL = 8 * SIZE  # bytes
 

@@ -1,7 +1,8 @@
 """The S3 server that other tests start."""
 
 import pytest
-import s3
+
+from tests.helpers import s3
 
 pytestmark = pytest.mark.skipif(s3.why_not() is not None, reason=str(s3.why_not()))
 

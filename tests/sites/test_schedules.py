@@ -6,10 +6,10 @@ from collections import Counter
 
 import pytest
 import torch
-from site_schedules import SIZE, World
 
 from decentral import Bucket
 from decentral.wrapper.site.schedule import Follower
+from tests.helpers.site_schedules import SIZE, World
 
 TOTAL = 150  # steps of a run with a learning rate schedule
 

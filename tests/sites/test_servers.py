@@ -2,17 +2,16 @@
 
 from concurrent.futures import ThreadPoolExecutor
 
-import azurite
 import pytest
-import s3
 import safetensors.torch
-from command_line import call
-from site_processes import Site, check_rounds
 
 from decentral import Bucket
 from decentral.sites.files import FragmentFiles
 from decentral.sites.overview import Overview
 from decentral.sites.store import BucketStore
+from tests.helpers import azurite, s3
+from tests.helpers.command_line import call
+from tests.helpers.site_processes import Site, check_rounds
 
 pytestmark = pytest.mark.system
 

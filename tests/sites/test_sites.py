@@ -8,17 +8,17 @@ import time
 from contextlib import nullcontext
 
 import pytest
-import s3
 import torch
 import torch.distributed as dist
-from processes import run_on_ranks
-from site_processes import Site, check_rounds, train
 from torch import nn
 
 import decentral
 from decentral import Bucket, RunError, UserError
 from decentral.sites.overview import Overview
 from decentral.tools.watch import is_bucket
+from tests.helpers import s3
+from tests.helpers.processes import run_on_ranks
+from tests.helpers.site_processes import Site, check_rounds, train
 
 
 def by_ranks(rank, options, steps=60):

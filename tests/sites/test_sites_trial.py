@@ -10,11 +10,11 @@ import time
 from itertools import islice
 
 import pytest
-import s3
-from processes import new_context
-from site_processes import Site, check_rounds
 
 from decentral import Bucket
+from tests.helpers import s3
+from tests.helpers.processes import new_context
+from tests.helpers.site_processes import Site, check_rounds
 
 URL = "s3://sites/run"
 

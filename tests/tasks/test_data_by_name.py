@@ -12,12 +12,12 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from pictures import GENERATOR, pictures, write_cifar
 
 import decentral
 from decentral.config.reading import load
 from decentral.errors import UserError
 from decentral.tasks import fetch, image_data, images, length, text
+from tests.helpers.pictures import GENERATOR, pictures, write_cifar
 
 
 @pytest.fixture

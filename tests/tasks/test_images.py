@@ -5,12 +5,12 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from pictures import GENERATOR, pictures, write_cifar
 
 import decentral
 from decentral.errors import UserError
 from decentral.tasks import fetch, images, labels, length
 from decentral.tasks.models import MODELS, EvoNorm
+from tests.helpers.pictures import GENERATOR, pictures, write_cifar
 
 
 def write(path, **changes):

@@ -6,7 +6,6 @@ import random
 import numpy as np
 import pytest
 import torch
-from rendezvous import alone
 from torch import nn
 from torch.utils.data import Dataset
 
@@ -16,6 +15,7 @@ from decentral.experiment import build
 from decentral.simulator.engine import Simulator
 from decentral.tasks import Reader, Sampler, read
 from decentral.training.segment import Averaging, Segment
+from tests.helpers.rendezvous import alone
 
 
 class Noisy(Dataset):

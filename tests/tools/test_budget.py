@@ -7,9 +7,6 @@ from pathlib import Path
 
 import pandas
 import pytest
-from command_line import call
-from in_process import InProcess
-from runs import crash, rows_of, sign, summary_of
 
 import decentral
 from decentral import UserError
@@ -23,6 +20,9 @@ from decentral.tools.compare.length import with_steps
 from decentral.tools.compare.spec import read_sweep
 from decentral.tools.compare.worth import add_worth, length_for
 from decentral.tools.report import curves, groups, runs
+from tests.helpers.command_line import call
+from tests.helpers.in_process import InProcess
+from tests.helpers.runs import crash, rows_of, sign, summary_of
 
 pytestmark = pytest.mark.slow
 

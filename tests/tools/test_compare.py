@@ -13,9 +13,6 @@ import pandas
 import psutil
 import pytest
 import yaml
-from command_line import call
-from in_process import InProcess
-from pages import one_block
 
 import decentral
 from decentral import UserError
@@ -28,6 +25,9 @@ from decentral.tools.compare.pick import pick, results
 from decentral.tools.compare.spec import identify, read_sweep
 from decentral.tools.report import write
 from decentral.tools.units import without_folders
+from tests.helpers.command_line import call
+from tests.helpers.in_process import InProcess
+from tests.helpers.pages import one_block
 
 ROOT = Path(__file__).parents[2]
 

@@ -4,7 +4,6 @@ import json
 
 import pytest
 import torch
-from runs import Diary
 from torch import nn
 
 import decentral
@@ -13,6 +12,7 @@ from decentral.cli import main
 from decentral.tasks.models import cnn, mlp
 from decentral.tools.connectivity import Interpolation, connectivity
 from decentral.tools.matching import chain_of
+from tests.helpers.runs import Diary
 
 NORMED = nn.Sequential(
     nn.Sequential(nn.Conv2d(1, 5, 3, padding=1), nn.BatchNorm2d(5), nn.ReLU()),

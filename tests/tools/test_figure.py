@@ -7,8 +7,6 @@ from typing import Any
 
 import numpy as np
 import pytest
-from command_line import call
-from fake_runs import record, write_run
 
 import decentral
 from decentral.algorithms import PRESETS
@@ -19,6 +17,8 @@ from decentral.tools.figure import write
 from decentral.tools.report import looks
 from decentral.tools.report import write as write_report
 from decentral.tools.report.looks import COLOURS, MAX_LOOKS
+from tests.helpers.command_line import call
+from tests.helpers.fake_runs import record, write_run
 
 pytestmark = pytest.mark.slow
 

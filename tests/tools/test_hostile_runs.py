@@ -12,13 +12,13 @@ import pytest
 import torch
 import yaml
 from rich.table import Table
-from runs import command, contents, sign
 
 from decentral.records.loggers import read_or_create
 from decentral.records.progress import SafeConsole
 from decentral.states import load_safely
 from decentral.tools.report import curves
 from decentral.tools.watch import watch
+from tests.helpers.runs import command, contents, sign
 
 pytestmark = pytest.mark.slow
 

@@ -7,13 +7,11 @@ import shlex
 import sys
 from types import SimpleNamespace
 
-import hosts
 import networkx as nx
 import numpy as np
 import pytest
 import ray
 import torch
-from distance import far_hosts
 from rich.console import Console
 
 import decentral
@@ -21,6 +19,8 @@ from decentral import topology as topologies
 from decentral.config.reading import dump, load
 from decentral.tools import measure as measuring
 from decentral.tools.measure import measure, measure_command, rounds_of, thin, tournament
+from tests.helpers import hosts
+from tests.helpers.distance import far_hosts
 
 WHY_NOT = hosts.why_not()
 

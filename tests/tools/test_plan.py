@@ -12,19 +12,6 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import yaml
-from command_line import ROOT, call
-from in_process import InProcess
-from published_times import (
-    ALL_REDUCE_MS,
-    BATCH,
-    COMPUTE_MS,
-    EPOCHS_AND_HOURS,
-    IMAGES,
-    MEASURED_MS,
-    ONE_PEER_MS,
-    PERIOD,
-    WORKERS,
-)
 
 import decentral
 from decentral.algorithms.outer_advice import outer_settings
@@ -47,6 +34,19 @@ from decentral.tools.plan.worth import extra_steps
 from decentral.topology import build as topology
 from decentral.topology import read
 from decentral.topology.theory import Transient
+from tests.helpers.command_line import ROOT, call
+from tests.helpers.in_process import InProcess
+from tests.helpers.published_times import (
+    ALL_REDUCE_MS,
+    BATCH,
+    COMPUTE_MS,
+    EPOCHS_AND_HOURS,
+    IMAGES,
+    MEASURED_MS,
+    ONE_PEER_MS,
+    PERIOD,
+    WORKERS,
+)
 
 # ResNet-50 on ImageNet, as in the tests of the clock.
 

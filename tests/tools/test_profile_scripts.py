@@ -14,9 +14,6 @@ from pathlib import Path
 
 import pytest
 import torch
-from command_line import call
-from processes import run_on_ranks
-from runs import TORCHRUN, python
 
 from decentral.errors import RunError, UserError
 from decentral.tools.plan.advice import Codec
@@ -24,6 +21,9 @@ from decentral.tools.profile.loops import changes
 from decentral.tools.profile.measurements import Link, Loop, Measurements
 from decentral.tools.profile.script import WORLD_SIZES, profile
 from decentral.tools.profile.verdict import decide
+from tests.helpers.command_line import call
+from tests.helpers.processes import run_on_ranks, torchrun_environment
+from tests.helpers.runs import TORCHRUN, python
 
 pytestmark = pytest.mark.slow
 
@@ -163,19 +163,8 @@ def on_machine(rank, processes, folder, act, *arguments):
     """What `act` returns in a process that torchrun might have started, which it leaves as it
     was."""
     world = torch.distributed.get_world_size()
-    place = {
-        "RANK": rank,
-        "WORLD_SIZE": world,
-        "GROUP_RANK": rank // processes,
-        "LOCAL_RANK": rank % processes,
-        "LOCAL_WORLD_SIZE": processes,
-        "TORCHELASTIC_RUN_ID": "test",
-        "MASTER_ADDR": "127.0.0.1",
-        "MASTER_PORT": 1,  # unused: the group is open
-        "OMP_NUM_THREADS": 1,
-    }
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(os, "environ", os.environ | {key: str(value) for key, value in place.items()})
+        patch.setattr(os, "environ", os.environ | torchrun_environment(rank, world, processes))
         for owner, name in (sys, "argv"), (sys, "path"), (logging.root, "handlers"):
             patch.setattr(owner, name, [*getattr(owner, name)])
         patch.chdir(folder)

@@ -8,13 +8,13 @@ import re
 
 import numpy as np
 import pytest
-from fake_runs import record, write_run
 
 from decentral.cli import main
 from decentral.errors import UserError
 from decentral.tools.report import curves, groups, networks, runs, tables, write
 from decentral.tools.report.comparison import Comparison, compare, holm, seeds_needed
 from decentral.tools.units import written, written_with_spread
+from tests.helpers.fake_runs import record, write_run
 
 COLUMNS = ("loss", "consensus_distance")
 HOSTILE = "</script><img src=x onerror=alert(1)>&'\"|_$\\"

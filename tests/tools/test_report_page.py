@@ -6,10 +6,10 @@ import re
 import shutil
 
 import pytest
-from fake_runs import record, write_run
 
 from decentral.config.reading import dump, load
 from decentral.tools.report import write
+from tests.helpers.fake_runs import record, write_run
 
 webdriver = pytest.importorskip("selenium.webdriver")
 
@@ -18,6 +18,7 @@ BROWSER = shutil.which("chromium") or shutil.which("google-chrome")
 FLAGS = (
     *("--headless", "--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run"),
     *("--disable-background-networking", "--disable-component-update", "--disable-sync"),
+    "--host-resolver-rules=MAP * ~NOTFOUND",  # it would still look up its maker's hosts
 )
 
 

@@ -1,7 +1,6 @@
 """`decentral report` and `figure` of sites that train through a bucket."""
 
 import pytest
-from command_line import call
 
 import decentral
 from decentral import UserError
@@ -9,6 +8,7 @@ from decentral.sites.files import RUN, FragmentFiles, create
 from decentral.sites.manifests import NOBODY, Closed, Contribution, Head, Run
 from decentral.sites.store import BucketStore
 from decentral.tools.report import runs, write
+from tests.helpers.command_line import call
 
 METHOD = {"algorithm.name": "diloco", "algorithm.period": 10, "the model": 7}
 

@@ -9,7 +9,6 @@ import sys
 from pathlib import Path
 
 import pytest
-from command_line import call
 from rich.console import Console
 
 import decentral
@@ -17,6 +16,7 @@ from decentral import UserError
 from decentral.config.reading import dump, load
 from decentral.records.progress import Watcher
 from decentral.tools.watch import watch
+from tests.helpers.command_line import call
 
 
 class Run:

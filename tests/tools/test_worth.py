@@ -7,13 +7,13 @@ from collections import defaultdict
 from statistics import fmean
 
 import pytest
-from command_line import ROOT
 
 from decentral.config.reading import parse_overrides
 from decentral.experiment import build
 from decentral.tools.compare.spec import read_sweep
 from decentral.tools.compare.worth import length_for
 from decentral.tools.plan.worth import KEPT, WORTH_OF_TWO, Range, ddp_worth
+from tests.helpers.command_line import ROOT
 
 WORKERS = {"gpt_2": 2, "gpt_2_short": 2, "cnn": 2, "lora": 2, "gpt_8": 8}
 RUNS = json.loads((ROOT / "benchmarks/results/methods/equal_steps.json").read_text())["runs"]

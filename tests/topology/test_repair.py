@@ -3,13 +3,13 @@
 import networkx as nx
 import numpy as np
 import pytest
-from harness import topologies_of
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from decentral import topology as topologies
 from decentral.topology import GENERATORS, WEIGHTS, Topology, repair
 from decentral.topology.repair import _join_strongly
+from tests.helpers.harness import topologies_of
 
 
 def of(graph, weights="metropolis"):

@@ -10,13 +10,13 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
-from pretrained import write_model, write_text
-from processes import run_on_ranks, with_accelerate, working_in
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 
 from decentral import Bucket, UserError
 from decentral.sites.overview import Overview
+from tests.helpers.pretrained import write_model, write_text
+from tests.helpers.processes import run_on_ranks, torchrun_environment, with_accelerate, working_in
 
 pytestmark = [
     pytest.mark.slow,
@@ -152,7 +152,7 @@ def test_a_trainer_resumes_the_workers_of_the_checkpoint_that_it_is_given(tmp_pa
 
 def on_own_disks(rank, folder):
     """The machines come back with each other's ranks. Then one has lost its newest checkpoint."""
-    os.environ.update(LOCAL_RANK="0", LOCAL_WORLD_SIZE="1")
+    os.environ.update(torchrun_environment(rank, 2))
 
     def diloco():
         options = {"save_strategy": "steps", "save_steps": 6, "save_on_each_node": True}

@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 import torch
 import torch.distributed as dist
-from processes import run_on_ranks, with_accelerate
 from torch import nn
 
 from decentral import UserError
+from tests.helpers.processes import run_on_ranks, with_accelerate
 
 pytestmark = [
     pytest.mark.slow,

@@ -11,7 +11,6 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
-from processes import run_on_ranks, working_in
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.nn.parallel import DistributedDataParallel
@@ -20,6 +19,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 import decentral
 from decentral import Bucket, UserError
 from decentral.sites.overview import Overview
+from tests.helpers.processes import run_on_ranks, torchrun_environment, working_in
 
 pytestmark = [
     pytest.mark.slow,
@@ -100,10 +100,9 @@ def trainer(average: dict[str, Any] | None, *callbacks, **options) -> Any:
 
     from decentral.lightning import Average
 
-    rank, n = str(dist.get_rank()), str(dist.get_world_size())
-    os.environ.update(RANK=rank, GROUP_RANK=rank, WORLD_SIZE=n, LOCAL_RANK="0")
-    os.environ.update(TORCHELASTIC_RUN_ID="test", LOCAL_WORLD_SIZE="1")
-    usual = {"accelerator": "cpu", "strategy": "ddp", "devices": 1, "num_nodes": int(n)}
+    n = dist.get_world_size()
+    os.environ.update(torchrun_environment(dist.get_rank(), n))
+    usual = {"accelerator": "cpu", "strategy": "ddp", "devices": 1, "num_nodes": n}
     usual |= {"max_epochs": EPOCHS, "logger": False, "num_sanity_val_steps": 0}
     usual |= {"enable_progress_bar": False, "enable_model_summary": False}
     usual |= {"enable_checkpointing": any("Checkpoint" in type(c).__name__ for c in callbacks)}

@@ -17,12 +17,12 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
-from processes import run_on_ranks
 from torch import nn
 from torch.nn.utils import prune
 from torch.utils.data import DataLoader
 
 from decentral import UserError
+from tests.helpers.processes import run_on_ranks, torchrun_environment
 
 pytestmark = [
     pytest.mark.slow,
@@ -152,9 +152,7 @@ def differences(folder, options, callback=None):
 
 
 def as_a_machine(rank, function, *arguments):
-    ranks = {"RANK": str(rank), "GROUP_RANK": str(rank), "WORLD_SIZE": "2", "LOCAL_RANK": "0"}
-    ranks |= {"TORCHELASTIC_RUN_ID": "test", "LOCAL_WORLD_SIZE": "1"}
-    with mock.patch.dict(os.environ, ranks), warnings.catch_warnings():
+    with mock.patch.dict(os.environ, torchrun_environment(rank, 2)), warnings.catch_warnings():
         warnings.simplefilter("ignore")
         return function(*arguments)
 

@@ -6,7 +6,6 @@ from functools import partial
 import numpy as np
 import pytest
 import torch
-from processes import run_on_ranks
 from torch import nn
 
 import decentral
@@ -21,6 +20,7 @@ from decentral.tasks import Task, fetch, length
 from decentral.training.buffer_averages import BufferAverages
 from decentral.training.flat_model import FlatModel
 from decentral.training.recovery import blank_state, with_zeros
+from tests.helpers.processes import run_on_ranks
 
 N, SAMPLES, D = 3, 60, 6 * 5 + 5 + 5 + 5 + 5 * 3 + 3 + 3 + 3
 

@@ -8,8 +8,6 @@ from datetime import timedelta
 import numpy as np
 import pytest
 import torch
-from harness import Quadratic, replica_of, ring, run
-from processes import run_on_ranks
 from torch import nn
 
 import decentral
@@ -24,6 +22,8 @@ from decentral.network.stacked import StackedComm
 from decentral.network.tcp.groups import open_group, open_groups
 from decentral.network.transport import Transport
 from decentral.training.segment import Segment
+from tests.helpers.harness import Quadratic, replica_of, ring, run
+from tests.helpers.processes import run_on_ranks
 
 BAD, STEPS = 2, range(40, 50)  # the worker whose gradient is NaN, and when
 METHODS = {

@@ -3,9 +3,6 @@
 import numpy as np
 import pytest
 import torch
-from harness import N, Quadratic, replica_of
-from manual_clock import ManualClock
-from processes import run_on_ranks
 
 import decentral
 from decentral import PeerError, UserError
@@ -13,6 +10,9 @@ from decentral.algorithms import PRESETS
 from decentral.training.pace import pace_of, trains
 from decentral.training.segment import Averaging, Segment
 from decentral.wrapper.peers.pace import StepTimer
+from tests.helpers.harness import N, Quadratic, replica_of
+from tests.helpers.manual_clock import ManualClock
+from tests.helpers.processes import run_on_ranks
 
 PACE = 1.0, 0.5, 0.3, 1.0, 0.75
 

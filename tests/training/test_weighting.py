@@ -3,8 +3,6 @@
 import numpy as np
 import pytest
 import torch
-from manual_clock import ManualClock
-from method_cases import ASYNCHRONOUS, METHODS
 from torch import nn
 
 import decentral
@@ -17,6 +15,8 @@ from decentral.network.timeout import AdaptiveTimeout
 from decentral.optim.optimizers import OPTIMIZERS
 from decentral.training.pace import trains
 from decentral.training.weighting import Participation, start_weighted_mean
+from tests.helpers.manual_clock import ManualClock
+from tests.helpers.method_cases import ASYNCHRONOUS, METHODS
 
 SIZES, TARGETS = np.array([3, 9, 1, 6, 4]), np.array([1.0, -2.0, 5.0, 0.5, 3.0])
 LR, PERIOD = 0.2, 3

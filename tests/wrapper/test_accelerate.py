@@ -7,11 +7,11 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
-from processes import run_on_ranks, with_accelerate
 from safetensors.torch import load_file
 from torch import nn
 
 import decentral
+from tests.helpers.processes import run_on_ranks, with_accelerate
 
 pytestmark = [
     pytest.mark.slow,

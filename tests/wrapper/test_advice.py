@@ -8,7 +8,6 @@ from logging.handlers import BufferingHandler
 import pytest
 import torch
 import torch.distributed as dist
-from processes import run_on_ranks
 from torch import nn
 
 import decentral
@@ -17,6 +16,7 @@ from decentral.algorithms.outer_advice import outer_settings
 from decentral.config.reading import load
 from decentral.experiment import build
 from decentral.wrapper import advice
+from tests.helpers.processes import run_on_ranks
 
 pytestmark = pytest.mark.slow
 

@@ -5,12 +5,12 @@ import copy
 import pytest
 import torch
 import torch.distributed as dist
-from processes import run_on_ranks
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import fully_shard
 
 import decentral
+from tests.helpers.processes import run_on_ranks
 
 pytestmark = pytest.mark.slow
 

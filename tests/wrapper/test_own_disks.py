@@ -7,7 +7,6 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
-from processes import run_on_ranks, working_in
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
@@ -15,6 +14,7 @@ from torch.distributed.fsdp import fully_shard
 import decentral
 from decentral.training.flat_model import local
 from decentral.wrapper.saving.folder import NotWrittenError, Unfinished
+from tests.helpers.processes import run_on_ranks, working_in
 
 pytestmark = pytest.mark.slow
 

@@ -8,7 +8,6 @@ import pytest
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
-from processes import run_on_ranks
 from torch import nn
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
@@ -21,6 +20,7 @@ from torch.distributed.tensor.parallel import (
 )
 
 import decentral
+from tests.helpers.processes import run_on_ranks
 
 pytestmark = pytest.mark.slow
 

@@ -5,11 +5,11 @@ from unittest import mock
 
 import pytest
 import torch
-from processes import run_on_ranks
 from torch import nn
 
 import decentral
 from decentral.wrapper import checkpoint
+from tests.helpers.processes import run_on_ranks
 
 pytestmark = pytest.mark.slow
 

@@ -5,7 +5,6 @@ from contextlib import nullcontext
 import pytest
 import torch
 import torch.distributed as dist
-from processes import run_on_ranks
 
 import decentral
 from decentral import topology as topologies
@@ -14,6 +13,7 @@ from decentral.network import transport
 from decentral.network.headers import Header
 from decentral.network.tcp.groups import sends_from_host
 from decentral.wrapper.core import replica_groups
+from tests.helpers.processes import run_on_ranks
 
 pytestmark = pytest.mark.slow
 

@@ -14,9 +14,6 @@ import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
-from pages import ROOT, one_block
-from processes import run_on_ranks
-from runs import TORCHRUN, python
 from torch import nn
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
@@ -28,6 +25,9 @@ from decentral.runs.coordinator import Coordinator
 from decentral.simulator.engine import Simulator
 from decentral.tasks import fetch
 from decentral.wrapper import AveragingOptimizer
+from tests.helpers.pages import ROOT, one_block
+from tests.helpers.processes import run_on_ranks
+from tests.helpers.runs import TORCHRUN, python
 
 pytestmark = pytest.mark.slow
 
@@ -128,7 +128,7 @@ def launched_loops(options):
         np.save(f"{options['folder']}/{config['algorithm']['name']}-{rank}.npy", x)
 
 
-IMPORTS = os.pathsep.join(map(str, Path(__file__).parents[:2]))  # this module, and its helpers
+IMPORTS = f"{Path(__file__).parent}{os.pathsep}{ROOT}"  # this module, and its helpers
 SCRIPT = """import json, sys
 import torch.distributed as dist
 from test_wrapper import launched_loops

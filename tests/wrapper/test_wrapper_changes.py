@@ -4,10 +4,10 @@ from typing import Any
 
 import pytest
 import torch
-from processes import run_on_ranks
 from torch import nn
 
 import decentral
+from tests.helpers.processes import run_on_ranks
 
 pytestmark = pytest.mark.slow
 

@@ -16,13 +16,13 @@ import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
-from processes import run_on_ranks
 from torch import nn
 
 import decentral
 from decentral.errors import UserError
 from decentral.states import load_safely
 from decentral.wrapper import AveragingOptimizer
+from tests.helpers.processes import run_on_ranks
 
 pytestmark = pytest.mark.slow
 

@@ -7,7 +7,6 @@ from unittest import mock
 
 import pytest
 import torch
-from processes import run_on_ranks
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
@@ -15,6 +14,7 @@ from torch.distributed.fsdp import fully_shard
 import decentral
 from decentral.network import peer
 from decentral.wrapper.core.model import fingerprint
+from tests.helpers.processes import run_on_ranks
 
 pytestmark = pytest.mark.slow
 

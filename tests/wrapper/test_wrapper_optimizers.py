@@ -6,12 +6,12 @@ import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
-from processes import run_on_ranks
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 
 import decentral
 from decentral import topology as topologies
+from tests.helpers.processes import run_on_ranks
 
 pytestmark = pytest.mark.slow
 

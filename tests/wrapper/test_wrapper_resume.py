@@ -14,7 +14,6 @@ import pytest
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
-from processes import run_on_ranks
 from torch import nn
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 from torch.distributed.device_mesh import init_device_mesh
@@ -24,6 +23,7 @@ from decentral.algorithms import COMPRESSORS, OUTER, PRESETS, SCHEDULES, typical
 from decentral.algorithms.selection import PARTS, SHARED
 from decentral.wrapper.elastic import Launched
 from decentral.wrapper.peers.pace import StepTimer
+from tests.helpers.processes import run_on_ranks
 
 pytestmark = pytest.mark.slow
 

@@ -13,7 +13,6 @@ from itertools import count
 from types import SimpleNamespace
 
 import torch.distributed as dist
-from manual_clock import LockstepClock
 
 from decentral.cluster.ray_processes import Needs, ProcessDied
 from decentral.cluster.worker_group import WorkerGroup
@@ -23,6 +22,7 @@ from decentral.elastic.rendezvous import RendezvousClient
 from decentral.errors import PeerError
 from decentral.network.peer import Left
 from decentral.network.timeout import FixedTimeout
+from tests.helpers.manual_clock import LockstepClock
 
 PERIOD = 4
 STEP_S = 1.0

@@ -1,4 +1,4 @@
-"""Shows that a refactoring changes no result: python tests/same_results.py OLD [NEW]
+"""Shows that a refactoring changes no result: python tests/helpers/same_results.py OLD [NEW]
 
 OLD and NEW are commits; NEW is the working tree by default. Each runs in the simulator, on Ray, in
 `wrap`, in `launch` and through a bucket, by the public interface alone. The hashes of records and
@@ -18,8 +18,8 @@ from pathlib import Path
 
 from method_cases import ASYNCHRONOUS, CASES, CONFIG, METHODS, MLP, PLAIN_SGD
 
-TESTS = Path(__file__).resolve().parent
-ROOT = TESTS.parent
+HERE = Path(__file__).resolve().parent
+ROOT = HERE.parents[1]
 BEYOND_REPLAY = CONFIG | {"steps": 60, "dtype": "float32", "algorithm": "gossip_sgd"}
 KILL_AND_JOIN = CONFIG | {
     "algorithm": {"name": "gossip_pga", "period": 5},
@@ -171,7 +171,7 @@ def all_hashes():
 
 
 def hashes_in(checkout):
-    paths = os.pathsep.join(map(str, (checkout, TESTS)))
+    paths = os.pathsep.join(map(str, (checkout, ROOT)))
     with tempfile.NamedTemporaryFile("r") as file:
         subprocess.run(
             [sys.executable, __file__, "--write", file.name],
@@ -187,7 +187,7 @@ def hashes_of(commit):
     if commit is None:
         return hashes_in(ROOT)
     archive = subprocess.check_output(["git", "archive", commit], cwd=ROOT)
-    scripts = [(TESTS / name).read_bytes() for name in ("same_results.py", "method_cases.py")]
+    scripts = [(HERE / name).read_bytes() for name in ("same_results.py", "method_cases.py")]
     kept = ROOT / "build/hashes" / hashlib.sha256(b"".join([archive, *scripts])).hexdigest()
     if not kept.exists():
         with tempfile.TemporaryDirectory() as folder:

@@ -20,6 +20,8 @@ from typing import TypeVar
 
 import psutil
 
+from tests.helpers.offline_ray import offline_environment
+
 RAY_PORT = 6379
 SUBNET = "10.77.0."
 BURST = 70_000  # bytes: the least that a card lets through at once
@@ -220,11 +222,10 @@ def ray_hosts(
     network: of k hosts, by default `hosts`. `far_hosts` of distance.py has distance between them.
     """
     folder = Path(tempfile.mkdtemp(prefix="dc", dir="/tmp"))  # Ray's socket paths must be short
-    environment = {
+    environment = offline_environment(folder) | {
         "RAY_AUTH_MODE": "token",
         "RAY_AUTH_TOKEN": secrets.token_hex(32),
         "RAY_TMPDIR": str(folder),
-        "RAY_USAGE_STATS_ENABLED": "0",
         "RAY_raylet_start_wait_time_s": "120",  # 30 are too few on busy cores
         "OMP_NUM_THREADS": "1",
         "RAY_worker_niceness": str(os.nice(0)),  # else 15: workers would yield to all others

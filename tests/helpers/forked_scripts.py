@@ -18,10 +18,10 @@ from multiprocessing.context import ForkServerContext
 from pathlib import Path
 
 import torch
-from processes import PATIENCE_S, new_context
-from runs import TORCHRUN, python
 
 from decentral.network.tcp.sockets import LOCAL, open_store
+from tests.helpers.processes import PATIENCE_S, new_context, torchrun_environment
+from tests.helpers.runs import TORCHRUN, python
 
 IMPORTS = [
     "from transformers import LlamaForCausalLM, Trainer",
@@ -74,19 +74,8 @@ def _launch(folder, processes, port, argv):
 
 
 def _run(rank, processes, port, folder, argv, out, err):
-    environment = {
-        "RANK": rank,
-        "LOCAL_RANK": rank,
-        "GROUP_RANK": 0,
-        "WORLD_SIZE": processes,
-        "LOCAL_WORLD_SIZE": processes,
-        "MASTER_ADDR": LOCAL,
-        "MASTER_PORT": port,
-        "TORCHELASTIC_RUN_ID": "test",
-        "TORCHELASTIC_USE_AGENT_STORE": True,
-        "OMP_NUM_THREADS": 1,
-    }
-    os.environ.update({name: str(value) for name, value in environment.items()})
+    os.environ.update(torchrun_environment(rank, processes, per_machine=processes))
+    os.environ.update(MASTER_PORT=str(port), TORCHELASTIC_USE_AGENT_STORE="True")
     torch.set_num_threads(1)
     for stream, path in (sys.stdout, out), (sys.stderr, err):
         os.dup2(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND), stream.fileno())

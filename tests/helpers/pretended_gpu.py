@@ -20,12 +20,13 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-import processes
 import pytest
 import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d
 from torch.distributed.fsdp._fully_shard import _fsdp_param
+
+from tests.helpers import processes
 
 SOURCE = Path(__file__).with_suffix(".cpp")
 PRELOADED = {"TORCH_CPP_LOG_LEVEL": "ERROR"}  # torch would warn of each operation that is replaced

@@ -136,11 +136,11 @@ OPTIMIZERS = {
 OWN_MODELS = {
     "own layers": {
         "algorithm": {"name": "gossip_cta"},
-        "task": {"name": "own_layers:task", "batch_size": 6},
+        "task": {"name": "tests.helpers.own_layers:task", "batch_size": 6},
     },
     "own layers in a module for each worker": {
         "algorithm": {"name": "gossip_pga", "period": 5, "wire": {"name": "int8"}},
-        "task": {"name": "own_layers:task", "stacks": False, "batch_size": 6},
+        "task": {"name": "tests.helpers.own_layers:task", "stacks": False, "batch_size": 6},
         "optimizer": {"name": "sgd", "lr": 0.01},
     },
 }
@@ -173,7 +173,9 @@ IRREGULAR = {
 QUANTIZED = CASES["parallel_sgd"] | {"algorithm": {"name": "parallel_sgd", "bits": 2}}
 IRREGULAR["parallel_sgd with 2 bits"] = QUANTIZED | IRREGULAR_SHAPES
 # Workers with different numbers of samples, and a model with buffers. The last round is cut short.
-UNEQUAL = IRREGULAR_SHAPES | {"task": {"name": "small_models:unequal_shards", "batch_size": 3}}
+UNEQUAL = IRREGULAR_SHAPES | {
+    "task": {"name": "tests.helpers.small_models:unequal_shards", "batch_size": 3}
+}
 ADAM = {"optimizer": {"name": "adam", "lr": 0.01}}
 WEIGHTED = {
     f"{name} by samples": CASES[name] | UNEQUAL | {"weighting": "samples"}
@@ -181,7 +183,10 @@ WEIGHTED = {
 } | {
     "full batches": CASES["gradient_tracking"]
     | UNEQUAL
-    | {"task": {"name": "small_models:unequal_shards", "sampling": "full"}, "weighting": "samples"},
+    | {
+        "task": {"name": "tests.helpers.small_models:unequal_shards", "sampling": "full"},
+        "weighting": "samples",
+    },
     "scaffold with drawn workers": CASES["scaffold"]
     | UNEQUAL
     | {"algorithm": {"name": "scaffold", "period": 5, "server_lr": 0.8}}

@@ -151,14 +151,29 @@ def _answer(rank, n, port, function, arguments):
         return None, traceback.format_exc()
 
 
+def torchrun_environment(rank: int, world_size: int, per_machine: int = 1) -> dict[str, str]:
+    """Return the variables that torchrun sets for `rank`, with `per_machine` ranks on a machine."""
+    variables = {
+        "RANK": rank,
+        "WORLD_SIZE": world_size,
+        "GROUP_RANK": rank // per_machine,
+        "LOCAL_RANK": rank % per_machine,
+        "LOCAL_WORLD_SIZE": per_machine,
+        "TORCHELASTIC_RUN_ID": "test",
+        "MASTER_ADDR": LOCAL,
+        "MASTER_PORT": 1,  # unused if the process group exists already
+        "OMP_NUM_THREADS": 1,
+    }
+    return {name: str(value) for name, value in variables.items()}
+
+
 def with_accelerate(rank: int, function: Callable[..., Any], *arguments: Any) -> Any:
     """Call a function that uses Accelerate in the group of this process, as under torchrun."""
     from accelerate.state import AcceleratorState
 
-    n = str(dist.get_world_size())
-    ranks = {"RANK": str(rank), "LOCAL_RANK": str(rank), "WORLD_SIZE": n, "LOCAL_WORLD_SIZE": n}
+    n = dist.get_world_size()
     AcceleratorState._reset_state(reset_partial_state=True)  # it remembers the last test's group
-    with mock.patch.dict(os.environ, ranks, MASTER_ADDR=LOCAL, OMP_NUM_THREADS="1"):
+    with mock.patch.dict(os.environ, torchrun_environment(rank, n, per_machine=n)):
         result = function(*arguments)
     AcceleratorState._reset_state(reset_partial_state=True)
     return result

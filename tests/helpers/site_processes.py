@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 import torch
-from processes import new_context
 from torch import nn
 from torch.distributed.fsdp import fully_shard
 
 import decentral
+from tests.helpers.processes import new_context
 
 TASK = torch.randn(8, 1, dtype=torch.float64, generator=torch.Generator().manual_seed(1))
 

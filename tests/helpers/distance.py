@@ -18,7 +18,7 @@ import threading
 import time
 from collections.abc import Iterator
 
-from tests.hosts import SUBNET, Hosts, made_for_now
+from tests.helpers.hosts import SUBNET, Hosts, made_for_now
 
 CLONE_NEWNET = 0x40000000
 TUNSETIFF, TUNSETOFFLOAD = 0x400454CA, 0x400454D0

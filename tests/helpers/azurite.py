@@ -13,7 +13,7 @@ import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
-PROGRAMS = Path(__file__).parents[1] / "build" / "node" / "node_modules" / ".bin"
+PROGRAMS = Path(__file__).parents[2] / "build" / "node" / "node_modules" / ".bin"
 AZURITE = shutil.which("azurite-blob") or shutil.which("azurite-blob", path=PROGRAMS)
 ACCOUNT, KEY, CONTAINER = "somebody", base64.b64encode(b"made up" * 4).decode(), "sites"
 

@@ -15,7 +15,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-PROGRAMS = Path(__file__).parents[1] / "build" / "programs" / "bin"
+PROGRAMS = Path(__file__).parents[2] / "build" / "programs" / "bin"
 WEED = shutil.which("weed") or shutil.which("weed", path=PROGRAMS)
 KEY, SECRET, BUCKET = "somebody", "secret", "sites"
 
@@ -40,6 +40,7 @@ def server(folder: Path, address: str = "127.0.0.1") -> Iterator[dict[str, str]]
         f"-ip={address}",
         f"-ip.bind={address}",
         "-master.volumeSizeLimitMB=1000",
+        "-master.telemetry=false",
     ]
     serves = ["-filer", "-s3", f"-s3.config={folder / 's3.json'}"]
     serves.append("-s3.port.iceberg=0")  # it has a fixed port, and nobody uses it

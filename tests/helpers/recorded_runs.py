@@ -4,13 +4,13 @@ import json
 
 import pandas
 import torch
-from runs import (
-    same_model,
-    without_time,
-)
 from torch import nn
 
 import decentral
+from tests.helpers.runs import (
+    same_model,
+    without_time,
+)
 
 
 def coordinator_of(folder, step):

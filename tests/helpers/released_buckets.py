@@ -66,7 +66,7 @@ def main(release: str) -> None:
         decentral.run(SIMULATED, out=f"{folder}/run", steps=SAVED)
         expected["run"] = [*decentral.run(SIMULATED, steps=STEPS).metrics.loss]
         Path(folder, "expected.json").write_text(json.dumps(expected))
-        path = Path(__file__).parent / "released" / "buckets" / f"{release}.tar.xz"
+        path = Path(__file__).parents[1] / "released" / "buckets" / f"{release}.tar.xz"
         with tarfile.open(path, "w:xz") as archive:
             archive.add(folder, ".")
 

@@ -22,7 +22,7 @@ from decentral.config.reading import load, read
 from decentral.experiment import build
 from decentral.tools.compare.spec import read_sweep
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 README = ROOT / "README.md"
 QUICKSTART = ROOT / "configs/quickstart.yaml"
 NO_CODE = {"", "text", "math"}

@@ -6,7 +6,7 @@ import pytest
 
 from decentral.cli import main
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 
 
 def call(capsys, *arguments, code=0):

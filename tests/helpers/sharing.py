@@ -23,10 +23,10 @@ class SharedCluster:
 
         if not ray.is_initialized():
             folder = self._own.enter_context(private_folder())
-            tests = str(Path(__file__).parent)
-            path = os.pathsep.join(filter(None, [tests, os.environ.get("PYTHONPATH")]))
+            root = str(Path(__file__).parents[2])
+            path = os.pathsep.join(filter(None, [root, os.environ.get("PYTHONPATH")]))
             with mock.patch.dict(os.environ, PYTHONPATH=path):
-                address = self._own.enter_context(fork_server(folder, "preloaded"))
+                address = self._own.enter_context(fork_server(folder, "tests.helpers.preloaded"))
             start_cluster(CPUS, folder, address)
         return self
 

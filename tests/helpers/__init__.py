@@ -1,0 +1,1 @@
+"""Code that tests and benchmarks share. Import it as `tests.helpers.NAME`."""
