@@ -1,6 +1,6 @@
 """An Azure Blob server on this machine: Azurite, Microsoft's emulator.
 
-`.ci/storage_servers` installs it. By hand: npm install --prefix build/node azurite
+`.ci/programs azurite` installs it. By hand: npm install --prefix build/node azurite
 """
 
 import base64

@@ -3,6 +3,7 @@
 import contextlib
 import functools
 
+import networkx as nx
 import torch
 
 from decentral import UserError
@@ -21,6 +22,7 @@ from decentral.training.segment import Batches, Segment
 from decentral.training.synchronous import Periods, SynchronousReplica
 
 N, D = 5, 3
+LR = 0.1
 
 
 class Quadratic:
@@ -52,7 +54,7 @@ def replica_of(algorithm, problem, topology=None, name="sgd", average_buffers=Tr
     layout = Layout({"x": torch.ones(2), "y": torch.ones(D - 2)})
     return SynchronousReplica(
         algorithm.rule,
-        LocalOptimizer(problem, optimizer(name, {"lr": 0.1, **options})),
+        LocalOptimizer(problem, optimizer(name, {"lr": LR, **options})),
         StackedComm(n, algorithm.mixing(topology), torch.float64, groups=groups),
         Keys(hash64(7, torch.arange(n)), hash64(8)),
         AveragingOptions(
@@ -93,3 +95,22 @@ def topologies_of(name):
         with contextlib.suppress(UserError):
             built.append(topologies.build(n, name))
     return built
+
+
+def local_steps(problem, x, steps):
+    a, c = problem.a.numpy(), problem.c.numpy()
+    for _ in range(steps):
+        x = x - LR * a * (x - c)
+    return x
+
+
+def matching():
+    """Two turns: (0, 1) and (2, 3), then (1, 2) and (3, 4)."""
+
+    graphs = []
+    for edges in ([(0, 1), (2, 3)], [(1, 2), (3, 4)]):
+        graph = nx.empty_graph(N)
+        graph.add_edges_from(edges)
+        graphs.append(graph)
+    weigh = topologies.WEIGHTS["metropolis"]
+    return topologies.Topology("m", tuple(graphs), tuple(map(weigh, graphs)), "metropolis")

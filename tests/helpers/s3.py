@@ -1,6 +1,6 @@
 """An S3 server on this machine: SeaweedFS, as conda-forge builds it.
 
-`.ci/storage_servers` installs it. By hand: micromamba create -y -p build/programs -c conda-forge
+`.ci/programs s3` installs it. By hand: micromamba create -y -p build/programs -c conda-forge
 seaweedfs
 """
 

@@ -32,7 +32,7 @@ from tests.helpers.runs import TORCHRUN, python
 pytestmark = pytest.mark.slow
 
 WORKERS = 4
-# One method for each thing that `wrap` does itself; test_methods.py has all methods in processes.
+# One method for each thing that `wrap` does itself; test_agreement.py has all methods.
 METHODS = {
     "local_sgd": {"period": 5},
     "gossip_pga": {"period": 5},

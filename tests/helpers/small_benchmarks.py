@@ -1,26 +1,21 @@
-"""Each benchmark runs in a small size, and writes the same fields as its committed result."""
+"""Runs each benchmark in a small size."""
 
 import importlib
 import json
 import random
 import signal
-import sys
 from pathlib import Path
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
 import typer
 from typer.testing import CliRunner
 
-from benchmarks.common.driver import Report, Seed, build_app
 from tests.helpers import hosts, s3
 from tests.helpers.pretrained import write_model, write_text
 from tests.helpers.runs import python
 
-pytestmark = pytest.mark.nightly
-
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 HELPERS = {"bad_days_program", "baseline", "outer_tasks", "race_figure", "trials"}
 SCRIPTS = {
     path.stem: path
@@ -113,10 +108,6 @@ NEEDS_HOSTS = {
     "overlap": ["--rate", "1000", "--workers", "2", "--hidden", "8", "--rounds", "1"],
 }
 NEEDS_S3 = {"sites_lora": ["--steps", "100", "--period", "5", "--length", "16", "--step-ms", "200"]}
-if s3.why_not() is None:
-    SMALL |= NEEDS_S3
-if hosts.why_not() is None:
-    SMALL |= {n: o for n, o in NEEDS_HOSTS.items() if n != "sites" or s3.why_not() is None}
 
 
 # With child processes of their own.
@@ -154,11 +145,15 @@ class Outputs:
         self._made = {}
 
     def __getitem__(self, name):
+        if name in NEEDS_HOSTS and (reason := hosts.why_not()):
+            pytest.skip(reason)
+        if name in {"sites", *NEEDS_S3} and (reason := s3.why_not()):
+            pytest.skip(reason)
         if name not in self._made:
             out = self.folder / f"{name}.json"
             run = run_as_a_user if name in AS_A_USER else run_here
             data = DATA[name](self.folder) if name in DATA else []
-            printed = run(name, [*SMALL[name], *data, "--out", str(out)])
+            printed = run(name, [*(SMALL | NEEDS_HOSTS | NEEDS_S3)[name], *data, "--out", str(out)])
             self._made[name] = json.loads(out.read_text(encoding="utf-8")), printed
         return self._made[name]
 
@@ -232,140 +227,6 @@ def run_as_a_user(name, options):
     return python("-W", "error", "-m", *command_of(name), *options, cwd=ROOT)
 
 
-@pytest.fixture(scope="module")
-def outputs(tmp_path_factory):
-    with pytest.MonkeyPatch.context() as patch:
-        patch.chdir(ROOT)  # scripts start their workers with `python -m`
-        yield Outputs(tmp_path_factory.mktemp("benchmarks"))
-
-
-def test_every_benchmark_is_run_here_and_has_a_committed_result():
-    # The smallest run of lost_workers takes minutes, and test_launcher.py kills workers too.
-    assert {*SCRIPTS} == {*SMALL, *NEEDS_HOSTS, *NEEDS_S3, "lost_workers"}
-    assert {*RESULTS} == {*SCRIPTS, *MORE_RESULTS, *SWEEPS}
-    assert all((ROOT / f"configs/compare/{name}.yaml").exists() for name in SWEEPS)
-    for name, path in SCRIPTS.items():
-        assert RESULTS[name].parent.name == path.parent.name, name
-        start = "app()" if name in {*SUBCOMMANDS, "lost_workers"} else "typer.run(main)"
-        program = path.with_name("__main__.py") if name in SUBCOMMANDS else path
-        text = program.read_text(encoding="utf-8")
-        assert text.endswith(f'\n\nif __name__ == "__main__":\n    {start}\n'), name
-
-
-def test_a_driver_writes_the_results_of_a_failed_check_and_exits_with_1(tmp_path):
-    def run(seed: Seed = 0):
-        return Report({"seed": seed}, passed=seed == 0)
-
-    modules = [SimpleNamespace(__name__=f"folder.{name}", run=run) for name in ("a", "b")]
-    app, out = build_app(None, modules), tmp_path / "out.json"
-    assert CliRunner().invoke(app, ["a"]).exit_code == 0
-    assert CliRunner().invoke(app, ["b", "--seed", "3", "--out", str(out)]).exit_code == 1
-    result = json.loads(out.read_text(encoding="utf-8"))
-    assert (result["benchmark"], result["seed"]) == ("b", 3)
-
-
-@pytest.mark.parametrize("name", SMALL)
-def test_a_result_has_the_fields_of_the_committed_one(name, outputs):
-    committed = json.loads(RESULTS[name].read_text(encoding="utf-8"))
-    assert fields(outputs[name][0]) == fields(committed)
-    assert outputs[name][0]["machine"]["cpu"]
-
-
-def test_on_gpus_tells_which_checks_hold_and_which_need_more_gpus(outputs):
-    result, text = outputs["on_gpus"]
-    assert [row["holds"] for row in result["checks"]] == [True, True, None, None]
-    assert "| `wrap` trains the same over NCCL and gloo | yes | largest difference 0e+00 |" in text
-    assert "| FSDP inside two workers |  | needs 4 GPUs |" in text
-
-
-def test_a_ray_run_resumes_after_its_driver_was_killed(outputs):
-    (row,) = outputs["driver_kills"][0]["engines"]
-    assert row["kills"] == row["resumed"] == 1
-    assert row["largest_difference"] <= 1e-6
-    assert row["left_after_15_s"] == []
-
-
-def test_the_parts_of_a_start_sum_to_its_total(outputs):
-    result, _ = outputs["startup"]
-    start, rows = result["start"], result["steering"]
-    assert sum(start["parts_s"].values()) == pytest.approx(start["seconds"], rel=1e-2)
-    assert all(seconds > 0 for seconds in start["processor_s"].values())
-    assert ("fork server" in start["processor_s"]) == (sys.platform == "linux")
-    (short, short_ms), (long, long_ms) = ((row["steps"], row["segment_ms"]) for row in rows)
-    assert (short, long) == (1, 5)
-    at_zero = short_ms - (long_ms - short_ms) / 4
-    assert result["segment_ms"] == pytest.approx(at_zero, rel=0.01, abs=0.01)
-    waiting = result["waiting"]  # 22 steps after the first segment, which ends at 8, 10, 16, ...
-    assert [waiting[name]["calls"] for name in ("segment", "ahead", "all")] == [5, 1, 1]
-    assert all(row["step_ms"] > 20 for row in waiting.values())
-
-
-def test_simulator_rate_measures_the_sizes_asked_for(outputs):
-    sizes = outputs["simulator_rate"][0]["sizes"]
-    models = ["mlp", "cnn", "gpt"]
-    assert [(row["model"], row["workers"]) for row in sizes] == [(model, 3) for model in models]
-    assert {row["parameters"] for row in sizes if row["model"] == "mlp"} == {19_210}
-    for row in sizes:
-        assert 1 < row["at_once"] <= row["workers"]
-        assert min(row[key] for key in ("step_ms", "ratio", "one_by_one_ratio")) > 0
-
-
-def test_language_models_trains_only_the_runs_that_are_missing(outputs):
-    before, _ = outputs["language_models"]
-    out = outputs.folder / "language_models.json"
-    options = [*write_books(outputs.folder), "--out", str(out), "--width", "16", "--runs", "1"]
-    run_here("language_models", [*options, "--steps", "8"])
-    after = json.loads(out.read_text(encoding="utf-8"))
-    assert after["runs"][:-1] == before["runs"]
-    assert after["runs"][-1]["config"] not in [run["config"] for run in before["runs"]]
-    with pytest.raises(AssertionError, match="other settings"):
-        run_here("language_models", [*options, "--steps", "9"])
-
-
-def test_language_models_of_one_learning_rate_are_the_main_ones(tmp_path):
-    out = tmp_path / "out.json"
-    options = [*write_books(tmp_path), "--out", str(out), "--width", "16", "--steps", "8"]
-    run_here("language_models", [*options, "--seeds", "1", "--lr", "0.01"])
-    runs = json.loads(out.read_text(encoding="utf-8"))["runs"]
-    assert [run["method"] for run in runs] == [
-        "parallel_sgd",
-        "diloco",
-        "streaming_diloco, 4 bits",
-        "noloco, new partners",
-        "diloco, momentum 0.8",
-    ]
-    assert {(run["config"]["workers"], run["config"]["optimizer"]["lr"]) for run in runs} == {
-        (8, 0.01)
-    }
-
-
-def test_lora_sends_less_with_quantized_gradients(outputs, tmp_path):
-    out = tmp_path / "out.json"
-    options = [*write_pretrained(tmp_path), "--quantized", "--seeds", "1", "--length", "4"]
-    assert "worth" in run_here("lora", [*options, "--out", str(out)])
-    sent = {run["method"]: run["sent_mb"] for run in json.loads(out.read_text())["runs"]}
-    assert sent["DDP"] > sent["2 bits"] > sent["one machine"] == 0
-    with pytest.raises(AssertionError, match="averages in each step"):
-        run_here("lora", [*options, "--period", "5"])
-
-
-@pytest.mark.skipif(s3.why_not() is not None, reason=str(s3.why_not()))
-def test_sites_train_no_sample_twice_and_peft_loads_their_adapters(outputs):
-    result, _ = outputs["sites_lora"]
-    assert result["steps_counted"] >= result["settings"]["steps"]
-    assert result["samples_trained_twice"] == 0
-    loss = result["loss"]
-    assert loss["saved_by_peft"] == loss["exported"] < loss["untrained"]
-
-
-def test_a_soak_run_finishes_after_a_worker_was_killed(outputs):
-    result, _ = outputs["soak"]
-    assert result["faults"] == {"kill": 1, "hang": 0, "loss": 0}
-    assert result["runs_that_ended"] == result["runs_whole"] == result["runs"]
-    assert result["processes_left"] == 0
-    assert result["holds"]
-
-
 def fields(value):
     """The names in a result, nested. Values are left out, and a list counts as its first row."""
     if isinstance(value, dict):
@@ -373,3 +234,15 @@ def fields(value):
     if isinstance(value, list):
         return [fields(value[0])] if value else []
     return None
+
+
+def names_in(folder):
+    """Return the names of the benchmarks in a folder of benchmarks/ that have a small size."""
+    return [name for name in SMALL | NEEDS_HOSTS | NEEDS_S3 if SCRIPTS[name].parent.name == folder]
+
+
+def check_fields(name, outputs):
+    """Assert that a benchmark writes the same fields as its committed result."""
+    result, committed = outputs[name][0], json.loads(RESULTS[name].read_text(encoding="utf-8"))
+    assert fields(result) == fields(committed), f"{fields(result)} != {fields(committed)}"
+    assert result["machine"]["cpu"]

@@ -1,0 +1,44 @@
+"""What all benchmarks have: a small size, a committed result, and a command."""
+
+import json
+from types import SimpleNamespace
+
+from typer.testing import CliRunner
+
+from benchmarks.common.driver import Report, Seed, build_app
+from tests.helpers.small_benchmarks import (
+    MORE_RESULTS,
+    NEEDS_HOSTS,
+    NEEDS_S3,
+    RESULTS,
+    ROOT,
+    SCRIPTS,
+    SMALL,
+    SUBCOMMANDS,
+    SWEEPS,
+)
+
+
+def test_every_benchmark_has_a_small_size_and_a_committed_result():
+    # The smallest run of lost_workers takes minutes, and test_launcher.py kills workers too.
+    assert {*SCRIPTS} == {*SMALL, *NEEDS_HOSTS, *NEEDS_S3, "lost_workers"}
+    assert {*RESULTS} == {*SCRIPTS, *MORE_RESULTS, *SWEEPS}
+    assert all((ROOT / f"configs/compare/{name}.yaml").exists() for name in SWEEPS)
+    for name, path in SCRIPTS.items():
+        assert RESULTS[name].parent.name == path.parent.name, name
+        start = "app()" if name in {*SUBCOMMANDS, "lost_workers"} else "typer.run(main)"
+        program = path.with_name("__main__.py") if name in SUBCOMMANDS else path
+        text = program.read_text(encoding="utf-8")
+        assert text.endswith(f'\n\nif __name__ == "__main__":\n    {start}\n'), name
+
+
+def test_a_driver_writes_the_results_of_a_failed_check_and_exits_with_1(tmp_path):
+    def run(seed: Seed = 0):
+        return Report({"seed": seed}, passed=seed == 0)
+
+    modules = [SimpleNamespace(__name__=f"folder.{name}", run=run) for name in ("a", "b")]
+    app, out = build_app(None, modules), tmp_path / "out.json"
+    assert CliRunner().invoke(app, ["a"]).exit_code == 0
+    assert CliRunner().invoke(app, ["b", "--seed", "3", "--out", str(out)]).exit_code == 1
+    result = json.loads(out.read_text(encoding="utf-8"))
+    assert (result["benchmark"], result["seed"]) == ("b", 3)
