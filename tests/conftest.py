@@ -10,6 +10,8 @@ import signal
 import sys
 import tempfile
 import time
+from collections import Counter
+from itertools import chain
 from pathlib import Path
 
 import pytest
@@ -92,7 +94,7 @@ def pytest_collection_modifyitems(items):
         of_module = "ranks" if hasattr(item.module, "run_on_ranks") else item.path.stem
         groups[item] = "cluster" if shares else of_module
         item.add_marker(pytest.mark.xdist_group(groups[item]))
-    first = ["cluster", "ranks", "test_benchmarks", "test_launch"]
+    first = ["cluster", "ranks", "test_launch"]
     order = {group: place for place, group in enumerate(first)}
 
     def place(item):
@@ -119,6 +121,26 @@ def pytest_ignore_collect(collection_path, config):
     if config.option.markexpr.startswith("smoke") and "pytest.mark.smoke" in source:
         return None
     return re.search(marked, source, re.MULTILINE) is not None or None
+
+
+def pytest_addoption(parser):
+    parser.addoption("--slowest", type=int, default=0, metavar="N", help="show the N slowest files")
+
+
+def pytest_terminal_summary(terminalreporter, config):
+    """Show the files and the xdist groups whose tests took longest, with setup and teardown."""
+    files, groups = Counter(), Counter()
+    for report in chain.from_iterable(terminalreporter.stats.values()):
+        if isinstance(report, pytest.TestReport):
+            files[report.fspath] += report.duration
+            if group := re.search(r"@(\w+)$", report.nodeid):
+                groups[group[1]] += report.duration
+    count = config.option.slowest
+    for title, totals, shown in ("files", files, count), ("groups", groups, min(count, 3)):
+        if shown and totals:
+            terminalreporter.section(f"slowest {title}, of {totals.total():.0f} s in all")
+            for name, seconds in totals.most_common(shown):
+                terminalreporter.line(f"{seconds:6.0f} s  {name}")
 
 
 def pytest_collection_finish():

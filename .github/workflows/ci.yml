@@ -2,34 +2,42 @@ name: ci
 on:
   push: {branches: [main]}
   pull_request:
-  schedule: [{cron: "17 2 * * *"}]
+  workflow_call:  # from release.yml and nightly.yml
+    inputs:
+      script: {type: string, default: run}
+      programs: {type: string, default: ""}
+      minutes: {type: number, default: 60}
+permissions: {contents: read}
+concurrency:
+  group: tests-${{ github.workflow }}-${{ github.ref }}-${{ inputs.script }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 jobs:
   test:
     runs-on: ubuntu-latest
-    timeout-minutes: 60
+    timeout-minutes: ${{ inputs.minutes || 60 }}
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.10", "3.11", "3.13"]
+        python: ${{ fromJSON(inputs.script == 'newest' && '["3.13"]' || '["3.10", "3.11", "3.13"]') }}
     env:
       # torch's CPU build: the runners have no GPU.
       PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
+      SCRIPT: ${{ inputs.script || 'run' }}
+      PROGRAMS: browser hosts s3 ${{ inputs.programs }}
     steps:
       - uses: actions/checkout@v4
+        with: {persist-credentials: false}
       - uses: actions/setup-python@v5
-        with: {python-version: "${{ matrix.python }}"}
-      - run: bash .ci/run
-        if: github.event_name != 'schedule'
-      - run: bash .ci/nightly
-        if: github.event_name == 'schedule'
-  newest:
-    if: github.event_name == 'schedule'
-    runs-on: ubuntu-latest
-    timeout-minutes: 60
-    env:
-      PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
-    steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-python@v5
-        with: {python-version: "3.13"}
-      - run: bash .ci/newest
+        with:
+          python-version: ${{ matrix.python }}
+          cache: pip
+          cache-dependency-path: |
+            constraints.txt
+            pyproject.toml
+      - uses: mamba-org/setup-micromamba@v2  # for the S3 server
+      - name: Install the packages, before sudo, because root cannot use this user's pip cache
+        run: python3 -m venv .venv && .venv/bin/pip install -q --no-compile -c constraints.txt -e '.[dev]'
+      - name: Install the programs, and fail rather than skip their tests
+        run: xargs sudo -E env "PATH=$PATH" bash .ci/programs <<< "$PROGRAMS"
+      - name: Test as root, which the tests with several hosts require
+        run: sudo -EH env "PATH=$PATH" "LD_LIBRARY_PATH=$LD_LIBRARY_PATH" bash ".ci/$SCRIPT"

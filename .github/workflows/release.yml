@@ -4,7 +4,10 @@ name: release
 on:
   push: {tags: ["v*"]}
 permissions: {contents: read}
+concurrency: {group: "release-${{ github.ref }}"}
 jobs:
+  ci:
+    uses: ./.github/workflows/ci.yml
   build:
     runs-on: ubuntu-latest
     timeout-minutes: 20
@@ -29,7 +32,7 @@ jobs:
       - uses: actions/upload-artifact@v4
         with: {name: dist, path: dist}
   publish:
-    needs: build
+    needs: [ci, build]
     runs-on: ubuntu-latest
     timeout-minutes: 10
     permissions: {id-token: write}

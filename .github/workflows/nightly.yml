@@ -1,0 +1,12 @@
+name: nightly
+on:
+  schedule: [{cron: "17 2 * * *"}]
+  workflow_dispatch:
+permissions: {contents: read}
+jobs:
+  nightly:
+    uses: ./.github/workflows/ci.yml
+    with: {script: nightly, programs: azurite slurm, minutes: 240}
+  newest:
+    uses: ./.github/workflows/ci.yml
+    with: {script: newest}
