@@ -20,6 +20,7 @@ import torch.distributed as dist
 import yaml
 
 import decentral
+from tests.helpers import processes
 from tests.helpers.offline_ray import offline_environment
 from tests.helpers.sharing import CPUS, SharedCluster
 
@@ -72,8 +73,21 @@ def pytest_configure(config):
     os.environ |= offline_environment(home)
 
 
+def mark_nightly_cases(items, config):
+    """Apply `nightly_except(*ids)`: all cases of a test are nightly, except those with the ids."""
+    wanted = set()
+    for item in items:
+        if kept := item.get_closest_marker("nightly_except"):
+            wanted |= {f"{item.originalname}[{case}]" for case in kept.args}
+            if item.callspec.id not in kept.args:
+                item.add_marker(pytest.mark.nightly)
+    selects_cases = config.getoption("lf", False) or any("[" in each for each in config.args)
+    if (unknown := wanted - {item.name for item in items}) and not selects_cases:
+        raise pytest.UsageError(f"nightly_except names unknown cases: {sorted(unknown)}")
+
+
 @pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(items):
+def pytest_collection_modifyitems(items, config):
     """Group and sort the tests for `pytest -n 2`.
 
     The tests of a module run in one process, and so do all tests that share a Ray cluster, and all
@@ -81,6 +95,7 @@ def pytest_collection_modifyitems(items):
     they share starts once, and then the longest modules. Tests that must run without the cluster
     come last. pytest-xdist reads the groups in a later hook.
     """
+    mark_nightly_cases(items, config)
     groups = {}
     for item in items:
         needs = item.fixturenames
@@ -143,7 +158,10 @@ def pytest_terminal_summary(terminalreporter, config):
                 terminalreporter.line(f"{seconds:6.0f} s  {name}")
 
 
-def pytest_collection_finish():
+def pytest_collection_finish(session):
+    # Otherwise each new process of `run_on_ranks` would import the trainers again, for seconds.
+    if sum(item.path.parent.name == "trainers" for item in session.items) > 10:
+        processes.IMPORTED += ["transformers.trainer", "lightning.pytorch"]
     gc.freeze()  # these objects stay, so no collection needs to look at them
     gc.enable()
     # pytest adds a handler to each logger that does not propagate, for every test. torch has dozens

@@ -47,6 +47,7 @@ def test_callbacks_see_the_averaged_model_and_their_figures_are_recorded(config,
     assert json.loads(lines[-1])["norm"] == pytest.approx(norms[-1])
 
 
+@pytest.mark.nightly_except("sim")
 def test_a_callback_stops_a_run_with_an_evaluation_and_a_checkpoint(config, tmp_path):
     result = decentral.run(
         config,
@@ -60,6 +61,7 @@ def test_a_callback_stops_a_run_with_an_evaluation_and_a_checkpoint(config, tmp_
     assert whole.metrics.step.tolist() == list(range(3, 25, 3))
 
 
+@pytest.mark.nightly_except("sim")
 def test_an_error_in_a_callback_ends_the_run_and_is_raised(config, tmp_path):
     def fails(progress):
         raise ZeroDivisionError("mine")

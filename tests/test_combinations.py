@@ -318,6 +318,7 @@ def plain(name):
 
 @pytest.mark.system
 @pytest.mark.parametrize("name", PRESETS)
+@pytest.mark.nightly_except("gossip_pga", "diloco")
 def test_a_method_with_another_part_is_refused_or_stays_bounded(name):
     far = {}
     for parts, topology in combinations():

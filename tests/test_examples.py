@@ -194,9 +194,10 @@ def test_a_trainer_saves_the_mean_and_ends_with_the_best_model(run, tmp_path):
     [
         ("accelerate", "accelerated.py"),
         ("lightning", "fabric.py"),
-        pytest.param("lightning", "lightning_trainer.py", marks=pytest.mark.nightly),
+        ("lightning", "lightning_trainer.py"),
     ],
 )
+@pytest.mark.nightly_except("accelerate-accelerated.py")
 def test_loops_of_other_libraries_average_and_resume(run, tmp_path, package, example):
     pytest.importorskip(package)
 

@@ -318,6 +318,7 @@ def most_copies(rank):
     return seen
 
 
+@pytest.mark.nightly
 def test_the_planner_knows_the_memory_on_the_gpu():
     """docs/wrapper.md has it in a table, for 7 billion parameters of four bytes on 8 GPUs."""
     rows = {

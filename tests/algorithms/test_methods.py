@@ -140,6 +140,7 @@ def test_a_method_holds_as_much_memory_as_its_row_says(name):
 @pytest.mark.slow
 @pytest.mark.parametrize("workers", [1, pytest.param(2, marks=pytest.mark.system)])
 @pytest.mark.parametrize("name", PRESETS)
+@pytest.mark.nightly_except("gossip_pga-1", "gossip_pga-2")
 def test_a_run_may_have_one_worker_or_two(name, workers):
     options = ALL.get(name, {}) | ({"groups": workers} if name == "hierarchical_sgd" else {})
     options |= {"steps": 30} if "steps" in options else {}

@@ -53,6 +53,7 @@ def assert_agree(config, **overrides: Any):
 
 
 @pytest.mark.parametrize("method", METHODS)
+@pytest.mark.nightly_except("gossip_pga")
 def test_engines_agree_over_a_whole_run(cluster, method):
     changes = {
         "workers": 5,
@@ -187,6 +188,7 @@ def make(workers, seed):
 
 
 @pytest.mark.parametrize("exclude", ["none", "norms_and_biases"])
+@pytest.mark.nightly_except("norms_and_biases")
 def test_engines_agree_on_a_model_with_every_kind_of_parameter(
     cluster, small, write_module, exclude
 ):
@@ -361,9 +363,10 @@ def test_the_simulator_takes_only_threads_that_the_work_is_worth(quick, monkeypa
         ({"name": "mlp", "hidden": [256]}, 8, 130, CALLS_BEFORE),  # most passes are replayed
         # The first passes run in turn, and then side by side.
         ({"name": "cnn"}, 8, 16, 2),  # in one pass
-        pytest.param({"name": "resnet", "depth": 8}, 32, 5, 2, marks=pytest.mark.nightly),
+        ({"name": "resnet", "depth": 8}, 32, 5, 2),
     ],
 )
+@pytest.mark.nightly_except("model1-8-16-2")
 def test_the_simulator_computes_the_same_with_any_number_of_cores(model, side, workers, steps):
     def images(workers, seed):
         draws = torch.Generator().manual_seed(0)

@@ -197,6 +197,7 @@ def test_a_failed_start_of_ray_is_repeated_and_leaves_no_process(alone, monkeypa
 
 
 @pytest.mark.system
+@pytest.mark.nightly
 def test_sigterm_during_the_start_of_ray_acts_like_ctrl_c(quick, tmp_path):
     """The signal comes when Ray's C++ code would handle it, with a stack trace."""
     (tmp_path / "config.yaml").write_text(yaml.safe_dump(quick | {"engine": "ray"}))

@@ -136,6 +136,7 @@ def test_a_forked_process_equals_one_that_python_started(look, tmp_path):
         assert not comes["ready"]
 
 
+@pytest.mark.nightly
 def test_a_fork_server_with_threads_does_not_fork(look, tmp_path, monkeypatch):
     others = fork_servers_of(psutil.Process())
     code = "import threading, time; threading.Thread(target=time.sleep, args=[60], daemon=True)"
@@ -156,6 +157,7 @@ def test_a_fork_server_with_threads_does_not_fork(look, tmp_path, monkeypatch):
         start.__exit__(None, None, None)
 
 
+@pytest.mark.nightly
 def test_a_launcher_that_has_waited_too_long_is_the_only_worker(tmp_path, monkeypatch):
     class Impatient(socket.socket):
         def recv(self, size, flags=0):
@@ -191,7 +193,7 @@ with private_folder() as folder, fork_server(folder) as address:
     ) as driver:
         assert driver.stdout is not None
         address = driver.stdout.readline().strip()
-        (there,) = fork_servers_of(psutil.Process(driver.pid))
+        (there,) = psutil.Process(driver.pid).children()  # its command line may still be empty
         driver.kill()
     there.wait(timeout=60)
     assert not os.path.exists(os.path.dirname(address))
@@ -230,6 +232,7 @@ def test_a_fork_server_that_nobody_needs_ends_with_its_process():
 
 
 @pytest.mark.system
+@pytest.mark.nightly
 def test_a_run_takes_the_fork_server_that_was_started_early(look, tmp_path):
     before = fork_servers_of(psutil.Process())
     start_early()
@@ -260,6 +263,7 @@ fork_server._remove_for_good(sys.argv[1])
 
 
 @pytest.mark.system
+@pytest.mark.nightly
 def test_a_worker_that_ends_late_leaves_no_folder(tmp_path):
     """On a busy machine it may notice only after many seconds that its driver has been killed."""
     folder = tmp_path / "cluster"

@@ -133,6 +133,7 @@ with optimizer.averaged():
 """
 
 
+@pytest.mark.nightly
 def test_workers_that_are_far_apart_have_several_connections():
     for round_trip_ms, connections in ((1, 1), (50, 3)):
         with far_hosts(2, round_trip_ms) as made:
@@ -171,6 +172,7 @@ dist.barrier()
         "0011",
     ],
 )
+@pytest.mark.nightly
 def test_the_bytes_of_quantized_gradients_are_those_on_the_wire(places):
     """`places` has the host of each process."""
     count = len({*places})

@@ -228,6 +228,7 @@ def diagnosis(made: Machines, timeout_s: int = 120) -> dict:
 
 @pytest.mark.system
 @pytest.mark.timeout(900)
+@pytest.mark.nightly
 def test_the_doctor_names_two_hosts_whose_packets_are_dropped(by_hand):
     a, b = by_hand.hosts.addresses[1:3]
     by_hand.hosts.part(1, 2)
@@ -295,6 +296,7 @@ def test_a_run_continues_without_a_link_that_fails_in_one_direction(
 
 @pytest.mark.system
 @pytest.mark.timeout(900)
+@pytest.mark.nightly
 def test_a_host_that_is_cut_off_during_a_run_is_named(config, by_hand):
     """This must be the last test of the cluster, because the host does not come back."""
     made = by_hand
@@ -444,6 +446,7 @@ def slurm_cluster():
 @pytest.mark.system
 @pytest.mark.timeout(900)
 @on_hosts
+@pytest.mark.nightly
 def test_slurm_runs_the_script_to_its_results(config, slurm_cluster):
     made = slurm_cluster
     (made.shared / "config.yaml").write_text(dump(config))
@@ -462,6 +465,7 @@ def test_slurm_runs_the_script_to_its_results(config, slurm_cluster):
 @pytest.mark.system
 @pytest.mark.timeout(900)
 @on_hosts
+@pytest.mark.nightly
 def test_a_slurm_job_that_runs_out_of_time_goes_on_from_its_checkpoint(config, slurm_cluster):
     made = slurm_cluster
     config = config.model_copy(update={"steps": 100_000})

@@ -199,6 +199,7 @@ def scattered(cluster, monkeypatch):
 
 @pytest.mark.system
 @pytest.mark.parametrize("placement", ["neighbours", "rank"])
+@pytest.mark.nightly_except("neighbours")
 def test_neighbours_share_nodes_and_the_records_are_the_same(quick, scattered, placement):
     config = load(quick, {"workers": 6, "ray.placement": placement})
     said: list[str] = []

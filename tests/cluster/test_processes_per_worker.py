@@ -41,6 +41,7 @@ def several(config, **overrides):
 
 @pytest.mark.system
 @pytest.mark.parametrize("more", [{}, TEXT], ids=["gossip_pga", "diloco"])
+@pytest.mark.nightly_except("gossip_pga")
 def test_several_processes_train_a_worker_as_one_does(cluster, quick, more):
     config = quick | {"workers": 2, "steps": 12} | more
     one, shared = decentral.run(config), several(config)
@@ -149,6 +150,7 @@ def task(workers, seed):
 
 
 @pytest.mark.system
+@pytest.mark.nightly
 def test_an_error_in_one_process_ends_the_run_and_is_shown(cluster, quick, write_module):
     write_module("broken", BROKEN)
     task = {"name": "broken:task", "batch_size": 2}
@@ -197,6 +199,7 @@ def task(workers, seed, where, folder):
 
 @pytest.mark.system
 @pytest.mark.parametrize("where", ["start", "step", "evaluation"])
+@pytest.mark.nightly_except("step")
 def test_an_error_in_the_second_process_alone_ends_the_run(
     cluster, quick, tmp_path, write_module, where
 ):

@@ -165,6 +165,7 @@ def fail():
         ("local_sgd", 10, 11),  # where the others wait for it
     ],
 )
+@pytest.mark.nightly_except("gossip_pga-10-10")
 def test_a_worker_is_missed_at_its_step(cluster, quick, method, step, noticed):
     """Earlier segments are recorded for all. The later ones are as without running ahead."""
     config = {"workers": 4, "on_worker_failure": "shrink", "record": {"every": 3}} | {
@@ -511,6 +512,7 @@ def test_engines_agree_under_faults(cluster, quick, case):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("workers", [2, 4])
+@pytest.mark.nightly_except("4")
 def test_a_run_on_ray_resumes_with_another_number_of_workers(cluster, quick, tmp_path, workers):
     """It gives the simulator's run, which test_membership.py compares with a hand-written loop."""
     results = {}

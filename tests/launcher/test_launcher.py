@@ -276,16 +276,15 @@ def test_a_run_goes_on_from_checkpoints_without_frozen_layers(launch, tmp_path):
         ("parallel_sgd", {"period": None}),
         ("diloco", {"pace": "by_speed"}),
         ("streaming_diloco", {"fragments": 2, "delay": 1, "wire": {"name": "int4"}}),
-        pytest.param("sparseloco", {}, marks=pytest.mark.nightly),
-        pytest.param(
-            "hierarchical_sgd", {"groups": 2, "group_period": 2}, marks=pytest.mark.nightly
-        ),
+        ("sparseloco", {}),
+        ("hierarchical_sgd", {"groups": 2, "group_period": 2}),
         ("gossip_pga", {"topology": {"name": "one_peer_exponential"}}),
-        pytest.param("gossip_cta", {"period": None, "topology": "ring"}, marks=pytest.mark.nightly),
+        ("gossip_cta", {"period": None, "topology": "ring"}),
         ("gt_pga", {"topology": "ring"}),
-        pytest.param("noloco", {"topology": "random_matchings"}, marks=pytest.mark.nightly),
+        ("noloco", {"topology": "random_matchings"}),
     ],
 )
+@pytest.mark.nightly_except("diloco-options1")
 def test_every_kind_of_method_survives(method, options, launch, tmp_path, capfd):
     loop = Loop(tmp_path, 48, method, deaths=[(1, 0, 9), (2, 0, 10)], wait=20, **options)
     loop.lr = 0.02
@@ -555,11 +554,12 @@ SIGNALS = {"interrupt": signal.SIGINT, "kill": signal.SIGKILL}
     "how",
     [
         "success",
-        pytest.param("error", marks=pytest.mark.nightly),
-        pytest.param("interrupt", marks=pytest.mark.nightly),
+        "error",
+        "interrupt",
         "kill",
     ],
 )
+@pytest.mark.nightly_except("kill")
 def test_nothing_is_left_after_a_run(how, tmp_path):
     """No process, and no file in the folder for temporary files."""
     (tmp_path / "own.py").write_text(HOW_IT_ENDS)

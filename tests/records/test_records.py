@@ -309,6 +309,7 @@ def test_a_nan_label_is_reported_with_worker_and_step(spoilt, tmp_path, algorith
 
 @pytest.mark.system
 @pytest.mark.parametrize("engine", ["sim", pytest.param("ray", marks=pytest.mark.slow)])
+@pytest.mark.nightly_except("sim")
 def test_a_run_may_stop_where_a_loss_is_not_finite(request, spoilt, tmp_path, engine):
     if engine == "ray":
         request.getfixturevalue("cluster")

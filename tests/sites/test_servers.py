@@ -18,7 +18,7 @@ pytestmark = pytest.mark.system
 SERVERS = {"s3": (s3, f"s3://{s3.BUCKET}"), "azure": (azurite, f"az://{azurite.CONTAINER}")}
 
 
-@pytest.fixture(scope="module", params=SERVERS)
+@pytest.fixture(scope="module", params=["s3", pytest.param("azure", marks=pytest.mark.nightly)])
 def served(request, tmp_path_factory):
     """The URL of a bucket, and the environment in which it is found."""
     module, root = SERVERS[request.param]

@@ -103,6 +103,7 @@ def test_a_resumed_run_goes_on_as_if_it_had_not_stopped(tmp_path):
 @pytest.mark.parametrize(
     ("hosts", "period", "fragments"), [(3, 55, 1), (3, 10, 1), (5, 10, 1), (3, 10, 2)]
 )
+@pytest.mark.nightly_except("3-10-1")
 def test_a_plan_knows_how_often_rounds_really_close(hosts, period, fragments):
     """Steps take 1 s, and a model of 640 kB takes 10 s to or from the bucket."""
     layers = nn.Linear(4, 10_000, bias=False), nn.Linear(10_000, 4, bias=False)

@@ -100,6 +100,7 @@ def test_kills_at_random_moments_leave_no_round_half_merged(tmp_path):
 
 @pytest.mark.system
 @pytest.mark.skipif(s3.why_not() is not None, reason=str(s3.why_not()))
+@pytest.mark.nightly
 def test_sites_exchange_through_an_s3_server(tmp_path):
     options = {"algorithm": "streaming_diloco", "period": 40, "fragments": 1, "keep": 0.0}
     options |= {"outer": {"name": "diloco", "lr": 1.0, "momentum": 0.0}, "wire": {"name": "int8"}}

@@ -21,6 +21,7 @@ URL = "s3://sites/run"
 
 @pytest.mark.system
 @pytest.mark.skipif(s3.why_not() is not None, reason=str(s3.why_not()))
+@pytest.mark.nightly
 def test_no_round_is_lost(tmp_path):
     # The task is learnt within one round. A site that joined during that round would learn it a
     # second time, and the common model would overshoot: see the options in docs/sites.md.

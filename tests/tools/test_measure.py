@@ -208,6 +208,7 @@ def test_this_machine_measured_is_a_file_that_a_run_reads(alone, quick, tmp_path
 
 @pytest.mark.system
 @pytest.mark.skipif(WHY_NOT is not None, reason=str(WHY_NOT))
+@pytest.mark.nightly
 def test_two_hosts_of_two_workers_have_the_rate_of_their_cards_between_them(quick, tmp_path):
     config = load(quick, {"workers": 4})
     (tmp_path / "config.yaml").write_text(dump(config))

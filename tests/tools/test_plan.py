@@ -551,6 +551,7 @@ def group_lives(group):
 
 
 @pytest.mark.system
+@pytest.mark.nightly
 def test_an_interrupted_search_ends_its_processes_and_shows_no_traceback():
     words = [*CLUSTER, *DIGITS, "--target", "accuracy=0.999", "--max-steps", "4000"]
     words += [*FAST, "--lr", "0.1"]

@@ -221,9 +221,8 @@ def steps_apart(folder, a, b):
     return [not torch.equal(x, y) for x, y in zip(one, other, strict=True)]
 
 
-@pytest.mark.parametrize(
-    "name", [pytest.param(n, marks=pytest.mark.nightly) if n == "compiled" else n for n in LOOPS]
-)
+@pytest.mark.parametrize("name", LOOPS)
+@pytest.mark.nightly_except("no_sync", "accumulation")
 def test_a_loop_trains_with_ddp_and_then_without(name, tmp_path):
     measured, said = profiled(tmp_path, LOOPS[name])
     assert isinstance(measured, Measurements), measured
@@ -240,6 +239,7 @@ def test_a_loop_trains_with_ddp_and_then_without(name, tmp_path):
 
 
 @pytest.mark.parametrize("processes", [1, 2])
+@pytest.mark.nightly_except("2")
 def test_ddp_stays_inside_a_machine_also_with_the_printed_lines(processes, tmp_path):
     measured, _ = profiled(tmp_path, PLAIN, processes)
     assert (measured.machines, measured.processes, measured.workers) == (2, processes, 2)

@@ -147,6 +147,7 @@ def on_two_ranks(function, *arguments):
 
 
 @pytest.mark.parametrize("name", OPTIONS)
+@pytest.mark.nightly_except("defaults", "best model", "a callback writes")
 def test_the_trainer_does_what_it_does_with_ddp(tmp_path, name):
     assert on_two_ranks(differences, tmp_path, OPTIONS[name]) == [[], []]
 

@@ -208,16 +208,12 @@ CASES = {
 }
 
 
-FURTHER = "in the first epoch", "after the last batch", "after a validation"
-
-
 @pytest.mark.parametrize(
     ("average", "optimizers", "options", "saves", "step"),
-    [
-        pytest.param(*case, id=name, marks=[pytest.mark.nightly] * (name in FURTHER))
-        for name, case in CASES.items()
-    ],
+    CASES.values(),
+    ids=CASES,
 )
+@pytest.mark.nightly_except("after an epoch", "manual")
 def test_lightning_equals_a_plain_loop_also_after_a_stop(
     tmp_path, average, optimizers, options, saves, step
 ):

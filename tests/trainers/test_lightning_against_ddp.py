@@ -162,11 +162,13 @@ def on_two_ranks(function, *arguments):
 
 
 @pytest.mark.parametrize("name", OPTIONS)
+@pytest.mark.nightly_except("defaults", "accumulation")
 def test_an_option_does_what_it_does_with_ddp(tmp_path, name):
     assert on_two_ranks(differences, tmp_path, OPTIONS[name]) == [[], []]
 
 
 @pytest.mark.parametrize("callback", CALLBACKS, ids=[name for name, _ in CALLBACKS])
+@pytest.mark.nightly_except("WeightAveraging", "EarlyStopping")
 def test_a_callback_does_what_it_does_with_ddp(tmp_path, callback):
     assert on_two_ranks(differences, tmp_path, {}, callback) == [[], []]
 

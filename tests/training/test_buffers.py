@@ -288,6 +288,7 @@ def wrapped_constants(rank, name):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [*SENDING][:-1])
+@pytest.mark.nightly_except("gossip_sgd")
 def test_it_keeps_its_bits_in_a_loop_with_wrap(name):
     for calls, mean in run_on_ranks(3, wrapped_constants, name):
         assert calls == 9

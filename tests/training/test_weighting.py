@@ -62,6 +62,7 @@ def config(task=None, **keys):
     ],
     ids=lambda algorithm: algorithm["name"],
 )
+@pytest.mark.nightly_except("scaffold", "parallel_sgd")
 def test_weights_by_samples_find_the_pooled_optimum(algorithm):
     keys = config(constants([90, 10], [0.0, 1.0]), algorithm=algorithm, steps=203, record={})
     for weighting, optimum in ("equal", 0.5), ("samples", 0.1):
@@ -73,6 +74,7 @@ WITH_NEIGHBOURS = [name for name, make in PRESETS.items() if make(**typical(make
 
 
 @pytest.mark.parametrize("name", WITH_NEIGHBOURS)
+@pytest.mark.nightly_except("gossip_pga", "gradient_tracking")
 def test_weights_by_samples_scale_the_losses_where_neighbours_average(name):
     options = {} if name in ASYNCHRONOUS else METHODS[name][0]
     options = {key: options[key] for key in options.keys() - {"clip_changes", "wire"}}

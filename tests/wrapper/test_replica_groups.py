@@ -155,6 +155,7 @@ def test_the_models_of_plain_workers_differ(one_process):
 
 @pytest.mark.system
 @pytest.mark.parametrize("how", ["fsdp", "ddp", "tp"])
+@pytest.mark.nightly_except("fsdp", "ddp")
 def test_a_replica_group_trains_like_one_process(one_process, how):
     ends = run_on_ranks(4, train, how, METHODS)
     for method in METHODS:
@@ -166,6 +167,7 @@ def test_a_replica_group_trains_like_one_process(one_process, how):
 
 
 @pytest.mark.parametrize("processes", [3, pytest.param(5, marks=pytest.mark.system)])
+@pytest.mark.nightly_except("3")
 def test_workers_with_different_numbers_of_processes_train_like_one_process(one_process, processes):
     ends = run_on_ranks(processes, train, "unequal", METHODS)
     for method in METHODS:
@@ -308,13 +310,14 @@ def load(rank, how, folder):
     ("saved", "loaded"),
     [
         ("fsdp", "alone"),
-        pytest.param("fsdp", "fsdp", marks=pytest.mark.nightly),
+        ("fsdp", "fsdp"),
         pytest.param("fsdp", "tp", marks=pytest.mark.system),
-        pytest.param("unequal", "unequal", marks=pytest.mark.nightly),
+        ("unequal", "unequal"),
         ("unequal", "fsdp"),
         pytest.param("fsdp", "unequal", marks=pytest.mark.system),
     ],
 )
+@pytest.mark.nightly_except("fsdp-tp")
 def test_a_run_goes_on_from_a_checkpoint_with_another_sharding(tmp_path, saved, loaded):
     processes = {"alone": 2, "unequal": 5}
     ends = run_on_ranks(processes.get(saved, 4), save, saved, str(tmp_path))
@@ -416,5 +419,6 @@ def calls_upwards(rank, how):
 
 
 @pytest.mark.parametrize(("how", "processes"), [("alone", 2), ("unequal", 3)])
+@pytest.mark.nightly_except("alone-2")
 def test_the_network_never_calls_the_wrapper(how, processes):
     assert run_on_ranks(processes, calls_upwards, how) == [set()] * processes

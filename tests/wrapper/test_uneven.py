@@ -65,6 +65,7 @@ def train_unevenly(rank, method, folder):
 
 
 @pytest.mark.parametrize("method", METHODS)
+@pytest.mark.nightly_except("gossip_pga", "streaming_diloco")
 def test_workers_with_unequal_data_have_one_mean_and_resume_exactly(method, tmp_path):
     seen = run_on_ranks(3, train_unevenly, method, str(tmp_path / "saved"))
     assert seen[0] == seen[1] == seen[2]

@@ -170,9 +170,8 @@ def ray_train(options):
 
 @pytest.mark.system
 @pytest.mark.filterwarnings("ignore")  # theirs
-@pytest.mark.parametrize(
-    "launch", [pytest.param("torchrun", marks=pytest.mark.nightly), "accelerate", "ray_train"]
-)
+@pytest.mark.parametrize("launch", ["torchrun", "accelerate", "ray_train"])
+@pytest.mark.nightly_except("ray_train")
 def test_other_launchers_give_the_simulated_run(quick, tmp_path, launch, alone):
     for package in {"accelerate": ["accelerate"], "ray_train": ["pyarrow", "requests"]}.get(
         launch, []

@@ -217,10 +217,8 @@ def resumed_in_all_ways(rank, name, folder):
     return [way for way, end in ends.items() if end != expected]
 
 
-@pytest.mark.parametrize(
-    "name",  # every other row runs only at night
-    [pytest.param(name, marks=[pytest.mark.nightly] * (i % 2)) for i, name in enumerate(ROWS)],
-)
+@pytest.mark.parametrize("name", ROWS)
+@pytest.mark.nightly_except("gossip_aga", "streaming_diloco", "choco_sgd", "pace in diloco", "mesh")
 def test_a_resumed_loop_ends_with_the_same_bits(tmp_path, name):
     processes = 4 if "mesh" in ROWS[name] else WORKERS
     assert run_on_ranks(processes, resumed_in_all_ways, name, tmp_path) == [[]] * processes
