@@ -475,11 +475,11 @@ def test_a_slurm_job_that_runs_out_of_time_goes_on_from_its_checkpoint(config, s
     sent = made.run(
         0,
         f"{knobs} sbatch --parsable --output={log} --nodes=1 launch/slurm.sbatch"
-        f" {made.shared}/config.yaml ray.cpus_per_worker=0.5",
+        f" {made.shared}/config.yaml ray.cpus_per_worker=0.25",  # three workers on one CPU
     )
     job = sent.strip()
-    started = f"until grep -q 'step ' {log}; do sleep 0.5; done"
-    made.run(0, started)
+    made.run(0, f"until grep -qE 'step |^error' {log}; do sleep 0.5; done")
+    assert "\nerror" not in log.read_text()
     (line,) = [line for line in README.splitlines() if "scancel --batch" in line]
     (stop,) = re.findall(r"`(scancel --batch [^`]*)`", line)
     made.run(0, stop.replace("JOB", job))

@@ -89,13 +89,8 @@ def test_a_command_has_an_option_for_each_keyword_of_its_function(command, funct
             assert option.help
 
 
-SLOW = ("measure", "doctor", "compare")  # they start processes
-EXAMPLES = [
-    pytest.param(c, marks=pytest.mark.slow if c in SLOW else ())
-    for c in COMMANDS
-    # These need a cluster and torchrun; test_launcher.py and test_profile_scripts.py run them.
-    if c not in ("launch", "profile")
-]
+# These need a cluster and torchrun; test_launcher.py and test_profile_scripts.py run them.
+EXAMPLES = [command for command in COMMANDS if command not in ("launch", "profile")]
 
 
 def train_a_site(rank, folder):
