@@ -12,6 +12,9 @@ class AdaptiveTimeout:
     computed since the last exchange started, and its longest wait for an exchange so far. So a long
     local phase does not look like a failure. The timeout is at least FLOOR_S.
 
+    Earlier waits say nothing about a much larger message, such as the whole model in an evaluation
+    after quantized exchanges. Such a message gets at least the timeout of the first exchange.
+
     Args:
         factor: The multiple of the longer duration.
         first_s: The timeout of the first exchange, when other workers may still be loading.
@@ -21,6 +24,7 @@ class AdaptiveTimeout:
     """
 
     FLOOR_S = 10.0
+    SMALL_BYTES = 2**17  # any usable link carries twice this size within FLOOR_S
 
     def __init__(
         self, factor: float, first_s: float, clock: WallClock = REAL_TIME, idles: bool = False
@@ -32,6 +36,7 @@ class AdaptiveTimeout:
         self._longest_wait_s: float | None = None
         self._since = clock.now()  # start of the current phase: computing, or waiting
         self._computed_s = 0.0  # in earlier phases, since the last exchange started
+        self._largest = self.SMALL_BYTES  # of all messages so far
         self._in_flight = 0  # exchanges
         self._timeout = timedelta(seconds=first_s)
 
@@ -40,8 +45,8 @@ class AdaptiveTimeout:
         self._since = self._clock.now()
         self._computed_s = 0.0
 
-    def start_exchange(self) -> timedelta:
-        """Record the start of an exchange, and return its timeout.
+    def start_exchange(self, size: int = 0) -> timedelta:
+        """Record the start of an exchange of `size` bytes, and return its timeout.
 
         Exchanges that are in flight together share one timeout.
         """
@@ -49,6 +54,9 @@ class AdaptiveTimeout:
         if not self._in_flight:
             self._timeout = timedelta(seconds=self._next_s(self._computed_s))
             self._computed_s = 0.0
+        if size > 2 * self._largest:
+            self._largest = size
+            self._timeout = max(self._timeout, timedelta(seconds=self._first_s))
         self._in_flight += 1
         return self._timeout
 
@@ -97,7 +105,7 @@ class FixedTimeout(AdaptiveTimeout):
         super().__init__(1.0, seconds, clock)
         self._timeout = timedelta(seconds=seconds)
 
-    def start_exchange(self) -> timedelta:
+    def start_exchange(self, size: int = 0) -> timedelta:
         """Return the constant timeout, without recording anything."""
         return self._timeout
 

@@ -120,7 +120,7 @@ class Transport:
         sent = self._copy(message, message.dtype) if self._copies_from_gpu else message
         messages = list(sent) if one_each else [sent] * len(send_to)
         kind = _Kind(sent.shape[1:] if one_each else sent.shape, sent.dtype, pieces)
-        timeout = self.timeout.start_exchange()
+        timeout = self.timeout.start_exchange(sent.nbytes)
         outgoing = [*zip(send_to, messages, strict=True)]
         if not self._in_host_memory:
             received = [self._buffer(kind.shape, kind.dtype) for _ in receive_from]
@@ -253,7 +253,7 @@ class Transport:
         # keep running, and the group could not be closed.
         options = dist.AllreduceOptions()
         options.reduceOp = dist.ReduceOp(operation)
-        options.timeout = self.timeout.start_exchange()
+        options.timeout = self.timeout.start_exchange(total.nbytes)
         if self._owns_group:
             group.set_timeout(options.timeout)
         exchange = Exchange(self, [total], [total] if from_gpu and self._in_host_memory else [])
@@ -374,7 +374,7 @@ class Exchange:
         self.transport = transport
         self.received = received
         self._timeout = timeout
-        self._waits = False
+        self._waits = self._is_extended = False
         self._reusable = reusable
         self._is_header = is_header  # a header is timed as part of the exchange that follows it
 
@@ -410,6 +410,9 @@ class Exchange:
         if not self._waits and not self._is_header:
             self._waits = True
             transport.timeout.start_waiting()
+        if self._timeout is not None and not self._is_extended:
+            # The worker may have computed since the start, and its peers may take longer for that.
+            self._timeout, self._is_extended = max(self._timeout, transport.timeout.next()), True
         while self.works[0]:
             peer, work = self.works[0].pop(0)
             try:

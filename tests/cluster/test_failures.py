@@ -74,6 +74,14 @@ def test_overlapped_work_counts_for_the_next_timeout(clock):
     assert timeout.start_exchange() == timedelta(seconds=10)  # the longest wait was 1 s
 
 
+def test_the_first_much_larger_message_gets_the_first_timeout(clock):
+    timeout, seconds = AdaptiveTimeout(factor=3.0, first_s=300.0, clock=clock), []
+    for size in 8, 2000, 10**6, 10**6, 16 * 10**6, 10**6:
+        seconds.append(timeout.start_exchange(size).total_seconds())
+        timeout.end_exchange()
+    assert seconds == [300, 10, 300, 10, 300, 10]
+
+
 def test_time_before_a_segment_does_not_count_as_work(clock):
     timeout = AdaptiveTimeout(factor=3.0, first_s=300.0, clock=clock)
     timeout.start_exchange()
