@@ -1,14 +1,20 @@
 """Write the workers' state to checkpoint files while training continues."""
 
+import shutil
+import tempfile
 from collections.abc import Sequence
-from typing import Any
+from contextlib import ExitStack, suppress
+from functools import partial
+from typing import IO, Any
 
 import torch
 from torch import Tensor
-from torch.utils._pytree import tree_leaves
+from torch.utils._pytree import tree_leaves, tree_map_only
 
 from decentral.records.storage import Storage, StorageError, Written, background
 from decentral.states import copy_to_host, save_state
+
+MAX_COPY_BYTES = 2**26  # a larger state is copied to a temporary file instead of memory
 
 
 class Writing:
@@ -18,12 +24,17 @@ class Writing:
     """
 
     def __init__(self, storage: Storage, name: str, state: Any):
-        snapshot = copy_to_host(state)
+        is_finite = is_resumable(state)
+        spooled = _spool(state) if is_finite else None
+        snapshot = copy_to_host(state) if is_finite and spooled is None else None
 
         def write() -> Written:
-            if not is_resumable(snapshot):
+            if not is_finite:
                 raise StorageError("the model is not finite")
-            return storage.write(name, lambda file: save_state(snapshot, file))
+            if spooled is None:
+                return storage.write(name, lambda file: save_state(snapshot, file))
+            with spooled:
+                return storage.write(name, partial(shutil.copyfileobj, spooled))
 
         self._future = background(write)
 
@@ -38,6 +49,27 @@ class Writing:
             return self._future.result()
         except StorageError as error:
             return error
+
+
+def _spool(state: Any) -> IO[bytes] | None:
+    """Save a large state to a temporary file. Return None if it is small or the disk is full."""
+    if sum(t.nbytes for t in tree_leaves(state) if isinstance(t, Tensor)) <= MAX_COPY_BYTES:
+        return None
+    seen: set[int] = set()
+
+    def with_own_storage(tensor: Tensor) -> Tensor:  # torch saves storages, and keeps them shared
+        storage = tensor.untyped_storage()
+        is_shared = storage.data_ptr() in seen or storage.nbytes() != tensor.nbytes
+        seen.add(storage.data_ptr())
+        return copy_to_host(tensor) if is_shared else tensor.detach()
+
+    with suppress(OSError), ExitStack() as on_error:
+        file = on_error.enter_context(tempfile.TemporaryFile())
+        save_state(tree_map_only(Tensor, with_own_storage, state), file)
+        file.seek(0)
+        on_error.pop_all()
+        return file
+    return None
 
 
 def all_written(parts: Sequence[Written | StorageError | None]) -> list[Written] | None:

@@ -18,7 +18,7 @@ def step_seconds(experiment: Experiment, gradient: ModuleGradient) -> float:
     evaluations = experiment.algorithm.rule.evaluations
     x = gradient.parameters
     stepper = experiment.make_optimizer([x])
-    x.grad = gradient.value
+    x.grad = gradient.value.zero_()
     seconds = []
     with forked_generators():
         for step in range(WARM_UP + REPEATS):

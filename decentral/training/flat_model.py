@@ -202,5 +202,9 @@ def copy_tensors(tensors: Sequence[Tensor], into: Sequence[Tensor]) -> None:
 def copy_gradients(parameters: Sequence[Tensor], into: Sequence[Tensor]) -> None:
     """Copy the gradients of `parameters` to `into`, skipping parameters without a gradient."""
     pairs = zip(parameters, into, strict=True)
-    copies = [(_shard(p.grad).to_dense(), place) for p, place in pairs if p.grad is not None]
+    copies = [
+        (_shard(p.grad).to_dense(), place)
+        for p, place in pairs
+        if p.grad is not None and p.grad is not place
+    ]
     copy_tensors([gradient for gradient, _ in copies], [place for _, place in copies])

@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable, Iterator
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from decentral.network.stopwatch import Stopwatch
 from decentral.tasks import Reader, Sampler, Task
@@ -19,7 +19,7 @@ from decentral.training.segment import Batches
 class ModuleGradient:
     """The gradient of one worker at `parameters` [D], with the float buffers `buffers` [B].
 
-    The module keeps separate tensors: each call copies the parameters in and the gradients out.
+    The module keeps separate tensors: each call copies the parameters in, and collects gradients.
     interfaces.py describes the common attributes. `batches` and `sampler` may be replaced between
     steps. Set `slowdown` to simulate a slow worker: a call at step k then takes slowdown(k) times
     as long.
@@ -61,7 +61,7 @@ class ModuleGradient:
         self.parameters = model.x.clone()
         self.layout = model.parameters
         self.buffers = model.b.clone()
-        self.value = torch.zeros_like(self.parameters)
+        self.value = torch.empty_like(self.parameters)  # uses no host memory until it is written
         # Views of the flat tensors, one for each tensor of the module.
         views = model.parameters.views(self.parameters) | model.buffers.views(self.buffers)
         self._views = [*views.values()]
@@ -90,6 +90,9 @@ class ModuleGradient:
         losses = []
         square = 0.0
         self._module.load(self._views)
+        for parameter, view in zip(self._module.parameters, self._gradient_views, strict=True):
+            if type(parameter) is nn.Parameter and parameter.is_contiguous():
+                parameter.grad = view  # autograd adds in place, so no second gradient exists
         for micro in self.batches.of(step):
             before = self.value.clone() if self.measures else None
             with torch.enable_grad():

@@ -8,9 +8,11 @@ import threading
 from contextlib import suppress
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import fsspec
 import pytest
+import torch
 from fsspec.implementations.local import LocalFileSystem
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
@@ -21,6 +23,7 @@ from decentral import RunError, UserError
 from decentral.cluster.engine import why_unreadable
 from decentral.config.reading import load
 from decentral.records.storage import Storage, StorageError
+from decentral.runs import state_files
 from decentral.runs.checkpoints import Checkpoints
 from tests.helpers.command_line import call
 from tests.helpers.recorded_runs import GENTLE, MINE, assert_same_run, coordinator_of, use
@@ -624,3 +627,22 @@ def test_random_damage_is_detected_without_a_traceback(whole, crashed, capsys, d
         assert "holds no intact checkpoint" in said
         assert len(said.splitlines()) == 1
     assert "Traceback" not in said
+
+
+@pytest.mark.parametrize("disk_is_full", [False, True])
+def test_a_large_state_is_copied_to_a_temporary_file_if_possible(
+    tmp_path, monkeypatch, disk_is_full
+):
+    monkeypatch.setattr(state_files, "MAX_COPY_BYTES", 0)
+    copy = mock.Mock(wraps=state_files.copy_to_host)
+    monkeypatch.setattr(state_files, "copy_to_host", copy)
+    if disk_is_full:
+        monkeypatch.setattr("tempfile.TemporaryFile", mock.Mock(side_effect=OSError))
+    x = torch.arange(8.0)
+    state = {"x": x, "bytes": x.view(torch.uint8), "part": x[2:4]}
+    expected = {name: tensor.clone() for name, tensor in state.items()}
+    writing = state_files.Writing(Storage(tmp_path), "state.pt", state)
+    x += 1  # training continues
+    writing.result(wait=True)
+    torch.testing.assert_close(torch.load(tmp_path / "state.pt"), expected)
+    assert any(call.args[0] is state for call in copy.call_args_list) == disk_is_full
