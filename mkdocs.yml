@@ -91,6 +91,7 @@ nav:  # a page's own title is its name here
       - profile.md
       - plan.md
       - quantized.md
+      - slow_links.md
       - wrapper.md
       - trainers.md
       - sites.md

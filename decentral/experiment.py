@@ -53,7 +53,6 @@ from decentral.training.interfaces import Gradient
 from decentral.training.keys import Keys
 from decentral.training.local_optimizer import LocalOptimizer
 from decentral.training.recovery import Repair
-from decentral.training.replica import AveragingOptions
 from decentral.training.synchronous import Periods, SynchronousReplica
 from decentral.training.weighting import Weighting
 from decentral.validation import (
@@ -211,9 +210,8 @@ class Experiment:
         assert not isinstance(algorithm.rule, AsynchronousRule)
         layout = Layout(trained_parts(self.task.model))
         limit = algorithm.clip_changes
-        options = AveragingOptions(
+        options = algorithm.averaging_options(
             outer=algorithm.outer and algorithm.outer.for_model(self.task.model),
-            wire=algorithm.wire,
             average_buffers=self.config.buffers == "average",
             watches_drift=self.watches_drift,
             clips=None if limit is None else Clipping(limit, layout),

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from decentral.algorithms import PRESETS
-from decentral.algorithms.outer_advice import against_defaults
+from decentral.algorithms.outer_advice import against_defaults, discarded_steps
 from decentral.callbacks import Callback, call_callbacks, check_callbacks
 from decentral.config.reading import Source, check_cluster, load
 from decentral.config.schema import Config
@@ -232,6 +232,10 @@ def _execute(
         warnings.append(f"{advice.reason}; set {advice.keys}")
     elif advice:
         notify(f"warning: {advice.reason}; set {advice.keys}")
+    if warning := discarded_steps(experiment.algorithm):
+        notify(f"warning: {warning}")
+    if experiment.algorithm.bits is not None or experiment.algorithm.overlap:
+        watcher.say("with bits or overlap, the consensus distance is an estimate")
     if experiment.topology is not None and not experiment.algorithm.needs_topology:
         watcher.say(
             f"{config.algorithm.name} does not use the topology; {experiment.topology.name} is only"

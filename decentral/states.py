@@ -29,6 +29,44 @@ def copy_to_host(state: Any) -> Any:
     return tree_map(copied, state)
 
 
+def pickled_as_arrays(state: Any) -> Any:
+    """Return a stand-in that unpickles as `state`, whose tensors must be on the CPU.
+
+    Pickling a tensor copies it twice. Ray reads the memory of a numpy array directly.
+    """
+
+    def replace(value: Any) -> Any:
+        is_plain = type(value) is Tensor and value.layout is torch.strided
+        return (
+            _AsArray(value)
+            if is_plain and value.is_floating_point() and value.numel() > 1
+            else value
+        )
+
+    return tree_map(replace, state)
+
+
+class _AsArray:
+    """Pickles a tensor as an array of its bytes."""
+
+    def __init__(self, tensor: Tensor):
+        self._tensor = tensor
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        tensor = self._tensor
+        return _from_array, (_bytes_of(tensor.contiguous()), tensor.shape, tensor.dtype)
+
+
+def _from_array(array: np.ndarray, shape: torch.Size, dtype: torch.dtype) -> Tensor:
+    tensor = torch.empty(shape, dtype=dtype)
+    _bytes_of(tensor)[:] = array
+    return tensor
+
+
+def _bytes_of(tensor: Tensor) -> np.ndarray:
+    return tensor.view(-1).view(torch.uint8).numpy()
+
+
 def save_state(state: Any, file: IO[bytes]) -> None:
     """Write `state` with `torch.save`, re-raising the I/O error behind torch's RuntimeError."""
     try:

@@ -104,7 +104,8 @@ def method_errors(
             every = 'schedule={"name": "every", "period": 8}'
         yield f"algorithm.outer: an outer optimizer needs global averages; set {every}"
     if algorithm.wire is not None and not (gossips and rule.sends_models):
-        yield f"algorithm.wire: {name} takes no wire format; use gossip_sgd"
+        yield f"algorithm.wire: {name} takes no wire format; {_how_to_compress(algorithm)}"
+    yield from _sending_errors(algorithm)
 
     averages = schedule.averages and rule.plain_average
     if algorithm.clip_changes and not (averages or rule.averages_gradients or rule.sends_changes):
@@ -131,6 +132,64 @@ def method_errors(
         yield f"topology: {name} needs a topology; set {topology}"
 
 
+def _how_to_compress(algorithm: Algorithm) -> str:
+    """Return advice on the option or method that compresses the messages of `algorithm`."""
+    rule = algorithm.rule
+    if rule.averages_gradients or (rule.plain_average and algorithm.schedule.averages):
+        return "set bits to 8, 4, 2 or 1 instead"
+    if rule.custom_gossip is not None:
+        return "set its compression instead, such as {name: rotated, bits: 2}"
+    if rule.sends_changes:
+        return "use streaming_diloco with a wire such as {name: rotated, bits: 2}"
+    if algorithm.needs_topology:
+        return "use gossip_pga with bits, or choco_sgd"
+    return "use local_sgd or diloco with bits"
+
+
+def _sending_keys(algorithm: Algorithm) -> list[str]:
+    """Return the config keys of the options `bits` and `overlap`, as far as they are set."""
+    chosen = {"algorithm.bits": algorithm.bits, "algorithm.overlap": algorithm.overlap}
+    return [key for key, value in chosen.items() if value]
+
+
+def _sending_errors(algorithm: Algorithm) -> Iterator[str]:
+    """Yield an error if the method or its other options conflict with `bits` or `overlap`."""
+    name, rule, schedule = algorithm.name, algorithm.rule, algorithm.schedule
+    if algorithm.bits is not None:
+        if not (rule.plain_average and schedule.averages):
+            yield (
+                "algorithm.bits: quantizes differences from a plain global average of the models,"
+                f" which {name} does not take; {_how_to_compress(algorithm)}"
+            )
+        if algorithm.wire is not None:
+            yield "algorithm.wire: bits already quantizes all messages; remove one of the two"
+    if algorithm.overlap:
+        if rule.overlaps or rule.asynchronous:
+            yield f"algorithm.overlap: {name} always exchanges while it computes; remove the option"
+        if rule.has_schedule:
+            yield f"algorithm.overlap: {name} has the option delay for this; set that instead"
+        if algorithm.outer is not None:
+            yield (
+                "algorithm.overlap: does not work with an outer optimizer; use streaming_diloco"
+                " with a delay, or local_sgd"
+            )
+        if not rule.plain_average and rule.custom_gossip is None:
+            yield (
+                f"algorithm.overlap: {name} needs each average before its next step; use"
+                " gossip_pga, gossip_sgd, local_sgd or choco_sgd"
+            )
+        if algorithm.clip_changes:
+            yield (
+                "algorithm.clip_changes: waits for all workers before each average, which overlap"
+                " is meant to avoid; remove one of the two"
+            )
+    for key in _sending_keys(algorithm) if schedule.needs_plain_average else ():
+        yield (
+            f"{key}: consensus control measures the effect of an exact, immediate average; use"
+            " gossip_pga or gossip_aga"
+        )
+
+
 def weighting_errors(config: Config, algorithm: Algorithm) -> Iterator[str]:
     """Yield errors related to `weighting=samples` and partial participation."""
     name = algorithm.name
@@ -147,6 +206,8 @@ def weighting_errors(config: Config, algorithm: Algorithm) -> Iterator[str]:
             f"participation: {name} needs all workers, or has no fixed-length rounds; set"
             " participation=1, or use local_sgd, scaffold, fedprox, slowmo or diloco with a period"
         )
+    for key in _sending_keys(algorithm) if is_partial else ():
+        yield f"{key}: requires all workers in each round; remove it, or set participation=1"
     key = "participation" if is_partial else "weighting"
     for is_chosen, what in (
         (config.over is not None, "over"),
@@ -325,6 +386,11 @@ def _fault_errors(config: Config, algorithm: Algorithm, topology: Topology | Non
                     f"{key}: {name} goes wrong if messages are {happens}; remove {what}, or use"
                     " gossip_sgd"
                 )
+        for option in _sending_keys(algorithm) if isinstance(fault, DelayFault) else ():
+            yield (
+                f"{key}: {option} requires messages that arrive in their own round; remove it, or"
+                " use the fault lose"
+            )
         if isinstance(fault, CutFault):
             u, v = fault.link
             if max(u, v) >= config.workers:
@@ -433,6 +499,11 @@ def wrap_errors(
             " has a second model that would not follow; use local_sgd, gossip_pga or another"
             " optimizer"
         )
+    for key in _sending_keys(algorithm) if is_schedule_free else ():
+        yield (
+            f"{key}: does not apply to the second model of a schedule-free optimizer; remove it, or"
+            " use another optimizer"
+        )
     if config.pace == "by_speed":
         yield from pace_errors(algorithm)
         if not (algorithm.schedule.averages or rule.has_schedule):
@@ -475,6 +546,13 @@ def site_errors(
             "algorithm.outer: slowmo needs the learning rate of all workers, and sites may be at"
             " different ones; use diloco"
         )
+    if algorithm.bits is not None:
+        yield (
+            "algorithm.bits: does not apply to sites with a bucket; use streaming_diloco with a"
+            " wire such as {name: rotated, bits: 2}"
+        )
+    if algorithm.overlap:
+        yield "algorithm.overlap: sites with a bucket always train while they exchange; remove it"
     if config.algorithm.options.get("delay"):
         yield (
             "algorithm.delay: with a bucket, workers train on until a round is closed; set"

@@ -20,13 +20,13 @@ from decentral.experiment import build
 from decentral.runs.coordinator import Coordinator
 from decentral.simulator.engine import Simulator
 from decentral.training.segment import joined
-from tests.helpers.method_cases import ASYNCHRONOUS, CASES, IRREGULAR, METHODS, WEIGHTED
+from tests.helpers.method_cases import ASYNCHRONOUS, CASES, IRREGULAR, METHODS, SENDING, WEIGHTED
 from tests.helpers.processes import run_on_ranks
 from tests.helpers.rendezvous import hosting, rendezvous
 
 pytestmark = pytest.mark.slow
 
-ALL_CASES = CASES | IRREGULAR | WEIGHTED
+ALL_CASES = CASES | IRREGULAR | WEIGHTED | SENDING
 TABLE = {"name": "table", "sklearn": "iris", "standardize": True, "l2": 1.0, "sampling": "full"}
 UNEQUAL_AND_EXACT = {
     "workers": 3,

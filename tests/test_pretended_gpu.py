@@ -17,8 +17,9 @@ from torch.distributed.fsdp import fully_shard
 import decentral
 from decentral import UserError
 from decentral import topology as topologies
+from decentral.algorithms.chunks import split_into_chunks
 from decentral.algorithms.outer import TorchOptimizer
-from decentral.algorithms.quantized_mean import average_in_stages, split_into_chunks
+from decentral.averaging.encoded import average_in_stages
 from decentral.comm_hook.exchanges import MachineExchanges
 from decentral.config.reading import load
 from decentral.network.comm import PeerError
@@ -82,6 +83,7 @@ def test_wrapped_loops_train_on_gpus_as_on_cpus(backend):
         (name, {**METHODS[name], "outer_device": "cpu"}) for name in ("diloco", "streaming_diloco")
     ]
     cases += [("streaming_diloco", options) for options in BEGUN_EARLY]
+    cases += [("gossip_pga", METHODS["gossip_pga"] | {"bits": 2, "overlap": True})]
     on_gpus = run_on_gpus(3, trained, "cuda", cases, backend=backend)
     for ours, theirs in zip(on_gpus, run_on_ranks(3, trained, "cpu", cases), strict=True):
         for case, (own, _), (expected, _) in zip(cases, ours, theirs, strict=True):

@@ -65,7 +65,10 @@ def same_as_gloo(n: int) -> Seen:
     largest = torch.zeros(1, device=DEVICE)
     for method, options in (
         ("gossip_pga", {"topology": "ring", "period": 4}),
+        ("gossip_pga", {"topology": "ring", "period": 4, "bits": 2, "overlap": True}),
+        ("local_sgd", {"period": 4, "overlap": True}),
         ("diloco", {"period": 4}),
+        ("diloco", {"period": 4, "bits": 4}),
     ):
         ends = []
         for group in (dist.group.WORLD, dist.new_group(backend="gloo")):
@@ -81,6 +84,7 @@ def same_as_gloo(n: int) -> Seen:
                 model(x).square().mean().backward()
                 optimizer.step()
             ends.append(torch.cat([p.detach().flatten() for p in model.parameters()]))
+            optimizer.average()  # ends the exchange in flight
         largest = torch.maximum(largest, (ends[0] - ends[1]).abs().max().float())
     dist.all_reduce(largest, dist.ReduceOp.MAX)
     return Seen(float(largest) < 1e-6, f"largest difference {float(largest):.0e}")
@@ -147,15 +151,16 @@ def outer_models_on_the_host(n: int) -> Seen:
 
 
 def time_of_a_step(n: int) -> Seen:
-    """Milliseconds of a ResNet-50 step, bare and with gossip. They take turns."""
+    """Time a ResNet-50 step in turns: bare, with gossip, and with bits and overlap."""
     size, batch, width = (224, 64, 64) if DEVICE == "cuda" else (32, 2, 8)
     x, y = torch.randn(batch, 3, size, size, device=DEVICE), torch.arange(batch, device=DEVICE)
     steps = []
-    for is_wrapped in (False, True):
+    both = {"name": "gossip_pga", "period": 8, "bits": 2, "overlap": True}
+    for method in (None, "gossip_sgd", both):
         model = resnet50(width).to(DEVICE)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
-        if is_wrapped:
-            optimizer = decentral.wrap(model, optimizer, "gossip_sgd", topology="ring")
+        if method is not None:
+            optimizer = decentral.wrap(model, optimizer, method, topology="ring")
         steps.append(partial(take_step, model, optimizer, x, y))
     rounds = []
     for _ in range(6):
@@ -168,8 +173,9 @@ def time_of_a_step(n: int) -> Seen:
             synchronize()
             times.append((time.perf_counter() - began) * (100 if DEVICE == "cuda" else 1000))
         rounds.append(times)
-    bare, gossip = (statistics.median(times) for times in zip(*rounds[1:], strict=True))
-    return Seen(None, f"bare {bare:.1f} ms, with gossip {gossip:.1f} ms")
+    bare, gossip, overlapped = (statistics.median(times) for times in zip(*rounds[1:], strict=True))
+    text = f"bare {bare:.1f} ms, with gossip {gossip:.1f} ms"
+    return Seen(None, f"{text}, Gossip-PGA with 2 bits and overlap {overlapped:.1f} ms")
 
 
 def take_step(model: nn.Module, optimizer: torch.optim.Optimizer, x: Tensor, y: Tensor) -> None:

@@ -15,8 +15,8 @@ import torch
 import typer
 
 from benchmarks.common import machine
+from decentral.algorithms.chunks import encoded_size, split_into_chunks
 from decentral.algorithms.quantization import BITS
-from decentral.algorithms.quantized_mean import encoded_size, split_into_chunks
 from decentral.tools.profile.link import now
 
 

@@ -2,15 +2,21 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
+from typing import Any
 
+from decentral.algorithms.chunks import split_model
+from decentral.algorithms.quantization import Bits
 from decentral.algorithms.rules.adapt_then_combine import AdaptThenCombine
 from decentral.algorithms.schedules import Every, Never, Schedule
+from decentral.averaging.models import Average, Exact, QuantizedGossip, QuantizedMean, WireGossip
 from decentral.network.faults import Faults
 from decentral.network.mixing import Mixing
 from decentral.released.programs import make_step_rule
 from decentral.topology import Topology
 from decentral.training.asynchronous import AsynchronousRule
 from decentral.training.interfaces import Compressor, Outer
+from decentral.training.replica import AveragingOptions
 from decentral.training.rule import StepRule
 from decentral.training.segment import Averaging
 
@@ -33,6 +39,9 @@ class Algorithm:
         clip_changes: Limits a worker's change since the last global average, tensor by tensor. A
             change whose norm exceeds this multiple of the median over all workers is scaled down
             to the median. If None, nothing is clipped.
+        bits: Quantizes each worker's difference from the last global average to this number of
+            bits, for gossip and for global averages. If None, whole models are sent.
+        overlap: Whether an average travels while the following gradients are computed.
     """
 
     rule: StepRule | AsynchronousRule
@@ -44,6 +53,8 @@ class Algorithm:
     source: str = ""
     name: str = ""
     clip_changes: float | None = None
+    bits: Bits | None = None
+    overlap: bool = False
 
     def __post_init__(self) -> None:
         """Add `StepRule` as a base class of a user's rule, if the rule lacks it."""
@@ -53,6 +64,27 @@ class Algorithm:
     def needs_topology(self) -> bool:
         """Whether workers average with their neighbours."""
         return self.between is Averaging.NEIGHBOURS
+
+    def averaging_options(self, **others: Any) -> AveragingOptions:
+        """Return the options for a replica with this method's codecs and overlap, and `others`."""
+        averages: dict[Averaging, Average] = {}
+        if self.overlap:
+            averages = {kind: Exact(kind) for kind in Averaging if kind is not Averaging.NOBODY}
+            if self.wire is not None:
+                averages[Averaging.NEIGHBOURS] = WireGossip(self.wire)
+        if self.bits is not None:
+            split = partial(split_model, self.bits)
+            averages[Averaging.NEIGHBOURS] = QuantizedGossip(split)
+            averages[Averaging.EVERYONE] = QuantizedMean(split, is_late=self.overlap)
+        if self.rule.custom_gossip is not None:
+            averages[Averaging.NEIGHBOURS] = self.rule.custom_gossip
+        return AveragingOptions(
+            wire=self.wire,
+            averages=averages,
+            overlap=self.overlap,
+            quantizes=self.bits is not None,
+            **others,
+        )
 
     def mixing(
         self,

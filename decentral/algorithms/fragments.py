@@ -19,7 +19,6 @@ from functools import cached_property
 
 import torch
 from torch import Tensor
-from torch.nn.functional import pad
 
 from decentral.training.interfaces import Compressor, Outer
 
@@ -67,38 +66,22 @@ class Encoded:
         codec: The codec to encode with.
         d: The pseudo-gradient, [..., M].
         key: Random bits for the codec, [...].
-        pieces: If given, `d` is cut into this number of pieces, which are encoded separately.
-            `message` is then [..., pieces, B].
     """
 
-    def __init__(self, codec: Compressor, d: Tensor, key: Tensor, pieces: int | None = None):
+    def __init__(self, codec: Compressor, d: Tensor, key: Tensor):
         self._codec = codec
         self._d = d
-        self._pieces = pieces
-        if pieces is not None:
-            d = pad(d, (0, -d.shape[-1] % pieces)).unflatten(-1, (pieces, -1))
         self.message = codec.encode(d, key)
 
     @cached_property
     def decoded(self) -> Tensor:
         """The pseudo-gradient after encoding and decoding, as the receivers will see it."""
-        if self._pieces is None:
-            return self._codec.decode(self.message, self._d)
-        pieces = self._codec.decode(self.message, piece_of(self._d, self._pieces))
-        return pieces.flatten(-2)[..., : self._d.shape[-1]]
+        return self._codec.decode(self.message, self._d)
 
     @property
     def error(self) -> Tensor:
         """The compression error: the pseudo-gradient minus its decoded form, as a new tensor."""
         return codec_error(self._d, self.decoded)
-
-
-def piece_of(d: Tensor, pieces: int) -> Tensor:
-    """Return an uninitialized vector of length ceil(d.shape[-1] / pieces), with `d`'s dtype.
-
-    It serves as the `like` argument of `Compressor.decode` for one piece of `d`.
-    """
-    return d.new_empty(-(-d.shape[-1] // pieces))
 
 
 def outer_step(outer: Outer, state: dict[str, Tensor], mean: Tensor, lr: float) -> Tensor:

@@ -11,6 +11,9 @@ import math
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
+from decentral.algorithms.algorithm import Algorithm
+from decentral.algorithms.outer import GASLoC
+from decentral.algorithms.rules.outer_steps import OuterSteps
 from decentral.algorithms.with_everyone import diloco
 
 MAX_ROUNDS = 300  # the longest run that was measured
@@ -76,3 +79,15 @@ def against_defaults(method: Mapping[str, Any], steps: float, workers: int) -> O
     averages = "1 round" if rounds == 1 else f"{rounds} rounds"
     reason = f"diloco has {averages}, for which its default outer momentum is too high"
     return Objection(reason, outer_settings(rounds, workers))
+
+
+def discarded_steps(algorithm: Algorithm) -> str | None:
+    """Return a warning if a delayed outer step overwrites the steps taken meanwhile, or None."""
+    rule = algorithm.rule
+    if not isinstance(rule, OuterSteps) or not rule.delay or rule.keep:
+        return None
+    remedy = "use noloco with keep=0.5" if isinstance(rule.outer, GASLoC) else "set keep=0.5"
+    return (
+        f"with delay={rule.delay} and keep=0, {algorithm.name} discards the steps that workers take"
+        f" during an exchange, {rule.delay} of every {rule.period}; {remedy}, or set delay=0"
+    )

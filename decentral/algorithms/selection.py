@@ -12,6 +12,7 @@ from decentral.algorithms import PRESETS, SCHEDULES, Algorithm, Averaging
 from decentral.algorithms.compression import COMPRESSORS, WIRE
 from decentral.algorithms.other_names import refuse_other_name
 from decentral.algorithms.outer import OUTER, choose_outer
+from decentral.algorithms.quantization import Bits
 from decentral.algorithms.schedules import Never
 from decentral.algorithms.stability import require_stable
 from decentral.config.choices import Choices
@@ -47,6 +48,9 @@ def choose_algorithm(config: Config | Choices) -> Algorithm:
     accepted = inspect.signature(PRESETS[chosen.name]).parameters if chosen.name in PRESETS else ()
     parts = {part: options.pop(part) for part in PARTS if part in options and part not in accepted}
     shared = {name: options.pop(name) for name in SHARED if name in options}
+    if chosen.name in PRESETS:  # a user's own method may have options of the same names
+        given = [name for name in SENDING if name in options and name not in accepted]
+        shared |= {name: options.pop(name) for name in given}
     algorithm = _preset(chosen.name, options)
     built = {part: PARTS[part](choice, f"algorithm.{part}") for part, choice in parts.items()}
     algorithm = replace(algorithm, name=chosen.name, **built, **bind(_shared, shared, "algorithm"))
@@ -125,7 +129,7 @@ def check_unset(config: Config | Choices, algorithm: Mapping[str, Any], topology
     `algorithm` and `topology`, the user's original arguments. An option that belongs to another
     method or topology may be None, so that one call can serve several methods.
     """
-    common_keys = "name", *SHARED, *PARTS
+    common_keys = "name", *SHARED, *SENDING, *PARTS
     _check_unset(algorithm, "algorithm", config.algorithm.name, PRESETS, common_keys)
     parts = {**SCHEDULES, **OPTIMIZERS, **OUTER, **COMPRESSORS}
     for key, part in algorithm.items():
@@ -166,17 +170,23 @@ def _check_unset(
             raise UnknownOption(name, option, known, f"{key}.{option}")
 
 
-def _shared(gossip_period: PositiveInt = 1, clip_changes: AtLeastOne | None = None) -> None:
-    """Do nothing. The signature declares the options that all methods accept, for validation."""
+def _shared(
+    gossip_period: PositiveInt = 1,
+    clip_changes: AtLeastOne | None = None,
+    bits: Bits | None = None,
+    overlap: bool = False,
+) -> None:
+    """Do nothing. The signature declares the options that methods share, for validation."""
 
 
-SHARED = tuple(inspect.signature(_shared).parameters)
+SENDING = "bits", "overlap"  # shared by the built-in methods only
+SHARED = tuple(name for name in inspect.signature(_shared).parameters if name not in SENDING)
 
 
 def _preset(name: str, options: dict[str, Any]) -> Algorithm:
     """Build the method `name` from PRESETS or from user code, and validate its step rule."""
     key = "algorithm.name"
-    common_keys = "name", *SHARED, *PARTS
+    common_keys = "name", *SHARED, *PARTS, *(SENDING if name in PRESETS else ())
     refuse_other_name(name, key)
     # A copy, because schedules have a state, and an object may be used for several runs.
     built = copy.deepcopy(call_named(PRESETS, name, options, "algorithm", common_keys))

@@ -22,6 +22,9 @@ from decentral.topology import Topology
 from decentral.training.pace import trains
 from decentral.training.weighting import Participation
 
+# Data parallel training sends gradients during the backward pass, which takes two thirds of a step.
+BACKWARD = 2 / 3
+
 
 class Clock:
     """Simulates the time of each of n workers. `now`, [n], holds it in seconds from 0.
@@ -38,6 +41,8 @@ class Clock:
             With 0 they start after the computation, and with 1 or True together with it.
         delay: Number of steps that workers may continue while an exchange is in flight. Such an
             exchange starts as `overlap` allows, but not before the previous one has ended.
+        starts_late: Whether such an exchange starts with the computation of the following step
+            instead, as with `algorithm.overlap`.
         overhead: The protocol overhead of a message, as a fraction of its size.
         all_reduce: The algorithm of global averages.
         nodes: The assignment of workers to nodes, and the link inside a node.
@@ -62,6 +67,7 @@ class Clock:
         variation: Variation | None = None,
         overlap: float = 0.0,
         delay: int = 0,
+        starts_late: bool = False,
         overhead: float = 0.0,
         all_reduce: AllReduce = RING,
         nodes: Nodes | None = None,
@@ -81,7 +87,8 @@ class Clock:
         self._overlap = overlap
         # The last steps, and when the exchanges of each could start.
         self._computed: deque[tuple[int, np.ndarray]] = deque(maxlen=delay + 1)
-        self._free = 0.0  # when the last exchange between all workers is over
+        self._starts_late = starts_late
+        self._free: np.ndarray | float = 0.0  # when the link is free for a delayed exchange
         self._on_wire = 1 + overhead  # bytes on the wire for a byte of a message
         self._faults = faults
         self._participation = participation
@@ -195,7 +202,9 @@ class Clock:
             if self._idle_from is None:
                 self._idle_from = now
             self._exchange_from = now + (1 - self._overlap) * duration_s
-            self._computed.append((event.step, self._exchange_from))
+            if self._starts_late and self._computed:
+                self._computed[-1] = event.step - 1, now
+            self._computed.append((event.step, now if self._starts_late else self._exchange_from))
             self._add_to_timeline(event, "compute", now, self.now)
             return
         began = now
@@ -219,7 +228,9 @@ class Clock:
                 done[members] = start + self._mean_s(event, members, pause_s)
         self.now = np.maximum(now, done)
         self._exchange_from = done
-        if event.kind != "neighbours":
+        if self._starts_late:
+            self._free = done
+        elif event.kind != "neighbours":
             self._free = float(done[self._members].max())
         if self.timeline is not None and self.timeline.covers(event.step):
             if exchange is not None:

@@ -8,6 +8,8 @@ import numpy as np
 
 from decentral.algorithms import Algorithm
 from decentral.algorithms.selection import participation_of
+from decentral.averaging.overlap import MAX_DELAY
+from decentral.clock.clock import BACKWARD
 from decentral.clock.jitter import JITTERS, Variation
 from decentral.clock.links import AllReduce, Nodes, bytes_per_second
 from decentral.config.options import call
@@ -30,12 +32,6 @@ def clock_options(
         UserError: If the network settings conflict with each other or with the method.
     """
     network = config.network
-    overlaps = algorithm.rule.overlaps
-    if network.overlap and not overlaps:
-        raise UserError(
-            f"{config.algorithm.name} cannot exchange while it computes; use gossip_cta, or false",
-            "network.overlap",
-        )
     cluster = _cluster(config, topology)
     nodes = _nodes(config, cluster)
     if network.all_reduce == "hierarchical" and nodes is None:
@@ -50,8 +46,9 @@ def clock_options(
         "latency_s": network.latency_ms * 1e-3,
         "bandwidth": bytes_per_second(network.bandwidth_gbps),
         "variation": _variation(config),
-        "overlap": overlaps if network.overlap is None else network.overlap,
-        "delay": algorithm.rule.delay,
+        "overlap": _overlap(config, algorithm),
+        "delay": MAX_DELAY if algorithm.overlap else algorithm.rule.delay,
+        "starts_late": algorithm.overlap,
         "overhead": network.overhead,
         "all_reduce": AllReduce(network.all_reduce, measured),
         "nodes": nodes,
@@ -62,6 +59,26 @@ def clock_options(
         "cluster": cluster if network.file is not None else None,
         "compute_scale": _compute_scale(cluster, config.workers),
     }
+
+
+def _overlap(config: Config, algorithm: Algorithm) -> float:
+    """Return the fraction of a step's computation that overlaps the same step's exchanges."""
+    chosen, rule = config.network.overlap, algorithm.rule
+    if algorithm.overlap:
+        if chosen is False:
+            raise UserError(
+                "contradicts algorithm.overlap; remove one of the two", "network.overlap"
+            )
+        return 0.0
+    if chosen and rule.averages_gradients:  # DDP sends during the last batch's backward pass
+        return BACKWARD / config.gradient.accumulate
+    if chosen and not rule.overlaps:
+        raise UserError(
+            f"{config.algorithm.name} cannot exchange while it computes; remove this key, and set"
+            " algorithm.overlap=true with gossip_pga, gossip_sgd or local_sgd",
+            "network.overlap",
+        )
+    return rule.overlaps if chosen is None else chosen
 
 
 def describes_network(file: str) -> bool:

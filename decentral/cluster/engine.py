@@ -279,7 +279,7 @@ class RayEngine(Engine):
 
     def average_model(self) -> dict[str, Tensor]:
         """Return the state_dict of the mean of the workers' models, on the CPU."""
-        return self._first_result("average_model")
+        return self._first_result("model_for_driver")
 
     def _first_result(self, method: str, *arguments: Any) -> Any:
         """Call a `ClusterWorker` method on all workers, and return the first worker's result.

@@ -7,7 +7,7 @@ workers hold a rendezvous (elastic/group.py) and finish the call together.
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import numpy as np
 import torch
@@ -31,6 +31,7 @@ from decentral.network.timeout import AdaptiveTimeout
 from decentral.network.transport import Transport
 from decentral.records.storage import Storage, StorageError, Written
 from decentral.runs.state_files import Writing
+from decentral.states import pickled_as_arrays
 from decentral.tasks import Sampler
 from decentral.training.flat_model import FlatModel
 from decentral.training.module_pass import ModulePass
@@ -141,6 +142,7 @@ class ClusterWorker:
     def _build(self, sampler: Sampler, comm: PeerComm, store: dist.Store | None) -> None:
         """Create the gradient function and the replica."""
         self._gradient = self._parts.gradient(sampler)
+        self._model.x = self._gradient.parameters  # frees the initial copy
         self._gradient.slowdown = self._experiment.faults.slowdown_of(self._number)
         self._replica = self._parts.replica(self._gradient, comm, store)
 
@@ -227,6 +229,10 @@ class ClusterWorker:
         if averaged is None or not self._is_first:
             return None
         return self._model.state_dict(*averaged, self._trained.counters)
+
+    def model_for_driver(self) -> Any:
+        """Return `average_model()` in a form that Ray sends with a single copy."""
+        return pickled_as_arrays(self.average_model())
 
     def _collective(self, purpose: str, exchange: Callable[[], T]) -> T | None:
         """Run the collective operation `exchange`, and retry it if a worker fails meanwhile.
@@ -416,7 +422,10 @@ class ClusterWorker:
             rest = Segment(self.steps, self.steps, between, assignment.averages, records)
             report = replica.run(rest)
             if ended is not None and records:
-                changed = dict.fromkeys(UNREPEATABLE_FIELDS) | {"deviation": report.deviation}
+                changed = dict.fromkeys(UNREPEATABLE_FIELDS) | {
+                    "deviation": report.deviation,
+                    "sketch": report.sketch,
+                }
                 self._reports[ended] = replace(self._reports[ended], **changed)
 
     def _set_weights(self, members: Sequence[int]) -> None:

@@ -34,10 +34,12 @@ class WorkerGauges:
         measured = (report.loss[0], seconds, report.compute_s[0], report.wait_s[0])
         self._sums += measured
         self._steps += report.stop - segment.start
-        if report.deviation is None or not self._steps:  # no record, or cut short before it
+        has_record = report.deviation is not None or report.sketch is not None
+        if not has_record or not self._steps:  # no record, or cut short before it
             return
         loss, *times = self._sums / self._steps
-        values = loss, math.sqrt(report.deviation[0]), report.bytes_sent, *times
+        distance = math.nan if report.deviation is None else math.sqrt(report.deviation[0])
+        values = loss, distance, report.bytes_sent, *times
         for (name, text), value in zip(WORKER_GAUGES.items(), values, strict=True):
             self._gauges.set(f"worker_{name}", f"of a worker: {text}", float(value))
         self._sums, self._steps = np.zeros(4), 0

@@ -1,7 +1,7 @@
 """The communication hook of `compress_gradients`, and the checks before it is registered.
 
 For each bucket of gradients, the first process of a machine gets the exact sum of that machine. It
-averages this with the other machines (algorithms/quantized_mean.py), and broadcasts the result.
+averages this with the other machines (averaging/encoded.py), and broadcasts the result.
 
 The hook uses no callbacks of futures, whose order may differ between processes. It starts every
 collective itself, in an order that depends only on the buckets, as NCCL requires.
@@ -20,8 +20,9 @@ from torch import Tensor, nn
 from torch.futures import Future
 from torch.nn.parallel import DistributedDataParallel
 
+from decentral.algorithms.chunks import split_into_chunks
 from decentral.algorithms.quantization import BITS, Bits
-from decentral.algorithms.quantized_mean import average_in_stages, split_into_chunks
+from decentral.averaging.encoded import average_in_stages
 from decentral.comm_hook.exchanges import MachineExchanges
 from decentral.errors import UserError
 from decentral.network.machines import machine_name

@@ -211,7 +211,8 @@ class NetworkConfig(Keys):
     stragglers: StragglersConfig | None = None
     """Makes a few steps much slower than the others."""
     overlap: bool | None = None
-    """Whether communication overlaps computation; by default it does if the method allows it."""
+    """Whether communication overlaps computation; by default it does if the method allows it.
+    With `parallel_sgd`, true lets gradients travel during the backward pass, as in DDP."""
     all_reduce: Literal["ring", "tree", "hierarchical"] = "ring"
     """The all-reduce algorithm that computes a global average."""
     all_reduce_gbps: Positive | None = None

@@ -7,6 +7,7 @@ peer.py is one worker, [D], and exchanges tensors with the others. `Replica` cal
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable
+from enum import Enum
 from typing import Literal, NamedTuple, Protocol
 
 import numpy as np
@@ -20,6 +21,20 @@ from decentral.network.mixing import Mixing
 # CPU it is a quarter of a core's second-level cache. On a GPU it is large, to keep kernel
 # launches few.
 BLOCK_BYTES = {"cpu": 2**18, "cuda": 2**28}
+
+
+class Averaging(Enum):
+    """With whom a worker averages in a step."""
+
+    NOBODY = "nobody"
+    NEIGHBOURS = "neighbours"
+    GROUP = "group"
+    EVERYONE = "everyone"
+
+    @property
+    def is_exact(self) -> bool:
+        """Whether the workers that average have identical models afterwards."""
+        return self in (Averaging.GROUP, Averaging.EVERYONE)
 
 
 Kind = Literal["compute", "neighbours", "group", "everyone", "direct"]
@@ -42,6 +57,9 @@ class Event(NamedTuple):
 
 
 Decode = Callable[[Tensor], Tensor]
+# Gossip messages that have arrived. Given a decoder, it returns the decoded local message and the
+# gossip average. It may be called for one part after the other, until the next exchange starts.
+Mix = Callable[[Decode], tuple[Tensor, Tensor]]
 Pending = Callable[[], Tensor]  # an exchange in flight: waits, and returns its result
 # An exchange in flight that averages in place. Call it with the tensor that was sent, or with a
 # modified copy of that tensor. The modification is then added to the average.
@@ -234,9 +252,14 @@ class Comm(ABC):
         """
         return self.start_mix(message, step, decode)()
 
-    @abstractmethod
     def start_mix(self, message: Tensor, step: int, decode: Decode = identity) -> Pending:
         """Start a gossip average of decoded messages, and return a function that waits for it."""
+        wait = self.start_gossip(message, step)
+        return lambda: wait()(decode)[1]
+
+    @abstractmethod
+    def start_gossip(self, message: Tensor, step: int) -> Callable[[], Mix]:
+        """Send `message` to the neighbours, and return a function that waits for their messages."""
 
     @abstractmethod
     def start_mix_(self, x: Tensor, step: int) -> Finish:

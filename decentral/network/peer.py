@@ -20,12 +20,12 @@ from decentral.network.comm import (
     Decode,
     Finish,
     Left,
+    Mix,
     Pending,
     PendingMean,
     accumulation_dtype,
     all_finite,
     all_reduce_bytes,
-    identity,
     masked_average,
     nbytes,
     summed_bytes,
@@ -109,19 +109,21 @@ class PeerComm(Comm):
         """Set `number`, the hash of parameter names and shapes that all workers must share."""
         self._parameters = number
 
-    def start_mix(self, message: Tensor, step: int, decode: Decode = identity) -> Pending:
-        """Send `message` to the neighbours; return a function that waits for the gossip average."""
+    def start_gossip(self, message: Tensor, step: int) -> Callable[[], Mix]:
+        """Send `message` to the neighbours, and return a function that waits for their messages."""
         self_weight, weights, receive = self._start_messages(message, step)
 
-        def finish() -> Tensor:
+        def mix(received: list[Tensor] | None, decode: Decode) -> tuple[Tensor, Tensor]:
             local = decode(message)
-            dtype = accumulation_dtype(local.dtype)
-            received = receive()
+            local = local.to(accumulation_dtype(local.dtype))
             if received is None:
-                return local.to(dtype, copy=True)
-            local = local.to(dtype)
-            decoded = [decode(self.transport.to_device(theirs)) for theirs in received]
-            return self._mixed(local, self_weight, [*zip(weights, decoded, strict=True)])
+                return local, local.clone()
+            terms = [*zip(weights, map(decode, received), strict=True)]
+            return local, self._mixed(local, self_weight, terms)
+
+        def finish() -> Mix:
+            received = receive()
+            return partial(mix, received and [*map(self.transport.to_device, received)])
 
         return finish
 

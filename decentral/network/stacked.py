@@ -1,7 +1,7 @@
 """`StackedComm`, the simulator's communication: matrix products and means over rows of [n, D]."""
 
 import warnings
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import cached_property, partial
 
 import numpy as np
@@ -14,12 +14,12 @@ from decentral.network.comm import (
     Comm,
     Decode,
     Finish,
+    Mix,
     Pending,
     PendingMean,
     accumulation_dtype,
     all_finite,
     all_reduce_bytes,
-    identity,
     is_finite,
     masked_average,
     nbytes,
@@ -100,17 +100,16 @@ class StackedComm(Comm):
         self._groups = [torch.from_numpy(members).to(device) for members in groups]
         self._everyone = torch.arange(n, device=device)
 
-    def start_mix(self, message: Tensor, step: int, decode: Decode = identity) -> Pending:
-        """Return a function that computes the gossip average W(step) @ decode(message)."""
+    def start_gossip(self, message: Tensor, step: int) -> Callable[[], Mix]:
+        """Return a function that delivers the messages, to be multiplied by W(step)."""
 
-        def finish() -> Tensor:
-            product = self._count_messages(message, step)
+        def mix(product: Product, decode: Decode) -> tuple[Tensor, Tensor]:
             x = decode(message).to(self._dtype)
             if self._mixing.delays:
-                return self._mix_late(x, step)
-            return self._masked(product, x) if self._must_mask(x) else product.of(x)
+                return x, self._mix_late(x, step)
+            return x, self._masked(product, x) if self._must_mask(x) else product.of(x)
 
-        return finish
+        return lambda: partial(mix, self._count_messages(message, step))
 
     def start_mix_(self, x: Tensor, step: int) -> Finish:
         """Return a function that writes the gossip average W(step) @ x into its argument.

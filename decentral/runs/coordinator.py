@@ -33,7 +33,7 @@ from decentral.runs.engine import Engine
 from decentral.runs.membership import Membership
 from decentral.runs.planner import MeanLoss, Planner
 from decentral.training.asynchronous import AsynchronousRule
-from decentral.training.measurements import consensus_distance, mean_of_finite
+from decentral.training.measurements import consensus_distance, deviation_of, mean_of_finite
 from decentral.training.module_copies import cast_module, copy_module
 from decentral.training.pace import pace_of
 from decentral.training.segment import Report, Segment
@@ -203,20 +203,20 @@ class Coordinator:
 
     def _record(self, report: Report) -> Record:
         """Build the record of the current step, with an evaluation and diagnostics if due."""
-        assert report.deviation is not None, "a segment that records measures the deviation"
-        if self.step == self.config.steps and not np.isfinite(report.deviation).all():
+        deviation = deviation_of(report)
+        if self.step == self.config.steps and not np.isfinite(deviation).all():
             self._note_not_finite("the model is not finite after the last step")
         record: Record = {
             "step": self.step,
             "loss": self._loss.take(),
-            "consensus_distance": consensus_distance(report.deviation),
+            "consensus_distance": consensus_distance(deviation),
             "period": self._planner.period,
             "lr": report.lr,
             "bytes_sent": self._sent,
             "time_s": self._seconds_before + (report.ended or self._now()) - self._started,
             "sim_time_s": self._clock.time_s,
             # Excludes workers that died before reporting their metrics.
-            "workers": min(len(self._engine.members), len(report.deviation)),
+            "workers": min(len(self._engine.members), len(deviation)),
             **self._engine.absent,
         }
         if self._rounds != UNKNOWN_ROUNDS:

@@ -218,7 +218,8 @@ class AsynchronousReplica:
         if segment.record or segment.global_average:
             mean = self.comm.mean(self.x, segment.stop - 1, counted=segment.global_average)
             if segment.record:
-                self._measured.add_distances(self.x, mean, self.anchor)
+                self._measured.add_deviation(self.x, mean)
+                self._measured.add_drift(self.x, self.anchor)
             if segment.global_average:
                 self.x.copy_(mean)
                 if self.anchor is not None:

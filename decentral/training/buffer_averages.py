@@ -55,6 +55,16 @@ class BufferAverages:
             return buffers
         return self.result(buffers, mean(self.message(buffers)), n)
 
+    def apply_late_(self, buffers: Tensor, sent: Tensor, averaged: Tensor, n: int) -> None:
+        """Add the effect of an average to `buffers`, which have changed since they were `sent`.
+
+        An element that only the delay would make negative keeps its value: it may be a variance.
+        """
+        average = self.result(sent, averaged.to(sent.dtype), n)
+        new = with_change(average, sent, buffers)
+        overshoots = (new < 0) & (average >= 0) & (buffers >= 0)
+        buffers.copy_(torch.where(overshoots, buffers, new))
+
     def mean(self, buffers: Tensor, mean: Mean, n: int) -> Tensor:
         """Return the mean of `buffers` over `n` workers, ignoring masks (constants such as -inf).
 

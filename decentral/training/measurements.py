@@ -7,11 +7,15 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor
+from torch.nn.functional import pad
 
-from decentral.network.comm import BLOCK_BYTES, accumulation_dtype
+from decentral.counter_random import hash64, signs
+from decentral.network.comm import BLOCK_BYTES, accumulation_dtype, is_finite
 from decentral.training.segment import Report, Segment
 
 CHECK_EVERY = 32  # steps between two checks for non-finite losses
+SKETCH_SIZE = 251  # a prime, so that the rows of a sketch do not line up with those of a matrix
+MAX_TEMPORARY_SIZE = 2**20  # numbers of one worker's model that a measurement copies at a time
 
 
 class Measurements:
@@ -25,6 +29,7 @@ class Measurements:
         self.wants_distances = self.wants_drift = False
         self.wants_movement = self.wants_gradient_norm = False
         self.deviation: Tensor | None = None
+        self.sketch: Tensor | None = None
         self.drift: Tensor | None = None
         self.moved: Tensor | None = None
         self.gradient_square: Tensor | None = None
@@ -37,7 +42,7 @@ class Measurements:
         """Clear the accumulated losses and measurements, before a new range of steps."""
         self._loss.zero_()
         self._not_finite_at.fill(math.inf)
-        self.deviation = self.drift = self.moved = self.gradient_square = None
+        self.deviation = self.sketch = self.drift = self.moved = self.gradient_square = None
 
     def choose(self, segment: Segment, last: bool) -> None:
         """Select what to measure in the current step, by setting the `wants_*` flags.
@@ -65,17 +70,17 @@ class Measurements:
         if not loss.isfinite():
             self._not_finite_at[worker] = min(self._not_finite_at[worker], step)
 
-    def add_distances(
-        self, x: Tensor, mean: Tensor, anchor: Tensor | None, activity: Tensor | None = None
-    ) -> None:
-        """Record each worker's squared distance from the `mean` model, and from `anchor`.
+    def add_deviation(self, x: Tensor, mean: Tensor, activity: Tensor | None = None) -> None:
+        """Record each worker's squared distance from the `mean` model.
 
-        `anchor` is the model after the last global average, and is used only if drift is measured.
-        `activity` weights the distances from the mean, and is 0 for idle workers.
+        `activity` weights the distances, and is 0 for idle workers.
         """
         self.deviation = squared_distance(x, mean)
         if activity is not None:
             self.deviation *= activity
+
+    def add_drift(self, x: Tensor, anchor: Tensor | None) -> None:
+        """Record each worker's squared distance from the last global average, if it is wanted."""
         if self.wants_drift and anchor is not None:
             self.drift = squared_distance(x, anchor)
 
@@ -99,6 +104,7 @@ class Measurements:
             loss=self.check_losses(),
             not_finite_at=self._not_finite_at.copy(),
             deviation=per_worker(self.deviation),
+            sketch=None if self.sketch is None else np.atleast_2d(self.sketch.cpu().numpy()),
             drift=per_worker(self.drift),
             moved=per_worker(self.moved),
             gradient_square=per_worker(self.gradient_square),
@@ -115,6 +121,15 @@ def mean_of_finite(values: np.ndarray) -> float:
     return float(np.mean(finite if finite.size else values))
 
 
+def deviation_of(report: Report) -> np.ndarray:
+    """Return each worker's squared distance from the mean, estimated if `report` has sketches."""
+    if report.sketch is None:
+        assert report.deviation is not None, "a segment that records measures the deviation"
+        return report.deviation
+    sketches = torch.tensor(report.sketch)
+    return squared_distance(sketches, sketches[is_finite(sketches)].mean(dim=0)).numpy()
+
+
 def consensus_distance(deviation: np.ndarray) -> float:
     """Return the root mean square distance of the workers' models from their mean.
 
@@ -123,11 +138,25 @@ def consensus_distance(deviation: np.ndarray) -> float:
     return math.sqrt(mean_of_finite(deviation))
 
 
+def sketch(x: Tensor, key: Tensor) -> Tensor:
+    """Project x, [..., D], to float64 [..., SKETCH_SIZE], preserving squared distances on average.
+
+    The rows of SKETCH_SIZE consecutive numbers are added up with random signs, which `key` selects.
+    """
+    total = x.new_zeros(*x.shape[:-1], SKETCH_SIZE, dtype=torch.float64)
+    block_size = MAX_TEMPORARY_SIZE // SKETCH_SIZE * SKETCH_SIZE
+    for number, block in enumerate(x.split(block_size, dim=-1) if x.numel() else ()):
+        rows = pad(block, (0, -block.shape[-1] % SKETCH_SIZE)).unflatten(-1, (-1, SKETCH_SIZE))
+        total += signs(hash64(key, number), rows.shape[-2], torch.float64) @ rows.double()
+    return total
+
+
 def squared_distance(x: Tensor, other: Tensor) -> Tensor:
     """Return ||x_i - other_i||^2 over the last axis, float64 [...]. `other` is broadcast to x."""
     dtype = accumulation_dtype(x.dtype)
     if x.dim() == 1:
-        return _squared_length(x.to(dtype) - other.to(dtype))
+        pairs = zip(*(v.split(MAX_TEMPORARY_SIZE) for v in (x, other.expand_as(x))), strict=True)
+        return torch.stack([_squared_length(a.to(dtype) - b.to(dtype)) for a, b in pairs]).sum()
     # A few rows at a time, so that their differences stay in the processor's cache.
     rows = max(1, BLOCK_BYTES[x.device.type] // max(1, x.shape[1] * dtype.itemsize))
     others = other.expand_as(x)

@@ -85,7 +85,7 @@ def change_workers(replica: SynchronousReplica, comm: Comm, new: Tensor | None) 
     """
     comm.continue_from(replica.comm.bytes_sent)
     replica.comm = comm
-    replica.in_flight.clear()
+    replica.forget_exchanges()
     for name in replica.rule.of_place:
         replica.state.pop(name, None)
     nobody = torch.zeros(replica.x.shape[:-1], dtype=torch.bool, device=replica.x.device)
@@ -106,6 +106,7 @@ def take_mean_of_others(replica: SynchronousReplica, new: Tensor) -> None:
     every worker takes the mean.
     """
     comm = replica.comm
+    replica.anchors_may_differ = True  # the mean of equal anchors is rounded
     takes_mean = (new | replica.rule.one_model).unsqueeze(-1)
     model = [t for t in (replica.x, replica.buffers, replica.anchor) if t is not None and t.numel()]
     for tensor in [*model, *_state_tensors(replica)]:
@@ -144,7 +145,7 @@ def blank_state(replica: SynchronousReplica) -> dict[str, Any]:
     scalars and buffers keep their values, because a mean cannot restore integer buffers, and does
     not reproduce constants exactly.
     """
-    state = replica.state_dict() | {"bytes_sent": 0}
+    state = replica.state_dict() | {"bytes_sent": 0, "overlap": {}}
     blank = tree_map_only(Tensor, lambda t: t.to("meta") if t.dim() else t, state)
     return blank | {name: state[name] for name in ("buffers", "counters")}
 

@@ -5,14 +5,17 @@ that of every step rule, works on the last axis, so it is the same in both cases
 to run and checkpoint a replica is in synchronous.py.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 
 import torch
 from torch import Tensor
 
+from decentral.averaging.encoded import start_change
+from decentral.averaging.models import Average, make_equal_
+from decentral.averaging.overlap import Overlap
 from decentral.counter_random import hash64
 from decentral.errors import UserError
 from decentral.network.comm import Comm, Finish, Pending, PendingMean
@@ -21,7 +24,7 @@ from decentral.training.clipping import Clipping
 from decentral.training.interfaces import Compressor, Outer
 from decentral.training.keys import Keys
 from decentral.training.local_optimizer import LocalOptimizer
-from decentral.training.measurements import squared_distance
+from decentral.training.measurements import sketch, squared_distance
 from decentral.training.segment import Averaging
 from decentral.training.weighting import Weighting, scaled_step
 
@@ -40,6 +43,9 @@ class AveragingOptions:
         outer_device: Device of the outer optimizer's state. Defaults to the device of x.
         outer_threads: Number of threads for outer steps. Defaults to torch's current setting.
         wire: Codec for the models that neighbours send each other.
+        averages: The averages of the model that replace the plain ones, by who averages.
+        overlap: Whether `averages` travel while the following gradients are computed.
+        quantizes: Whether `averages` send differences from the last global average.
         average_buffers: Whether float buffers are averaged like the parameters.
         watches_drift: Whether to measure the drift since the last global average.
         clips: The clipping that `Replica.clip_` applies.
@@ -52,6 +58,9 @@ class AveragingOptions:
     outer_device: torch.device | str | None = None
     outer_threads: int | None = None
     wire: Compressor | None = None
+    averages: Mapping[Averaging, Average] = field(default_factory=dict)
+    overlap: bool = False
+    quantizes: bool = False
     average_buffers: bool = True
     watches_drift: bool = False
     clips: Clipping | None = None
@@ -92,9 +101,11 @@ class Replica:
         self.buffer_averages = BufferAverages(self.buffers)
         self.weighting = options.weighting
         self.loss_scale = options.loss_scale
-        # The model after the last global average, from which drift and clipping are measured.
-        needs_anchor = options.watches_drift or options.clips is not None
+        # The model after the last global average, for drift, clipping and quantized differences.
+        needs_anchor = options.watches_drift or options.clips is not None or options.quantizes
         self.anchor = self.x.clone() if needs_anchor else None
+        self.anchors_may_differ = True
+        self.overlap = Overlap(options.averages) if options.overlap else None
         self.lr_of_all: float | None = None  # set while workers may have different rates
         self._local_optimizer = optimizer
         self._keys = keys
@@ -202,7 +213,10 @@ class Replica:
 
         The consensus distance is recorded first. The outer optimizer steps after a global average.
         """
-        self._start_average(self.x)()
+        if self.overlap is None:
+            self._start_average(self.x)()
+        else:
+            self.overlap.advance(self)
 
     def start_average(self) -> Callable[[], None]:
         """Start averaging the models, and return a function that applies the result.
@@ -264,9 +278,24 @@ class Replica:
         That function returns the change to add to v: sum_j W(step)_ij (Q_j - Q_i), where Q_j is
         worker j's v after encoding and decoding.
         """
-        message = wire.encode(v, self.key())
-        mixed = self.comm.start_mix(message, step, lambda m: wire.decode(m, v))
-        return lambda: mixed() - wire.decode(message, v)
+        return start_change(self.comm, v, step, wire, self.key())
+
+    def start_exact(self, v: Tensor, averaging: Averaging, step: int) -> Pending:
+        """Start averaging v without a codec, and return a function that waits for the average."""
+        if averaging is Averaging.NEIGHBOURS:
+            return self.comm.start_mix(v, step)
+        return self._start_mean(v, of_group=averaging is Averaging.GROUP, step=step)
+
+    def common_anchor(self) -> Tensor:
+        """Return the model of the last global average, which is then equal on all workers.
+
+        After a start, a resume or a failure, all workers must call this, to compare their copies.
+        """
+        assert self.anchor is not None, "quantized averages keep an anchor"
+        if self.anchors_may_differ:
+            self.anchors_may_differ = False
+            make_equal_(self.anchor, self.comm, self.step)
+        return self.anchor
 
     def clip_(self, change: Tensor, start: int = 0) -> bool:
         """Scale down the parts of `change` that are far larger than on the other workers.
@@ -287,7 +316,8 @@ class Replica:
         """Record the consensus distance of x and its distance from the last global average.
 
         Does nothing unless this step is measured. A step rule that does not use `average` must call
-        this between its local step and its own averaging.
+        this between its local step and its own averaging. With `bits` or `overlap`, the consensus
+        distance is estimated from sketches, because an all-reduce of x would take many steps.
 
         Args:
             x: The workers' models, [..., D].
@@ -295,18 +325,29 @@ class Replica:
         """
         if not self.passes.measured.wants_distances:
             return
+        self.passes.measured.add_drift(x, self.anchor)
+        if mean is None and (self._options.quantizes or self.overlap is not None):
+            x = sketch(x, self.shared_key())
+            if self.weighting is None:  # the coordinator takes the mean, so no worker waits
+                self.passes.measured.sketch = x
+                return
         if mean is None and self.weighting is None:
             mean = self.comm.mean(x, self.step, counted=False)
         elif mean is None:
             mean = self._start_mean(x, counted=False)()
-        self.passes.measured.add_distances(x, mean, self.anchor, self.activity())
+        self.passes.measured.add_deviation(x, mean, self.activity())
 
     def _average_gradient_(self, gradient: Tensor) -> None:
         """Replace `gradient` by its mean over all workers, in place."""
         self.mean_(gradient)
 
     def _start_mean(
-        self, v: Tensor, counted: bool = True, of_group: bool = False, include_idle: bool = False
+        self,
+        v: Tensor,
+        counted: bool = True,
+        of_group: bool = False,
+        include_idle: bool = False,
+        step: int | None = None,
     ) -> PendingMean:
         """Start averaging `v` over the workers, and return a function that waits for the mean.
 
@@ -315,10 +356,12 @@ class Replica:
             counted: Whether the exchange counts in the traffic statistics.
             of_group: Whether to average only within each group of workers.
             include_idle: Whether to include workers that do not participate in this round.
+            step: The step to which the exchange belongs. Defaults to the current step.
         """
+        step = self.step if step is None else step
         if self.weighting is None:
-            return self.comm.start_mean(v, self.step, counted, of_group)
-        return self.weighting.start_mean(self.comm, v, self.step, counted, of_group, include_idle)
+            return self.comm.start_mean(v, step, counted, of_group)
+        return self.weighting.start_mean(self.comm, v, step, counted, of_group, include_idle)
 
     def _start_average(self, x: Tensor) -> Callable[[], None]:
         """Start averaging `x` and the buffers, and return a function that updates the model.
@@ -326,9 +369,12 @@ class Replica:
         `x` is `self.x` or a copy. After a global average, the function also runs the outer step.
         """
         everyone = self.averaging is Averaging.EVERYONE
-        if not everyone:  # a global average records the distance itself, without a message
+        encoded = self._options.averages.get(self.averaging)
+        if encoded is not None or not everyone:  # an exact mean gives the distance for free
             self.record(x)
-        finish_x = self._start_mix(x)
+        if encoded is not None:
+            encoded.run(self)
+        finish_x = self._start_mix(x) if encoded is None else lambda target: None
         finish_buffers = self._start_buffers()
 
         def finish() -> None:

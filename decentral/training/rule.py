@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Literal
 if TYPE_CHECKING:
     from torch import Tensor
 
+    from decentral.averaging.models import Average
     from decentral.training.replica import Replica
 
 Requirement = Literal[
@@ -36,6 +37,8 @@ class Rule:
     """The number of floats that a worker sends per step, as text; D is the number of parameters."""
     remembers: tuple[str, ...] = ()
     """Names of the tensors in `replica.state` that have the shape of x."""
+    model_copies: tuple[str, ...] = ()
+    """The names in `remembers` whose tensors start as copies of the model, not as zeros."""
     holds = ""
     """The number of floats that a worker keeps between steps besides the model and the optimizer's
     state, as text. Needed only if `remembers` does not cover them."""
@@ -71,6 +74,8 @@ class Rule:
     overlaps = False
     """Whether a step's exchange is independent of its computation, so that both can run at the same
     time: see `Replica.start_average`."""
+    custom_gossip: "Average | None" = None
+    """Replaces the exchange with neighbours in `Replica.average`: see averaging/models.py."""
     every_step = False
     """Whether neighbours must average in every step."""
     sends_models = True

@@ -2,31 +2,16 @@
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
-from enum import Enum
 from functools import reduce
 from typing import NamedTuple
 
 import numpy as np
 
-from decentral.network.comm import Event
+from decentral.network.comm import Averaging, Event
 
 PER_WORKER = ("loss", "not_finite_at", "compute_s", "wait_s")  # arrays in a report
 # Further arrays in a report: sums of squares, to which each process of a worker adds its part.
 SQUARES = ("deviation", "moved", "gradient_square", "variance", "drift")
-
-
-class Averaging(Enum):
-    """With whom a worker averages in a step."""
-
-    NOBODY = "nobody"
-    NEIGHBOURS = "neighbours"
-    GROUP = "group"
-    EVERYONE = "everyone"
-
-    @property
-    def is_exact(self) -> bool:
-        """Whether the workers that average have identical models afterwards."""
-        return self in (Averaging.GROUP, Averaging.EVERYONE)
 
 
 class AsyncEvent(NamedTuple):
@@ -118,6 +103,7 @@ class Report:
     gradient_square: np.ndarray | None = None  # ||g_i||^2 at the last step, if watched or measured
     variance: np.ndarray | None = None  # of one batch's gradient at the last step, if measured
     drift: np.ndarray | None = None  # ||x_i - anchor_i||^2 before the last averaging, if measured
+    sketch: np.ndarray | None = None  # [n, K]: projections of x_i, recorded in place of `deviation`
     compute_s: np.ndarray | None = None  # seconds in gradients; only on a cluster
     wait_s: np.ndarray | None = None  # seconds in exchanges; only on a cluster
     ended: float | None = None  # end of the segment, by the driver's clock; only on a cluster
@@ -137,7 +123,7 @@ def joined(reports: Sequence[Report]) -> Report:
     """Merge several workers' reports of the same steps, concatenating their arrays in order."""
     first = reports[0]
     arrays = {}
-    for name in (*PER_WORKER, *SQUARES):
+    for name in (*PER_WORKER, *SQUARES, "sketch"):
         values = [getattr(report, name) for report in reports]
         complete = all(value is not None for value in values)  # a step may have been interrupted
         arrays[name] = np.concatenate(values) if complete else None
@@ -163,4 +149,6 @@ def of_worker(parts: Sequence[Report]) -> Report:
         )
 
     merged = reduce(merge, parts)
-    return replace(merged, loss=merged.loss / len(parts))
+    sketches = [part.sketch for part in parts if part.sketch is not None]
+    sketch = np.hstack(sketches) if sketches else None
+    return replace(merged, loss=merged.loss / len(parts), sketch=sketch)

@@ -82,11 +82,18 @@ class SynchronousReplica(Replica):
     def reset_state(self) -> None:
         """Reset the method's state, taking the current x as the initial model of all workers."""
         self.state.clear()
-        self.in_flight.clear()
+        self.forget_exchanges()
         self._set_anchor()
         self.rule.start(self)
         if self._options.outer is not None:
             self.state |= self._options.outer.start(self.x.to(self.outer_device))
+
+    def forget_exchanges(self) -> None:
+        """Drop the exchanges in flight, because the state or the workers have been replaced."""
+        self.in_flight.clear()
+        self.anchors_may_differ = True
+        if self.overlap is not None:
+            self.overlap.clear()
 
     def run(self, segment: Segment) -> Report:
         """Run the steps of `segment`, stopping early after a step in which an exchange failed."""
@@ -127,15 +134,17 @@ class SynchronousReplica(Replica):
             passes.gradient.measures = is_last
         passes.has_loss = False
         address = self.x.data_ptr()
+        if self.overlap is not None:
+            self.overlap.send(self, step)
         self.rule.step(self)
         if self.x.data_ptr() != address:
             raise UserError(REBOUND, "algorithm")
         if not passes.has_loss:
             passes.measured.repeat_losses()
-        if passes.measured.deviation is None:  # the rule has not averaged in this step
-            self.record(self.x)
+        if passes.measured.deviation is None and passes.measured.sketch is None:
+            self.record(self.x)  # the rule has not averaged in this step
         self._repair(self)
-        if is_last and segment.global_average:
+        if is_last and segment.global_average and self.overlap is None:
             self._set_anchor()
         if (scheduler := self._local_optimizer.scheduler) is not None:
             scheduler.step()
@@ -160,6 +169,8 @@ class SynchronousReplica(Replica):
 
     def discard_pending_average(self) -> None:
         """Wait for an average that was started early, if there is one, and discard its result."""
+        if self.overlap is not None:
+            self.overlap.discard()
         if self._pending_average is not None:
             x, buffers = self.x.clone(), self.buffers.clone()
             self._pending_average()
@@ -181,6 +192,8 @@ class SynchronousReplica(Replica):
             "bytes_sent": self.comm.bytes_sent,
             "history": self.comm.history,
         }
+        if self.overlap is not None:
+            state["overlap"] = self.overlap.state_dict(self.x)
         if self.weighting is not None:
             state["step"] = self.step  # determines which workers are drawn
         if self._local_optimizer.steps_taken is not None:
@@ -195,7 +208,9 @@ class SynchronousReplica(Replica):
             self.anchor.copy_(state["anchor"])
         for name, counter in self.counters.items():
             counter.copy_(state["counters"][name])
-        self.in_flight.clear()
+        self.forget_exchanges()
+        if self.overlap is not None:
+            self.overlap.load_state_dict(state["overlap"], self.x)
         self.step = state.get("step", self.step)
         device = self.x.device
         method_state = data.method_state(state["state"], state["x"], self)

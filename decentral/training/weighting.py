@@ -67,7 +67,8 @@ class Weighting:
         self._rows = np.searchsorted(members, workers.cpu().numpy())
         self._device = workers.device
         sizes = np.ones(len(members)) if samples is None else np.array(samples, dtype=float)
-        self._weights = self._select_local(sizes / sizes.mean())
+        self.member_weights = sizes / sizes.mean()
+        self._weights = self._select_local(self.member_weights)
 
     def activity(self, step: int) -> Tensor | None:
         """Return per-worker weights that restrict a mean over all workers to the active workers.

@@ -13,6 +13,7 @@ checkpoint.py and saving/ save and load all workers, and trainers/ supports the 
 transformers and Lightning.
 """
 
+import json
 from collections.abc import Mapping, Sequence
 from datetime import timedelta
 from functools import partial
@@ -30,7 +31,7 @@ from decentral.network.timeout import FixedTimeout
 from decentral.network.transport import Transport
 from decentral.sites import Bucket
 from decentral.wrapper.accelerated import follow_accelerators
-from decentral.wrapper.advice import warn_of_short_job, warn_of_traffic
+from decentral.wrapper.advice import warn_of_discarded_steps, warn_of_short_job, warn_of_traffic
 from decentral.wrapper.arguments import Checked, check
 from decentral.wrapper.core.checks import replace_different
 from decentral.wrapper.core.ddp import turn_off
@@ -93,7 +94,7 @@ def wrap(
         seed: Seed for methods that use random numbers.
         timeout_s: How long a worker waits for the others before it raises PeerError. It must exceed
             any pause between two steps, such as an evaluation or a checkpoint.
-        **options: Options of the method, such as `period=8`.
+        **options: Options of the method, such as `period=8`, `bits=2` or `overlap=True`.
 
     Returns:
         The optimizer to use in the training loop.
@@ -129,6 +130,11 @@ def wrap(
         "average_buffers": buffers == "average",
         "outer_device": outer_device,
         "by_speed": pace == "by_speed",
+        "settings": json.dumps(
+            [checked.choices.algorithm.model_dump(), buffers, checked.replica_groups.processes],
+            sort_keys=True,
+            default=str,
+        ),
     }
     if over is not None:
         bucket = over if isinstance(over, Bucket) else Bucket(str(over))
@@ -151,6 +157,8 @@ def wrap(
         comm = _connect(trained, checked, timeout_s)
         strategy = Peers(trained, user_optimizers, chosen, comm, checked.topology, **common)
     warn_of_traffic(chosen, checked.topology, trained.parameters.dtype, checked.replica_groups)
+    if over is None:
+        warn_of_discarded_steps(chosen, checked.replica_groups)
     wrapped = AveragingOptimizer(strategy, checked.ddp)
     follow_accelerators(wrapped, optimizers)
     return wrapped

@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 
 from decentral.algorithms import PRESETS, Algorithm
-from decentral.algorithms.outer_advice import against_defaults
+from decentral.algorithms.outer_advice import against_defaults, discarded_steps
 from decentral.config.choices import Choices
 from decentral.network.comm import all_reduce_bytes
 from decentral.sites import Bucket
@@ -79,6 +79,12 @@ def warn_of_short_job(site: SiteStrategy, choices: Choices, over: Bucket) -> Non
         )
 
 
+def warn_of_discarded_steps(algorithm: Algorithm, replica_groups: ReplicaGroups) -> None:
+    """Warn if a delayed outer step overwrites the local steps taken meanwhile."""
+    if warning := discarded_steps(algorithm):
+        _warn(replica_groups, warning.capitalize())
+
+
 def warn_of_traffic(
     algorithm: Algorithm,
     topology: Topology | None,
@@ -107,6 +113,8 @@ def models_sent(algorithm: Algorithm, topology: Topology, dtype: torch.dtype) ->
     """
     match = WHOLE_MODELS.fullmatch(algorithm.rule.sends)
     if match is None or not algorithm.needs_topology or algorithm.name not in PRESETS:
+        return None
+    if algorithm.bits is not None:
         return None
     receivers = [W.astype(bool).sum(axis=0) - (W.diagonal() != 0) for W in topology.matrices]
     sample = torch.zeros(1024, dtype=dtype)  # a multiple of the codec's block size

@@ -215,7 +215,7 @@ class ElasticPeers(Peers):
             averages: Whether this step has a global average, at which all workers can agree.
         """
         has_ended = self._as_tensor(self._rendezvous.has_ended)
-        if averages:
+        if averages and not self.algorithm.overlap:  # this would wait behind the average in flight
             has_ended = self.replica_groups.share(
                 self.comm.mean(has_ended, self.steps, counted=False)
             )

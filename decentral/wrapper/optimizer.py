@@ -296,6 +296,8 @@ class AveragingOptimizer(torch.optim.Optimizer):
         """
         if self.site is not None:
             self.site.close()
+        if self.peers is not None:
+            self.peers.discard_overlapped_average()
         self.eval()
         Mean(self.strategy, copies)
 

@@ -24,7 +24,6 @@ from decentral.optim.optimizers import optimizer
 from decentral.training.keys import Keys
 from decentral.training.local_optimizer import LocalOptimizer
 from decentral.training.recovery import Repair
-from decentral.training.replica import AveragingOptions
 from decentral.training.segment import Segment
 from decentral.training.synchronous import Periods, SynchronousReplica
 from tests.helpers.harness import D, Quadratic, replica_of
@@ -79,7 +78,7 @@ def one_of(rank, algorithm, problem, comm):
         LocalOptimizer(problem, optimizer("sgd", {"lr": 0.1})),
         comm,
         Keys(hash64(7, torch.tensor(rank)), hash64(8)),
-        AveragingOptions(wire=algorithm.wire),
+        algorithm.averaging_options(),
         Periods(group=algorithm.schedule.group_period),
         Repair(),
     )

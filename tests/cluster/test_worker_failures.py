@@ -26,6 +26,7 @@ from decentral.runs.checkpoints import Checkpoints
 from tests.helpers.command_line import call
 from tests.helpers.manual_clock import ManualClock
 from tests.helpers.running import running
+from tests.helpers.runs import crash
 
 pytestmark = pytest.mark.slow
 
@@ -547,3 +548,33 @@ def dies_at(worker, step):
         return take_steps(segment)
 
     worker._take_steps = hooked
+
+
+def anchor_of(worker):
+    return worker._trained.anchor.tolist()
+
+
+def test_workers_that_die_with_messages_in_flight_spoil_no_model_or_anchor(cluster, quick):
+    """They die in the first stage of a global average, in the second, and in gossip."""
+    method = {"name": "gossip_pga", "period": 4, "bits": 2, "overlap": True}
+    changes = {"workers": 6, "steps": 36, "algorithm": method, "on_worker_failure": "shrink"}
+    with running(quick, **changes) as run:
+        for worker, step in (1, 8), (3, 17), (4, 22):
+            run.on(worker, functools.partial(at_step, step=step, act=die))
+        run.until(33)
+        first, *others = run.engine.ask(anchor_of)
+        assert others == [first] * 2
+        run.end()
+    undisturbed = decentral.run(quick | changes).metrics.eval_loss.iloc[-1]
+    assert run.records[-1]["eval_loss"] < 1.3 * undisturbed
+
+
+def test_ray_resumes_an_average_in_flight_and_agrees_with_the_simulator(cluster, quick, tmp_path):
+    faults = [{"kind": "kill", "worker": 1, "step": 13}, {"kind": "join", "worker": 1, "step": 16}]
+    method = {"name": "gossip_pga", "period": 4, "bits": 2, "overlap": True}
+    config = quick | {"algorithm": method, "faults": faults, "on_worker_failure": "shrink"}
+    config["checkpoint"] = {"every": 9}  # between the two stages of a global average
+    crash(config | {"engine": "ray"}, tmp_path / "run", 12)
+    resumed, simulated = decentral.resume(tmp_path / "run"), decentral.run(config)
+    for column in "loss", "consensus_distance", "bytes_sent", "eval_loss":
+        np.testing.assert_allclose(resumed.metrics[column], simulated.metrics[column], 1e-9)

@@ -17,7 +17,6 @@ from decentral.training.flat_model import Layout
 from decentral.training.keys import Keys
 from decentral.training.local_optimizer import LocalOptimizer
 from decentral.training.recovery import Repair
-from decentral.training.replica import AveragingOptions
 from decentral.training.segment import Batches, Segment
 from decentral.training.synchronous import Periods, SynchronousReplica
 
@@ -57,9 +56,8 @@ def replica_of(algorithm, problem, topology=None, name="sgd", average_buffers=Tr
         LocalOptimizer(problem, optimizer(name, {"lr": LR, **options})),
         StackedComm(n, algorithm.mixing(topology), torch.float64, groups=groups),
         Keys(hash64(7, torch.arange(n)), hash64(8)),
-        AveragingOptions(
+        algorithm.averaging_options(
             outer=algorithm.outer,
-            wire=algorithm.wire,
             average_buffers=average_buffers,
             clips=Clipping(limit, layout) if limit else None,
         ),

@@ -198,3 +198,23 @@ WEIGHTED = {
     | {"optimizer": {"name": "sgd", "lr": 0.05, "momentum": 0.5, "dampening": 0.3}},
     "one drawn worker": CASES["diloco"] | UNEQUAL | ADAM | {"participation": 0.1},
 }
+# The options `bits` and `overlap`.
+BOTH = {"bits": 2, "overlap": True}
+SENDING = {
+    f"{name} with {', '.join([*options])}": CASES[name]
+    | IRREGULAR_SHAPES
+    | {"algorithm": CASES[name]["algorithm"] | {"clip_changes": None} | options}
+    | changes
+    for name, options, changes in (
+        ("gossip_pga", BOTH, {"faults": [{"kind": "lose", "probability": 0.2}]}),
+        ("gossip_pga", {"bits": 1, "clip_changes": 1.0}, {}),
+        ("gossip_pga", {"overlap": True}, UNEQUAL),
+        ("gossip_aga", BOTH, {}),
+        ("gossip_sgd", {"overlap": True}, {}),
+        ("choco_sgd", {"overlap": True}, {}),
+        ("local_sgd", BOTH, UNEQUAL | {"weighting": "samples"}),
+        ("post_local_sgd", BOTH, {}),
+        ("hierarchical_sgd", BOTH, {}),
+        ("diloco", {"bits": 4}, {}),
+    )
+}

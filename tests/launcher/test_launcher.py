@@ -115,10 +115,10 @@ class Ending:
         assert not state
 
 
-def check_batches(results, steps):
+def check_batches(results, steps, rtol=1e-12):
     """All ended with the same model, and nobody took a batch of another."""
     models, batches, epochs = zip(*results, strict=True)
-    np.testing.assert_allclose(models, [models[0]] * len(models), rtol=1e-12)
+    np.testing.assert_allclose(models, [models[0]] * len(models), rtol=rtol)
     numbers = [number for taken in batches for _, number in taken]
     assert len(numbers) == len(set(numbers))
     assert {taken[-1][0] for taken in batches} == {steps - 1}
@@ -193,6 +193,23 @@ def test_the_others_go_on_after_a_loss(sizes, policy, launch, tmp_path, capfd):
         r"worker 1 \(process \d+ on node .*; 2 workers continue from step 12 after", said
     )
     assert ("worker 1 joined at step" in said) == replaces
+
+
+class ComesToRest(Loop):
+    """The last 40 steps only average."""
+
+    def loss(self, model, number):
+        return super().loss(model, number) * (number < 3 * (self.steps - 40))
+
+    momentum = 0.0
+
+
+def test_a_worker_is_replaced_while_a_quantized_average_is_in_flight(launch, tmp_path):
+    options = {"topology": "ring", "bits": 2, "overlap": True}
+    loop = ComesToRest(tmp_path, 80, "gossip_pga", [(1, 0, 9)], wait=20, **options)
+    results = launch(loop, 3, out=tmp_path / "run", save_every=25)
+    assert len(results) == 3
+    check_batches(results, 80, rtol=1e-5)  # with different anchors, the models would stay apart
 
 
 @pytest.mark.system

@@ -15,7 +15,7 @@ import yaml
 
 import decentral
 from decentral.algorithms.outer_advice import outer_settings
-from decentral.clock.clock import Clock
+from decentral.clock.clock import BACKWARD, Clock
 from decentral.clock.links import AllReduce
 from decentral.config.reading import load
 from decentral.errors import RunError
@@ -25,7 +25,7 @@ from decentral.tools.plan.advice import advise_diloco
 from decentral.tools.plan.candidates import HOST_METHODS, Candidate, candidates
 from decentral.tools.plan.cluster import Cluster
 from decentral.tools.plan.estimate import Estimate, estimate, rank
-from decentral.tools.plan.language_models import BACKWARD, bytes_of_number, seconds_of_step
+from decentral.tools.plan.language_models import bytes_of_number, seconds_of_step
 from decentral.tools.plan.options import ClusterOptions, PlanOptions, Work
 from decentral.tools.plan.planning import plan
 from decentral.tools.plan.quality import reported

@@ -178,6 +178,7 @@ def test_workers_with_different_numbers_of_processes_train_like_one_process(one_
 
 
 CODED = {  # each process codes its part by itself
+    "gossip_pga": {"period": 3, "bits": 2, "overlap": True},
     "choco_sgd": {"compression": {"name": "top_k", "fraction": 0.3}, "consensus_step": 0.3},
     "streaming_diloco": {"period": 4, "fragments": 2, "delay": 1, "wire": {"name": "int4"}},
 }

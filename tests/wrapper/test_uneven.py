@@ -27,6 +27,7 @@ METHODS = {
     "streaming_diloco": {"period": 4, "fragments": 2, "delay": 1},
     "gossip_aga": {"initial_period": 2, "warmup": 3, "topology": "path"},
     "qsr": {"base_period": 2, "alpha": 0.2},
+    "post_local_sgd": {"period": 4, "start": 2, "bits": 2, "overlap": True},
 }
 
 

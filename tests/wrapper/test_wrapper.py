@@ -43,6 +43,9 @@ METHODS = {
     "slowmo": {"period": 5},  # has an outer step
     "gossip_cta": {},  # averages while the loop computes
     "gradient_tracking": {},  # replaces the gradient
+    "bits": {"name": "diloco", "period": 5, "bits": 2},
+    "overlap": {"name": "local_sgd", "period": 5, "overlap": True},
+    "both": {"name": "gossip_pga", "period": 5, "bits": 2, "overlap": True},
 }
 
 

@@ -20,7 +20,7 @@ from torch.distributed.device_mesh import init_device_mesh
 
 import decentral
 from decentral.algorithms import COMPRESSORS, OUTER, PRESETS, SCHEDULES, typical
-from decentral.algorithms.selection import PARTS, SHARED
+from decentral.algorithms.selection import PARTS, SENDING, SHARED
 from decentral.wrapper.elastic import Launched
 from decentral.wrapper.peers.pace import StepTimer
 from tests.helpers.processes import run_on_ranks
@@ -119,6 +119,10 @@ ROWS: dict[str, dict[str, Any]] = {
         for method in ("diloco", "streaming_diloco", "qsr")
     },
     "bits": row("parallel_sgd", bits=2),
+    "bits and overlap": row("gossip_pga", bits=2, overlap=True),
+    "bits in diloco": row("diloco", bits=4, outer_device="cpu"),
+    "overlap with pace": row("local_sgd", overlap=True, pace="by_speed"),
+    "overlap in choco_sgd": row("choco_sgd", overlap=True),
     "wire between neighbours": row("gossip_cta", wire={"name": "int8"}, seed=7),
     "gossip_period": row("gossip_pga", gossip_period=3, topology="one_peer_exponential"),
     "buffers": row("gossip_pga", buffers="local", timeout_s=60),
@@ -129,7 +133,12 @@ NO_OPTIONS = {"model", "optimizer", "options", "over"}  # with `over`, save and 
 
 
 def test_every_option_has_a_row(group_of_one):
-    options = {*inspect.signature(decentral.wrap).parameters, *SHARED, *PARTS} - NO_OPTIONS
+    options = {
+        *inspect.signature(decentral.wrap).parameters,
+        *SHARED,
+        *SENDING,
+        *PARTS,
+    } - NO_OPTIONS
     assert options - {option for each in ROWS.values() for option in each} == set()
     for table, rows in (
         ({name: PRESETS[name] for name in METHODS}, METHODS),
@@ -218,7 +227,9 @@ def resumed_in_all_ways(rank, name, folder):
 
 
 @pytest.mark.parametrize("name", ROWS)
-@pytest.mark.nightly_except("gossip_aga", "streaming_diloco", "choco_sgd", "pace in diloco", "mesh")
+@pytest.mark.nightly_except(
+    "gossip_aga", "streaming_diloco", "choco_sgd", "pace in diloco", "mesh", "bits and overlap"
+)
 def test_a_resumed_loop_ends_with_the_same_bits(tmp_path, name):
     processes = 4 if "mesh" in ROWS[name] else WORKERS
     assert run_on_ranks(processes, resumed_in_all_ways, name, tmp_path) == [[]] * processes
@@ -336,12 +347,39 @@ def loading_the_first(rank, name):
 
 @pytest.mark.parametrize(
     ("name", "of_place"),
-    [("gradient_tracking", "decentral_mixed_tracker"), ("wire int8", "decentral_all_message_1")],
+    [
+        ("gradient_tracking", "decentral_mixed_tracker"),
+        ("wire int8", "decentral_all_message_1"),
+        ("bits and overlap", "decentral_all_overlap_first"),
+    ],
 )
 def test_if_all_load_the_state_of_one_worker_all_forget_its_place(name, of_place):
     for kept, ends_alike in run_on_ranks(WORKERS, loading_the_first, name):
         assert of_place not in kept
         assert ends_alike
+
+
+def with_an_average_in_flight(rank):
+    """Return the consensus distance after things that a script may do between two steps."""
+    arguments = ROWS["bits and overlap"]
+    averaged, restarted, frozen = (Loop(arguments) for _ in range(3))
+    averaged.train(AT).optimizer.average()
+    averaged.optimizer.param_groups[0]["lr"] = 0.0
+    distances = [averaged.train(AT + 2).optimizer.consensus_distance()]
+    restarted.train(AT).optimizer.restart()  # from models that differ
+    restarted.train(AT + 1).optimizer.average()
+    state = frozen.train(AT).state()
+    frozen.model[0].requires_grad_(False)
+    frozen.train(AT + 1).optimizer.average()
+    for loop in restarted, frozen, Loop(arguments | {"bits": 4}).load(state):
+        loop.optimizer.param_groups[0]["lr"] = 0.0
+        distances.append(loop.train(40).optimizer.consensus_distance())
+        loop.optimizer.average()
+    return distances
+
+
+def test_a_script_may_average_restart_freeze_or_change_bits_with_an_average_in_flight():
+    assert max(run_on_ranks(WORKERS, with_an_average_in_flight)[0]) < 1e-5
 
 
 def loading_on_one(rank):

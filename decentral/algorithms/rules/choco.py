@@ -1,11 +1,12 @@
 """CHOCO-SGD: gossip with compressed messages that still converges to the mean."""
 
-import torch
+from torch import Tensor
 
+from decentral.averaging.models import Average, make_equal_
+from decentral.network.comm import Mix
 from decentral.training.interfaces import Compressor
 from decentral.training.replica import Replica
 from decentral.training.rule import StepRule
-from decentral.training.segment import Averaging
 
 
 class Choco(StepRule):
@@ -19,6 +20,9 @@ class Choco(StepRule):
     sum_j W_ij xhat_j, so its memory does not depend on the number of neighbours. Global averages,
     group averages and steps without an exchange do not change the copies.
 
+    All copies start at the workers' mean model, also after a change of workers. The paper starts
+    them at zero. The first messages are then whole models, whose compression ruins a trained model.
+
     Source: Koloskova et al. 2019 (arXiv 1902.00340), algorithm 2.
     """
 
@@ -26,29 +30,36 @@ class Choco(StepRule):
     source = "Koloskova et al. 2019, arXiv 1902.00340"
     sends = "Q(D) to each neighbour"
     requires = "doubly stochastic, static"
-    remembers = ("public", "heard")
+    remembers = model_copies = ("public", "heard")
     starts_anew = True
     sends_models = False
     survives = frozenset()  # each message depends on all earlier messages
 
     def __init__(self, compressor: Compressor, consensus_step: float):
-        self.compressor = compressor
-        self.consensus_step = consensus_step
+        self.custom_gossip = ChocoGossip(compressor, consensus_step)
 
     def step(self, replica: Replica) -> None:
         """Take a local step, send neighbours a compressed model update, and move towards them."""
-        x = replica.x
-        public = replica.state.setdefault("public", torch.zeros_like(x))
-        mixed_public = replica.state.setdefault("heard", torch.zeros_like(x))
+        if "public" not in replica.state:
+            mean = make_equal_(replica.x.clone(), replica.comm, replica.step)
+            replica.state |= {"public": mean, "heard": mean.clone()}
         replica.local_step()
-        if replica.averaging is not Averaging.NEIGHBOURS:
-            replica.average()
-            return
-        replica.record(x)
-        message = self.compressor.encode(x - public, replica.key())
-        public += self.compressor.decode(message, x)
-        mixed_public += replica.comm.mix(
-            message, replica.step, lambda m: self.compressor.decode(m, x)
-        )
-        x.add_(mixed_public - public, alpha=self.consensus_step)
-        replica.average_buffers()
+        replica.average()
+
+
+class ChocoGossip(Average):
+    """CHOCO's exchange with neighbours. `public` is xhat_i, and `heard` is sum_j W_ij xhat_j."""
+
+    def __init__(self, compressor: Compressor, consensus_step: float):
+        self.compressor = compressor
+        self.consensus_step = consensus_step
+
+    def encode(self, replica: Replica) -> Tensor:
+        return self.compressor.encode(replica.x - replica.state["public"], replica.key())
+
+    def apply(self, replica: Replica, sent: Tensor, received: Mix) -> None:
+        x, public, heard = replica.x, replica.state["public"], replica.state["heard"]
+        q, mixed = received(lambda message: self.compressor.decode(message, x))
+        public += q
+        heard += mixed
+        x.add_(heard - public, alpha=self.consensus_step)

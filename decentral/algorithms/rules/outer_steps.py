@@ -3,20 +3,21 @@
 import math
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor
 
 from decentral.algorithms.fragments import (
-    Encoded,
     add_error_,
     blend_,
+    codec_error,
     cut_evenly,
     outer_step,
-    piece_of,
     pseudo_gradient,
 )
+from decentral.averaging.encoded import Encoding, Whole
 from decentral.errors import UserError
 from decentral.network.comm import Pending, is_finite
 from decentral.training.host_threads import host_threads
@@ -186,19 +187,26 @@ class OuterSteps(StepRule):
         if self._has_error:
             add_error_(sent, state["unsent"][places], self.decay)
             sent[~is_finite(sent)] = math.nan  # so that the receiver of every piece notices
-        encoded = self._start(replica, fragment, sent, replica.step)
-        if encoded is not None:
-            state["unsent"][places] = encoded.error
+        decoded = self._start(replica, fragment, sent, replica.step)
+        if self._has_error:
+            state["unsent"][places] = codec_error(sent, decoded)
         if self.delay:
-            state["sent"][places] = sent if encoded is None else encoded.decoded
+            state["sent"][places] = decoded
 
-    def _start(self, replica: Replica, fragment: int, sent: Tensor, step: int) -> Encoded | None:
+    def _encoding(self, replica: Replica, fragment: int) -> Encoding:
+        """Return the encoding of a fragment's pseudo-gradient. Sparse messages are not cut."""
+        assert self.wire is not None, "only encoded exchanges need it"
+        pieces = None if self.wire.sparse else replica.comm.n
+        like = replica.x[self._places(replica, fragment)]
+        return Encoding([Whole(self.wire, like, replica.key(), pieces or 1)], pieces)
+
+    def _start(self, replica: Replica, fragment: int, sent: Tensor, step: int) -> Tensor:
         """Start averaging `sent`, the message for a model fragment, and store the pending exchange.
 
         The average is over all workers, or over the neighbours at `step` if the method gossips.
 
         Returns:
-            The encoded pseudo-gradient, for error feedback. None with gossip or without a codec.
+            The pseudo-gradient after encoding and decoding. `sent` with gossip or without a codec.
         """
         comm, wire = replica.comm, self.wire
         if self._neighbours:
@@ -209,12 +217,14 @@ class OuterSteps(StepRule):
                 replica.in_flight[fragment] = lambda: sent + change()
         elif wire is None:
             replica.in_flight[fragment] = comm.start_mean(sent, step)
-        else:  # sparse messages are gathered whole; otherwise worker j averages the j-th piece
-            encoded = Encoded(wire, sent, replica.key(), None if wire.sparse else comm.n)
-            start = comm.start_gather if wire.sparse else comm.start_scatter
-            self._start_encoded(replica, fragment, encoded.message, start, step)
-            return encoded
-        return None
+        else:
+            encoding = self._encoding(replica, fragment)
+            message = encoding.encode(sent)
+            self._start_encoded(
+                replica, fragment, message, partial(encoding.start_mean, comm), step
+            )
+            return next(encoding.decode(message))[..., : sent.shape[-1]]
+        return sent
 
     def _start_encoded(
         self, replica: Replica, fragment: int, message: Tensor, start: Start, step: int
@@ -256,15 +266,19 @@ class OuterSteps(StepRule):
             return
         if fragment not in replica.in_flight:
             self._start_again(replica, fragment, self._sums_after)
-        piece = piece_of(replica.x[self._places(replica, fragment)], replica.comm.n)
-        mean = replica.comm.mean_of(wire.decode(replica.in_flight.pop(fragment)(), piece))
+        comm, encoding = replica.comm, self._encoding(replica, fragment)
         name = self.of_place[fragment]
-        if name in replica.state:
-            add_error_(mean, replica.state[name])
-        encoded = Encoded(wire, mean, replica.key())
-        replica.state[name] = encoded.error
-        gather = replica.comm.start_gather
-        self._start_encoded(replica, fragment, encoded.message, gather, replica.step)
+
+        def mean_with_error(pieces: Tensor) -> Tensor:
+            mean = comm.mean_of(pieces)
+            if name in replica.state:
+                add_error_(mean, replica.state[name])
+            replica.state[name] = mean
+            return mean
+
+        message = encoding.reduce(replica.in_flight.pop(fragment)(), mean_with_error)
+        replica.state[name] = codec_error(replica.state[name], encoding.parts[0].decode(message))
+        self._start_encoded(replica, fragment, message, comm.start_gather, replica.step)
 
     def _begin_outer_step(self, replica: Replica, fragment: int) -> None:
         """Wait for the average of a model fragment, and start its outer step in a CPU thread."""
@@ -302,10 +316,8 @@ class OuterSteps(StepRule):
         if replica.comm.failure is not None or self._neighbours or wire is None:
             return mean
         local = replica.x[self._places(replica, fragment)]
-        if wire.sparse:
-            return replica.comm.mean_of(wire.decode(mean, local))
-        pieces = wire.decode(mean, piece_of(local, replica.comm.n))
-        return pieces.flatten(-2)[..., : local.shape[-1]]
+        (mean,) = self._encoding(replica, fragment).means(mean, replica.comm.mean_of)
+        return mean[..., : local.shape[-1]]
 
     def _outer_step(self, replica: Replica) -> TakeStep:
         """Return a function `(average, outer state) -> new outer model` that takes an outer step.

@@ -1,12 +1,14 @@
 """Parallel SGD: the gradient averaged over all workers at every step, as DDP does."""
 
 import math
+from functools import partial
 
 from torch import Tensor
 
+from decentral.algorithms.chunks import split_into_chunks
 from decentral.algorithms.quantization import Bits
-from decentral.algorithms.quantized_mean import average_in_stages, ordered_mean, split_into_chunks
-from decentral.network.comm import all_finite, is_finite
+from decentral.averaging.encoded import average_in_stages, finite_mean
+from decentral.network.comm import is_finite
 from decentral.training.replica import Replica
 from decentral.training.rule import StepRule
 
@@ -59,11 +61,8 @@ class QuantizedParallel(Parallel):
         replica.weigh_(gradient)
         # All workers must leave out a gradient that is not finite, whichever piece they average.
         gradient.masked_fill_(~is_finite(gradient).unsqueeze(-1), math.nan)
-
-        def mean_of_finite(values: Tensor) -> Tensor:
-            mean = ordered_mean(values)
-            return mean if all_finite(mean) else comm.mean_of(values)
-
         chunks = split_into_chunks(replica.shapes, self.bits, gradient.is_cpu)
-        for _ in average_in_stages(gradient, chunks, comm, replica.step, mean_of_finite):
+        for _ in average_in_stages(
+            gradient, chunks, comm, replica.step, partial(finite_mean, comm)
+        ):
             pass

@@ -56,8 +56,7 @@ def run_within(config: Config, budget: Budget, directory: Path, watcher: Watcher
         UserError: If not even one step fits, or if the steps cost nothing.
         RunError: If no attempt ends within 2% of the budget.
     """
-    probe = prepare(_probe_config(config))
-    estimate = estimate_steps(_probe_costs(probe, budget), budget)
+    probe, estimate = probe_steps(config, budget)
     steps = estimate.steps
     costs: dict[int, float] = {}
 
@@ -90,6 +89,12 @@ def run_within(config: Config, budget: Budget, directory: Path, watcher: Watcher
         f" {TOLERANCE:.0%} of {budget.amount:g} {budget.unit}: {tried}. Use a larger budget, in"
         " which a single exchange or delay matters less"
     )
+
+
+def probe_steps(config: Config, budget: Budget) -> tuple[Experiment, Estimate]:
+    """Simulate a short trial of `config`. Return its experiment, and the steps that fit."""
+    probe = prepare(_probe_config(config))
+    return probe, estimate_steps(_probe_costs(probe, budget), budget)
 
 
 def estimate_steps(costs: np.ndarray, budget: Budget) -> Estimate:
@@ -188,7 +193,9 @@ def _closing_cost(experiment: Experiment, steps: int, budget: Budget) -> float:
     workers = experiment.config.workers
     # A stateful schedule changes its period, so the step of its last average is unknown.
     period = None if algorithm.schedule.state else algorithm.schedule.period
-    if algorithm.rule.averages_gradients or (period and steps % period == 0):
+    if algorithm.rule.averages_gradients or (
+        period and steps % period == 0 and not algorithm.overlap
+    ):
         return 0.0
     if budget.seconds is None:
         return 2.0 * (workers - 1) * experiment.message_size

@@ -12,7 +12,7 @@ from functools import cache
 import numpy as np
 
 from decentral import topology as topologies
-from decentral.algorithms.quantized_mean import count_pieces
+from decentral.averaging.encoded import count_pieces
 from decentral.clock.clock import Clock
 from decentral.clock.event_queue import EventQueue
 from decentral.config.reading import load

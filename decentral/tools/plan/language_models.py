@@ -15,7 +15,7 @@ import torch
 
 from decentral.algorithms import COMPRESSORS, PRESETS
 from decentral.algorithms.quantization import Bits, Quantizer
-from decentral.clock.clock import Clock
+from decentral.clock.clock import BACKWARD, Clock
 from decentral.clock.links import bytes_per_second
 from decentral.experiment import DTYPES
 from decentral.tools.plan.candidates import CODECS, Candidate
@@ -24,9 +24,6 @@ from decentral.tools.plan.estimate import events_of, mean_step_s
 from decentral.tools.plan.options import PlanOptions
 from decentral.tools.plan.quality import Reported, reported
 from decentral.tools.plan.worth import TIME_TOLERANCE, Range, extra_steps
-
-# Data parallel training sends gradients during the backward pass, which takes two thirds of a step.
-BACKWARD = 2 / 3
 
 
 @dataclass(frozen=True)

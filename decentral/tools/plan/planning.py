@@ -6,10 +6,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from decentral.algorithms.chunks import encoded_size, split_into_chunks
 from decentral.algorithms.compression import Rotated
 from decentral.algorithms.outer_advice import MAX_ROUNDS
 from decentral.algorithms.quantization import BITS
-from decentral.algorithms.quantized_mean import encoded_size, split_into_chunks
 from decentral.config.reading import dump, override
 from decentral.config.schema import Config
 from decentral.errors import UserError

@@ -7,8 +7,9 @@ from collections.abc import Iterator, Sequence
 import torch
 from torch import Tensor
 
+from decentral.algorithms.chunks import encoded_size, split_into_chunks
 from decentral.algorithms.quantization import BITS
-from decentral.algorithms.quantized_mean import average_in_stages, encoded_size, split_into_chunks
+from decentral.averaging.encoded import average_in_stages
 from decentral.errors import PeerError
 from decentral.network.comm import Pending
 from decentral.tools.plan.advice import Codec

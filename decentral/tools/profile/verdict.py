@@ -3,11 +3,12 @@
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from decentral.clock.clock import BACKWARD
 from decentral.network.tcp.distance import carried, is_far
 from decentral.tools.plan.advice import Advice, advise_bits, advise_diloco
 from decentral.tools.plan.candidates import Candidate
 from decentral.tools.plan.cluster import Cluster
-from decentral.tools.plan.language_models import BACKWARD, clock_of_hosts
+from decentral.tools.plan.language_models import clock_of_hosts
 from decentral.tools.plan.worth import Range, extra_steps, mildest, steps_over_one_machine
 from decentral.tools.profile.measurements import Measurements
 

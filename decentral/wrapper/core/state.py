@@ -15,6 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from decentral.averaging import overlap
 from decentral.errors import UserError
 from decentral.training.synchronous import SynchronousReplica
 from decentral.wrapper.core.model import UserModel, shaped_like
@@ -24,7 +25,7 @@ PREFIX = "decentral_"
 PROGRESS = "progress"
 UNSPLIT_PREFIX = "all_"  # key prefix of tensors that are not split by parameter
 NUMBER_PREFIX = "number_"  # key prefix of Python numbers
-ANCHOR = "clipping_anchor"  # the model from which `clip_changes` measures changes
+ANCHOR = "clipping_anchor"  # the model from which `clip_changes` and `bits` measure changes
 # A dtype is stored as its index in this tuple.
 DTYPES = (torch.uint8, torch.bfloat16, torch.float16, torch.float32, torch.float64)
 ROUNDED_MESSAGE = (
@@ -201,6 +202,9 @@ def load(states: Sequence[State], replica: SynchronousReplica, model: UserModel)
         elif name not in replica.state:
             device = needed[name].device if name in needed else x.device
             replica.state[name] = model.flatten([state[name] for state in states], device)
+    unfinished = {name: replica.state.pop(name) for name in overlap.NAMES if name in replica.state}
+    if replica.overlap is not None:
+        replica.overlap.load_state_dict(unfinished, x)
     anchor = replica.state.pop(ANCHOR, replica.state.get("outer_model"))
     if anchor is not None and replica.anchor is not None:
         replica.anchor.copy_(anchor)

@@ -61,8 +61,8 @@ def carry_over(
             if name in new.state:  # such as the number of outer steps
                 new.state[name] = tensor
             continue
-        zeros = torch.zeros_like(new.x, device=tensor.device)
-        whole = new.state.setdefault(name, zeros)
+        initial = new.x if name in new.rule.model_copies else torch.zeros_like(new.x)
+        whole = new.state.setdefault(name, initial.to(tensor.device, copy=True))
         for parameter, place in zip(model.named.values(), model.views(whole), strict=True):
             if parameter in parts[name]:
                 place.copy_(parts[name][parameter])

@@ -1,5 +1,6 @@
 """The method's state in a user's loop, and how it is saved and loaded with the optimizer."""
 
+import zlib
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any, cast
@@ -16,7 +17,6 @@ from decentral.training.host_threads import own_cores
 from decentral.training.keys import Keys
 from decentral.training.local_optimizer import LocalOptimizer
 from decentral.training.recovery import Repair
-from decentral.training.replica import AveragingOptions
 from decentral.training.synchronous import Periods, SynchronousReplica
 from decentral.wrapper.core.model import UserModel
 from decentral.wrapper.core.position import Position, has_begun
@@ -59,6 +59,7 @@ class MethodState:
     """Holds the method's replica of the model, the step counts, and the measured worker speed.
 
     The keyword arguments come from `wrap`. `by_speed` is True if slow workers skip steps.
+    `settings` describes the arguments that determine the messages.
 
     Attributes:
         has_moved: Whether the loaded state came from another worker. It is None once the workers
@@ -76,18 +77,19 @@ class MethodState:
         average_buffers: bool,
         outer_device: torch.device | str | None,
         by_speed: bool,
+        settings: str,
     ):
         assert not isinstance(algorithm.rule, AsynchronousRule), "refused by wrap"
         self._model = model
         self._optimizers = optimizers
         self._algorithm = algorithm
         self._rule = algorithm.rule
+        self._settings = zlib.crc32(settings.encode())
         device, replica_groups = model.parameters.device, model.replica_groups
         self._keys = Keys.from_seed(seed, torch.tensor(replica_groups.number, device=device))
-        self._options = AveragingOptions(
+        self._options = algorithm.averaging_options(
             outer_device=outer_device,
             outer_threads=None if outer_device is None else own_cores(),
-            wire=algorithm.wire,
             average_buffers=average_buffers,
         )
         self.renew_replica(comm)
@@ -128,13 +130,18 @@ class MethodState:
         remembered = dict(replica.state)
         if is_new:  # what it will have, for torch.distributed.checkpoint to load into
             remembered |= {name: torch.zeros_like(replica.x) for name in rule.remembers}
-        elif replica.anchor is not None and rule.plain_average:
+        has_anchor = self._options.quantizes or (rule.plain_average and not is_new)
+        if replica.anchor is not None and has_anchor:
             remembered[ANCHOR] = replica.anchor
+        if replica.overlap is not None:
+            remembered |= replica.overlap.state_dict(replica.x)
         progress = self.position.tensor(comm.n, comm.rank, comm.bytes_sent)
         states = by_parameter(remembered, progress, self._model)
         if not is_new:  # or torch.distributed.checkpoint would miss them in older files
-            pace = {} if self.pace is None else self.pace.numbers()
-            next(iter(states.values())).update(exact_numbers(remembered, progress, pace))
+            numbers = {} if self.pace is None else self.pace.numbers()
+            if replica.overlap is not None:
+                numbers["settings"] = self._settings
+            next(iter(states.values())).update(exact_numbers(remembered, progress, numbers))
         return states
 
     def load(self, state_dict: dict[str, Any], comm: PeerComm) -> bool:
@@ -163,7 +170,10 @@ class MethodState:
             self.pace.load(numbers, is_own=not moved)
         model.gather()  # a state that has no anchor for clipping starts from these weights
         load([{}] if moved and rule.starts_anew else states, self.replica, model)
-        self.has_moved = moved if rule.starts_anew or rule.of_place else None
+        if numbers.get("settings") != self._settings:  # a stored message would be misread
+            self.replica.forget_exchanges()
+        has_place = rule.starts_anew or rule.of_place or self._algorithm.overlap
+        self.has_moved = moved if has_place else None
         if moved:
             self.forget_place()
         return True
@@ -173,3 +183,4 @@ class MethodState:
         rule, state = self._algorithm.rule, self.replica.state
         for name in [*state] if rule.starts_anew else rule.of_place:
             state.pop(name, None)
+        self.replica.forget_exchanges()

@@ -103,7 +103,8 @@ class Peers(Strategy):
                 "pace",
             )
         check_arguments(self.algorithm, loss, self.optimizers.param_groups)
-        if self.is_new or not self.replica.state:
+        method = self.algorithm
+        if self.is_new or not (self.replica.state or method.bits or method.overlap):
             self._loaded_weights.forget()
         self._prepare_step()
         self.model.begin_step()
@@ -206,9 +207,13 @@ class Peers(Strategy):
                 if segment.global_average or (rule.period and (step + 1) % rule.period == 0):
                     self.method.pace.share(step)
         self.position.end_step(not skips, segment.global_average, self.mean_of_all)
+        if replica.overlap is not None:
+            replica.overlap.send(replica, self.steps)
 
     def exchanges(self, segment: Segment) -> bool:
         """Return whether workers communicate in the one step that `segment` describes."""
+        if self.replica.overlap is not None and self.replica.overlap.is_busy:
+            return True
         step, rule = segment.start, self.algorithm.rule
         alone = self.replica.periods.averaging_at(step, segment) is Averaging.NOBODY
         return not (alone and (rule.plain_average or rule.is_local(step)))
@@ -226,6 +231,11 @@ class Peers(Strategy):
         """Drop the average that was started for the next step."""
         self.replica.discard_pending_average()
         self._started_segment = None
+
+    def discard_overlapped_average(self) -> None:
+        """Drop the average in flight with `overlap`, before the models are replaced."""
+        if self.replica.overlap is not None:
+            self.replica.overlap.discard()
 
     def _update_schedule(self, step: int, moved: np.ndarray, square: np.ndarray | None) -> None:
         """Average two measurements over all workers, and pass them to the adaptive schedule.
@@ -332,7 +342,8 @@ class Peers(Strategy):
         Within the block, `announce_batch` is called before each step.
         """
         self._agree_on_state()
-        self._discard_started_average()
+        if self.algorithm.rule.overlaps:
+            self._discard_started_average()
         self._announce_batch = announce_batch
         try:
             yield
@@ -463,6 +474,7 @@ class Peers(Strategy):
 
         All workers must call this. `is_new` says whether this worker receives the mean.
         """
+        self.discard_overlapped_average()
         self.model.gather()
         new = torch.tensor(is_new, device=self.replica.x.device)
         with self.optimizers.exchanging():
