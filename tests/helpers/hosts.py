@@ -97,12 +97,13 @@ class Hosts:
         for name in self.names:
             _do("ip", "netns", "exec", name, "sysctl", "-qw", setting)
 
-    def set_rate(self, rate_mbit: float, burst: int | None = None) -> None:
+    def set_rate(self, rate_mbit: float, burst: int | None = None, queue_ms: float = 100) -> None:
         """Limit every card to `rate_mbit` in each direction.
 
         burst: bytes that an idle card sends at once. Set it to time messages smaller than BURST.
+        queue_ms: the length of a card's queue. Raise it for a few Mbit/s, where it has few packets.
         """
-        bucket = _bucket(rate_mbit, burst)
+        bucket = _bucket(rate_mbit, burst, queue_ms)
         for i, name in enumerate(self.names):
             for namespace, device in ((name, "eth0"), (self._switch, f"port{i}")):
                 where = ("dev", device, "root")
@@ -271,7 +272,7 @@ def _start_ray(made: Hosts, i: int, environment: Mapping[str, str], cpus: int) -
     )
 
 
-def _bucket(rate_mbit: float, burst: int | None = None) -> list[str]:
+def _bucket(rate_mbit: float, burst: int | None = None, queue_ms: float = 100) -> list[str]:
     """The options of a token bucket.
 
     It passes the kernel's segments of 64 kB whole: cutting them into packets of 1500 bytes is too
@@ -279,7 +280,7 @@ def _bucket(rate_mbit: float, burst: int | None = None) -> list[str]:
     holds 100 ms, because with less TCP loses packets when several hosts send to one.
     """
     burst = burst or max(BURST, round(rate_mbit * 1e6 / 8 * 1e-3))
-    return ["tbf", "rate", f"{rate_mbit}mbit", "burst", str(burst), "latency", "100ms"]
+    return ["tbf", "rate", f"{rate_mbit}mbit", "burst", str(burst), "latency", f"{queue_ms:g}ms"]
 
 
 def _do(*command: str) -> None:

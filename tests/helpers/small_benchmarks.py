@@ -80,6 +80,8 @@ SMALL = {
         *("--workers", "2", "--starts", "1", "--segments", "1", "--steps", "30"),
         *("--lengths", "1", "--lengths", "5"),
     ],
+    "slow_link": ["--race", "mlp", "--budget", "20"],
+    "worker_memory": ["--width", "64", "--case", "bits"],
     "unequal_data": ["--steps", "2", "--runs", "1"],
     "transients": [
         *("--trials", "3", "--steps", "40", "--stage", "20", "--samples", "20", "--law", "own"),
@@ -92,6 +94,10 @@ NEEDS_HOSTS = {
     "clock_against_reality": [
         *("--rate", "1000", "--records", "2", "--hidden", "8"),
         *("--method", "gossip_pga, ring", "--method", "streaming_diloco"),
+    ],
+    "bits_on_hosts": [
+        *("--workers", "2", "--steps", "21", "--step-ms", "10"),
+        *("--method", "gossip_pga, 2 bits, overlap"),
     ],
     "exchange": ["--rate", "1000", "--megabytes", "0.01", "--rounds", "1"],
     "sites": [
@@ -196,6 +202,7 @@ DATA = {
     "sites_lora": write_pretrained,
     "two_machines": lambda folder: ["--text", str(write_text(folder / "book.txt"))],
     "race_on_hosts": lambda folder: ["--cifar", write_images(folder)[1]],
+    "slow_link": lambda folder: ["--cifar", write_images(folder)[1]],
     "unequal_data": write_images,
 }
 
