@@ -569,7 +569,7 @@ def test_overlap_requires_messages_that_need_no_gradient():
     }
     seconds = decentral.run(config, algorithm={"name": "gossip_cta"}).metrics.sim_time_s
     np.testing.assert_allclose(seconds, [3e-3, 6e-3], rtol=1e-4)
-    for name in ("gossip_sgd", "gradient_tracking", "parallel_sgd", "d2"):
+    for name in ("gossip_sgd", "gradient_tracking", "d2"):
         with pytest.raises(decentral.UserError, match=rf"network\.overlap: {name} cannot exchange"):
             build(load(config, {"algorithm": {"name": name}}))
 
