@@ -123,6 +123,7 @@ def test_trl_resumes_exactly(run, tmp_path, pretrained):
     assert fine_tune_with_trl(run, tmp_path, pretrained, "--resume") == whole
 
 
+@pytest.mark.nightly
 def test_the_trainer_of_transformers_averages_and_resumes(run, tmp_path, text):
     pytest.importorskip("transformers")
     first = run(tmp_path, 2, "trainer.py", text, "--steps", 20)

@@ -114,6 +114,7 @@ def test_an_asynchronous_method_trains_on_both_engines(cluster):
 
 
 @pytest.mark.parametrize("buffers", ["average", "recalibrate"])
+@pytest.mark.nightly_except("average")
 def test_engines_agree_on_models_with_buffers(cluster, small, write_module, buffers):
     write_module("normed", NORMED)
     config = small | {

@@ -97,6 +97,7 @@ def processes():
 
 
 @pytest.mark.system
+@pytest.mark.nightly
 def test_a_worker_that_has_lost_a_process_is_replaced(cluster, quick, tmp_path):
     def kill():
         while not (tmp_path / "metrics.jsonl").exists():

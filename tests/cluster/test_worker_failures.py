@@ -119,6 +119,7 @@ def test_a_worker_killed_at_a_checkpoint_does_not_affect_later_ones(
 
 
 @pytest.mark.system
+@pytest.mark.nightly
 def test_workers_may_be_killed_while_the_others_meet(cluster, quick):
     """One is killed before the others connect, and one while they do so."""
     with running(quick, workers=5, on_worker_failure="shrink") as run:
@@ -489,6 +490,7 @@ BY_SCRIPT = {  # test_agreement.py has lost messages, on plain processes
     "case",  # the quick ones have a loss on a ring, and a worker that joins again
     [pytest.param(c, marks=pytest.mark.system if c == "shrink" else ()) for c in BY_SCRIPT],
 )
+@pytest.mark.nightly_except("replace")
 def test_engines_agree_under_faults(cluster, quick, case):
     algorithm, topology, script = BY_SCRIPT[case]
     quick |= {"algorithm": algorithm, "topology": topology, "faults": script}

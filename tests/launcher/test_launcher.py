@@ -166,13 +166,14 @@ def warnings_of(loop, worker):
     [
         ((1, 1, 1), "replace"),
         ((1, 2, 3), "replace"),
-        pytest.param((2, 2, 2), "replace", marks=pytest.mark.nightly),
-        pytest.param((3, 3, 2), "replace", marks=pytest.mark.nightly),
-        pytest.param((1, 1, 1), "shrink", marks=pytest.mark.nightly),
-        pytest.param((2, 2, 2), "shrink", marks=pytest.mark.nightly),
-        pytest.param((2, 1, 2), "shrink", marks=pytest.mark.system),
+        ((2, 2, 2), "replace"),
+        ((3, 3, 2), "replace"),
+        ((1, 1, 1), "shrink"),
+        ((2, 2, 2), "shrink"),
+        ((2, 1, 2), "shrink"),
     ],
 )
+@pytest.mark.nightly_except("sizes1-replace")
 def test_the_others_go_on_after_a_loss(sizes, policy, launch, tmp_path, capfd):
     replaces = policy == "replace"
     loop = Loop(tmp_path, 60, deaths=[(1, sizes[1] - 1, 9)], wait=20 if replaces else None)

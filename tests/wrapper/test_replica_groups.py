@@ -348,6 +348,7 @@ def stop_between_exchanges(rank, folder):
     return stopped.weights(), whole.weights()
 
 
+@pytest.mark.nightly
 def test_a_run_that_stops_between_the_exchanges_of_a_coded_part_goes_on_exactly(tmp_path):
     for stopped, whole in run_on_ranks(2, stop_between_exchanges, str(tmp_path / "last")):
         torch.testing.assert_close(stopped, whole, rtol=1e-9, atol=1e-11)
