@@ -9,6 +9,8 @@ import torch
 from released.make import OPTIONS, SAVED, STEPS, WRAPPED, train, wrapped
 
 import decentral
+from decentral.algorithms import PRESETS
+from decentral.config.objects import name_of
 from decentral.released.data import dirichlet
 from tests.helpers.command_line import call
 from tests.helpers.processes import run_on_ranks
@@ -169,3 +171,12 @@ def test_a_run_of_an_earlier_release_keeps_the_split_of_its_data():
         [1, 3, 6, 10, 12],
         [0, 5, 8, 9],
     ]
+
+
+def test_a_method_given_as_an_object_keeps_the_name_that_its_runs_have_stored():
+    assert name_of(PRESETS["gossip_pga"](4)) == (
+        "__main__:<Algorithm rule=<AdaptThenCombine> between='neighbours'"
+        " schedule=<Every _period=4> gossip_period=1>"
+    )
+    choco = PRESETS["choco_sgd"]({"name": "sign"}, 0.5)
+    assert "rule=<Choco compressor=<Sign> consensus_step=0.5> " in name_of(choco)

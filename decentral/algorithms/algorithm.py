@@ -54,7 +54,8 @@ class Algorithm:
     name: str = ""
     clip_changes: float | None = None
     bits: Bits | None = None
-    overlap: bool = False
+    # Not False: stored runs name an object by its attributes that are not None.
+    overlap: bool | None = None
 
     def __post_init__(self) -> None:
         """Add `StepRule` as a base class of a user's rule, if the rule lacks it."""
@@ -75,13 +76,13 @@ class Algorithm:
         if self.bits is not None:
             split = partial(split_model, self.bits)
             averages[Averaging.NEIGHBOURS] = QuantizedGossip(split)
-            averages[Averaging.EVERYONE] = QuantizedMean(split, is_late=self.overlap)
+            averages[Averaging.EVERYONE] = QuantizedMean(split, is_late=bool(self.overlap))
         if self.rule.custom_gossip is not None:
             averages[Averaging.NEIGHBOURS] = self.rule.custom_gossip
         return AveragingOptions(
             wire=self.wire,
             averages=averages,
-            overlap=self.overlap,
+            overlap=bool(self.overlap),
             quantizes=self.bits is not None,
             **others,
         )

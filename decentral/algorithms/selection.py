@@ -174,7 +174,7 @@ def _shared(
     gossip_period: PositiveInt = 1,
     clip_changes: AtLeastOne | None = None,
     bits: Bits | None = None,
-    overlap: bool = False,
+    overlap: bool | None = None,
 ) -> None:
     """Do nothing. The signature declares the options that methods share, for validation."""
 

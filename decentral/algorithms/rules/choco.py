@@ -36,7 +36,13 @@ class Choco(StepRule):
     survives = frozenset()  # each message depends on all earlier messages
 
     def __init__(self, compressor: Compressor, consensus_step: float):
-        self.custom_gossip = ChocoGossip(compressor, consensus_step)
+        self.compressor = compressor
+        self.consensus_step = consensus_step
+
+    @property
+    def custom_gossip(self) -> Average:  # pyright: ignore
+        """The exchange with neighbours."""
+        return ChocoGossip(self.compressor, self.consensus_step)
 
     def step(self, replica: Replica) -> None:
         """Take a local step, send neighbours a compressed model update, and move towards them."""
