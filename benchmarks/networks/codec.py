@@ -2,25 +2,52 @@
 
     python -m benchmarks.networks.codec --out benchmarks/results/networks/codec.json
 
-It encodes and decodes a gradient of four matrices, each with 1,024 numbers in a row, chunk by chunk
-as the hook does. Decoding includes the copy into the gradient. Times are medians over the rounds.
+It encodes a gradient of four matrices with 1,024 numbers in a row, chunk by chunk as the hook does.
+Then it decodes the mean of two messages into the gradient. Eager and compiled code take turns, and
+times are medians over the rounds.
 """
 
 import os
 import statistics
+from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Annotated
+from unittest.mock import patch
 
 import torch
 import typer
+from torch import Tensor
 
 from benchmarks.common import machine
-from decentral.algorithms.chunks import encoded_size, split_into_chunks
-from decentral.algorithms.quantization import BITS
+from benchmarks.common.timing import in_turns
+from decentral.algorithms import quantization_kernels as kernels
+from decentral.algorithms.chunks import Chunk, encoded_size, split_into_chunks
+from decentral.algorithms.quantization import BITS, compile_codec
 from decentral.tools.profile.link import now
 
 
+def encode(chunks: Sequence[Chunk], gradient: Tensor) -> None:
+    for chunk in chunks:
+        chunk.encode(chunk.read(gradient, 1))
+
+
+def write_mean(chunks: Sequence[Chunk], pairs: Sequence[Tensor], gradient: Tensor) -> None:
+    for chunk, pair in zip(chunks, pairs, strict=True):
+        chunk.write(chunk.decode_mean(pair), gradient)
+
+
+def eagerly(function: Callable[[], None]) -> None:
+    """Call `function` without the compiled code."""
+    with (
+        patch.object(kernels.encode, "_compiled", None),
+        patch.object(kernels.decode_mean, "_compiled", None),
+    ):
+        function()
+
+
 def main(
+    bits: Annotated[list[int] | None, typer.Option(help="Only these. Can be repeated.")] = None,
     rows: Annotated[int, typer.Option(min=1, help="Of each matrix.")] = 2048,
     rounds: Annotated[int, typer.Option(min=1)] = 21,
     out: Annotated[Path | None, typer.Option(help="Write the figures there, as JSON.")] = None,
@@ -32,23 +59,21 @@ def main(
     exact = torch.randn(4 * rows * 1024, device=device)
     decoded = torch.empty_like(exact)
     torch.ones(2**22)  # once a large tensor is freed, as in any training, malloc reuses its pages
-    for bits in BITS:
-        chunks, times = split_into_chunks(((rows, 1024),) * 4, bits, exact.is_cpu), []
-        for _ in range(rounds):
-            began = now(device)
-            messages = [chunk.encode(chunk.read(exact, 1)) for chunk in chunks]
-            encoded = now(device)
-            for chunk, message in zip(chunks, messages, strict=True):
-                chunk.write(chunk.decode(message)[0], decoded)
-            times.append((encoded - began, now(device) - encoded))
-        encode_s, decode_s = map(statistics.median, zip(*times, strict=True))
-        result = {
-            "bits": bits,
-            "encode_ns": encode_s / len(exact) * 1e9,
-            "decode_ns": decode_s / len(exact) * 1e9,
-            "fewer_bytes": exact.nbytes / encoded_size(chunks, 2),
-            "squared_error": float((decoded - exact).square().sum() / exact.square().sum()),
+    for each in (each for each in BITS if not bits or each in bits):
+        chunks = split_into_chunks(((rows, 1024),) * 4, each, exact.is_cpu)
+        began = now(device)
+        compile_codec(each, device, pairs=True)
+        result: dict[str, float] = {"bits": each, "compile_s": now(device) - began}
+        pairs = [chunk.encode(chunk.read(exact, 1)).repeat(2, 1) for chunk in chunks]
+        work = {
+            "encode": partial(encode, chunks, exact),
+            "mean": partial(write_mean, chunks, pairs, decoded),
         }
+        work |= {f"eager_{name}": partial(eagerly, function) for name, function in work.items()}
+        for name, seconds in in_turns(work, rounds).wall_s.items():
+            result[f"{name}_ns"] = statistics.median(seconds) / len(exact) * 1e9
+        result["fewer_bytes"] = exact.nbytes / encoded_size(chunks, 2)
+        result["squared_error"] = float((decoded - exact).square().sum() / exact.square().sum())
         results.append(result)
         print(", ".join(f"{name} {value:.3g}" for name, value in result.items()))
     if out is not None:

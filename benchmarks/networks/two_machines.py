@@ -1,8 +1,7 @@
 """How much sooner than one machine do two machines on a slow network reach the same loss?
 
-Two hosts with 200 Mbit/s and one core each train a small GPT on the bytes of a text, in the three
-programs of two_machines_programs/: a plain loop, the Trainer of transformers, and Lightning. Hosts
-are network namespaces on this machine. Needs root and iproute2.
+Two hosts with one core each train a GPT on the bytes of a text, with the script in
+two_machines_programs/. Hosts are network namespaces on this machine. Needs root and iproute2.
 
     python -m benchmarks.networks.two_machines --text novels.txt \
         --out benchmarks/results/networks/two_machines.json
@@ -11,9 +10,9 @@ are network namespaces on this machine. Needs root and iproute2.
    So does one machine, for several lengths. The target is the held-out loss of DDP.
 2. race: On the slow link, each method trains for the steps that it should need for the target, with
    a whole schedule. Its speed-up is the time that one machine needs for the loss that the method
-   has reached, over the method's own time. The two Trainers run only the variant of each method
-   that was fastest in the plain loop.
-3. profile: `decentral profile` measures each program with DDP, for a comparison with its advice.
+   has reached, over the method's own time. Set-up times, which include compiling the codec, are
+   listed separately.
+3. profile: `decentral profile` measures the script with DDP, for a comparison with its advice.
 
 Only the last two parts need an idle machine. The same command runs what is missing.
 """
@@ -42,20 +41,24 @@ from benchmarks.common.ranks import hosts
 from decentral.tools.compare.worth import length_for
 
 FOLDER = Path(__file__).with_name("two_machines_programs")
-PROGRAMS = ("plain_loop", "with_trainer", "with_lightning")
 ALONE = "one machine"
-# For each method, the option of the programs for each of its variants.
+FREE = "DDP without a limit"
+# For each method, the options of the script for each of its variants.
 METHODS = {
+    FREE: [FREE],
     "DDP": [""],
-    "accumulation": ["--accumulate=2", "--accumulate=4"],
+    "accumulation": ["--accumulate=2"],
     "fp16 hook": ["--fp16"],
-    "PowerSGD hook": ["--powersgd=4", "--powersgd=16"],
+    "PowerSGD hook": ["--powersgd=16"],
     "DiLoCo": ["--diloco=30"],
-    "compress_gradients": ["--bits=2", "--bits=4"],
+    "compress_gradients": ["--bits=2", "--bits=2 --bucket-mb=0.5"],
+    "overlapped Local SGD": ["--local=2"],
 }
-PAIRED = ("compress_gradients", ALONE)  # they run several times, in turns
+# Variants that compute the same as another, apart from rounding, share its tuning.
+TUNED_AS = {FREE: "", "--fp16": "", "--bits=2 --bucket-mb=0.5": "--bits=2"}
+PAIRED = (FREE, "compress_gradients", "overlapped Local SGD", ALONE)  # repeated, in turns
 LENGTHS = (1, 1.5, 2.25)  # of one machine, in multiples of the steps
-FIRST_RATE = 0.016
+FIRST_RATE = 0.004
 FAST_MBIT = 10_000
 BURST = 3100  # bytes: two packets. The default would let a whole quantized gradient pass at once.
 PORTS = count(29500)
@@ -73,7 +76,7 @@ def best_rate(loss_at: Callable[[float], float], first: float) -> float:
 
 
 class Race:
-    """Runs the programs on the hosts, unless `finished` already has the result."""
+    """Runs the script on the hosts, unless `finished` already has the result."""
 
     def __init__(self, finished: machine.FinishedRuns, made: hosts.Hosts, folder: Path, text: Path):
         self._finished = finished
@@ -83,11 +86,11 @@ class Race:
         self._steps: int = finished.settings["steps"]
 
     def tuned(self, variant: str, length: float = 1) -> dict[str, Any]:
-        """Return the run of the plain loop with the best learning rate, on a fast link."""
+        """Return the run with the best learning rate, on a fast link."""
         steps = round(length * self._steps / batches_in_step(variant))
 
         def run(rate: float) -> dict[str, Any]:
-            return self._train("tune", PROGRAMS[0], variant, steps, rate)
+            return self._train("tune", TUNED_AS.get(variant, variant), steps, rate)
 
         return run(best_rate(lambda rate: run(rate)["loss"], FIRST_RATE))
 
@@ -95,7 +98,7 @@ class Race:
         """Return the steps that one machine needs for `loss`, in multiples of `--steps`."""
         return length_for(loss, {length: self.tuned(ALONE, length)["loss"] for length in LENGTHS})
 
-    def timed(self, program: str, variant: str, repeat: int = 0) -> dict[str, Any]:
+    def timed(self, variant: str, repeat: int = 0) -> dict[str, Any]:
         """Train on the slow link for the steps that the target should need."""
         target = self.worth(self.tuned("")["loss"]) or 1
         if variant == ALONE:
@@ -104,7 +107,7 @@ class Race:
         else:
             tuned = self.tuned(variant)
             steps = tuned["steps"] * target / (self.worth(tuned["loss"]) or 1)
-        return self._train("race", program, variant, round(steps), tuned["rate"], repeat)
+        return self._train("race", variant, round(steps), tuned["rate"], repeat)
 
     def progress(self, run: dict[str, Any]) -> float:
         """Return the steps that one machine needs for a run's loss, per second of that run."""
@@ -112,23 +115,24 @@ class Race:
             return run["steps"] / run["seconds"]
         return (self.worth(run["loss"]) or math.nan) * self._steps / run["seconds"]
 
-    def profile(self, program: str) -> dict[str, Any]:
+    def profile(self) -> dict[str, Any]:
         def measure() -> dict[str, Any]:
             command = "-m", "decentral", "profile", "--out=profile.json", f"--steps={self._steps}"
-            print(self._torchrun(2, *command, *self._script(program, self._steps, FIRST_RATE)))
+            print(self._torchrun(2, *command, *self._script(self._steps, FIRST_RATE)))
             return {"profile": json.loads((self._folder / "profile.json").read_text())}
 
-        return self._result({"part": "profile", "program": program}, measure)["profile"]
+        return self._result({"part": "profile"}, measure)["profile"]
 
     def _train(
-        self, part: str, program: str, variant: str, steps: int, rate: float, repeat: int = 0
+        self, part: str, variant: str, steps: int, rate: float, repeat: int = 0
     ) -> dict[str, Any]:
         def measure() -> dict[str, Any]:
-            machines, option = (1, []) if variant == ALONE else (2, variant.split())
-            printed = self._torchrun(machines, *self._script(program, steps, rate), *option)
+            machines = 1 if variant == ALONE else 2
+            option = [] if variant in (ALONE, FREE) else variant.split()
+            printed = self._torchrun(machines, *self._script(steps, rate), *option)
             return json.loads(printed.splitlines()[-1])
 
-        key = {"part": part, "program": program, "variant": variant, "repeat": repeat}
+        key = {"part": part, "variant": variant, "repeat": repeat}
         settings = {"steps": steps, "rate": rate}
         # The steps of a race follow from losses, which the file rounds.
         return self._result(key | settings if part == "tune" else key, lambda: settings | measure())
@@ -137,14 +141,15 @@ class Race:
         runs = self._finished.runs
         if not any(key.items() <= run.items() for run in runs):
             slow = self._finished.settings["mbit"], BURST
-            self._hosts.set_rate(*((FAST_MBIT,) if key["part"] == "tune" else slow))
+            is_fast = key["part"] == "tune" or key.get("variant") == FREE
+            self._hosts.set_rate(*((FAST_MBIT,) if is_fast else slow))
             self._finished.add(key | measure())
             print(runs[-1], flush=True)
         return next(run for run in runs if key.items() <= run.items())
 
-    def _script(self, program: str, steps: int, rate: float) -> list[object]:
+    def _script(self, steps: int, rate: float) -> list[object]:
         width = self._finished.settings["width"]
-        return [f"{program}.py", self._text, f"--steps={steps}", f"--lr={rate}", f"--width={width}"]
+        return ["plain_loop.py", self._text, f"--steps={steps}", f"--lr={rate}", f"--width={width}"]
 
     def _torchrun(self, machines: int, *words: object) -> str:
         """Run a command on the first hosts, each on its own core. Return the first one's output."""
@@ -172,54 +177,64 @@ def batches_in_step(variant: str) -> int:
 
 
 def fastest_variant(race: Race, method: str) -> str:
-    """Race the variants of a method in the plain loop, and return the fastest."""
+    """Race the variants of a method, and return the fastest."""
     # A variant that learns less in a step than one machine does cannot win.
     useful = [each for each in METHODS[method] if race.worth(race.tuned(each)["loss"])]
-    runs = [race.timed(PROGRAMS[0], each) for each in useful or METHODS[method]]
+    runs = [race.timed(each) for each in useful or METHODS[method]]
     return max(runs, key=race.progress)["variant"]
 
 
-def table(race: Race, program: str, methods: list[str], pairs: int) -> Table:
-    """Race one program, and return its results."""
+def table(race: Race, methods: list[str], pairs: int) -> Table:
+    """Race the methods, and return their results."""
     variants = {method: fastest_variant(race, method) for method in methods} | {ALONE: ALONE}
-    runs = {method: [race.timed(program, variant)] for method, variant in variants.items()}
+    runs = {method: [race.timed(variant)] for method, variant in variants.items()}
     for repeat in range(1, pairs):
         for method in [each for each in runs if each in PAIRED]:
-            runs[method].append(race.timed(program, variants[method], repeat))
+            runs[method].append(race.timed(variants[method], repeat))
     alone = [race.progress(run) for run in runs[ALONE]]
-    grid = Table(title=program, box=box.SIMPLE_HEAD)
-    for column in ("method", "option", "rate", "steps", "minutes", "loss", "speed-up", "in pairs"):
+    grid = Table(box=box.SIMPLE_HEAD)
+    for column in (
+        "method",
+        "option",
+        "rate",
+        "steps",
+        "set-up",
+        "seconds",
+        "loss",
+        "speed-up",
+        "in pairs",
+    ):
         grid.add_column(column, justify="left" if column in ("method", "option") else "right")
     for method, repeats in runs.items():
         beside = alone if method in PAIRED else [statistics.median(alone)]
         ratios = [race.progress(run) / one for run, one in zip(repeats, beside, strict=True)]
         grid.add_row(
             method,
-            variants[method].removeprefix(ALONE),
+            variants[method].removeprefix(method),
             f"{repeats[0]['rate']:g}",
             str(repeats[0]["steps"]),
-            f"{statistics.median(run['seconds'] for run in repeats) / 60:.2f}",
+            f"{statistics.median(run['setup_s'] for run in repeats):.1f}",
+            f"{statistics.median(run['seconds'] for run in repeats):.1f}",
             f"{repeats[0]['loss']:.3f}",
             f"{statistics.median(ratios):.2f}",
-            " ".join(f"{ratio:.2f}" for ratio in ratios) * (method == PAIRED[0]),
+            " ".join(f"{ratio:.2f}" for ratio in ratios) * (len(ratios) > 1),
         )
     return grid
 
 
 def main(
     text: Annotated[Path, typer.Option(exists=True, dir_okay=False, help="To train on.")],
-    program: Annotated[list[str] | None, typer.Option(help="Only this one.")] = None,
     method: Annotated[list[str] | None, typer.Option(help="Only this one.")] = None,
     part: Annotated[str, typer.Option(help="Stop after this part.")] = "profile",
-    rate: Annotated[float, typer.Option(min=1, help="Mbit/s of each host.")] = 200,
-    steps: Annotated[int, typer.Option(min=20, help="Of DDP on two hosts.")] = 1500,
-    width: Annotated[int, typer.Option(min=8, help="Of the model.")] = 64,
-    pairs: Annotated[int, typer.Option(min=1, help="Of one machine and compress_gradients.")] = 3,
+    rate: Annotated[float, typer.Option(min=1, help="Mbit/s of each host.")] = 80,
+    steps: Annotated[int, typer.Option(min=20, help="Of DDP on two hosts.")] = 300,
+    width: Annotated[int, typer.Option(min=8, help="Of the model.")] = 192,
+    pairs: Annotated[int, typer.Option(min=1, help="Runs of the leading methods.")] = 3,
     out: Annotated[Path | None, typer.Option(help="Keep the runs here, as JSON.")] = None,
 ) -> None:
-    """Tune the methods, race them in each program, and profile the programs."""
+    """Tune the methods, race them, and profile the script."""
     parts = ("tune", "race", "profile")
-    choices = ("program", program, PROGRAMS), ("method", method, METHODS), ("part", [part], parts)
+    choices = ("method", method, METHODS), ("part", [part], parts)
     for name, given, known in choices:
         if unknown := {*(given or ())} - {*known}:
             raise typer.BadParameter(f"--{name} is one of {', '.join(known)}; got {unknown}")
@@ -232,10 +247,10 @@ def main(
         for variant in (variant for name in methods for variant in METHODS[name]):
             worth = race.worth(race.tuned(variant)["loss"])
             print(f"worth of {variant or 'DDP'} if sending took no time: {worth}", flush=True)
-        for name in (program or PROGRAMS) if part != "tune" else ():
-            Console(width=110).print(table(race, name, methods, pairs))
-            if part == "profile":
-                print(f"advice of profile: {race.profile(name)['advice']}")
+        if part != "tune":
+            Console(width=140).print(table(race, methods, pairs))
+        if part == "profile":
+            print(f"advice of profile: {race.profile()['advice']}")
 
 
 if __name__ == "__main__":

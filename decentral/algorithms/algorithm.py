@@ -5,9 +5,12 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+import torch
+
 from decentral.algorithms.chunks import split_model
-from decentral.algorithms.quantization import Bits
+from decentral.algorithms.quantization import Bits, compile_codec, is_worth_compiling
 from decentral.algorithms.rules.adapt_then_combine import AdaptThenCombine
+from decentral.algorithms.rules.parallel import QuantizedParallel
 from decentral.algorithms.schedules import Every, Never, Schedule
 from decentral.averaging.models import Average, Exact, QuantizedGossip, QuantizedMean, WireGossip
 from decentral.network.faults import Faults
@@ -86,6 +89,22 @@ class Algorithm:
             quantizes=self.bits is not None,
             **others,
         )
+
+    def compiles_codec(self, size: int, steps: int | None = None) -> bool:
+        """Return whether `compile_codec` pays for `size` parameters, in `steps` steps if known."""
+        if steps is not None and self.bits is not None and not self.needs_topology:
+            steps //= self.schedule.period or 1
+        return self.quantized_bits is not None and is_worth_compiling(size, steps)
+
+    def compile_codec(self, device: torch.device | str) -> None:
+        """Compile the codec of `quantized_bits`. Call this while no other worker is waiting."""
+        assert self.quantized_bits is not None, "`compiles_codec` comes first"
+        compile_codec(self.quantized_bits, device, contracting=self.bits is not None)
+
+    @property
+    def quantized_bits(self) -> Bits | None:
+        """The option `bits`, whether it applies to models or to gradients."""
+        return self.rule.bits if isinstance(self.rule, QuantizedParallel) else self.bits
 
     def mixing(
         self,

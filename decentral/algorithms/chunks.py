@@ -14,17 +14,18 @@ from torch import Tensor
 from torch.nn.functional import pad
 
 from decentral.algorithms.quantization import Bits, Quantizer, round_up
-from decentral.averaging.encoded import concatenate, count_pieces
+from decentral.averaging.encoded import concatenate, count_pieces, ordered_mean
 
 # Biases and the gains of norms are a tiny part of a model, and their numbers differ widely in size.
 # They are sent in bfloat16. A longer vector is quantized, like one row of a matrix.
 MAX_VECTOR_SIZE = 2**16
 # Numbers to encode at a time. On a CPU they stay in the cache; on a GPU, kernel launches are few.
-CPU_CHUNK_SIZE = 2**19
+CPU_CHUNK_SIZE = 2**20
 GPU_CHUNK_SIZE = 2**24
 # The chunks determine the layout of a message. Messages about models are stored in checkpoints, and
 # pass between CPUs and GPUs, so this size is the same on all devices and must not change.
 MODEL_CHUNK_SIZE = 2**20
+MIN_MESSAGE_BYTES = 2**17  # below this size, the fixed cost of a message matters
 
 
 class _BFloat16(NamedTuple):
@@ -118,6 +119,13 @@ class Chunk:
         """Decode a message, uint8 [..., B], to float32 [..., M]."""
         return self.codec.decode(message.unflatten(-1, (-1, self.codec.record_bytes))).flatten(-2)
 
+    def decode_mean(self, messages: Tensor) -> Tensor:
+        """Return the `ordered_mean` of the decoded messages, uint8 [..., n, B], as [..., M]."""
+        if messages.shape[-2] != 2 or not isinstance(self.codec, Quantizer):
+            return ordered_mean(self.decode(messages))
+        records = messages.unflatten(-1, (-1, self.codec.record_bytes))
+        return self.codec.decode_mean(*records.unbind(-3)).flatten(-2)
+
 
 @lru_cache(maxsize=1024)
 def split_into_chunks(
@@ -129,6 +137,17 @@ def split_into_chunks(
     value. `is_cpu` selects smaller chunks, which fit into a CPU's cache.
     """
     return _split(shapes, bits, CPU_CHUNK_SIZE if is_cpu else GPU_CHUNK_SIZE, unbiased=True)
+
+
+@lru_cache(maxsize=1024)
+def split_into_messages(
+    shapes: tuple[tuple[int, ...], ...], bits: Bits, is_cpu: bool
+) -> list[list[Chunk]]:
+    """Return the chunks of `split_into_chunks`, grouped so that small chunks share a message."""
+    chunks = split_into_chunks(shapes, bits, is_cpu)
+    large = [[chunk] for chunk in chunks if chunk.piece_bytes(1) >= MIN_MESSAGE_BYTES]
+    small = [chunk for chunk in chunks if chunk.piece_bytes(1) < MIN_MESSAGE_BYTES]
+    return [*large, small] if small else large
 
 
 @lru_cache(maxsize=64)

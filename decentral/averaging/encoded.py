@@ -5,7 +5,7 @@ A flat tensor is encoded in `Part`s, so that only one part at a time exists in d
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial, reduce
-from itertools import accumulate, pairwise
+from itertools import accumulate, pairwise, starmap
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 import torch
@@ -55,6 +55,10 @@ class Part(Protocol):
         """Decode uint8 [..., B] to [..., M]."""
         ...
 
+    def decode_mean(self, messages: Tensor) -> Tensor:
+        """Return the `ordered_mean` of the decoded messages, uint8 [..., n, B], as [..., M]."""
+        ...
+
     def piece_bytes(self, pieces: int) -> int:
         """Return B, the size of one encoded piece."""
         ...
@@ -83,6 +87,9 @@ class Whole:
 
     def decode(self, message: Tensor) -> Tensor:
         return self._codec.decode(message, self._piece)
+
+    def decode_mean(self, messages: Tensor) -> Tensor:
+        return ordered_mean(self.decode(messages))
 
     def piece_bytes(self, pieces: int) -> int:
         return self._codec.size(self._piece)
@@ -136,6 +143,8 @@ class Encoding(NamedTuple):
 
     def means(self, received: Tensor, mean: Mean) -> Iterator[Tensor]:
         """Yield each part's mean over all workers, given the messages of the last stage."""
+        if self.pieces is None and mean is ordered_mean:  # a codec may do this in one pass
+            return (part.decode_mean(received[..., place]) for part, place in self._places())
         values = self.decode(received)
         return map(mean, values) if self.pieces is None else values
 
@@ -152,13 +161,16 @@ class Encoding(NamedTuple):
 
     def _decoders(self) -> list[Callable[[Tensor], Tensor]]:
         """Return for each part a function that decodes it from a message of all parts."""
+
+        def decode(part: Part, place: slice, message: Tensor) -> Tensor:
+            return part.decode(message[..., place])
+
+        return [partial(decode, part, place) for part, place in self._places()]
+
+    def _places(self) -> Iterator[tuple[Part, slice]]:
+        """Yield each part with the range of its bytes in a message of all parts."""
         ends = accumulate(part.piece_bytes(self.pieces or 1) for part in self.parts[:-1])
-
-        def decode(part: Part, start: int | None, stop: int | None, message: Tensor) -> Tensor:
-            return part.decode(message[..., start:stop])
-
-        places = zip(self.parts, pairwise([None, *ends, None]), strict=True)
-        return [partial(decode, part, *place) for part, place in places]
+        return zip(self.parts, starmap(slice, pairwise([None, *ends, None])), strict=True)
 
 
 def count_pieces(workers: int) -> int:

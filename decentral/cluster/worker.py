@@ -83,6 +83,8 @@ class ClusterWorker:
             model_class = ShardedModel
         self._model = model_class(experiment.task.model, experiment.dtype, device)
         self._parts = WorkerParts(experiment, number, self._model, local_rank)
+        if experiment.algorithm.compiles_codec(self._model.x.numel(), experiment.config.steps):
+            experiment.algorithm.compile_codec(device)  # no timeout applies before the rendezvous
         # A worker that rejoins by a scripted event reuses its process, but must start afresh.
         averaged = ModulePass(self._model, experiment.task).tensors
         self._initial_state = Snapshot(

@@ -1,6 +1,7 @@
-"""The hook's messages between machines, through the public functions of torch.distributed."""
+"""The hook's messages. All use DDP's group and its timeout, through public functions of torch."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -33,8 +34,7 @@ class MachineExchanges:
         self._group = group
         self._ranks = ranks
         self._number = ranks.index(dist.get_rank())
-        # gloo can reduce the tensors of a GPU, but sends and receives only in host memory.
-        self._device = torch.device("cpu") if dist.get_backend(group) == "gloo" else device
+        self._device = _message_device(group, device)
         gloo.never_preempt()
 
     def start_scatter(self, messages: Tensor, step: int) -> Pending:
@@ -70,3 +70,52 @@ class MachineExchanges:
         The returned function waits, and returns one row from each machine.
         """
         return self.start_scatter(message.expand(self.n, -1), step)
+
+
+class LocalExchanges:
+    """Sums and broadcasts among the processes of one machine, along a binomial tree.
+
+    A process group for each machine would change how torch names the script's own groups. NCCL can
+    also deadlock if two groups are in use at the same time.
+
+    Args:
+        group: The process group of DDP.
+        ranks: The global ranks of this machine's processes. The first is the root of the tree.
+        device: The device of the tensors.
+    """
+
+    def __init__(self, group: dist.ProcessGroup, ranks: Sequence[int], device: torch.device):
+        number = ranks.index(dist.get_rank())
+        self._group = group
+        self._device = _message_device(group, device)
+        # A process's parent has the same number without its lowest set bit.
+        self._parent = ranks[number & number - 1] if number else None
+        self._children = [ranks[i] for i in range(1, len(ranks)) if i & i - 1 == number]
+
+    def sum_(self, tensor: Tensor) -> None:
+        """Replace `tensor` by the machine's sum on the first process. Others get partial sums."""
+        for child in self._children:
+            received = torch.empty_like(tensor, device=self._device)
+            tensor += self._transfer(dist.irecv, received, child).to(tensor.device)
+        if self._parent is not None:
+            self._transfer(dist.isend, tensor, self._parent)
+
+    def broadcast_(self, tensor: Tensor) -> None:
+        """Copy the first process's `tensor` to the other processes."""
+        if self._parent is not None:
+            tensor.copy_(self._transfer(dist.irecv, tensor, self._parent))
+        for child in reversed(self._children):  # the largest subtree first
+            self._transfer(dist.isend, tensor, child)
+
+    def _transfer(self, operation: Callable[..., Any], tensor: Tensor, peer: int) -> Tensor:
+        """Send or receive `tensor` on the device of messages, wait, and return it there."""
+        message = tensor.to(self._device)
+        transfer = dist.P2POp(operation, message, peer, self._group, TAG)
+        for work in dist.batch_isend_irecv([transfer]):
+            work.wait()
+        return message
+
+
+def _message_device(group: dist.ProcessGroup, device: torch.device) -> torch.device:
+    """Return where `group` sends tensors of `device`. gloo sends only from host memory."""
+    return torch.device("cpu") if dist.get_backend(group) == "gloo" else device

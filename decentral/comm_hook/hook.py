@@ -1,18 +1,10 @@
-"""The communication hook of `compress_gradients`, and the checks before it is registered.
-
-For each bucket of gradients, the first process of a machine gets the exact sum of that machine. It
-averages this with the other machines (averaging/encoded.py), and broadcasts the result.
-
-The hook uses no callbacks of futures, whose order may differ between processes. It starts every
-collective itself, in an order that depends only on the buckets, as NCCL requires.
-"""
+"""The communication hook of `compress_gradients`, and the checks before it is registered."""
 
 import hashlib
 import logging
 import os
 import weakref
-from collections.abc import Iterator
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -20,14 +12,18 @@ from torch import Tensor, nn
 from torch.futures import Future
 from torch.nn.parallel import DistributedDataParallel
 
-from decentral.algorithms.chunks import split_into_chunks
-from decentral.algorithms.quantization import BITS, Bits
-from decentral.averaging.encoded import average_in_stages
+from decentral.algorithms.quantization import BITS, Bits, compile_codec, is_worth_compiling
+from decentral.averaging.encoded import count_pieces
 from decentral.comm_hook.exchanges import MachineExchanges
+from decentral.comm_hook.reducer import Reducer
+from decentral.comm_hook.script_checks import warn_of_pruning
 from decentral.errors import UserError
+from decentral.network.agreement import without_timeout
 from decentral.network.machines import machine_name
 
 log = logging.getLogger(__name__)
+
+_HOOKED = weakref.WeakKeyDictionary[DistributedDataParallel, "GradientCompression"]()
 
 
 class GradientCompression:
@@ -41,7 +37,6 @@ class GradientCompression:
     def __init__(self, bits: Bits, machine: int | str | None):
         self.bits: Bits = bits
         self._machine = machine
-        self._registered: weakref.WeakSet[DistributedDataParallel] = weakref.WeakSet()
         self._exchanges: list[MachineExchanges] = []
 
     @property
@@ -67,12 +62,12 @@ class GradientCompression:
                 raise UserError(_why_no_ddp(model))
             log.warning("This script runs as a single process, so no gradients are quantized.")
         for ddp in ddp_modules:
-            if ddp not in self._registered:  # a Trainer may train again with the same DDP
+            if _HOOKED.get(ddp) is not self:  # a Trainer may train again with the same DDP
                 self._register(ddp)
 
     def _register(self, ddp: DistributedDataParallel) -> None:
         """Register the hook with one DDP module, and verify that all processes agree on `bits`."""
-        reducer = _Reducer(self.bits)
+        reducer = Reducer(ddp, self.bits)
         error = None
         try:
             self.check_bits()
@@ -87,126 +82,31 @@ class GradientCompression:
         if error is not None:
             raise error
         _check_same_bits(bits)
-        exchanges = reducer.connect(ddp, labels)
-        self._registered.add(ddp)
-        self._exchanges += [] if exchanges is None else [exchanges]
+        machines = [
+            [rank for rank in labels if labels[rank] == each]
+            for each in dict.fromkeys(labels.values())
+        ]
+        reducer.connect(ddp, machines)
+        _HOOKED[ddp] = self
+        if dist.get_rank() == machines[0][0]:
+            _log_machines(machines, self.bits, is_detected=self._machine is None)
+        if reducer.exchanges is not None:
+            self._exchanges.append(reducer.exchanges)
+            warn_of_pruning(ddp.module)
+        size = sum(p.numel() for p in ddp.parameters() if p.requires_grad)
+        if len(machines) > 1 and is_worth_compiling(size):
+            with without_timeout(ddp.process_group, ddp.device):
+                if reducer.exchanges is not None:
+                    compile_codec(self.bits, ddp.device, pairs=count_pieces(len(machines)) == 1)
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle only the settings: Lightning may send its callbacks to new processes."""
         return GradientCompression, (self.bits, self._machine)
 
 
-class _Bucket(NamedTuple):
-    """A DDP bucket that is being averaged. `means` has an `average_in_stages` for each chunk."""
-
-    buffer: Tensor
-    means: list[Iterator[None]]
-    future: Future[Tensor]
-
-
-class _Reducer:
-    """Averages the buckets of one DDP."""
-
-    def __init__(self, bits: Bits):
-        self._bits: Bits = bits
-        self._group: dist.ProcessGroup | None = None
-        self._local_group: dist.ProcessGroup | None = None  # if the machine has several processes
-        self._exchanges: MachineExchanges | None = None  # on the first process of a machine
-        self._leader = 0  # the global rank of that process
-        self._machines = 1
-        self._buckets: list[_Bucket] = []
-
-    def connect(
-        self, ddp: DistributedDataParallel, labels: dict[int, int]
-    ) -> MachineExchanges | None:
-        """Set up communication within and between machines. `labels` maps rank to machine.
-
-        Returns:
-            On each machine's first process, the object that sends to other machines. None on the
-            other processes, and if there is only one machine.
-        """
-        machines: dict[int, list[int]] = {}
-        for rank, label in labels.items():
-            machines.setdefault(label, []).append(rank)
-        local = machines[labels[dist.get_rank()]]
-        group: Any = ddp.process_group
-        self._group = group
-        self._leader = local[0]
-        self._machines = len(machines)
-        if len(machines) == 1:
-            if dist.get_rank() == self._leader:
-                log.warning(
-                    "All processes run on one machine, so gradients are averaged exactly. To"
-                    " quantize them between these processes, pass machine=rank to"
-                    " compress_gradients."
-                )
-            return None
-        if len(machines) < len(labels):
-            # A process that is alone opens a group too: torch names groups by their count.
-            backend = dist.get_backend(self._group)
-            opened: Any = dist.new_group(local, backend=backend, use_local_synchronization=True)
-            self._local_group = opened if len(local) > 1 else None
-        if dist.get_rank() == self._leader:
-            leaders = [ranks[0] for ranks in machines.values()]
-            self._exchanges = MachineExchanges(group, leaders, ddp.device)
-        return self._exchanges
-
-    def reduce(self, bucket: dist.GradBucket) -> Future[Tensor]:
-        """Start averaging a DDP gradient bucket, and return a future for the mean.
-
-        The call for the last bucket of a backward pass also finishes all pending averages.
-        """
-        assert self._group is not None, "compress_gradients has raised an error"
-        buffer = bucket.buffer()
-        if bucket.index() == 0:
-            self._buckets.clear()  # of a backward pass that has ended with an error
-        future: Future[Tensor] = Future(devices=[] if buffer.is_cpu else [buffer.device])
-        if self._machines == 1 or buffer.is_sparse:
-            work: Any = dist.all_reduce(
-                buffer.div_(self._group.size()), group=self._group, async_op=True
-            )
-            future = work.get_future().then(lambda done: done.value()[0])
-        else:
-            self._buckets.append(_Bucket(buffer, self._start(bucket), future))
-            # The second stage of a bucket follows one bucket later, when its pieces have arrived.
-            if len(self._buckets) > 1:
-                _advance(self._buckets[-2].means)
-        if bucket.is_last():
-            self._finish()
-        return future
-
-    def _start(self, bucket: dist.GradBucket) -> list[Iterator[None]]:
-        """Sum a gradient bucket within the machine, and start averaging it between machines.
-
-        Returns:
-            A generator per chunk of the bucket; each `next` runs one more stage of its average.
-            The list is empty except on the machine's first process.
-        """
-        assert self._group is not None
-        buffer = bucket.buffer()
-        if self._machines < self._group.size():  # weight machines by their number of processes
-            buffer.mul_(self._machines / self._group.size())
-        if self._local_group is not None:
-            dist.reduce(buffer, self._leader, group=self._local_group)
-        if self._exchanges is None:
-            return []
-        shapes = tuple(_real_shape(parameter) for parameter in bucket.parameters())
-        chunks = split_into_chunks(shapes, self._bits, buffer.is_cpu)
-        # Chunk by chunk, so that one is on the link while the next is encoded or decoded.
-        means = [average_in_stages(buffer, [chunk], self._exchanges) for chunk in chunks]
-        _advance(means)
-        return means
-
-    def _finish(self) -> None:
-        """Complete the averages of all buckets, broadcast them locally, and resolve the futures."""
-        buckets, self._buckets = self._buckets, []
-        if buckets:
-            _advance(buckets[-1].means)
-        for buffer, means, future in buckets:
-            _advance(means)
-            if self._local_group is not None:
-                dist.broadcast(buffer, self._leader, group=self._local_group)
-            future.set_result(buffer)
+def has_hook(ddp: DistributedDataParallel) -> bool:
+    """Return whether `compress_gradients` has registered its hook with `ddp`."""
+    return ddp in _HOOKED
 
 
 def check_ddp(ddp: DistributedDataParallel) -> None:
@@ -218,18 +118,19 @@ def check_ddp(ddp: DistributedDataParallel) -> None:
         )
 
 
-def _quantized_mean(reducer: _Reducer, bucket: dist.GradBucket) -> Future[Tensor]:
+# A pickled DDP refers to this function by its name.
+@torch.compiler.disable  # a compiled training step may call `backward`
+def _quantized_mean(reducer: Reducer, bucket: dist.GradBucket) -> Future[Tensor]:
     """Average a bucket of gradients. This is the communication hook that DDP calls."""
     if not isinstance(bucket, dist.GradBucket):
         raise UserError(
             "compress_gradients requires the buckets of DistributedDataParallel, which it does not"
             ' have with optimize_ddp="python_reducer"; remove that setting of torch.compile'
         )
-    with torch.inference_mode():  # many small operations, each cheaper than under no_grad
-        return reducer.reduce(bucket)
+    return reducer.reduce(bucket)
 
 
-def _register_hook(ddp: DistributedDataParallel, reducer: _Reducer) -> None:
+def _register_hook(ddp: DistributedDataParallel, reducer: Reducer) -> None:
     """Register the quantizing hook with `ddp`. Raise UserError if it already has a hook."""
     try:
         ddp.register_comm_hook(reducer, _quantized_mean)
@@ -240,15 +141,22 @@ def _register_hook(ddp: DistributedDataParallel, reducer: _Reducer) -> None:
         ) from error
 
 
-def _advance(means: list[Iterator[None]]) -> None:
-    """Run the next stage (send, average or write back) of each quantized average in `means`."""
-    for mean in means:
-        next(mean, None)
-
-
-def _real_shape(parameter: Tensor) -> tuple[int, ...]:
-    """Return the shape of a gradient in its bucket, where a complex number is two real numbers."""
-    return (*parameter.shape, 2) if parameter.is_complex() else tuple(parameter.shape)
+def _log_machines(machines: list[list[int]], bits: Bits, is_detected: bool) -> None:
+    """Log the ranks of each machine: as a warning, which is shown by default, if `is_detected`."""
+    if len(machines) == 1:
+        log.warning(
+            "All processes run on one machine, so gradients are averaged exactly. To quantize them"
+            " between these processes, pass machine=rank to compress_gradients."
+        )
+        return
+    listed = ", ".join(map(str, machines[:4])) + ", ..." * (len(machines) > 4)
+    message = f"Sending {bits}-bit gradients between {len(machines)} machines, with ranks {listed}."
+    if is_detected and all(len(ranks) == 1 for ranks in machines):
+        message += (
+            " If several of them are containers on one host, pass the host's name as machine= to"
+            " compress_gradients, so that only one of them sends."
+        )
+    log.log(logging.WARNING if is_detected else logging.INFO, message)
 
 
 def _gather(ddp: DistributedDataParallel, *values: int) -> list[dict[int, int]]:
@@ -286,8 +194,8 @@ def _why_no_ddp(model: nn.Module) -> str:
     if any(isinstance(each, FSDPModule | FullyShardedDataParallel) for each in model.modules()):
         return (
             "compress_gradients requires DistributedDataParallel, but this model uses FSDP. Shard"
-            " it within each machine, and connect the machines with"
-            ' decentral.wrap(model, optimizer, "parallel_sgd", bits=2)'
+            ' it only within each machine, with the 1-D mesh["shard"] instead of a 2-D mesh, and'
+            ' connect the machines with decentral.wrap(model, optimizer, "parallel_sgd", bits=2)'
         )
     return (
         f"compress_gradients requires DistributedDataParallel, but got a {type(model).__name__}"

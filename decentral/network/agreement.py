@@ -6,10 +6,14 @@ process group, which works with every backend and device, and reveals which proc
 """
 
 import json
+import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from typing import Any
 
+import torch
 import torch.distributed as dist
 
 from decentral.errors import UserError
@@ -143,3 +147,28 @@ def _listed(parts: list[str], separator: str) -> str:
     """Join the first MAX_LISTED `parts`, followed by the number of omitted parts."""
     more = [f"{len(parts) - MAX_LISTED} more"] if len(parts) > MAX_LISTED else []
     return separator.join(parts[:MAX_LISTED] + more)
+
+
+@contextmanager
+def without_timeout(group: Any, device: torch.device) -> Iterator[None]:
+    """Let all processes of `group` leave the block together, however long some of them take.
+
+    Meanwhile, a thread answers the other processes, so only a dead process causes a timeout. The
+    block itself must not use `group`. `device` is a device whose tensors `group` can send.
+    """
+    has_left = threading.Event()
+
+    def answer() -> None:
+        while True:
+            busy = torch.tensor(int(not has_left.wait(timeout=0.2)), device=device)
+            dist.all_reduce(busy, group=group)
+            if not busy:
+                return
+
+    with ThreadPoolExecutor(1) as thread:
+        answering = thread.submit(answer)
+        try:
+            yield
+        finally:
+            has_left.set()
+    answering.result()

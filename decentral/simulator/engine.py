@@ -52,6 +52,9 @@ class Simulator(Engine):
         self._writing: Writing | None = None
         self._members = tuple(range(experiment.config.workers))
         self.replica = self._replicas(None)
+        if experiment.algorithm.compiles_codec(self.replica.x.numel(), experiment.config.steps):
+            with self._using_threads(self._step_threads):
+                experiment.algorithm.compile_codec(self.replica.x.device)
 
     @property
     def members(self) -> tuple[int, ...]:

@@ -25,6 +25,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
 
+from decentral.network.agreement import without_timeout
 from decentral.network.comm import consecutive_groups
 from decentral.network.peer import PeerComm
 from decentral.network.timeout import FixedTimeout
@@ -123,6 +124,10 @@ def wrap(
     checked.ddp.confine()
     trained = UserModel(model, checked.parameters, checked.replica_groups)
     chosen = checked.algorithm
+    if chosen.compiles_codec(sum(p.numel() for p in model.parameters() if p.requires_grad)):
+        # Under `launch`, this group has one worker, and the others do not wait for it yet.
+        with without_timeout(dist.group.WORLD, trained.parameters.device):
+            chosen.compile_codec(trained.parameters.device)
     moves_x_first = not chosen.rule.plain_average
     user_optimizers = UserOptimizers(optimizers, trained, checked.collectives, moves_x_first)
     common: dict[str, Any] = {

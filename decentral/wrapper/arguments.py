@@ -286,10 +286,10 @@ def _check_sharding(model: nn.Module, replica_groups: ReplicaGroups) -> None:
             sharding = [*parameter.placements]
             ranks = parameter.device_mesh.mesh.flatten().tolist()
             if not {*ranks} <= {*replica_groups.local_ranks}:
-                spans_all_ranks = len(ranks) == dist.get_world_size()
                 raise UserError(
                     f"{name} is sharded over the ranks {ranks}, which are several workers; {remedy}"
-                    + ', or if all are one worker, wrap(..., mesh=mesh["worker"])' * spans_all_ranks
+                    ', as in fully_shard(model, mesh=mesh["shard"]). wrap replaces the replication'
+                    " of hybrid sharding (HSDP)"
                 )
             if replica_groups.sizes and (
                 ranks != sorted(replica_groups.local_ranks) or sharding != [Shard(0)]

@@ -150,7 +150,7 @@ def test_messages_start_during_the_backward_pass_and_in_the_same_order_everywher
     first, *others = run_on_ranks(3, order_of_messages)
     assert others == [first, first]
     assert first[0] != first[1], "DDP has rebuilt its buckets"
-    assert first[2].index("last gradient") >= 4, "both stages of some buckets come before it"
+    assert first[2].index("last gradient") >= 3, "both stages of the first bucket come before it"
 
 
 def accumulating(rank):
@@ -265,16 +265,20 @@ def with_launcher(rank, node_ranks):
     ddp, log = DistributedDataParallel(net()), logging.getLogger("decentral.comm_hook.hook")
     with (
         mock.patch.dict("os.environ", GROUP_RANK=node_ranks[rank]),
-        mock.patch.object(log, "warning") as warning,
+        mock.patch.object(log, "handle") as handle,
     ):
         compression = decentral.compress_gradients(ddp)
     ddp(batch(0, rank)).backward()
-    return compression.bytes_sent > 0, warning.call_count
+    return compression.bytes_sent > 0, [c.args[0].getMessage() for c in handle.call_args_list]
 
 
 def test_machines_are_those_of_the_launcher_and_a_single_one_gets_a_warning():
-    assert run_on_ranks(3, with_launcher, "001") == [(True, 0), (False, 0), (True, 0)]
-    assert run_on_ranks(2, with_launcher, "00") == [(False, 1), (False, 0)]
+    found = "Sending 2-bit gradients between 2 machines, with ranks [0, 1], [2]."
+    assert run_on_ranks(3, with_launcher, "001") == [(True, [found]), (False, []), (True, [])]
+    assert "containers on one host" in run_on_ranks(2, with_launcher, "01")[0][1][0]
+    (sends, [warning]), second = run_on_ranks(2, with_launcher, "00")
+    assert (sends, second) == (False, (False, []))
+    assert "All processes run on one machine" in warning
 
 
 def with_sparse_and_complex(rank):

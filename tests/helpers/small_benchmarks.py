@@ -31,7 +31,7 @@ RESULTS = {path.stem: path for path in ROOT.glob("benchmarks/results/*/*.json")}
 SWEEPS = {"gossip_pga_digits", "heterogeneity", "wire_formats"}  # for `decentral compare`
 SMALL = {
     "churn": ["--steps", "60"],
-    "codec": ["--rows", "8", "--rounds", "1"],
+    "codec": ["--bits", "2", "--rows", "8", "--rounds", "1"],
     "driver_kills": ["--engine", "ray", "--kills", "1", "--steps", "150"],
     "gpu_rate": ["--workers", "2", "--models", "mlp", "--models", "gpt", "--rounds", "1"],
     "on_gpus": [
@@ -107,8 +107,9 @@ NEEDS_HOSTS = {
     "race_on_hosts": ["--step-ms", "2"],
     "local_steps": ["--round-trip", "10", "--steps", "1"],
     "slow_links": ["--rate", "1000", "--width", "8", "--periods", "1"],
+    "hook_cost": ["--width", "12", "--rounds", "1"],
     "two_machines": [
-        *("--program", "plain_loop", "--method", "DDP", "--pairs", "1"),
+        *("--method", "DDP", "--pairs", "1"),
         *("--rate", "5", "--width", "32", "--steps", "20"),
     ],
     "overlap": ["--rate", "1000", "--workers", "2", "--hidden", "8", "--rounds", "1"],

@@ -76,7 +76,7 @@ def other_weights(rank):
 
 
 REFUSED = {
-    sharded_over_all: "if all are one worker, wrap(..., mesh=",
+    sharded_over_all: 'as in fully_shard(model, mesh=mesh["shard"])',
     sharded_after_wrap: "0.weight was replaced after wrap",
     averaged_after_wrap: "all workers have the same gradient",
     other_weights: "the workers start from different weights",

@@ -1,4 +1,4 @@
-"""What the three programs of two_machines.py share: options, text, a small GPT and the result."""
+"""The options, the text, the GPT and the report of plain_loop.py."""
 
 import argparse
 import json
@@ -15,7 +15,7 @@ LENGTH = 64
 BATCH = 8  # of one machine
 LAYERS = 2
 HEADS = 4
-HELD_OUT = 1024  # samples
+HELD_OUT = 512  # samples
 
 
 def options() -> argparse.Namespace:
@@ -29,6 +29,8 @@ def options() -> argparse.Namespace:
     parser.add_argument("--powersgd", type=int, help="use torch's PowerSGD hook with this rank")
     parser.add_argument("--bits", type=int, help="use decentral.compress_gradients")
     parser.add_argument("--diloco", type=int, help="use DiLoCo with this period")
+    parser.add_argument("--local", type=int, help="use overlapped 2-bit Local SGD with this period")
+    parser.add_argument("--bucket-mb", type=float, help="bucket_cap_mb of DDP")
     torch.manual_seed(0)
     return parser.parse_args()
 
@@ -45,15 +47,19 @@ def add_torch_hook(model: DistributedDataParallel, options: argparse.Namespace) 
         model.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
 
 
-def diloco(options: argparse.Namespace) -> dict[str, Any]:
-    """Return the arguments of DiLoCo, with the outer settings that decentral advises."""
-    return {"algorithm": "diloco", "period": options.diloco, "lr": 0.7, "momentum": 0.5}
+def local_method(options: argparse.Namespace) -> dict[str, Any] | None:
+    """Return the arguments of `decentral.wrap`, or None if the options keep DDP."""
+    if options.diloco:  # with the outer settings that decentral advises
+        return {"algorithm": "diloco", "period": options.diloco, "lr": 0.7, "momentum": 0.5}
+    if options.local:
+        return {"algorithm": "local_sgd", "period": options.local, "bits": 2, "overlap": True}
+    return None
 
 
 def samples(text: Path) -> tuple[Tensor, Tensor]:
     """Return the shuffled training samples and the held-out samples, [samples, LENGTH] each.
 
-    All programs read the samples in this order, so that their losses can be compared.
+    All runs read the samples in this order, so that their losses can be compared.
     """
     tokens = torch.frombuffer(bytearray(text.read_bytes()), dtype=torch.uint8).long()
     rows = tokens[: len(tokens) // LENGTH * LENGTH].view(-1, LENGTH)
@@ -90,8 +96,8 @@ class GPT(nn.Module):
         )
 
 
-def report(seconds: float, loss: float) -> None:
+def report(setup_s: float, seconds: float, loss: float) -> None:
     """Print the result of a training, as the last line."""
-    print("\n" + json.dumps({"seconds": seconds, "loss": loss}), flush=True)
+    print("\n" + json.dumps({"setup_s": setup_s, "seconds": seconds, "loss": loss}), flush=True)
     if dist.is_initialized():
         dist.destroy_process_group()

@@ -24,12 +24,14 @@ scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda s: common.rate(s
 dist.barrier()
 began = time.perf_counter()
 if dist.get_world_size() > 1:
-    model = DistributedDataParallel(gpt)
+    model = DistributedDataParallel(gpt, bucket_cap_mb=options.bucket_mb)
     common.add_torch_hook(model, options)
 if options.bits:
     decentral.compress_gradients(model, bits=options.bits)
-if options.diloco:
-    optimizer = decentral.wrap(model, optimizer, **common.diloco(options))
+if method := common.local_method(options):
+    optimizer = decentral.wrap(model, optimizer, **method)
+dist.barrier()
+setup_s, began = time.perf_counter() - began, time.perf_counter()
 for _ in range(options.steps):
     optimizer.zero_grad()
     for remaining in reversed(range(options.accumulate)):
@@ -38,9 +40,9 @@ for _ in range(options.steps):
     torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
     optimizer.step()
     scheduler.step()
-if options.diloco:
+if method:
     optimizer.average()
 seconds = time.perf_counter() - began
 
 with torch.no_grad():
-    common.report(seconds, gpt(held_out).item())
+    common.report(setup_s, seconds, gpt(held_out).item())

@@ -5,7 +5,7 @@ from functools import partial
 
 from torch import Tensor
 
-from decentral.algorithms.chunks import split_into_chunks
+from decentral.algorithms.chunks import split_model
 from decentral.algorithms.quantization import Bits
 from decentral.averaging.encoded import average_in_stages, finite_mean
 from decentral.network.comm import is_finite
@@ -61,7 +61,7 @@ class QuantizedParallel(Parallel):
         replica.weigh_(gradient)
         # All workers must leave out a gradient that is not finite, whichever piece they average.
         gradient.masked_fill_(~is_finite(gradient).unsqueeze(-1), math.nan)
-        chunks = split_into_chunks(replica.shapes, self.bits, gradient.is_cpu)
+        chunks = split_model(self.bits, replica.shapes, True)  # the same on CPUs and GPUs
         for _ in average_in_stages(
             gradient, chunks, comm, replica.step, partial(finite_mean, comm)
         ):

@@ -7,9 +7,9 @@ from collections.abc import Iterator, Sequence
 import torch
 from torch import Tensor
 
-from decentral.algorithms.chunks import encoded_size, split_into_chunks
-from decentral.algorithms.quantization import BITS
-from decentral.averaging.encoded import average_in_stages
+from decentral.algorithms.chunks import encoded_size, split_into_chunks, split_into_messages
+from decentral.algorithms.quantization import BITS, compile_codec, is_worth_compiling
+from decentral.averaging.encoded import average_in_stages, count_pieces
 from decentral.errors import PeerError
 from decentral.network.comm import Pending
 from decentral.tools.plan.advice import Codec
@@ -46,12 +46,14 @@ def measure_codecs(shapes: Sequence[Shape], machines: int, device: torch.device)
     gradient = torch.empty(sum(map(math.prod, sample)), device=device)
     scale = sum(map(math.prod, shapes)) / len(gradient)
     for bits in sorted(BITS, reverse=True):
+        if is_worth_compiling(sum(map(math.prod, shapes))):
+            compile_codec(bits, device, pairs=count_pieces(machines) == 1)
         seconds = []
         for _ in range(TRIES):
             gradient.fill_(1.0)
             began = now(device)
-            for chunk in split_into_chunks(sample, bits, is_cpu):
-                for _ in average_in_stages(gradient, [chunk], _Echo(machines)):
+            for chunks in split_into_messages(sample, bits, is_cpu):
+                for _ in average_in_stages(gradient, chunks, _Echo(machines)):
                     pass
             seconds.append(now(device) - began)
         size = encoded_size(split_into_chunks(tuple(shapes), bits, is_cpu), machines)

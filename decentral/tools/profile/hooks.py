@@ -20,6 +20,7 @@ from torch.optim.optimizer import (
     register_optimizer_step_pre_hook,
 )
 
+from decentral.comm_hook.hook import has_hook
 from decentral.errors import UserError
 from decentral.wrapper.optimizer import AveragingOptimizer
 
@@ -98,6 +99,11 @@ class Hooks:
                 " with a DistributedDataParallel of its own. Put them into one module with one DDP,"
                 " or time a step on one machine and give that to `decentral plan`"
             )
+        if has_hook(ddp):
+            self._refuse(
+                "profile compares DDP with quantized gradients, but this script already calls"
+                " decentral.compress_gradients; remove that call for the measurement"
+            )
         self.ddp = ddp
         self._passes += 1
         if self._passes > MAX_PASSES:
@@ -128,7 +134,7 @@ class Hooks:
         if isinstance(optimizer, AveragingOptimizer):
             self._refuse(
                 "profile measures a script that trains with DDP, but this one averages with"
-                " decentral already; take out `wrap` or `Average` for the measurement"
+                " decentral already; remove `wrap` or `Average` for the measurement"
             )
         self._stepping.append(optimizer)
 

@@ -13,7 +13,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from decentral.comm_hook.hook import check_ddp
 from decentral.errors import UserError
-from decentral.network.agreement import gather
+from decentral.network.agreement import gather, without_timeout
 from decentral.network.comm import accumulation_dtype
 from decentral.network.machines import machine_name
 from decentral.tools.plan.advice import Codec
@@ -234,7 +234,9 @@ def _codecs(ddp: DistributedDataParallel, machines: int, device: torch.device) -
     except UserError:
         return ()
     shapes = [tuple(p.shape) for p in ddp.parameters() if p.requires_grad]
-    per_rank = _all_gather(measure_codecs(shapes, machines, device) if machines > 1 else [])
+    with without_timeout(ddp.process_group, device):  # machines may compile for unequal times
+        codecs = measure_codecs(shapes, machines, device) if machines > 1 else []
+    per_rank = _all_gather(codecs)
     return tuple(max(same_bits) for same_bits in zip(*per_rank, strict=True))
 
 
