@@ -44,6 +44,7 @@ from decentral.tasks import (
     narrowed,
 )
 from decentral.tasks.build import build_task, split_data
+from decentral.tasks.fingerprint import Fingerprint, data_fingerprint, model_fingerprint
 from decentral.tasks.own_test import select_worker_test_samples, worker_test_size
 from decentral.topology import Topology
 from decentral.training.asynchronous import AsynchronousRule
@@ -167,6 +168,11 @@ class Experiment:
         return select_worker_test_samples(
             labels, counts[1], counts[0], self.config.seed, max_samples
         )
+
+    @cached_property
+    def fingerprints(self) -> dict[str, Fingerprint]:
+        """Summaries of the task's `model` and `data`. Read this before the model is trained."""
+        return {"model": model_fingerprint(self.task), "data": data_fingerprint(self.task)}
 
     @property
     def knows_optimum(self) -> bool:

@@ -8,11 +8,13 @@ Start the script with torchrun. Each process is a worker, unless `mesh` or `over
 
 import inspect
 import logging
+import shutil
 from collections.abc import Callable, Iterator, Mapping
 from os import PathLike
 from pathlib import Path
 from typing import Any
 
+import torch.distributed as dist
 from torch import Tensor, nn
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
@@ -233,6 +235,8 @@ class Average(TrainerCallback):
             run = self._trainer._get_output_dir(self._trainer._trial)  # each trial has its own
             folder = Path(run, f"checkpoint-{state.global_step}", FOLDER)
             self._training.save(folder, self._local_objects)
+            if args.save_total_limit and self._training.has_others:
+                _remove_old_states(Path(run), args)
 
     def on_train_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **others: Any
@@ -266,6 +270,19 @@ class _AfterOthers(TrainerCallback):
         """Prepare metrics and the mean model for any log, evaluation or checkpoint due next."""
         self._average.before_log(control)
         self._average.before_use(control, may_end=True)
+
+
+def _remove_old_states(run: Path, args: TrainingArguments) -> None:
+    """Remove the workers' states of the checkpoints that the trainer has removed on rank 0.
+
+    The trainer does not look at the disks of other machines. All processes must call this.
+    """
+    checkpoints = [*run.glob("checkpoint-*")]
+    kept = [{path.name for path in checkpoints}]
+    dist.broadcast_object_list(kept, src=0)
+    for path in [] if args.should_save else checkpoints:
+        if path.name not in kept[0]:
+            shutil.rmtree(path / FOLDER, ignore_errors=True)
 
 
 def _find_trainer() -> tuple[Trainer, Path | None]:

@@ -23,6 +23,7 @@ from decentral.records.notebook import default_watcher, result_of
 from decentral.records.progress import Watcher, summary_rows, summary_title
 from decentral.records.summary import summary_of
 from decentral.released import data, programs
+from decentral.runs import task_file
 from decentral.runs.checkpoints import Checkpoints
 from decentral.runs.coordinator import Coordinator
 from decentral.runs.engine import Engine
@@ -215,6 +216,8 @@ def _execute(
     started = time.perf_counter()
     check_callbacks(callbacks)
     experiment = prepare(config)
+    if resumes and out is not None:
+        task_file.check_unchanged(out, experiment)
     warnings: list[str] = []
     notify = _recording_warnings(watcher.say, warnings)
     if experiment.task.description is not None:

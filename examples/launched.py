@@ -5,7 +5,8 @@ Three workers of two processes, on one machine without a GPU:
     pip install 'transformers[torch]>=5.0'
     decentral launch examples/launched.py:train --workers 3 --processes-per-worker 2 text=book.txt
 
-Kill one of their processes, and look what happens. On a Ray cluster, with 8 GPUs for each worker:
+Kill one of their processes, and watch what happens. The model is saved in the folder `save_to`.
+On a Ray cluster, with 8 GPUs for each worker:
 
     decentral launch examples/launched.py:train --workers 8 --gpus-per-worker 8 --address auto \\
         text=/shared/book.txt width=2048 layers=24 length=2048
@@ -13,6 +14,7 @@ Kill one of their processes, and look what happens. On a Ray cluster, with 8 GPU
 
 import torch
 from torch import Tensor
+from torch.distributed.checkpoint.state_dict import StateDictOptions, get_model_state_dict
 from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader, TensorDataset
 from transformers import LlamaConfig, LlamaForCausalLM
@@ -42,6 +44,7 @@ def train(
     batch: int = 8,
     period: int = 20,
     lr: float = 3e-3,
+    save_to: str = "llama",
 ):
     """Each process calls this. The bytes of the text are the tokens."""
     with open(text, "rb") as file:
@@ -65,3 +68,11 @@ def train(
         schedule.step()
         optimizer.zero_grad()
         worker.log(loss=loss)
+
+    optimizer.average()
+    options = StateDictOptions(full_state_dict=True, cpu_offload=True)
+    weights = get_model_state_dict(model, options=options)  # all processes send their shards
+    if worker.is_first:
+        whole = llama(width, layers, length)
+        whole.load_state_dict(weights)
+        whole.save_pretrained(save_to)

@@ -76,7 +76,7 @@ def main(
         return
     ranks.check_hosts()
     load = os.getloadavg()[0]
-    with ranks.hosts.hosts(2) as made:
+    with ranks.hosts.hosts(2, rate_mbit=100_000) as made:
         options = f"--width={width}", f"--rounds={rounds}"
         rows = ranks.on_hosts(made, "benchmarks.networks.hook_cost", *options)
     print(*rows, sep="\n")

@@ -1,17 +1,15 @@
 """One process of a worker, as a Ray actor. `ray_processes.py` starts it."""
 
 import os
-import sys
 from collections.abc import Callable
-from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, NamedTuple
 
 import ray
 import torch
 import torch.distributed as dist
-from ray import cloudpickle
 
+from decentral.cluster.shipping import DriverContext
 from decentral.config.user_code import user_traceback
 from decentral.elastic.control_channel import PATIENCE, ControlChannel
 from decentral.elastic.rendezvous import RendezvousClient
@@ -22,25 +20,6 @@ from decentral.network.tcp.sockets import use_interface_of
 START_S = 300.0  # timeout for the other processes of a worker to start
 # Fragments of the messages of errors that a lost connection causes.
 NETWORK = ("gloo/", "NCCL", "Connection reset", "Connection closed", "Broken pipe", "TCPStore")
-
-
-@dataclass(frozen=True)
-class DriverPaths:
-    """The driver's working directory and import paths, so that workers find the user's files."""
-
-    folder: str
-    import_paths: list[str]
-
-    @classmethod
-    def of_this_process(cls) -> "DriverPaths":
-        """Capture the working directory and `sys.path` of this process."""
-        return cls(os.getcwd(), [os.path.abspath(path) for path in sys.path])
-
-    def use(self) -> None:
-        """Add the driver's paths to `sys.path`, and enter its working directory if it exists."""
-        if os.path.isdir(self.folder):
-            os.chdir(self.folder)
-        sys.path += [path for path in self.import_paths if path not in sys.path]
 
 
 class Failure(NamedTuple):
@@ -57,19 +36,6 @@ class Failure(NamedTuple):
     may_be_connection_loss: bool
     is_node_specific: bool = False
     missing: str | None = None
-
-
-class Shipped:
-    """A pickled value for workers.
-
-    Workers unpickle it inside a call, so that a missing module is reported as that call's failure.
-    """
-
-    def __init__(self, value: object):
-        self._pickled = cloudpickle.dumps(value)
-
-    def unpickle(self) -> Any:
-        return cloudpickle.loads(self._pickled)
 
 
 class Place(NamedTuple):
@@ -101,16 +67,16 @@ class Process:
         place: The position of this process within the worker.
         store: The address and port of the driver's store.
         watcher: The port of the driver's `Watcher`, at the same address.
-        paths: The driver's working directory and import paths.
+        driver: The driver's paths and environment variables.
 
     Attributes:
         state: Any value that the functions called by the driver keep between calls.
     """
 
     def __init__(
-        self, number: int, place: Place, store: tuple[str, int], watcher: int, paths: DriverPaths
+        self, number: int, place: Place, store: tuple[str, int], watcher: int, driver: DriverContext
     ) -> None:
-        paths.use()
+        driver.use()
         self.number = number
         self.place = place
         self._store = store
@@ -136,7 +102,7 @@ class Process:
         except Exception as error:
             traceback = user_traceback(error)
             lost = self.place.processes > 1 and any(word in str(error) for word in NETWORK)
-            return Failure(f"failed: {traceback}", lost, missing=_missing_module(error))
+            return Failure(f"failed: {traceback}", lost, missing=missing_module(error))
 
     def connect(self) -> tuple[ControlChannel, RendezvousClient]:
         """Connect to the driver and to the worker's other processes, unless already connected.
@@ -176,7 +142,7 @@ class Process:
         return channel, self._rendezvous
 
 
-def _missing_module(error: BaseException | None) -> str | None:
+def missing_module(error: BaseException | None) -> str | None:
     """Return the name of the module whose failed import led to `error`, or None."""
     while error is not None and not isinstance(error, ModuleNotFoundError):
         error = error.__context__

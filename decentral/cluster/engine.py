@@ -7,6 +7,7 @@ the remaining workers finish the segments together.
     worker_group.py    monitors the workers and replaces failed workers
     ray_processes.py   starts and stops their processes
     actor.py           one process, as a Ray actor
+    shipping.py        gives that process the driver's paths, variables and script
     worker.py          the worker in that process: trains, and joins a rendezvous after a failure
     poison_samples.py  finds samples that kill every process that reads them
 """
@@ -16,7 +17,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import ray
@@ -24,20 +25,22 @@ from ray.exceptions import RayActorError, RayError
 from torch import Tensor
 
 from decentral.cluster import placement
-from decentral.cluster.actor import Process, Shipped
+from decentral.cluster.actor import Process, missing_module
 from decentral.cluster.poison_samples import PoisonSamples
 from decentral.cluster.ray_cluster import connect
 from decentral.cluster.ray_processes import Needs
 from decentral.cluster.room import workers_to_start
+from decentral.cluster.shipping import Shipped
 from decentral.cluster.worker import ClusterWorker
 from decentral.cluster.worker_group import WorkerGroup, WorkerHandle, needs_of
 from decentral.config.schema import Config
-from decentral.errors import UserError, WorkerError
+from decentral.errors import NodeError, UserError, WorkerError
 from decentral.experiment import Experiment, build
 from decentral.network.wall_clock import REAL_TIME, WallClock
 from decentral.records.storage import Storage, StorageError, Written
 from decentral.runs.engine import Engine
 from decentral.runs.state_files import all_written
+from decentral.tasks.fingerprint import CAUSES, Fingerprint, differences
 from decentral.topology import Topology
 from decentral.training.segment import Batches, Report, Segment, joined, of_worker
 
@@ -46,7 +49,15 @@ log = logging.getLogger(__name__)
 OVERDUE_S = 30.0  # minimum time that a worker gets to answer after the first worker has answered
 # Evaluating or loading a checkpoint may take this multiple of ray.timeout_s: an hour by default.
 LONG_CALL_FACTOR = 12
-Parts = tuple[Config, Topology | None]  # the inputs from which a worker is built
+
+
+class Parts(NamedTuple):
+    """The inputs from which a worker is built, and what the driver has found out about the task."""
+
+    config: Config
+    topology: Topology | None
+    fingerprints: dict[str, Fingerprint]
+    has_accuracy: bool
 
 
 class RayEngine(Engine):
@@ -487,11 +498,13 @@ def _needs_of(experiment: Experiment) -> Needs:
 
 
 def _parts_of(experiment: Experiment) -> Parts:
-    """Return the config and the topology to send to the workers."""
+    """Return what the workers need to build `experiment` again."""
     config = experiment.config
     # Workers simulate no clock, and their nodes may not have the file that describes the cluster.
     network = config.network.model_copy(update={"file": None})
-    return config.model_copy(update={"network": network}), experiment.topology
+    config = config.model_copy(update={"network": network})
+    has_accuracy = experiment.task.accuracy is not None
+    return Parts(config, experiment.topology, experiment.fingerprints, has_accuracy)
 
 
 # Functions that run in a worker's process.
@@ -505,17 +518,40 @@ def report_node(process: Process) -> None:
 def join(process: Process, parts: Shipped, number: int, is_late: bool) -> None:
     """Build the `ClusterWorker` with id `number`, and store it in `process.state`.
 
-    `parts` holds the pickled config and topology. `is_late` means that the run is in progress. The
+    `parts` holds the pickled `Parts`. `is_late` means that the run is in progress. The
     worker then also runs a warm-up step, so that its peers need not wait for it later.
     """
     _, rendezvous = process.connect()
     process.number = number
     place = process.place
-    experiment = build(*parts.unpickle(), check=False)
+    experiment = build_again(parts.unpickle())
     local_rank = (place.process, place.processes)
     process.state = ClusterWorker(experiment, number, rendezvous, process.device, local_rank)
     if is_late:
         process.state.prepare()
+
+
+def build_again(parts: Parts) -> Experiment:
+    """Build the driver's experiment. Raise NodeError if that fails or gives another task."""
+    try:
+        experiment = build(parts.config, parts.topology, check=False)
+    except UserError as error:
+        if missing_module(error) is not None:
+            raise
+        raise NodeError(
+            f"cannot build the task, although the driver can: {error}. Check that this node has the"
+            " files, and name the environment variables that the task reads: ray.env=[NAME]"
+        ) from None
+    for kind, expected in parts.fingerprints.items():
+        if (names := differences(expected, experiment.fingerprints[kind])) is None:
+            continue
+        message = f"has built another task than the driver. They differ in {names}. {CAUSES}"
+        if kind == "model" or experiment.task.shards is None:
+            raise NodeError(message)
+        log.warning("This worker %s.", message)  # with shards, a node may have only its own data
+    if not parts.has_accuracy:
+        experiment.task.accuracy = None
+    return experiment
 
 
 def call_worker(process: Process, method: str, *arguments: Any) -> Any:

@@ -70,8 +70,12 @@ def connect(
         An `ExitStack`. Close it to leave the cluster, or to shut down the local cluster.
 
     Raises:
-        UserError: If the cluster cannot be joined.
+        UserError: If the cluster cannot be joined, or a variable of `ray.env` is not set.
     """
+    if missing := [name for name in config.env or () if name not in os.environ]:
+        raise UserError(f"{missing[0]} is not set; export it before this command", "ray.env")
+    if config.env:
+        notify(f"workers get the environment variables {', '.join(config.env)}")
     with ExitStack() as cluster, _keeping_signal_handlers():
         if ray.is_initialized():
             pass

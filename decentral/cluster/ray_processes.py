@@ -22,8 +22,9 @@ from ray.util.placement_group import (
 )
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
-from decentral.cluster.actor import DriverPaths, Place, Process
+from decentral.cluster.actor import Place, Process
 from decentral.cluster.ray_cluster import CHECK_S, ClusterHead
+from decentral.cluster.shipping import DriverContext
 from decentral.network.tcp.keepalive import Watcher
 from decentral.network.tcp.sockets import open_store
 
@@ -45,6 +46,7 @@ class Needs:
         on_failure: The response to a worker failure: "replace", "shrink" or "stop".
         min_workers: The run stops when fewer workers are left.
         resources: Custom Ray resources per process.
+        variables: The names of the environment variables that workers get from the driver.
     """
 
     workers: int
@@ -55,6 +57,7 @@ class Needs:
     on_failure: str = "replace"
     min_workers: int = 1
     resources: Mapping[str, float] = field(default_factory=dict)
+    variables: Sequence[str] = ()
 
 
 class ProcessDied(Exception):
@@ -73,7 +76,7 @@ class RayProcesses:
         self._needs = needs
         self._stays = stays
         self._head = ClusterHead()
-        self._paths = DriverPaths.of_this_process()
+        self._driver = DriverContext.of_this_process(needs.variables)
         # The placement group of each worker. A replacement reuses it.
         self._places: dict[int, PlacementGroup] = {}
 
@@ -202,7 +205,7 @@ class RayProcesses:
                 max_restarts=0,
                 scheduling_strategy=strategy,
             )
-            .remote(worker, place, self._store_at, self._watcher.port, self._paths)
+            .remote(worker, place, self._store_at, self._watcher.port, self._driver)
         )
 
     def rename(self, names: Mapping[int, int]) -> None:

@@ -50,6 +50,7 @@ def needs_of(config: Config) -> Needs:
         policy,
         config.min_workers or 1,
         {name: need / ray.processes_per_worker for name, need in (ray.resources or {}).items()},
+        ray.env or (),
     )
 
 
@@ -470,7 +471,10 @@ class WorkerGroup:
         self._has_begun = True
         for handle in (self.workers[worker] for worker in result.new if worker in self.workers):
             handle.joined_at = self._clock.now()
-        if failed is not None or result.failures:
+        # Workers disconnect to admit a new worker or to stop, and a slower peer sees a failure.
+        is_joining = any(h.is_waiting and not h.has_state for h in self.workers.values())
+        is_planned = bool(result.new) or is_joining or self.server.stops
+        if failed is not None or (result.failures and not is_planned):
             failed = failed or FailedWorkers(since=result.since)
             self._failed = None
             missed = [

@@ -1,5 +1,6 @@
 """Commands that train (run, launch, compare), and watch, which shows their progress."""
 
+import sys
 from datetime import datetime
 from functools import partial
 from pathlib import Path
@@ -126,6 +127,10 @@ def launch(
             " May be repeated."
         ),
     ] = [],
+    env: Annotated[
+        list[str],
+        Option(help="Name of an environment variable to pass to the workers. May be repeated."),
+    ] = [],
     sizes: Annotated[
         list[str],
         Option(
@@ -211,6 +216,9 @@ def launch(
         raise UserError("name a function, for example: decentral launch train.py:train --workers 2")
     if "workers" not in given:
         raise UserError("is required; give the number of workers", "--workers")
+    # The script may parse its command line, which must not have the options of this command.
+    context.call_on_close(partial(setattr, sys, "argv", sys.argv))
+    sys.argv = [name.rpartition(":")[0]]
     function = find_function(name, "FILE.py:FUNCTION")
     arguments |= parse_overrides(changes)
     default_folder = Path("runs") / f"{function.__name__}-{datetime.now():%Y%m%d-%H%M%S}"

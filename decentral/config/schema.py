@@ -339,6 +339,8 @@ class RayConfig(Keys):
     """GPUs per worker; with 0.25, four workers share one GPU."""
     resources: dict[str, Positive] | None = None
     """Custom Ray resources that each worker requires, such as `{a100: 1}`, to select machines."""
+    env: list[str] | None = None
+    """Names of environment variables that workers get from this process, such as `[HF_TOKEN]`."""
     processes_per_worker: PositiveInt = 1
     """The number of processes that shard each worker's model with FSDP. On GPUs, each process has
     its own GPU."""
@@ -487,6 +489,15 @@ def _check_workers(config: Config) -> None:
             f"must be at most workers, which is {config.workers}; got {config.min_workers}",
             "min_workers",
         )
+    for name in ray.env or ():
+        if not name.isidentifier():
+            raise UserError(
+                "takes only names, so that no value is stored with the run; export the variable"
+                f" {name.partition('=')[0]}, and list its name",
+                "ray.env",
+            )
+        if name == "CUDA_VISIBLE_DEVICES":
+            raise UserError(f"Ray sets {name} for each worker; remove it", "ray.env")
     if ray.sizes is not None and len(ray.sizes) != config.workers:
         raise UserError(
             f"must have a number for each of the {config.workers} workers; got {ray.sizes}",

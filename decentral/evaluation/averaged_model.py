@@ -15,6 +15,7 @@ from decentral.errors import UserError, first_line
 from decentral.experiment import Experiment
 from decentral.records.run_directory import TRAIN_LOSS
 from decentral.tasks import Data, Task, fetch, length
+from decentral.tasks.collation import Collated
 from decentral.tasks.generators import seed_generators
 from decentral.training.asynchronous import AsynchronousReplica
 from decentral.training.flat_model import FlatModel
@@ -24,6 +25,7 @@ from decentral.training.weighting import start_weighted_mean
 log = logging.getLogger(__name__)
 
 BATCH = 512  # lower limit of the batch size in an evaluation
+COLLATED_BATCH = 16  # for dicts and collators, which usually feed large pretrained models
 # The maximum number of batches, and the batch size, for recomputing BatchNorm's statistics.
 RECALIBRATION = (8, 256)
 _STREAM = int.from_bytes(b"recalibr", "little")
@@ -128,6 +130,8 @@ def means(
     capacity = PASS_BYTES // model.sample_bytes if model.sample_bytes else 0
     pass_size = min(MAX_PASS_SIZE, max(BATCH, capacity))
     size = max(BATCH, pass_size // models)
+    if is_small := isinstance(data, Collated):
+        size, pass_size = COLLATED_BATCH, 1  # one model at a time
     all_rows = torch.arange(len(x), device=x.device)
     # sums[0] accumulates the weighted values, and sums[1] their weights.
     sums = torch.zeros(2, len(names), len(x), dtype=torch.float64, device=x.device)
@@ -135,6 +139,8 @@ def means(
     try:
         for number, indices in enumerate(samples.split(size, dim=-1)):
             is_shared, count = indices.dim() == 1, indices.shape[-1]
+            if is_small:
+                seed_generators(number, model.device)  # a collator may mask tokens at random
             batch = model.cast(fetch(data, indices)) if is_shared else ()
             seed_generators(number, model.device)  # a loss may draw random numbers
             for rows in all_rows.split(max(1, pass_size // count)):

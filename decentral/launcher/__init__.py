@@ -38,6 +38,7 @@ def launch(
     gpus_per_worker: float = 0,
     cpus_per_worker: float | None = None,
     resources: Mapping[str, float] | None = None,
+    env: Sequence[str] = (),
     sizes: Sequence[int] = (),
     address: str | None = None,
     on_worker_failure: Literal["replace", "shrink", "stop"] = "replace",
@@ -67,6 +68,7 @@ def launch(
         cpus_per_worker: The number of CPUs that Ray reserves per worker; by default one per
             process.
         resources: Custom Ray resources that each worker needs, such as `{"a100": 1}`.
+        env: The names of environment variables that workers get from this process.
         sizes: For each worker, a multiplier of its processes, GPUs and CPUs. With `(1, 2)`, the
             second of two workers is twice as large.
         address: The address of a Ray cluster, or `"auto"`. By default a cluster is started on this
@@ -98,6 +100,7 @@ def launch(
         "gpus_per_worker": gpus_per_worker,
         "cpus_per_worker": processes if cpus_per_worker is None else cpus_per_worker,
         "resources": resources and dict(resources),
+        "env": ([*env] if isinstance(env, tuple) else env) or None,
         "sizes": [*sizes] or None,
         "address": address,
         "on_worker_failure": on_worker_failure,

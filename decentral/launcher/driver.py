@@ -6,12 +6,12 @@ from typing import Any
 
 import ray
 
-from decentral.cluster.actor import Shipped
 from decentral.cluster.fork_server import LAUNCHED
 from decentral.cluster.ray_cluster import connect
 from decentral.cluster.room import workers_to_start
+from decentral.cluster.shipping import Shipped
 from decentral.cluster.worker_group import WorkerGroup, WorkerHandle, needs_of
-from decentral.launcher.process import train
+from decentral.launcher.process import ProcessSettings, train
 from decentral.launcher.records import Records
 from decentral.launcher.request import Request, naming_arguments
 from decentral.records.progress import Watcher
@@ -39,7 +39,7 @@ class Driver:
                 expected = workers_to_start(config)
             saves = config.checkpoint.every is not None
             remedy = "continue from the last checkpoint with resume" if saves else ""
-            shipped = ray.put(Shipped((self._function, self._request)))
+            shipped = ray.put(Shipped((self._function, self._request, ProcessSettings.current())))
 
             def begin(handle: WorkerHandle) -> None:
                 handle.is_last = True

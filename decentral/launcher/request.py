@@ -29,6 +29,7 @@ ARGUMENTS = {  # config key -> argument of `launch`
     "ray.gpus_per_worker": "gpus_per_worker",
     "ray.cpus_per_worker": "cpus_per_worker",
     "ray.resources": "resources",
+    "ray.env": "env",
     "checkpoint.every": "save_every",
     "record.every": "record_every",
     "loggers": "loggers",

@@ -44,6 +44,15 @@ class Worker:
         self._sent = 0  # bytes, by all processes of this worker
         self._is_over = False  # whether the loop has ended
 
+    @property
+    def is_first(self) -> bool:
+        """Whether this is process 0 of the first worker that is present, which should save files.
+
+        Unlike `number == 0`, this holds for one process even if worker 0 has failed.
+        """
+        peers = self._launched.peers
+        return self.process == 0 and (peers.replica_groups if peers else self).number == 0
+
     def steps(
         self,
         data: Source,

@@ -1,6 +1,7 @@
 """Send the records of a run to its directory and its loggers. Used by `run` and `launch`."""
 
 import json
+import os
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -10,6 +11,8 @@ from decentral.config.schema import Config
 from decentral.errors import RunError
 from decentral.records.loggers import Loggers, build
 from decentral.records.run_directory import Record, RunDirectory, open_file
+
+MIN_SECRET_LENGTH = 8  # a shorter value, such as "1", occurs in messages by chance
 
 
 class RecordWriter:
@@ -28,6 +31,7 @@ class RecordWriter:
         self._failures: list[Any] = []  # from before the run was resumed
         self._lost = 0  # workers lost before the run was resumed
         self._path = path
+        self._variables: list[str] = []  # the names of those that workers get
         self._notify = notify
         self._loggers = Loggers({}, notify)
 
@@ -40,6 +44,7 @@ class RecordWriter:
 
         `details` are the `shards`, `labels` and `files` arguments of `RunDirectory.start`.
         """
+        self._variables = config.ray.env or []
         if self.directory is not None:
             self._failures = _failures_until(self.directory.path, step)
             self.records += self.directory.start(config, step, *details)
@@ -67,7 +72,18 @@ class RecordWriter:
         summary = {**summary, "failures": [*self._failures, *summary["failures"]]}
         # Do not mask the error that ended the run, which the caller raises.
         with suppress(*[RunError] if "error" in summary else []):
-            self.directory.finish(summary)
+            self.directory.finish(self._without_secrets(summary))
+
+    def _without_secrets(self, value: Any) -> Any:
+        """Replace the values of `ray.env` by their names, in case an error has quoted them."""
+        if isinstance(value, Mapping):
+            return {key: self._without_secrets(each) for key, each in value.items()}
+        if isinstance(value, list):
+            return [self._without_secrets(each) for each in value]
+        for name in self._variables if isinstance(value, str) else ():
+            if len(secret := os.environ.get(name, "")) >= MIN_SECRET_LENGTH:
+                value = value.replace(secret, f"${name}")
+        return value
 
 
 def _failures_until(path: Path, step: int) -> list[Any]:

@@ -13,6 +13,7 @@ from decentral.experiment import Experiment
 from decentral.records import data_files, run_directory
 from decentral.records.run_directory import Record
 from decentral.records.writer import RecordWriter
+from decentral.runs import task_file
 from decentral.runs.checkpoints import Checkpoints
 from decentral.runs.coordinator import Coordinator
 from decentral.runs.engine import Engine
@@ -102,6 +103,7 @@ class WrittenOutput(Output):
             self._files,
         )
         self.worker_rows += run_directory.read_workers(self._directory.path)
+        self._task = task_file.content(experiment)
 
     def add_initial(self, coordinator: Coordinator) -> None:
         """Write the metrics of step 0, before any training, to the run directory."""
@@ -110,6 +112,10 @@ class WrittenOutput(Output):
     def save_checkpoint(self, coordinator: Coordinator, engine: Engine) -> None:
         """Start writing a checkpoint of the current step in the background."""
         self._untrack_written_files()
+        if self._task is not None:
+            with suppress(OSError):  # writing the checkpoint will report the disk error
+                run_directory.write_atomically(self._directory.path / task_file.NAME, self._task)
+                self._task = None
         self._checkpoints.begin(coordinator, engine)
 
     def _untrack_written_files(self) -> None:

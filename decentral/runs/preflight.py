@@ -17,6 +17,7 @@ from decentral.experiment import DTYPES, Experiment, build
 from decentral.network.comm import accumulation_dtype
 from decentral.tasks import fetch, length
 from decentral.tasks.generators import forked_generators
+from decentral.tasks.task import NoAccuracy, first_sample, top1
 from decentral.training.flat_model import FlatModel
 from decentral.training.module_copies import copy_module
 from decentral.training.module_gradient import ModuleGradient
@@ -45,7 +46,7 @@ def _check_memory(experiment: Experiment) -> None:
     task = experiment.task
     replicas = config.workers if config.engine == "sim" else 1
     parameters = sum(p.numel() for p in task.model.parameters())
-    sample = sum(torch.as_tensor(part).nbytes for part in task.train[0])
+    sample = sum(torch.as_tensor(part).nbytes for part in first_sample(task.train))
     itemsize = DTYPES[config.dtype].itemsize
     needs = {
         "workers": replicas * 2 * parameters * itemsize,
@@ -111,7 +112,10 @@ def _tracking_gradients(module: torch.nn.Module) -> Iterator[list[str]]:
 
 
 def _try_metrics(experiment: Experiment, model: FlatModel) -> None:
-    """Raise UserError if one of the task's metrics fails on a batch of samples."""
+    """Raise UserError if one of the task's metrics fails on a batch of samples.
+
+    If the default accuracy is not defined for the model's output, remove it from the task.
+    """
     task = experiment.task
     name = experiment.config.task.name
     if task.test is None:
@@ -122,10 +126,17 @@ def _try_metrics(experiment: Experiment, model: FlatModel) -> None:
     batch = model.cast(batch)
     model.module.eval()
     for metric in task.all_metrics:
+        is_default = metric == "accuracy" and task.accuracy is top1
         try:
             with torch.no_grad():
+                if is_default:
+                    task.evaluate(model.module, batch, ["loss", metric])
+                    continue
                 value = task.compute(model.module, batch, [metric])[0]
         except Exception as error:
+            if is_default and isinstance(error, NoAccuracy):
+                task.accuracy = None
+                continue
             raise UserError(
                 f"the metric {metric} of {name} fails: {error_with_line(error)}", "task.name"
             ) from error

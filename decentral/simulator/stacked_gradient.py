@@ -24,7 +24,7 @@ from decentral.simulator.stacking_check import Obstacle, Watch, find_obstacle, o
 from decentral.simulator.worker_modules import WorkerModules
 from decentral.tasks import FullSampler, Sampler, Task, fetch, read
 from decentral.tasks.generators import seed_torch
-from decentral.tasks.task import in_memory, least_target, targets
+from decentral.tasks.task import in_memory, is_collated, least_target, targets
 from decentral.training.flat_model import FlatModel, Tensors, copy_tensors
 from decentral.training.gradients import average_and_clip, gradient_variance
 from decentral.training.measurements import squared_norm
@@ -116,6 +116,10 @@ class StackedGradient:
         def chunk() -> int:
             return workers_at_once(model, n, records) if autocast is None else 1
 
+        self._is_collated = is_collated(task.train)
+        if model.takes_vmap is None and self._is_collated:
+            # Without a trial pass, assume that the model has state.
+            self._use_modules(Obstacle("`collate` may give their batches different shapes", True))
         if model.takes_vmap is None:
             first = tuple(tensor[:2] for tensor in self._samples(self._batch(0)))
             model.takes_vmap = True
@@ -283,14 +287,15 @@ class StackedGradient:
             mode: Whether to "set" or "add" the gradients to `self.value`. "none" skips them.
             rows: The indices of the workers to compute, or None for all workers.
         """
-        if self._sizes is None:
+        if self._sizes is None and not self._is_collated:
             return self._pass_of_one_size(micro, mode, rows)
         # A loss is a mean over its batch, so batches cannot be padded. Stack those of equal size.
-        rows = range(len(self._sizes)) if rows is None else rows
+        rows = range(len(self.parameters)) if rows is None else rows
         micros = [micro] * len(rows) if isinstance(micro, int) else micro
         by_size: dict[int, list[int]] = {}
         for place, row in enumerate(rows):
-            by_size.setdefault(self._sizes[row], []).append(place)
+            key = place if self._is_collated or self._sizes is None else self._sizes[row]
+            by_size.setdefault(key, []).append(place)
         losses: dict[int, Tensor] = {}
         for places in by_size.values():
             group_micros = [micros[p] for p in places]

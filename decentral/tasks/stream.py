@@ -1,7 +1,7 @@
 """Training data that workers read sequentially, because they do not fit into memory."""
 
 import itertools
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -9,6 +9,7 @@ from torch.utils.data import Dataset
 
 from decentral.counter_random import hash64
 from decentral.errors import UserError
+from decentral.tasks.collation import Collator, is_numeric
 from decentral.tasks.generators import (
     States,
     generator_states,
@@ -26,8 +27,8 @@ class Stream(Dataset[Any]):
     While a worker is absent, no other worker reads its samples.
 
     Args:
-        read: a function `read(worker, epoch)` that returns the worker's samples as tuples (input,
-            ..., target). Workers and epochs count from 0. When the samples are exhausted, the
+        read: a function `read(worker, epoch)` that returns the worker's samples, as tuples or
+            dicts. Workers and epochs count from 0. When the samples are exhausted, the
             function is called for the next epoch. It must return the same samples whenever it gets
             the same arguments, because a resumed run reads from the start and skips the samples it
             has already used. It may use the global random generators of torch, NumPy and Python,
@@ -37,7 +38,9 @@ class Stream(Dataset[Any]):
         UserError: if `read` is not callable.
     """
 
-    def __init__(self, read: Callable[[int, int], Iterable[Sequence[Any]]]):
+    collator: Collator | None = None  # set by a Task, on its own copy of the stream
+
+    def __init__(self, read: Callable[[int, int], Iterable[Any]]):
         if not callable(read):
             raise UserError(
                 "a Stream needs a function (worker, epoch) that returns samples; got"
@@ -103,12 +106,16 @@ class Stream(Dataset[Any]):
             )
 
 
-def _equal(a: Sequence[Any], b: Sequence[Any]) -> bool:
+def _equal(a: Any, b: Any) -> bool:
     """Return whether two samples are equal, treating NaN as equal to NaN."""
-    pairs = [(torch.as_tensor(x), torch.as_tensor(y)) for x, y in zip(a, b, strict=False)]
-    return len(a) == len(b) and all(
-        x.shape == y.shape and bool(((x == y) | ((x != x) & (y != y))).all()) for x, y in pairs
-    )
+    if isinstance(a, Mapping) and isinstance(b, Mapping):
+        return a.keys() == b.keys() and all(_equal(a[key], b[key]) for key in a)
+    if isinstance(a, list | tuple) and isinstance(b, list | tuple):
+        return len(a) == len(b) and all(map(_equal, a, b))
+    if not (is_numeric(a) and is_numeric(b)):
+        return not isinstance(a, str | bytes) or a == b  # other objects may not define equality
+    x, y = torch.as_tensor(a), torch.as_tensor(b)
+    return x.shape == y.shape and bool(((x == y) | ((x != x) & (y != y))).all())
 
 
 class _Reading:

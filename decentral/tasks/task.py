@@ -1,5 +1,6 @@
 """The `Task` class, and functions that read its data from tensors in memory or from a Dataset."""
 
+import copy
 import inspect
 import math
 import re
@@ -12,11 +13,13 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset, TensorDataset
 
 from decentral.errors import UserError
+from decentral.tasks.collation import TARGET_KEYS, Collated, Collator, stack
+from decentral.tasks.generators import forked_generators
 from decentral.tasks.stream import Stream
 from decentral.tasks.weights import WeightedMeans
 
 Data: TypeAlias = Dataset[Any] | tuple[Tensor, ...]
-"""A map-style Dataset of tuples, or a tuple of tensors whose first axis indexes the samples.
+"""A map-style Dataset of tuples or dicts, or a tuple of tensors with a sample in each row.
 The last element of a sample is the target, and the elements before it are the model's inputs. A
 loss that takes the model itself may interpret the elements differently."""
 
@@ -24,6 +27,21 @@ Metric: TypeAlias = Callable[..., Tensor]
 """A loss or metric that returns the mean over a batch as a scalar. Its signature is
 (output, target), where output = model(*inputs). If its first parameter is named `model`, the
 signature is (model, batch), where the batch has one tensor for each element of a sample."""
+
+
+class NoAccuracy(UserError):
+    """Top-1 accuracy is not defined for a model's output."""
+
+
+def model_loss(output: Any, target: Tensor) -> Tensor:
+    """Return the loss that the model has computed itself, as the models of transformers do."""
+    loss = output if isinstance(output, Tensor) and output.ndim == 0 else _field(output, "loss")
+    if loss is None:
+        raise UserError(
+            f"a Task without `loss` needs a model whose output has one; got {type(output).__name__}"
+            " without it. Pass a loss, or give the samples the key `labels`"
+        )
+    return loss
 
 
 @dataclass
@@ -35,17 +53,22 @@ class Task:
         loss: a function `loss(output, target)` that returns the mean over the batch as a scalar,
             where `output = model(*inputs)`. A loss that calls the model itself is written
             `loss(model, batch)`, with exactly these names. A batch is a tuple with one tensor for
-            each element of a sample.
-        train: the training data: a map-style Dataset of tuples, a tuple of tensors whose first axis
-            indexes the samples, or a `Stream` for data that do not fit into memory. The last
-            element of a sample is the target. Floats are cast to the run's dtype.
+            each element of a sample, or a dict if samples are dicts. By default, the model gets the
+            target as `labels`, and the loss is `output.loss`. torch's losses get `output.logits`,
+            if there are any.
+        train: the training data: a map-style Dataset of tuples or dicts, such as a
+            `datasets.Dataset`; a tuple of tensors whose first axis indexes the samples; or a
+            `Stream` for data that do not fit into memory. The target is the last element of a
+            tuple, or the entry `labels`, `label`, `targets`, `target` or `y` of a dict. A dict's
+            other numeric entries are keyword arguments of the model. Floats are cast to the run's
+            dtype.
         test: the test data, in the same form as `train`, except that it cannot be a `Stream`.
         shards: the samples of each worker, as indices into `train`, shape [m_i]. If None, the
             config's partition splits the data.
         accuracy: a function like `loss` that returns the fraction of correct predictions. If the
             loss takes an output and the targets are integers, the default is top-1 accuracy, which
-            skips negative targets and targets that the loss's cross entropy ignores. Otherwise
-            there is no default.
+            skips negative targets and targets that the loss's cross entropy ignores. Otherwise,
+            or if the output has no scores for classes, no accuracy is reported.
         optimum: the parameters that minimize the mean loss on `train`, flattened to shape [D]. If
             given, a run records its distance from them, unless it holds out validation samples.
         metrics: further functions like `loss` to evaluate, by name. `{"error": f}` adds the columns
@@ -58,14 +81,17 @@ class Task:
             element of a sample.
         description: one line about the data, which a run prints and records in summary.json.
         warnings: warnings about the data, which a run prints and records, and reports show.
+        collate: a function that combines a list of samples into a dict or tuple of tensors, as for
+            a DataLoader. By default, samples are stacked.
+        check_data: False allows the data to differ between workers, and after a resume.
 
     Raises:
         UserError: if the data or the metrics do not have the form described above.
     """
 
     model: nn.Module
-    loss: Metric
-    train: Data
+    loss: Metric = model_loss
+    train: Data = ()
     test: Data | None = None
     shards: Sequence[Tensor] | None = None
     accuracy: Metric | None = None
@@ -75,18 +101,29 @@ class Task:
     solve: Callable[..., Tensor | None] | None = None
     description: str | None = None
     warnings: Sequence[str] = ()
+    collate: Callable[[list[Any]], Any] | None = None
+    check_data: bool | None = None  # not True: stored runs name a Task by what is not None
     take_model: frozenset[str] = field(init=False, repr=False)
     """The names of the metrics, including `loss` and `accuracy`, that take the model itself."""
 
     def __post_init__(self):
         """Validate the data and metrics, and default to top-1 accuracy for integer targets."""
-        self.train = _as_dataset(self.train, "train")
+        self.loss = model_loss if self.loss is None else self.loss
+        self.train = _as_dataset(self.train, "train", self.collate)
         if self.test is not None:
-            self.test = _as_dataset(self.test, "test")
+            self.test = _as_dataset(self.test, "test", self.collate)
+            if _keys(self.test) != _keys(self.train):
+                raise UserError(
+                    f"`test` must have the keys of `train`, {_keys(self.train)}; got"
+                    f" {_keys(self.test)}"
+                )
+        keys = _keys(self.train)
+        has_target = keys is None or keys[-1] in TARGET_KEYS
         if (
             self.accuracy is None
+            and has_target
             and not _takes_model(self.loss)
-            and _is_integer(torch.as_tensor(_sample(self.train, 0)[-1]))
+            and _is_integer(torch.as_tensor(first_sample(self.train)[-1]))
         ):
             self.accuracy = top1
         if not isinstance(self.metrics, Mapping):
@@ -101,9 +138,14 @@ class Task:
                 )
         metrics = {"loss": self.loss, **self.all_metrics}
         self.take_model = frozenset(name for name in metrics if _takes_model(metrics[name]))
-        if len(self.take_model) < len(metrics):
+        if any(f is not model_loss for name, f in metrics.items() if name not in self.take_model):
+            if not has_target:
+                raise UserError(
+                    f"a sample needs a target under one of the keys {', '.join(TARGET_KEYS)}; got"
+                    f" {keys}. Rename it, or write the loss as a function loss(model, batch)"
+                )
             for data in (self.train, self.test):
-                if data is not None and len(_sample(data, 0)) < 2:
+                if data is not None and len(first_sample(data)) < 2:
                     raise UserError(
                         "a sample must be a tuple (input, ..., target); got a tuple of 1. If the"
                         " loss needs no target, write it as a function loss(model, batch)"
@@ -135,7 +177,7 @@ class Task:
         Returns:
             One scalar for each name.
         """
-        *inputs, target = batch
+        keys = _keys(self.train)
         output = None
         values = []
         for name in names:
@@ -143,11 +185,32 @@ class Task:
                 self.loss if name == "loss" else {**self.all_metrics, **(overrides or {})}[name]
             )
             if name in self.take_model:
-                values.append(metric(model, tuple(batch)))
-            else:
-                output = model(*inputs) if output is None else output
-                values.append(metric(output, target))
+                named = None if keys is None else dict(zip(keys, batch, strict=True))
+                values.append(metric(model, named or tuple(batch)))
+                continue
+            output = self._forward(model, batch, keys) if output is None else output
+            is_from_torch = str(getattr(metric, "__module__", "")).startswith("torch.")
+            values.append(metric(_scores(output) if is_from_torch else output, batch[-1]))
         return values
+
+    def _forward(
+        self, model: Callable[..., Any], batch: Sequence[Tensor], keys: Sequence[str] | None
+    ) -> Any:
+        """Call `model` on a batch whose tensors have the names `keys`, or no names."""
+        if keys is None:
+            if self.loss is model_loss:
+                return model(*batch[:-1], labels=batch[-1])
+            return model(*batch[:-1])
+        accepted = inspect.signature(self.model.forward).parameters
+        inputs, target = dict(zip(keys, batch, strict=True)), {}
+        if keys[-1] in TARGET_KEYS:
+            del inputs[keys[-1]]
+            name = keys[-1] if keys[-1] in accepted else "labels"
+            target = {name: batch[-1]} if name in accepted or self.loss is model_loss else {}
+        is_open = any(each.kind is each.VAR_KEYWORD for each in accepted.values())
+        if len(inputs) == 1 and keys[0] not in accepted and not is_open:
+            return model(batch[0], **target)
+        return model(**inputs, **target)
 
     def evaluate(
         self, model: Callable[..., Any], batch: Sequence[Tensor], names: Sequence[str]
@@ -169,13 +232,19 @@ class Task:
         means = WeightedMeans()
         target = batch[-1]
 
-        def accuracy(output: Tensor, target: Tensor) -> Tensor:
+        def accuracy(output: Any, _: Tensor) -> Tensor:
+            nonlocal target
+            if target.ndim > 1 and not isinstance(output, Tensor):
+                # A language model may shift its targets, so use what its loss has compared.
+                if means.compared is None:
+                    raise NoAccuracy("the accuracy of a sequence requires a cross entropy as loss")
+                output, target = means.compared[0].movedim(1, -1), means.compared[1]
             return top1(output, target, means.ignore_index)
 
         overrides = {"accuracy": accuracy} if self.accuracy is top1 else {}
         with means:
             values = self.compute(model, batch, names, overrides)
-        samples = torch.tensor(len(target), device=target.device)
+        samples = torch.tensor(len(batch[-1]), device=target.device)
         pairs = []
         for name, value in zip(names, values, strict=True):
             weight = means.weight_of(value)
@@ -195,13 +264,27 @@ def _takes_model(metric: Metric) -> bool:
         return False
 
 
-def top1(output: Tensor, target: Tensor, ignore_index: int = -100) -> Tensor:
+def _field(output: Any, name: str) -> Any:
+    """Return the entry or attribute `name` of a model's output, or None."""
+    return output.get(name) if isinstance(output, Mapping) else getattr(output, name, None)
+
+
+def _scores(output: Any) -> Any:
+    """Return the `logits` of a model's output if it has any, or else the output itself."""
+    logits = None if isinstance(output, Tensor) else _field(output, "logits")
+    return output if logits is None else logits
+
+
+def top1(output: Any, target: Tensor, ignore_index: int = -100) -> Tensor:
     """Return the top-1 accuracy of scores [..., classes] for class indices `target` [...].
 
     Negative targets and `ignore_index` mark padding, and are not counted.
     """
-    if output.shape[:-1] != target.shape:
-        raise UserError(
+    output = _scores(output)
+    if not isinstance(output, Tensor):
+        raise NoAccuracy(f"top-1 accuracy needs a tensor or logits; got {type(output).__name__}")
+    if output.shape[:-1] != target.shape or output.shape[-1] < 2:
+        raise NoAccuracy(
             "top-1 accuracy needs an output with the target's shape and a last axis of classes;"
             f" got output {list(output.shape)} for target {list(target.shape)}."
             " Pass a custom accuracy to the Task"
@@ -219,7 +302,8 @@ def fetch(data: Data, indices: Tensor) -> tuple[Tensor, ...]:
     """Read the samples at `indices`, which may have any shape S.
 
     Returns:
-        One tensor of shape [S, ...] for each element of a sample.
+        One tensor of shape [S, ...] for each element of a sample. For data that `is_collated`, S
+        must hold a single batch, such as [1, batch].
     """
     flat = indices.reshape(-1)
     tensors = tensors_of(data)
@@ -228,14 +312,39 @@ def fetch(data: Data, indices: Tensor) -> tuple[Tensor, ...]:
     else:
         positions = flat.tolist()
         samples = (
-            [*map(_validated_sample, data.samples(positions))]
-            if isinstance(data, Stream)
-            else [_sample(data, position) for position in positions]
+            data.samples(positions) if isinstance(data, Stream) else [data[i] for i in positions]
         )
-        parts = [
-            torch.stack([torch.as_tensor(p) for p in part]) for part in zip(*samples, strict=True)
-        ]
+        if (collator := _collator(data)) is None:
+            parts = [stack(part) for part in zip(*map(_validated_sample, samples), strict=True)]
+        else:
+            parts = collator(samples)
+        if is_collated(data):  # the user's function may also merge or drop samples
+            return tuple(part.reshape((*indices.shape[:-1], *part.shape)) for part in parts)
     return tuple(part.reshape((*indices.shape, *part.shape[1:])) for part in parts)
+
+
+def first_sample(data: Any) -> Sequence[Any]:
+    """Return the elements of the first sample. With a collator, they are a batch of one."""
+    if (collator := _collator(data)) is None:
+        return _validated_sample(data[0])
+    with forked_generators():
+        return collator([data[0]])
+
+
+def is_collated(data: Data) -> bool:
+    """Return whether a user's function makes the batches, whose shapes may then vary."""
+    collator = _collator(data)
+    return collator is not None and collator.collate is not None
+
+
+def _collator(data: Data) -> Collator | None:
+    return data.collator if isinstance(data, Collated | Stream) else None
+
+
+def _keys(data: Data) -> tuple[str, ...] | None:
+    """Return the names of a batch's tensors, or None if batches are not dicts."""
+    collator = _collator(data)
+    return None if collator is None else collator.keys
 
 
 def narrowed(task: Task, dtype: torch.dtype) -> Task:
@@ -325,9 +434,18 @@ def known_labels(data: Data) -> Tensor | None:
     return stored.to("cpu", torch.int64) if stored.ndim == 1 and _is_integer(stored) else None
 
 
-def _as_dataset(data: Data, name: str) -> Dataset[Any]:
+def _as_dataset(data: Data, name: str, collate: Callable[..., Any] | None) -> Dataset[Any]:
     """Validate the Task's argument `name`, and wrap a tuple of tensors in a TensorDataset."""
+    if isinstance(data, Collated):
+        data = data.dataset
+    if isinstance(data, Mapping) and 0 not in data:
+        raise UserError(
+            f"`{name}` must be one data set; got a {type(data).__name__} of {[*data][:4]}. Select a"
+            " split, or convert columns with datasets.Dataset.from_dict"
+        )
     if isinstance(data, tuple):
+        if not data:
+            raise UserError(f"a Task requires `{name}`: a Dataset or a tuple of tensors")
         if not all(isinstance(part, Tensor) for part in data):
             types = ", ".join(type(part).__name__ for part in data[:3])
             raise UserError(
@@ -341,7 +459,9 @@ def _as_dataset(data: Data, name: str) -> Dataset[Any]:
             )
         data = TensorDataset(*data)
     if isinstance(data, Stream) and name == "train":
-        _sample(data, 0)
+        if (collator := _new_collator(data[0], collate)) is not None:
+            data = copy.copy(data)
+            data.collator = collator
         return data
     if not hasattr(data, "__len__"):
         hint = "Wrap a function that reads samples in order in a decentral.Stream"
@@ -353,8 +473,16 @@ def _as_dataset(data: Data, name: str) -> Dataset[Any]:
         )
     if length(data) == 0:
         raise UserError(f"`{name}` needs at least one sample; got none")
-    _sample(data, 0)
-    return data
+    collator = _new_collator(data[0], collate)
+    return data if collator is None else Collated(data, collator)
+
+
+def _new_collator(sample: Any, collate: Callable[..., Any] | None) -> Collator | None:
+    """Return a collator for samples like `sample`, or None if they are tuples to be stacked."""
+    if collate is not None or isinstance(sample, Mapping):
+        return Collator(collate, sample)
+    _validated_sample(sample)
+    return None
 
 
 def tensors_of(data: Data) -> tuple[Tensor, ...] | None:
@@ -365,16 +493,11 @@ def tensors_of(data: Data) -> tuple[Tensor, ...] | None:
     return data.tensors if type(data) is TensorDataset else None
 
 
-def _sample(data: Any, index: int) -> Sequence[Any]:
-    """Return `data[index]`. Raise UserError unless it is a non-empty tuple or list."""
-    return _validated_sample(data[index])
-
-
 def _validated_sample(sample: Any) -> Sequence[Any]:
     """Return `sample`. Raise UserError unless it is a non-empty tuple or list."""
     if not isinstance(sample, tuple | list) or not sample:
         raise UserError(
-            "a sample must be a tuple (input, ..., target) of tensors or numbers;"
+            "a sample must be a tuple (input, ..., target) of tensors or numbers, or a dict;"
             f" got {sample!r:.80}"
         )
     return sample

@@ -20,11 +20,13 @@ class WeightedMeans(TorchFunctionMode):
 
     Attributes:
         ignore_index: the `ignore_index` of the most recent call.
+        compared: the scores, [batch, classes, ...], and the targets of the most recent call.
     """
 
     def __init__(self) -> None:
         super().__init__()
         self.ignore_index = -100
+        self.compared: tuple[Tensor, Tensor] | None = None
         self._totals: list[tuple[Tensor, Tensor]] = []  # each mean and its denominator
 
     def weight_of(self, value: Tensor) -> Tensor | None:
@@ -46,6 +48,7 @@ class WeightedMeans(TorchFunctionMode):
         result = func(*args, **options)
         if func in WEIGHTED_MEANS and not args[1].is_floating_point():
             target, self.ignore_index = args[1], options["ignore_index"]
+            self.compared = args[0], target
             if options["reduction"] == "mean":
                 weights = counts = target != self.ignore_index
                 if options["weight"] is not None:

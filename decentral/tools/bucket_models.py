@@ -13,9 +13,10 @@ from decentral.algorithms import PRESETS, Algorithm
 from decentral.algorithms.selection import choose_algorithm
 from decentral.config.choices import choices_of
 from decentral.errors import RunError, UserError
+from decentral.records import run_directory
 from decentral.records.storage import StorageError
 from decentral.sites import history, joining
-from decentral.sites.files import Damaged, FragmentFiles, buffers_file, read
+from decentral.sites.files import RUN, Damaged, FragmentFiles, buffers_file, read
 from decentral.sites.format_1 import upgrade
 from decentral.sites.format_1.files import Files
 from decentral.sites.fragment import Fragment
@@ -44,6 +45,8 @@ def export(url: str, out: Path, number: int | None = None, notify: Notify = prin
     """
     if out.suffix.lower() != ".safetensors" or out.is_dir():
         raise UserError(f"must be a file that ends in .safetensors; got {out}", "--out")
+    if run_directory.is_run(Path(url)) and not Path(url, RUN).exists():
+        raise UserError(f"export reads the bucket of sites, but {url} {_where_model(url)}", "URL")
     models = _Models(url)
     flat = torch.empty(models.fragments[-1].place.stop, dtype=models.fragments[0].dtype)
     heads = []
@@ -82,6 +85,17 @@ def export(url: str, out: Path, number: int | None = None, notify: Notify = prin
             " stay at each site. If training changes them, the model is wrong without them: save"
             " model.state_dict() at a site after its loop"
         )
+
+
+def _where_model(directory: str) -> str:
+    """Say how to get the model of a run directory."""
+    if run_directory.read_config(Path(directory)).engine != "launch":
+        return "is a run directory. Its model is the state_dict in model.pt"
+    return (
+        "is a run of launch, whose function saves the model itself. After its loop, add"
+        " optimizer.average() and save the model on one worker, as docs/launch.md shows. Then run"
+        f" decentral launch --resume {directory}, which does not repeat any steps"
+    )
 
 
 def rollback(url: str, number: int, notify: Notify = print) -> None:

@@ -11,7 +11,7 @@ import pytest
 from decentral.cluster import worker_group
 from decentral.cluster.worker_group import MAX_RETRIES, RENDEZVOUS_GRACE_S
 from decentral.elastic.rendezvous_server import OVERDUE_S
-from decentral.errors import WorkerError
+from decentral.errors import PeerError, WorkerError
 from tests.helpers.scripted_cluster import NEVER_S, Worker, scripted
 
 pytestmark = pytest.mark.slow
@@ -41,6 +41,17 @@ def test_a_death_before_an_average_ends_the_wait_for_it_and_the_others_repeat_it
     assert cluster.broken == [(0, 8, "closed"), (2, 8, "closed"), (3, 8, "closed")]
     assert failures(cluster) == [(8, [1])]
     assert cluster.said[0].startswith("worker 1 died at step 8; 3 workers continue from step 8")
+
+
+def test_a_connection_that_closes_for_an_arrival_is_no_second_failure():
+    """Under `launch`, the first worker to notice an arrival disconnects from a peer that sends."""
+    with scripted(("die", 1, "step", 2)) as cluster:
+        cluster.train(4)
+        (slower,) = cluster.group.workers[2].actors
+        slower._elastic.comm.failure = PeerError(1, 4, 0, "closed")
+        cluster.admit()
+    assert "worker 1 joined" in cluster.said[-1]
+    assert failures(cluster) == [(4, [1])]
 
 
 def test_after_a_death_in_an_average_those_who_missed_it_catch_up_alone():

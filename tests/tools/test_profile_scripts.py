@@ -376,6 +376,10 @@ REFUSED = {
         ),
         "averages with decentral already",
     ),
+    "quantized": (
+        plain("# FIRST", "import decentral; decentral.compress_gradients(model)"),
+        "already calls decentral.compress_gradients",
+    ),
     "catches all": (
         plain(
             "DDP(net)",

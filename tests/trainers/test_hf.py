@@ -178,6 +178,20 @@ def test_a_trainer_resumes_on_machines_with_disks_of_their_own(tmp_path):
     on_ranks(2, on_own_disks, tmp_path)
 
 
+def with_limit(rank, folder):
+    os.environ.update(torchrun_environment(rank, 2))
+    options = {"save_strategy": "steps", "save_steps": 2, "save_total_limit": 2}
+    with working_in(folder / str(rank)):
+        trained(trainer("out", {"algorithm": "diloco", "period": 4}, **options))
+
+
+def test_save_total_limit_applies_to_the_disk_of_each_machine(tmp_path):
+    on_ranks(2, with_limit, tmp_path)
+    for disk in "01":
+        kept = {path.parent.name for path in tmp_path.glob(f"{disk}/out/*/decentral")}
+        assert kept == {"checkpoint-8", "checkpoint-10"}
+
+
 def with_trl(rank, folder, kind, is_local):
     """The adapters at the end, the last metrics, and the collectives of a local step."""
     import trl

@@ -12,8 +12,8 @@ from typing import Any
 import ray
 from ray.exceptions import RayError
 
-from decentral.cluster.actor import DriverPaths
 from decentral.cluster.ray_cluster import connect
+from decentral.cluster.shipping import DriverContext
 from decentral.config.schema import RayConfig
 from decentral.records.run_directory import remove, write_atomically
 from decentral.tools.compare.job import Job, Outcome, record_failure, run
@@ -34,7 +34,7 @@ class Cluster:
         self._threads = threads
         self._cluster = connect(config, (processes or 1) * threads)
         self._run = ray.remote(_run).options(num_cpus=threads, max_retries=0)
-        self._paths = DriverPaths.of_this_process()
+        self._driver = DriverContext.of_this_process(config.env or ())
         self._busy: dict[Any, tuple[Job, float]] = {}  # job and start time, by Ray object ref
 
     @property
@@ -45,7 +45,7 @@ class Cluster:
 
     def start(self, job: Job) -> None:
         """Submit a job as a Ray task without waiting for it."""
-        task = self._run.remote(self._paths, job.point, self._threads)
+        task = self._run.remote(self._driver, job.point, self._threads)
         self._busy[task] = job, time.perf_counter()
 
     def wait(self, timeout_s: float) -> list[Outcome]:
@@ -79,8 +79,8 @@ class Cluster:
         self._cluster.close()
 
 
-def _run(driver: DriverPaths, point: Point, threads: int) -> tuple[str | None, dict[str, bytes]]:
-    """Execute one run of a sweep in a temporary directory, with the driver's import paths.
+def _run(driver: DriverContext, point: Point, threads: int) -> tuple[str | None, dict[str, bytes]]:
+    """Execute one run of a sweep in a temporary directory, with the driver's paths and variables.
 
     Returns:
         The error message (None on success), and the contents of the run's files by relative path.

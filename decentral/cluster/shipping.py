@@ -1,0 +1,150 @@
+"""Gives a worker process the driver's surroundings: paths, environment variables and script."""
+
+import io
+import logging
+import os
+import pickle
+import runpy
+import sys
+import tempfile
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import cache
+from pathlib import Path
+from types import FunctionType, ModuleType
+from typing import Any
+
+from ray import cloudpickle
+
+log = logging.getLogger(__name__)
+
+# Variables that name folders of downloads. They hold no secrets, so workers get them unasked.
+CACHE_VARIABLES = ("DECENTRAL_CACHE", "HF_HOME", "HF_HUB_CACHE", "HF_DATASETS_CACHE", "TORCH_HOME")
+
+
+@dataclass(frozen=True)
+class DriverContext:
+    """The driver's working directory, import paths and selected environment variables.
+
+    Values travel as arguments of a call. Ray would log them if they were part of a `runtime_env`.
+    """
+
+    folder: str
+    import_paths: list[str]
+    caches: dict[str, str]
+    variables: dict[str, str] = field(repr=False)
+
+    @classmethod
+    def of_this_process(cls, variables: Sequence[str] = ()) -> "DriverContext":
+        """Capture the context, with the named `variables`."""
+        return cls(
+            os.getcwd(),
+            [os.path.abspath(path) for path in sys.path],
+            {name: os.environ[name] for name in CACHE_VARIABLES if name in os.environ},
+            {name: os.environ[name] for name in variables},
+        )
+
+    def use(self) -> None:
+        """Apply the context to this process, as far as its folders exist on this machine."""
+        if os.path.isdir(self.folder):
+            os.chdir(self.folder)
+        sys.path += [path for path in self.import_paths if path not in sys.path]
+        os.environ |= self.variables
+        for name, folder in self.caches.items():
+            if os.path.isdir(folder):
+                os.environ.setdefault(name, folder)
+            elif name not in os.environ:
+                log.warning(
+                    "%s is not set on this node, because %s does not exist here. To set it anyway,"
+                    " name it in ray.env, or in --env of launch.",
+                    name,
+                    folder,
+                )
+
+
+class Shipped:
+    """A pickled value for workers.
+
+    Workers unpickle it inside a call, so that a missing module is reported as that call's failure.
+
+    Classes and functions of a script are pickled by value. On the worker, they get their names in
+    the script's module again, which `torch.save` and a spawning DataLoader require.
+    """
+
+    def __init__(self, value: object):
+        pickler = _ScriptPickler(file := io.BytesIO())
+        pickler.dump(value)
+        pickler.dump([*pickler.definitions])  # as references into the first pickle
+        self._pickled = file.getvalue()
+        self._sources: dict[str, tuple[str, bytes]] = {}
+        for module, path in pickler.files.items():
+            with suppress(OSError):
+                self._sources[module] = os.path.abspath(path), Path(path).read_bytes()
+
+    def unpickle(self) -> Any:
+        unpickler = pickle.Unpickler(io.BytesIO(self._pickled))
+        value = unpickler.load()
+        for definition in unpickler.load():
+            name = definition.__module__
+            if (module := _script_module(name, self._sources.get(name))) is not None:
+                setattr(module, definition.__name__, definition)
+        return value
+
+
+class _ScriptPickler(cloudpickle.CloudPickler):
+    """Also lists the top-level classes and functions of scripts, and the scripts' files."""
+
+    def __init__(self, file: io.BytesIO):
+        super().__init__(file)
+        self.definitions: list[type | FunctionType] = []
+        self.files: dict[str, str] = {}
+
+    def reducer_override(self, obj: Any) -> Any:
+        if isinstance(obj, type | FunctionType) and (module := obj.__module__):
+            is_script = module == "__main__" or module not in sys.modules
+            if is_script and obj.__qualname__.isidentifier():
+                self.definitions.append(obj)
+            names = getattr(obj, "__globals__", {})
+            if is_script and names.get("__name__") == module and names.get("__file__"):
+                self.files[module] = names["__file__"]
+        return super().reducer_override(obj)
+
+
+@cache
+def _script_module(name: str, source: tuple[str, bytes] | None) -> ModuleType | None:
+    """Return the module for a script's definitions, or None if a library has its `name`.
+
+    `source` holds the script's path and content, from which a spawned process imports it.
+    """
+    if name == "__main__":
+        module = sys.modules[name]
+        if source is not None and b"__main__" in source[1]:  # else each import would start a run
+            module.__file__, module.__spec__ = _local_file(*source), None
+        return module
+    if name in sys.modules or source is None:
+        return None
+    module = sys.modules[name] = ModuleType(name)
+    file = module.__file__ = _local_file(*source)
+    sys.path.append(os.path.dirname(file))
+    run_script = cache(lambda: runpy.run_path(file, run_name=name))
+
+    def missing(attribute: str) -> Any:
+        """Find a name that was not pickled, for example because only `torch.load` needs it."""
+        is_candidate = not attribute.startswith("__") and attribute.encode() in source[1]
+        if not is_candidate or attribute not in run_script():
+            raise AttributeError(f"module {name!r} has no attribute {attribute!r}")
+        return run_script()[attribute]
+
+    vars(module)["__getattr__"] = missing
+    cloudpickle.register_pickle_by_value(module)  # for results: the driver has no such module
+    return module
+
+
+def _local_file(path: str, content: bytes) -> str:
+    """Return `path` if this machine has it, or else the path of a temporary copy."""
+    if os.path.isfile(path):
+        return path
+    copy = Path(tempfile.mkdtemp(prefix="decentral-script-"), os.path.basename(path))
+    copy.write_bytes(content)
+    return str(copy)

@@ -1,0 +1,46 @@
+"""task.json in a run directory: the fingerprint of a user's task, which a resume must match.
+
+A built-in task follows from its config and its files, which a resumed run compares too.
+"""
+
+import json
+from pathlib import Path
+
+from decentral.errors import UserError
+from decentral.experiment import Experiment
+from decentral.records.run_directory import open_file
+from decentral.tasks.fingerprint import CAUSES, INITIAL, differences
+
+NAME = "task.json"
+
+
+def content(experiment: Experiment) -> bytes | None:
+    """Return the content of the file, or None for a built-in task."""
+    config = experiment.config
+    if ":" not in config.task.name:
+        return None
+    model, data = experiment.fingerprints["model"], experiment.fingerprints["data"]
+    # A checkpoint replaces the trained parameters.
+    model = {name: value for name, value in model.items() if not name.startswith(INITIAL)}
+    return json.dumps({"workers": config.workers, "model": model, "data": data}).encode()
+
+
+def check_unchanged(directory: Path, experiment: Experiment) -> None:
+    """Raise UserError if the run in `directory` has trained on another task."""
+    try:
+        with open_file(directory / NAME) as file:
+            stored = json.loads(file.read())
+        # A task may generate its data for the number of workers.
+        data = stored["data"] if stored["workers"] == experiment.config.workers else {}
+        found = experiment.fingerprints
+        names = differences(stored["model"] | data, found["model"] | found["data"])
+    except FileNotFoundError:
+        return
+    except (OSError, ValueError, RecursionError, KeyError, TypeError, ZeroDivisionError):
+        raise UserError(f"{directory / NAME} is damaged; delete it", "--resume") from None
+    if names is not None:
+        raise UserError(
+            f"the task differs from that of the checkpoint in {names:.300}. {CAUSES}. To continue"
+            f" anyway, delete {directory / NAME}",
+            "--resume",
+        )
