@@ -49,10 +49,10 @@ METHODS = {
     "DDP": [""],
     "accumulation": ["--accumulate=2"],
     "fp16 hook": ["--fp16"],
-    "PowerSGD hook": ["--powersgd=16"],
+    "PowerSGD hook": ["--powersgd=16 --bucket-mb=100"],  # with several buckets, gloo aborts
     "DiLoCo": ["--diloco=30"],
     "compress_gradients": ["--bits=2", "--bits=2 --bucket-mb=0.5"],
-    "overlapped Local SGD": ["--local=2"],
+    "overlapped Local SGD": ["--overlapped=2"],
 }
 # Variants that compute the same as another, apart from rounding, share its tuning.
 TUNED_AS = {FREE: "", "--fp16": "", "--bits=2 --bucket-mb=0.5": "--bits=2"}

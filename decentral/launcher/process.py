@@ -26,7 +26,7 @@ class ProcessSettings(NamedTuple):
     def current(cls) -> "ProcessSettings":
         return cls(
             torch.get_default_dtype(),
-            torch.backends.cuda.matmul.fp32_precision,
+            str(torch.backends.cuda.matmul.fp32_precision),
             torch.backends.cudnn.benchmark,
             torch.are_deterministic_algorithms_enabled(),
             torch.is_deterministic_algorithms_warn_only_enabled(),

@@ -92,19 +92,24 @@ class Collated(Dataset[Any]):
     @cached_property
     def targets(self) -> Any:
         """The target of each sample, if it is one number that is known without reading samples."""
+        return self.some_targets(1)
+
+    def some_targets(self, every: int) -> Any:
+        """Return `targets[::every]`. A shuffled `datasets.Dataset` needs 10 µs for each."""
         rows = self.dataset
         if hasattr(rows, "with_format"):  # a datasets.Dataset; this removes its transform
             rows = rows.with_format("numpy")
         elif not isinstance(rows, list):
-            return getattr(rows, "targets", None)
+            stored = getattr(rows, "targets", None)
+            return None if stored is None else stored[::every]
         first = rows[0]
         numeric = _numeric_keys(first) if isinstance(first, Mapping) else []
         key = next((key for key in TARGET_KEYS if key in numeric), None)
         if key is None or torch.as_tensor(first[key]).ndim:
             return None
         if isinstance(rows, list):
-            return torch.tensor([row[key] for row in rows])
-        return torch.tensor(rows.select_columns(key)[:][key])
+            return torch.tensor([row[key] for row in rows[::every]])
+        return torch.tensor(rows.select_columns(key)[::every][key])
 
 
 def stack(values: Sequence[Any]) -> Tensor:

@@ -15,6 +15,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from decentral.tasks.collation import Collated, is_numeric
 from decentral.tasks.generators import forked_generators, seed_generators
 from decentral.tasks.stream import Stream
 from decentral.tasks.task import Data, Task, fetch, known_labels, length, tensors_of
@@ -24,6 +25,7 @@ Fingerprint = dict[str, Any]
 
 MAX_DATA_VALUES = 2**24  # of a tensor; in a larger one, evenly spaced rows are compared
 MAX_MODEL_VALUES = 2**12
+MAX_COLUMN_VALUES = 10_000
 SAMPLES = 16  # that are read from a Dataset
 ROUNDING = 1e-4  # relative to the norm
 PIXEL_ROUNDING = 0.02  # decoding or resizing an image elsewhere changes some pixels by one level
@@ -76,8 +78,12 @@ def _data_entries(data: Data, name: str) -> Iterator[tuple[str, Any]]:
     if (tensors := tensors_of(data)) is not None:
         parts = [_summary(tensor, MAX_DATA_VALUES) for tensor in tensors]
     else:
-        if (classes := known_labels(data)) is not None:
-            yield f"the classes of {name}", _summary(classes, MAX_DATA_VALUES)
+        if isinstance(data, Collated):
+            classes = data.some_targets(math.ceil(len(data) / MAX_COLUMN_VALUES))
+        else:
+            classes = known_labels(data)
+        if classes is not None and is_numeric(classes):
+            yield f"the classes of {name}", _summary(torch.as_tensor(classes), MAX_DATA_VALUES)
         # An element that changes when it is read again has a random generator of its own.
         pairs = zip(_read_samples(data), _read_samples(data), strict=False)
         parts = [first if first == second else None for first, second in pairs]

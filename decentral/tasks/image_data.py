@@ -102,7 +102,7 @@ def huggingface(
     if len(sizes) > 1:
         raise UserError(
             f"the images of {path} must have one size, but they have {len(sizes)}, from {sizes[0]}"
-            f" to {sizes[-1]}. Resize them in a task of your own (docs/own_task.md)",
+            f" to {sizes[-1]}. Resize them in a custom task (docs/own_task.md)",
             "task.data.path",
         )
     parts = []

@@ -420,7 +420,10 @@ def _stored_targets(data: Data) -> Tensor | None:
     """Return the targets of all samples, if they are known without reading the samples."""
     tensors = tensors_of(data)
     stored = tensors[-1] if tensors is not None else getattr(data, "targets", None)
-    return None if stored is None else torch.as_tensor(stored)
+    try:
+        return None if stored is None else torch.as_tensor(stored)
+    except (TypeError, ValueError, RuntimeError):  # such as names, or boxes of different lengths
+        return None
 
 
 def known_labels(data: Data) -> Tensor | None:

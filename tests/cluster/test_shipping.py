@@ -15,7 +15,7 @@ from tests.helpers.pretrained import write_text
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("cluster")]
 
-SECRET = "made-up-token-1234"
+SECRET = "made-up" * 3  # not a literal, because a run directory has a copy of this file
 CONFIG = {"workers": 1, "steps": 3, "engine": "ray", "algorithm": "parallel_sgd"}
 CONFIG |= {"optimizer": {"name": "sgd", "lr": 0.1}, "network": {"compute_ms": 1}}
 

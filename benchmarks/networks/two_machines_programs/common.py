@@ -29,7 +29,7 @@ def options() -> argparse.Namespace:
     parser.add_argument("--powersgd", type=int, help="use torch's PowerSGD hook with this rank")
     parser.add_argument("--bits", type=int, help="use decentral.compress_gradients")
     parser.add_argument("--diloco", type=int, help="use DiLoCo with this period")
-    parser.add_argument("--local", type=int, help="use overlapped 2-bit Local SGD with this period")
+    parser.add_argument("--overlapped", type=int, help="use 2-bit Local SGD with this period")
     parser.add_argument("--bucket-mb", type=float, help="bucket_cap_mb of DDP")
     torch.manual_seed(0)
     return parser.parse_args()
@@ -51,8 +51,8 @@ def local_method(options: argparse.Namespace) -> dict[str, Any] | None:
     """Return the arguments of `decentral.wrap`, or None if the options keep DDP."""
     if options.diloco:  # with the outer settings that decentral advises
         return {"algorithm": "diloco", "period": options.diloco, "lr": 0.7, "momentum": 0.5}
-    if options.local:
-        return {"algorithm": "local_sgd", "period": options.local, "bits": 2, "overlap": True}
+    if options.overlapped:
+        return {"algorithm": "local_sgd", "period": options.overlapped, "bits": 2, "overlap": True}
     return None
 
 
