@@ -188,8 +188,8 @@ class Average(TrainerCallback):
                 control.should_save |= args.save_strategy == "steps"
             elif state.global_step >= state.max_steps:
                 log.warning(
-                    "This trainer ends because it has taken max_steps=%d steps of its own, but the"
-                    " run is not over, as after a rollback. To train on, start it again without"
+                    "This trainer stops because it has taken max_steps=%d local steps, but the"
+                    " run is not over, as after a rollback. To continue, restart it without"
                     " resume_from_checkpoint.",
                     state.max_steps,
                 )

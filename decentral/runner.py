@@ -13,6 +13,7 @@ import torch
 from decentral.algorithms import PRESETS
 from decentral.algorithms.outer_advice import against_defaults, discarded_steps
 from decentral.callbacks import Callback, call_callbacks, check_callbacks
+from decentral.config.keys import changed_keys
 from decentral.config.reading import Source, check_cluster, load
 from decentral.config.schema import Config
 from decentral.errors import RunError, UserError
@@ -181,17 +182,13 @@ def _check_unchanged(before: Config, now: Config, same_files: Mapping[str, str])
         | {"ray.processes_per_worker": config.ray.processes_per_worker}
         for config in (before, now)
     )
-    key = ""
-    while old != new:
-        if not (isinstance(old, dict) and isinstance(new, dict)):
-            raise UserError(
-                f"a resumed run keeps its {key}, which is {old!r:.80}; got {new!r:.80}. Only these"
-                f" may change: {', '.join(MAY_CHANGE)}, and the path of a file whose content is"
-                " the same",
-                key,
-            )
-        name = next(name for name in old | new if old.get(name) != new.get(name))
-        key, old, new = f"{key}.{name}".lstrip("."), old.get(name), new.get(name)
+    for key, (kept, given) in changed_keys(old, new).items():
+        raise UserError(
+            f"a resumed run keeps its {key}, which is {kept!r:.80}; got {given!r:.80}. Only these"
+            f" may change: {', '.join(MAY_CHANGE)}, and the path of a file whose content is the"
+            " same",
+            key,
+        )
 
 
 def execute(

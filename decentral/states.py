@@ -109,7 +109,7 @@ def load_safely(file: IO[bytes], shared: float = MAX_SHARING) -> Any:
         elif isinstance(item, _DType):
             raise pickle.UnpicklingError("numpy.dtype is not a number")
         if total_bytes > shared * size:
-            raise ValueError(f"its {size} bytes stand for more than {shared} times as many")
+            raise ValueError(f"its {size} bytes expand to more than {shared} times as many")
     return state
 
 

@@ -46,7 +46,7 @@ def engine_errors(config: Config) -> Iterator[str]:
     """Yield an error if the config has `engine: launch`, which only `decentral launch` can run."""
     if config.engine == "launch":
         yield (
-            f"engine: launch means that this run calls {config.task.name}, a loop of your own;"
+            f"engine: launch means that this run calls {config.task.name}, a custom training loop;"
             " start one with decentral launch FILE.py:FUNCTION, or continue it with decentral"
             " launch --resume DIR"
         )
@@ -91,7 +91,7 @@ def method_errors(
     if schedule.averages and (rule.averages_gradients or (rule.evaluations and not gossips)):
         yield f"{no_average} all workers exchange at every step; remove the schedule"
     if schedule.averages and rule.has_schedule:
-        yield f"{no_average} it has a period of its own; remove the schedule"
+        yield f"{no_average} it defines its own period; remove the schedule"
 
     if "schedule" in options and rule.keeps_schedule:
         yield f"algorithm.schedule: {name} works only with its own schedule; remove it"

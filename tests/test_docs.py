@@ -20,6 +20,7 @@ from decentral.topology import GENERATORS
 from decentral.topology.files import MAX_BYTES, MAX_NODES
 from decentral.topology.random_graphs import MAX_LINKS
 from decentral.training.replica import Replica
+from docs import reference
 from tests.helpers.harness import D, N, Quadratic, ring, run
 from tests.helpers.pages import (
     NO_CODE,
@@ -101,8 +102,8 @@ def test_the_example_of_an_own_method_is_what_its_formula_says():
 
 
 @pytest.mark.slow
-def test_the_page_on_topologies_lists_all_with_their_beta(hooks):
-    table, sections = hooks.topology_table(), f"\n{hooks.topology_sections()}"
+def test_the_page_on_topologies_lists_all_with_their_beta():
+    table, sections = reference.topology_table(), f"\n{reference.topology_sections()}"
     rows = {line.split("[")[1].split("]")[0]: line for line in table.splitlines()[2:]}
     assert list(rows) == list(GENERATORS)
     for name in GENERATORS:
@@ -120,10 +121,12 @@ def test_the_first_pages_count_methods_and_topologies():
 
 
 @pytest.mark.slow
-def test_comments_are_replaced_by_generated_parts(hooks):
-    text = "".join(page.read_text() for page in PAGES)
-    assert text.count("<!-- made: ") == len(hooks.MADE)
-    assert all(text.count(f"<!-- made: {what}, by docs/hooks.py -->") == 1 for what in hooks.MADE)
+def test_the_generated_lists_in_the_pages_are_current():
+    texts = {page.name: page.read_text() for page in PAGES}
+    marks = re.findall(r"<!-- made: (.*), by docs/reference.py -->", "".join(texts.values()))
+    assert sorted(marks) == sorted(reference.MADE)
+    outdated = [name for name, text in texts.items() if reference.updated(text) != text]
+    assert not outdated, "run python docs/reference.py"
 
 
 def schemas(kind):
@@ -153,13 +156,13 @@ def test_every_key_of_a_config_has_a_description(section):
 
 
 @pytest.mark.slow
-def test_the_reference_of_the_config_has_all_keys(hooks):
-    keys = hooks.config_keys()
+def test_the_reference_of_the_config_has_all_keys():
+    keys = reference.config_keys()
     default = "| `record.every` | integer | `10` | Steps between records. |"
     nested = "| `network.stragglers.probability` | number | required |"
     for row in (default, nested, "| **`kind: churn`** |", "| [`task`](#task) | section |"):
         assert f"\n{row}" in keys
-    assert "\n| `digits` | `model={name: mlp}`, `test_fraction=0.2`" in hooks.choices()
+    assert "\n| `digits` | `model={name: mlp}`, `test_fraction=0.2`" in reference.choices()
 
 
 @pytest.mark.slow

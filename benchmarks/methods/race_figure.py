@@ -1,4 +1,4 @@
-"""Draw the cells of race_map.py: a panel for each number of workers and kind of data."""
+"""Draw the cells of race_map.py: a panel for each setting, and a colour for each family."""
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -9,21 +9,14 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.patches import Patch, Rectangle
 
-# The colour and the title of each method. Families of methods share a hue.
+# The colour and the title of each family.
 LOOKS = {
-    "One-machine": ("#e4e4e4", "one machine"),
-    "Parallel-SGD": ("#5b8fc7", "Parallel SGD (DDP)"),
-    "4-bits": ("#88b3dc", "4-bit gradients"),
-    "2-bits": ("#b0d2ee", "2-bit gradients"),
-    "1-bit": ("#d6ecfa", "1-bit gradients"),
-    "Local-SGD-8": ("#f7e08a", "Local SGD, period 8"),
-    "Local-SGD-32": ("#e3c34f", "Local SGD, period 32"),
-    "DiLoCo-32": ("#f9b97f", "DiLoCo, period 32"),
-    "DiLoCo-128": ("#ee8c5c", "DiLoCo, period 128"),
-    "Gossip-ring": ("#3f9e6e", "gossip, ring"),
-    "Gossip-one-peer": ("#62b98a", "gossip, one peer"),
-    "Gossip-PGA": ("#c7a6d8", "Gossip-PGA"),
-    "Gossip-2-bits": ("#a9dcb2", "gossip, ring, 2 bits (CHOCO)"),
+    "gradients": ("#8db8e3", "gradients (DDP, bits, accumulation)"),
+    "Local SGD": ("#f7e490", "Local SGD"),
+    "DiLoCo": ("#f4a572", "DiLoCo"),
+    "gossip": ("#93d3a8", "gossip"),
+    "Gossip-PGA": ("#d09bdc", "Gossip-PGA"),
+    "one machine": ("#e8e8e8", "one machine"),
 }
 DATA = {"iid": "similar data", "non_iid": "dissimilar data"}
 # ResNet-50 and its step on a V100, from Chen et al. 2021 (arXiv 2105.09080).
@@ -39,42 +32,52 @@ NETWORKS = (
 
 def draw(cells: Sequence[Mapping[str, Any]], path: Path) -> None:
     """Write the map to an image file."""
-    counts = sorted({cell["workers"] for cell in cells})
-    figure = Figure(figsize=(1.2 + 3.3 * len(counts), 6.3), layout="constrained")
-    panels = figure.subplots(len(DATA), len(counts), sharex=True, sharey=True, squeeze=False)
-    for row, data in zip(panels, DATA, strict=True):
-        for panel, workers in zip(row, counts, strict=True):
-            _draw_panel(panel, [c for c in cells if (c["workers"], c["data"]) == (workers, data)])
-            panel.set_title(f"{workers} workers, {DATA[data]}", fontsize=10)
-        row[0].set_ylabel("round trip, in steps")
+    titles = [*dict.fromkeys(map(_title, cells))]
+    titles.insert(3, titles.pop(-2))  # the last two panels form the last column
+    figure = Figure(figsize=(12.6, 6.2), layout="constrained")
+    panels = figure.subplots(2, 4, sharex=True, sharey=True)
+    for panel, title in zip(panels.flat, titles, strict=True):
+        _draw_panel(panel, [cell for cell in cells if _title(cell) == title])
+        panel.set_title(title, fontsize=10)
+    for panel in panels[:, 0]:
+        panel.set_ylabel("round trip, in steps")
     for panel in panels[-1]:
         panel.set_xlabel("sending the model, in steps")
-    winners = {cell["winner"] for cell in cells}
-    keys = [Patch(color=c, label=title) for name, (c, title) in LOOKS.items() if name in winners]
+    keys = [Patch(color=colour, label=title) for colour, title in LOOKS.values()]
     marks = ",  ".join(f"{letter}: {name}" for letter, name, _, _ in NETWORKS)
     figure.legend(
         handles=keys,
         loc="outside lower center",
-        ncols=5,
+        ncols=len(keys),
         frameon=False,
         fontsize=9,
         title=f"For ResNet-50,  {marks}",
         title_fontsize=9,
     )
     figure.suptitle(
-        "Lowest loss in equal time, and how many times as long one machine needs for it",
+        "Lowest loss in equal time, and how many times as long one machine needs for it."
+        " Stripes are ties.",
         fontsize=11,
     )
     figure.savefig(path, dpi=130)
+
+
+def _title(cell: Mapping[str, Any]) -> str:
+    setting = "stragglers" if cell["stragglers"] else DATA[cell["data"]]
+    return f"{cell['workers']} workers, {'GPT with AdamW' if cell['task'] == 'gpt' else setting}"
 
 
 def _draw_panel(panel: Axes, cells: Sequence[Mapping[str, Any]]) -> None:
     columns, rows = (sorted({cell[key] for cell in cells}) for key in ("sending", "round_trip"))
     for cell in cells:
         x, y = columns.index(cell["sending"]), rows.index(cell["round_trip"])
-        colour = LOOKS[cell["winner"]][0]
-        panel.add_patch(Rectangle((x - 0.5, y - 0.5), 1, 1, facecolor=colour, edgecolor="white"))
-        if cell["winner"] != "One-machine":
+        colours = [colour for family, (colour, _) in LOOKS.items() if family in cell["families"]]
+        for n, colour in enumerate(colours):
+            corner = x - 0.5 + n / len(colours), y - 0.5
+            panel.add_patch(Rectangle(corner, 1 / len(colours), 1, facecolor=colour))
+        border = Rectangle((x - 0.5, y - 0.5), 1, 1, fill=False, color="white", lw=2, zorder=2)
+        panel.add_patch(border)
+        if cell["worth"] > 1:
             digits = 0 if cell["worth"] >= 9.95 else 1
             panel.text(x, y, f"{cell['worth']:.{digits}f}", ha="center", va="center", fontsize=8)
     for letter, _, bits_per_s, round_trip_s in NETWORKS:

@@ -1,46 +1,39 @@
-"""Which method reaches the lowest loss in equal time, on which network?
+"""Which family of methods reaches the lowest loss in equal time, on which network?
 
-    decentral compare configs/compare/map.yaml --out runs/map --no-figures
-    python -m benchmarks.methods.race_map runs/map --figure map.png \
+    python -m benchmarks.methods.race_map --figure map.png \
         --out benchmarks/results/methods/race_map.json
 
-Without a directory, this uses the losses in the committed result.
-
 A cell of the map is a network, in steps of computing: the time to send one model over a link, and
-a round trip. Each method has the time in which one machine takes 1,024 steps. The simulated clock
-says how many steps fit, including a last average if the workers' models differ at the end. The
-network changes nothing else, so all cells share the runs of the sweep: the loss after that many
-steps is interpolated between whole runs of three lengths, each with its best learning rate. A
-method that gets fewer steps than its shortest run is out of the race. The clock does not count the
-time of a codec.
+a round trip. The simulated clock says how many steps of each entrant fit into the budget, including
+the codec, and a last exact average if the workers' models differ at the end. The loss after that
+many steps is interpolated between the complete runs of map_runs.py. An entrant that gets fewer
+steps than its shortest run is out of the race.
 """
 
 import json
 import math
 import os
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import closing
-from dataclasses import replace
+from collections.abc import Iterator, Mapping
+from functools import cache
 from itertools import product
 from pathlib import Path
 from typing import Annotated, Any, NamedTuple
 
 import numpy as np
-import pandas as pd
 import torch
 import typer
 from scipy.interpolate import PchipInterpolator
 
 import decentral
 from benchmarks.common import machine
-from decentral.config.reading import load, read
-from decentral.config.schema import Config
+from benchmarks.common.driver import Out
+from benchmarks.methods.map_runs import METHODS, SWEEP, TASKS
+from benchmarks.methods.race_figure import draw
+from decentral.config.reading import load
 from decentral.experiment import Experiment, build
-from decentral.network.comm import Event
 from decentral.records.budget import Budget
-from decentral.runs.coordinator import Coordinator, clock_of
-from decentral.simulator.engine import Simulator
+from decentral.runs.coordinator import clock_of
 from decentral.tools.compare.budget import estimate_steps
 from decentral.tools.compare.one_machine import NAME
 from decentral.tools.compare.worth import length_for
@@ -48,233 +41,232 @@ from decentral.tools.plan.candidates import Candidate
 from decentral.tools.plan.options import checked_options
 from decentral.tools.plan.planning import Plan, plan
 from decentral.tools.plan.show_plan import prefers_one_machine
-from decentral.training.segment import Report, Segment
+from decentral.tools.plan.traffic import Traffic
 
-RESULT = Path(__file__).parents[1] / "results" / "methods" / "race_map.json"
-SWEEP = Path(__file__).parents[2] / "configs" / "compare" / "map.yaml"
+RUNS = Path(__file__).parents[1] / "results" / "methods" / "map_runs.json"
 STEP_MS = 20.0
-BUDGET_STEPS = 1024
-SENDING = (0.1, 0.3, 1, 3, 10, 30, 100, 300, 1000)  # a model, in steps of computing
-ROUND_TRIPS = (0.001, 0.01, 0.1, 1, 10, 100)  # in steps of computing
-TIE = 0.03  # of the methods within this share of the best worth, the first in the sweep wins
-PLAN_TOLERANCE = 0.05
-SHAPE = (3, 8, 8)  # of an image
-# The methods of the sweep that `decentral plan` can choose.
+# In steps of computing:
+SENDING = (0.1, 0.3, 1, 3, 10, 30, 100, 300, 1000)  # a model
+ROUND_TRIPS = (0.001, 0.01, 0.1, 1, 10, 100)
+CODEC = 0.1  # for each average
+LONG_CELLS = ((1000, 1), (10, 100))  # sending and round trip
+STRAGGLERS = {"probability": 0.05, "slowdown": 5}
+TIE = 0.05  # families within this fraction of the best worth share a cell
+PLAN_TOLERANCE = 0.1
+PIXELS = 3 * 8 * 8
+FAMILIES = {
+    "parallel_sgd": "gradients",
+    "local_sgd": "Local SGD",
+    "diloco": "DiLoCo",
+    "gossip_sgd": "gossip",
+    "choco_sgd": "gossip",
+    "gossip_pga": "Gossip-PGA",
+}
+# The entrants of the GPT, by the method, topology and period of a candidate of `decentral plan`. A
+# candidate with more bits or without overlap has its own traffic, and the loss of this entrant.
 PLANNED = {
-    Candidate("parallel_sgd"): "Parallel-SGD",
-    # Eight bits were not run. They count with the loss of four.
-    Candidate("parallel_sgd", bits=8): "8-bits",
-    Candidate("parallel_sgd", bits=4): "4-bits",
-    Candidate("parallel_sgd", bits=2): "2-bits",
-    Candidate("parallel_sgd", bits=1): "1-bit",
-    Candidate("local_sgd", period=8): "Local-SGD-8",
-    Candidate("local_sgd", period=32): "Local-SGD-32",
-    Candidate("diloco", period=32): "DiLoCo-32",
-    Candidate("diloco", period=128): "DiLoCo-128",
-    Candidate("choco_sgd", "ring", bits=2): "Gossip-2-bits",
-    Candidate("gossip_sgd", "ring"): "Gossip-ring",
-    Candidate("gossip_sgd", "one_peer_exponential"): "Gossip-one-peer",
-    Candidate("gossip_pga", "one_peer_exponential", 32): "Gossip-PGA",
+    ("parallel_sgd", None, None): "2-bits",
+    ("local_sgd", None, 2): "Local-SGD-H2-2-bits-overlap",
+    ("local_sgd", None, 8): "Local-SGD-H8-2-bits-overlap",
+    ("diloco", None, 32): "DiLoCo-H32-2-bits",
+    ("choco_sgd", "ring", None): "Gossip-2-bits-overlap",
+    ("gossip_pga", "one_peer_exponential", 8): "Gossip-PGA-H8-2-bits-overlap",
 }
 
-
-class Trace(NamedTuple):
-    """A method with some number of workers, and the events of its first steps."""
-
-    experiment: Experiment
-    steps: list[list[Event]]
+Curve = dict[float, float]  # the final loss by the number of steps
 
 
-class TracingSimulator(Simulator):
-    """A simulator that keeps the events of each segment."""
+class Panel(NamedTuple):
+    """The setting of a race, apart from the links."""
 
-    def __init__(self, experiment: Experiment):
-        super().__init__(experiment)
-        self.events: list[list[Event]] = []
+    task: str
+    workers: int
+    data: str = "iid"
+    stragglers: bool = False
 
-    def run(self, segment: Segment, ahead: Sequence[Segment] = ()) -> Report:
-        report = super().run(segment, ahead)
-        self.events.append(report.events)
-        return report
+    @property
+    def budget(self) -> int:
+        """The number of steps that one machine takes in the time of the race."""
+        return TASKS[self.task].batches[-1]
+
+    def runs(self, path: Path) -> list[dict[str, Any]]:
+        """Return the runs of the entrants and of one machine, from a result of map_runs.py."""
+        settings = self[:3], (self.task, 1, "iid")
+        runs = json.loads(path.read_text())["runs"]
+        return [run for run in runs if (run["task"], run["workers"], run["data"]) in settings]
 
 
-def read_losses(directory: Path) -> list[dict[str, Any]]:
-    """Return the mean test loss of each picked config of a finished sweep."""
-    picked = {
-        name for row in read(directory / "picked.yaml")["picked"] for name in row["directories"]
-    }
-    table = pd.read_csv(directory / "table.csv")
-    table = table[[Path(path).name in picked for path in table.directory]]
-    table = table.assign(data=np.where(table["task.partition"] == "iid", "iid", "non_iid"))
-    groups = table.groupby(["method", "workers", "data", "steps"], sort=False)
-    means = groups.agg(
-        lr=("optimizer.lr", "first"), loss=("eval_loss", "mean"), seeds=("seed", "size")
-    )
-    return means.reset_index().to_dict("records")
+PANELS = (
+    *(Panel("mlp", n, data) for data in TASKS["mlp"].data for n in TASKS["mlp"].workers),
+    Panel("mlp", 8, stragglers=True),
+    Panel("gpt", 8),
+    Panel("mlp_long", 8),
+)
 
 
 def noise_task(workers: int, seed: int) -> decentral.Task:
     """Return a task with the sweep's model and random images, which is enough for the clock."""
-    hidden = read(SWEEP)["task"]["model"]["hidden"][0]
-    layers = torch.nn.Linear(math.prod(SHAPE), hidden), torch.nn.Linear(hidden, 10)
-    images, labels = torch.randn(8 * workers, math.prod(SHAPE)), torch.arange(8 * workers) % 10
-    model = torch.nn.Sequential(layers[0], torch.nn.ReLU(), layers[1])
-    return decentral.Task(model, torch.nn.functional.cross_entropy, (images, labels))
+    hidden = SWEEP["task"]["model"]["hidden"][0]
+    layers = torch.nn.Linear(PIXELS, hidden), torch.nn.ReLU(), torch.nn.Linear(hidden, 10)
+    data = torch.randn(8 * workers, PIXELS), torch.arange(8 * workers) % 10
+    return decentral.Task(torch.nn.Sequential(*layers), torch.nn.functional.cross_entropy, data)
 
 
-def methods() -> dict[str, dict[str, Any]]:
-    """Return the keys of each method with several workers."""
-    found = read(SWEEP)["compare"]["methods"]
-    more = {"8-bits": {"algorithm.bits": 8}}
-    return {name: keys for name, keys in found.items() if not name.startswith(NAME)} | more
-
-
-def trace(keys: Mapping[str, Any], workers: int) -> Trace:
-    """Train a method for a few periods, and record what it tells the clock at each step."""
+@cache
+def traced(keys: str, workers: int) -> tuple[Experiment, Traffic]:
+    """Return a method's experiment and traffic. `keys` has its overrides as JSON."""
     config = {
         "workers": workers,
+        "steps": SWEEP["steps"],
         "task": {"name": noise_task, "batch_size": 4},
         "optimizer": {"name": "sgd", "lr": 0.001},
         "algorithm": {"name": "parallel_sgd"},
-        "network": {"compute_ms": STEP_MS},
-        "record": {"every": 1},
     }
-    steps = max(80, 4 * keys.get("algorithm", {}).get("period", 0))
-    experiment = build(load(config, {**keys, "steps": steps}))
-    with closing(TracingSimulator(experiment)) as engine:
-        for _ in Coordinator(experiment, engine).run():
-            pass
-    return Trace(experiment, engine.events)
+    experiment = build(load(config, json.loads(keys)), check=False)
+    return experiment, Traffic(experiment, experiment.algorithm.schedule.period or 1)
 
 
-def network_of(
-    sending: float, round_trip: float, size: int, step_ms: float = STEP_MS
-) -> dict[str, float]:
-    """Return the `network` section of a cell, for a model of `size` bytes."""
+def model_bytes() -> int:
+    return traced("{}", 2)[0].message_size
+
+
+def network_of(sending: float, round_trip: float, step_ms: float = STEP_MS) -> dict[str, Any]:
+    """Return the `network` section of a cell."""
     return {
         "compute_ms": step_ms,
+        "codec_ms": CODEC * step_ms,
         "latency_ms": round_trip * step_ms / 2,
-        "bandwidth_gbps": 8 * size / (sending * step_ms * 1e-3) / 1e9,
+        "bandwidth_gbps": 8 * model_bytes() / (sending * step_ms * 1e-3) / 1e9,
     }
 
 
-def steps_that_fit(method: Trace, config: Config) -> int:
-    """Return the steps that fit into the time on the config's network, with a last average."""
-    experiment = build(config)
-    step_s = (config.network.compute_ms or STEP_MS) * 1e-3
-    clock = clock_of(experiment, np.full(config.workers, step_s))
-    budget_s, times = BUDGET_STEPS * step_s, []
-    for events in method.steps:
-        for event in events:
+def steps_that_fit(keys: Mapping[str, Any], panel: Panel, network: Mapping[str, Any]) -> int:
+    """Return the steps of a method that fit into the panel's budget, with a last average."""
+    experiment, traffic = traced(json.dumps(keys), panel.workers)
+    algorithm, step_s = experiment.algorithm, network["compute_ms"] * 1e-3
+    period = algorithm.schedule.period or 0
+    budget_s, replayed = panel.budget * step_s, max(80, 4 * period)
+    if algorithm.rule.averages_gradients:
+        network = {"overlap": True, **network}
+    if panel.stragglers:  # they slow one machine too, and their times never repeat
+        network = {"stragglers": STRAGGLERS, **network}
+        budget_s *= 1 + STRAGGLERS["probability"] * (STRAGGLERS["slowdown"] - 1)
+        replayed = panel.budget
+    config = load(experiment.config, {"network": network})
+    compute_s = np.full(panel.workers, step_s * config.gradient.accumulate)
+    clock, times = clock_of(build(config, experiment.topology), compute_s), []
+    while len(times) < replayed and clock.time_s <= budget_s:
+        for event in traffic.at(len(times)):
             clock.advance(event)
         times.append(clock.time_s)
-        if clock.time_s > budget_s:
-            break
 
     def within(seconds: float) -> int:
         if seconds < times[0]:
             return 0
         return estimate_steps(np.array(times), Budget(seconds=seconds)).steps
 
-    algorithm = experiment.algorithm
     if algorithm.rule.averages_gradients:
         return within(budget_s)
-    period = algorithm.schedule.period
-    whole_periods = within(budget_s) // period * period if period else 0
-    return max(whole_periods, within(budget_s - clock.all_reduce_s(experiment.message_size)))
+    has_equal_models = period > 0 and not algorithm.overlap  # at the end of a period
+    whole_periods = within(budget_s) // period * period if has_equal_models else 0
+    return max(whole_periods, within(budget_s - clock.all_reduce_s(model_bytes())))
 
 
-def worth_after(
-    steps: int, runs: Mapping[int, float], alone: Mapping[float, float]
-) -> float | None:
-    """Return the worth of a method after `steps`, or None if it is unknown or below 1."""
+def worth_after(steps: int, runs: Curve, alone: Curve) -> float:
+    """Return the worth of a method after `steps`, or 0 if it is below 1 or out of the race."""
     lengths = sorted(runs)
-    if not lengths[0] <= steps <= lengths[-1]:
-        return None
+    if steps < lengths[0]:
+        return 0.0
     curve = PchipInterpolator(np.log(lengths), [runs[length] for length in lengths])
-    loss = float(curve(math.log(steps)))
-    return max(alone) if loss < min(alone.values()) else length_for(loss, alone)
+    loss = max(float(curve(math.log(min(steps, lengths[-1])))), min(alone.values()))
+    return (length_for(loss, alone) or 0.0) / min(alone)
 
 
-def choice_of_plan(workers: int, data: str, network: Mapping[str, float], size: int) -> str:
-    """Return the method of the sweep that `decentral plan` ranks first."""
+def choice_of_plan(panel: Panel, network: Mapping[str, Any]) -> tuple[Candidate, str] | None:
+    """Return the best candidate of `decentral plan` that has an entrant; None for one machine."""
+    methods, topologies, periods = (
+        [*filter(None, dict.fromkeys(x))] for x in zip(*PLANNED, strict=True)
+    )
     options = checked_options(
-        workers=workers,
-        parameters=size / 4,
-        data=data,
-        steps=BUDGET_STEPS,
-        method=["parallel_sgd", "local_sgd", "diloco", "gossip_sgd", "gossip_pga", "choco_sgd"],
-        topology=["ring", "one_peer_exponential"],
-        period=[8, 32, 128],
+        workers=panel.workers,
+        parameters=model_bytes() / 4,
+        steps=panel.budget,
+        method=methods,
+        topology=topologies,
+        period=periods,
+        ddp_overlap=True,
         **network,
     )
     found = plan(options)
     assert isinstance(found, Plan)
-    if prefers_one_machine(found):
-        return NAME
-    ranked = (replace(each.candidate, outer=None) for each in found.estimates)
-    return next(PLANNED[candidate] for candidate in ranked if candidate in PLANNED)
+    for each in () if prefers_one_machine(found) else (e.candidate for e in found.estimates):
+        entrant = PLANNED.get((each.method, each.topology, each.period))
+        if entrant is not None and each.bits != 1:
+            return each, "Parallel-SGD" if each.is_ddp else entrant
+    return None
 
 
-def cells(losses: Sequence[Mapping[str, Any]], every: int) -> Iterator[dict[str, Any]]:
-    """Yield each cell of each panel: the steps and the worth of all methods, and the winner."""
-    alone = {row["steps"] / BUDGET_STEPS: row["loss"] for row in losses if row["workers"] == 1}
-    curves: dict[tuple[str, int, str], dict[int, float]] = {}
-    for row in losses:
-        curves.setdefault((row["method"], row["workers"], row["data"]), {})[row["steps"]] = row[
-            "loss"
-        ]
-    raced = [*dict.fromkeys(row["method"] for row in losses if row["workers"] > 1)]
-    for workers in sorted({row["workers"] for row in losses} - {1}):
-        traces = {name: trace(keys, workers) for name, keys in methods().items()}
-        size = traces[raced[0]].experiment.message_size
-        for sending, round_trip in product(SENDING[::every], ROUND_TRIPS[::every]):
-            network = network_of(sending, round_trip, size)
-            steps = {
-                name: steps_that_fit(each, load(each.experiment.config, {"network": network}))
-                for name, each in traces.items()
-            }
-            for data in ("iid", "non_iid"):
-                worth = {NAME: 1.0}
-                for name in traces:
-                    runs = curves[name if name in raced else "4-bits", workers, data]
-                    worth[name] = worth_after(steps[name], runs, alone) or 0.0
-                best = max(worth[name] for name in (NAME, *raced))
-                winner = next(name for name in (NAME, *raced) if worth[name] >= (1 - TIE) * best)
-                chosen = choice_of_plan(workers, data, network, size)
-                yield {
-                    "workers": workers,
-                    "data": data,
-                    "sending": sending,
-                    "round_trip": round_trip,
-                    "winner": winner,
-                    "worth": worth[winner],
-                    "steps": steps.get(winner),
-                    "plan": chosen,
-                    "plan_share": worth[chosen] / best,
-                }
+def cells(panel: Panel, runs: Path, every: int) -> Iterator[dict[str, Any]]:
+    """Yield each cell of a panel, with the best entrant and the families that tie with it."""
+    curves: dict[str, Curve] = {}
+    for run in panel.runs(runs):
+        curves.setdefault(run["method"], {})[run["steps"]] = run["loss"]
+    alone = curves.pop(NAME)
+    links = product(SENDING[::every], ROUND_TRIPS[::every])
+    for sending, round_trip in LONG_CELLS if panel.task == "mlp_long" else links:
+        network = network_of(sending, round_trip)
+        worths = {NAME: 1.0} | {
+            name: worth_after(steps_that_fit(METHODS[name], panel, network), curve, alone)
+            for name, curve in curves.items()
+        }
+        ranked = sorted(worths, key=lambda name: -worths[name])
+        best = worths[ranked[0]]
+        tied = [family_of(name) for name in ranked if worths[name] >= (1 - TIE) * best]
+        cell = panel._asdict() | {"sending": sending, "round_trip": round_trip}
+        cell |= {"best": ranked[0], "worth": best, "families": [*dict.fromkeys(tied)]}
+        if panel.task == "gpt":
+            cell |= {"plan": NAME, "plan_share": 1 / best}
+            if chosen := choice_of_plan(panel, network):
+                steps = steps_that_fit(chosen[0].config, panel, network)
+                share = worth_after(steps, curves[chosen[1]], alone) / best
+                cell |= {"plan": str(chosen[0]), "plan_share": share}
+        yield cell
+
+
+def family_of(entrant: str) -> str:
+    if entrant == NAME:
+        return "one machine"
+    return FAMILIES[METHODS[entrant].get("algorithm", SWEEP["algorithm"])["name"]]
 
 
 def main(
-    directory: Annotated[Path | None, typer.Argument(help="The finished sweep.")] = None,
+    runs: Annotated[Path, typer.Option(help="The result of map_runs.py.")] = RUNS,
     every: Annotated[int, typer.Option(min=1, help="Take every n-th row and column.")] = 1,
     figure: Annotated[Path | None, typer.Option(help="Draw the map into this file.")] = None,
-    out: Annotated[Path | None, typer.Option(help="Write the figures there, as JSON.")] = None,
+    out: Out = None,
 ) -> None:
-    """Find the winner of each cell, and check the first choice of `decentral plan` against it."""
+    """Find the winners of each cell, and check `decentral plan` against those of the GPT."""
     load_average = os.getloadavg()[0]
-    losses = read_losses(directory) if directory else json.loads(RESULT.read_text())["losses"]
-    found = list(cells(losses, every))
-    good = sum(cell["plan_share"] >= 1 - PLAN_TOLERANCE for cell in found)
-    print("cells won:", dict(Counter(cell["winner"] for cell in found).most_common()))
-    print(f"plan is within {PLAN_TOLERANCE:.0%} of the best worth in {good} of {len(found)} cells")
+    found = [cell for panel in PANELS for cell in cells(panel, runs, every)]
+    drawn = [cell for cell in found if cell["task"] != "mlp_long"]
+    winners = [cell["families"] for cell in drawn]
+    print("cells won alone:", dict(Counter(each[0] for each in winners if len(each) == 1)))
+    print("cells shared:", dict(Counter(f for each in winners if len(each) > 1 for f in each)))
+    good = [cell["plan_share"] >= 1 - PLAN_TOLERANCE for cell in found if "plan" in cell]
+    print(
+        f"plan is within {PLAN_TOLERANCE:.0%} of the best worth in {sum(good)} of {len(good)} cells"
+    )
+    for cell in found[len(drawn) :]:
+        print(
+            "ten times the budget at {sending}, {round_trip}: {best}, worth {worth:.2f}".format(
+                **cell
+            )
+        )
     if out is not None:
-        result = {"benchmark": "race_map", "losses": losses, "cells": found}
+        result = {"benchmark": "race_map", "cells": found}
         machine.write(result | {"machine": machine.describe(load_average)}, out)
     if figure is not None:
-        from benchmarks.methods.race_figure import draw
-
-        draw(found, figure)
+        draw(drawn, figure)
 
 
 if __name__ == "__main__":

@@ -26,34 +26,29 @@ import decentral
 from benchmarks.common import machine, ranks
 from benchmarks.common.ranks import distance
 from benchmarks.methods import race_map
-from decentral.config.reading import load, read
+from benchmarks.methods.map_runs import METHODS, Entry
+from decentral.config.reading import load
 from decentral.config.schema import Config
 from decentral.experiment import build
 from decentral.tasks import fetch, length
 
-CELLS = (("non_iid", 3, 0.1), ("iid", 10, 0.1))  # data; sending a model and a round trip, in steps
-PARTITIONS = {"iid": {"kind": "iid"}, "non_iid": {"kind": "dirichlet", "alpha": 0.1}}
-METHODS = ("Parallel-SGD", "DiLoCo-128", "Gossip-2-bits")
+CELLS = (("non_iid", 3, 0.1), ("iid", 100, 0.1))  # data; sending a model and a round trip, in steps
+WORKERS = 2
+TCP_OVERHEAD = 0.068
+ENTRANTS = ("2-bits", "DiLoCo-H32-2-bits", "Gossip-PGA-H8-2-bits-overlap")
 
 
 def config_of(
-    method: str, workers: int, data: str, network: dict[str, float], cifar: Path | None
+    method: str, panel: race_map.Panel, network: dict[str, Any], cifar: Path | None
 ) -> Config:
     """Return the config of a method in a cell, with the steps that fit."""
-    keys = race_map.methods()[method]
-    trace = race_map.trace(keys, workers)
-    steps = race_map.steps_that_fit(trace, load(trace.experiment.config, {"network": network}))
-    losses = json.loads(race_map.RESULT.read_text())["losses"]
-    nearest = min(
-        (row for row in losses if (row["method"], row["data"]) == (method, data)),
-        key=lambda row: (abs(row["workers"] - workers), abs(math.log(row["steps"] / steps))),
-    )
-    changes = {"compare": None, "scale_lr": None, "optimizer.lr": nearest["lr"]}
-    changes |= {"workers": workers, "steps": steps, "network": network}
-    changes["task.partition"] = PARTITIONS[data]
-    if cifar is not None:
-        changes |= {"task.data": None, "task.file": str(cifar)}
-    return load(read(race_map.SWEEP), changes | keys)
+    if "algorithm" not in METHODS[method]:  # `wrap` sends gradients after the backward pass
+        network = network | {"overlap": False}
+    steps = race_map.steps_that_fit(METHODS[method], panel, network)
+    runs = [run for run in panel.runs(race_map.RUNS) if run["method"] == method]
+    nearest = min(runs, key=lambda run: abs(math.log(run["steps"] / steps)))
+    config = Entry(panel.task, method, panel.workers, panel.data).config(cifar, Path())
+    return load(config, {"optimizer.lr": nearest["lr"], "steps": steps, "network": network})
 
 
 def train(config: Config, rank: int) -> dict[str, float]:
@@ -78,7 +73,7 @@ def train(config: Config, rank: int) -> dict[str, float]:
         optimizer.step()
         schedule.step()
     seconds = time.perf_counter() - began
-    period = experiment.algorithm.schedule.period
+    period = None if experiment.algorithm.overlap else experiment.algorithm.schedule.period
     with optimizer.averaged(), torch.no_grad():
         if not period or config.steps % period:  # otherwise the models were equal already
             seconds = time.perf_counter() - began
@@ -89,33 +84,32 @@ def train(config: Config, rank: int) -> dict[str, float]:
 
 def main(
     cifar: Annotated[Path | None, typer.Option(help="CIFAR-10 as .npz; else downloaded.")] = None,
-    workers: Annotated[int, typer.Option(min=2, help="At most as many as cores.")] = 2,
-    step_ms: Annotated[float, typer.Option(help="The time of a gradient.")] = 30.0,
+    step_ms: Annotated[float, typer.Option(help="The time of a gradient.")] = 40.0,
     out: Annotated[Path | None, typer.Option(help="Write the figures there, as JSON.")] = None,
     rank: Annotated[int | None, typer.Option(hidden=True)] = None,
     configs: Annotated[str, typer.Option(hidden=True)] = "[]",
 ) -> None:
     """Race three methods on hosts, and compare their times and losses with the simulator's."""
     if rank is not None:
-        ranks.join(rank, workers)
+        ranks.join(rank, WORKERS)
         print(json.dumps([train(load(config), rank) for config in json.loads(configs)]))
         return
     ranks.check_hosts()
     load_average, rows = os.getloadavg()[0], []
-    size = race_map.trace({}, workers).experiment.message_size
     for data, sending, round_trip in CELLS:
-        network = race_map.network_of(sending, round_trip, size, step_ms)
-        these = [config_of(method, workers, data, network, cifar) for method in METHODS]
-        options = f"--workers={workers}", f"--configs={json.dumps([c.known() for c in these])}"
+        network = race_map.network_of(sending, round_trip, step_ms) | {"overhead": TCP_OVERHEAD}
+        panel = race_map.Panel("mlp", WORKERS, data)
+        these = [config_of(method, panel, network, cifar) for method in ENTRANTS]
+        option = f"--configs={json.dumps([c.known() for c in these])}"
         link = 2 * network["latency_ms"], network["bandwidth_gbps"] * 1e3
-        with distance.far_hosts(workers, *link) as made:
-            measured = ranks.on_hosts(made, __spec__.name, *options)
-        for method, config, figures in zip(METHODS, these, measured, strict=True):
+        with distance.far_hosts(WORKERS, *link) as made:
+            measured = ranks.on_hosts(made, __spec__.name, option)
+        for method, config, figures in zip(ENTRANTS, these, measured, strict=True):
             row: dict[str, Any] = {"data": data, "sending": sending, "round_trip": round_trip}
             row |= {
                 "method": method,
                 "steps": config.steps,
-                "budget_s": race_map.BUDGET_STEPS * step_ms * 1e-3,
+                "budget_s": panel.budget * step_ms * 1e-3,
             }
             simulated = decentral.run(config).metrics.eval_loss.iloc[-1]
             rows.append(row | figures | {"simulated_loss": float(simulated)})
@@ -124,7 +118,7 @@ def main(
         table.add_row(*(f"{v:.4g}" if isinstance(v, float) else str(v) for v in row.values()))
     Console(width=120).print(table)
     if out is not None:
-        settings = {"workers": workers, "step_ms": step_ms}
+        settings = {"workers": WORKERS, "step_ms": step_ms}
         result = {"benchmark": "race_on_hosts", "settings": settings, "runs": rows}
         machine.write(result | {"machine": machine.describe(load_average)}, out)
 

@@ -8,29 +8,24 @@ To save time, it does not run the whole grid. It doubles or halves each method's
 the validation loss of the first seed rises on both sides, and runs the other seeds at that rate.
 """
 
-import json
-import math
 import os
-import statistics
 from collections.abc import Iterator
-from functools import cache
 from pathlib import Path
 from typing import Annotated, Any, NamedTuple
 
-import numpy as np
 import torch
 import typer
 
-import decentral
 from benchmarks.common import machine
 from benchmarks.common.driver import Out, console
+from benchmarks.methods.tuning import images_from, tuned
 from decentral.config.reading import load, override, read
-from decentral.config.schema import Config
 from decentral.experiment import build
 from decentral.records.budget import Budget
 from decentral.tools.compare.budget import probe_steps
 from decentral.tools.compare.length import with_steps
 from decentral.tools.compare.one_machine import method_name, without_other_workers
+from decentral.tools.compare.spec import with_step_time
 from decentral.tools.compare.worth import length_for
 
 SWEEP = Path(__file__).parents[2] / "configs" / "compare" / "slow_link.yaml"
@@ -70,38 +65,14 @@ RACES = {
 }
 
 
-@cache
-def losses(config: str) -> tuple[float, float]:
-    """Return the validation and test loss of a config in JSON. Races share one machine's runs."""
-    last = decentral.run(json.loads(config)).metrics.fillna(math.inf).iloc[-1]
-    return float(last.validation_loss), float(last.eval_loss)
-
-
-def tuned(config: Config, seeds: int) -> dict[str, Any]:
-    """Find the best learning rate of `config`, and return its mean test loss over the seeds."""
-
-    def run(lr: float, seed: int = 0) -> tuple[float, float]:
-        return losses(json.dumps(load(config, {"optimizer.lr": lr, "seed": seed}).known()))
-
-    lr = config.optimizer.options["lr"]
-    for factor in (0.5, 2) if config.workers == 1 else (2, 0.5):
-        while run(lr * factor) < run(lr):
-            lr *= factor
-    each = [run(lr, seed)[1] for seed in range(seeds)]
-    return {"steps": config.steps, "lr": lr, "loss": statistics.mean(each), "losses": each}
-
-
 def run_race(race: Race, cifar: Path | None, text: Path) -> Iterator[dict[str, Any]]:
     """Yield a row for each length of one machine, and for each method."""
     raw = override(read(SWEEP), race.changes)
     methods = {name: keys for name, keys in raw.pop("compare")["methods"].items() if keys}
     if raw["task"]["name"] != "images":
         raw = override(raw, {"task.file": str(text)})
-    elif cifar is not None:
-        side = np.load(cifar)["test_x"].shape[1]
-        raw = override(
-            raw, {"task.data": None, "task.file": str(cifar), "task.downscale": side // 8}
-        )
+    else:
+        raw = override(raw, images_from(cifar))
     step_s = raw["network"]["compute_ms"] * 1e-3
     gigabits = build(load(raw)).message_size * 8e-9
     raw = override(raw, {"network.bandwidth_gbps": gigabits / (SENDING_STEPS * step_s)})
@@ -111,7 +82,7 @@ def run_race(race: Race, cifar: Path | None, text: Path) -> Iterator[dict[str, A
         alone, curve[length] = load(alone, {"optimizer.lr": row["lr"]}), row["loss"]
         yield {"method": method_name(length), **row, "worth": length}
     for name, keys in methods.items():
-        config = load(raw, keys)
+        config = load(raw, with_step_time(raw, keys, keys))
         steps = probe_steps(config, Budget(seconds=race.budget * step_s))[1].steps
         row = tuned(with_steps(config, steps), race.seeds)
         yield {"method": name, **row, "worth": length_for(row["loss"], curve)}

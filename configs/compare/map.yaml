@@ -1,9 +1,7 @@
-# The runs behind the map of winners in the README: twelve methods with 2, 8 and 32 workers, on
-# similar and on dissimilar shards of CIFAR-10 at 8x8 pixels. Each trains for three lengths, with its
-# best learning rate of six. The network only decides how many steps fit into the time, so all cells
-# of the map share these runs: `python -m benchmarks.methods.race_map runs/map` draws it from them.
-# Expect: 2,664 runs; 40 minutes on two cores. With `compare.seeds=1 'compare.grid.workers=[2]'` it
-# takes about seven minutes.
+# The entrants of the map in the README, with 2, 8 and 32 workers, on similar and on dissimilar shards
+# of CIFAR-10 at 8x8 pixels. Each trains for three lengths, with its best learning rate of six.
+# Expect: about 5,000 runs, and several hours on two cores. `python -m benchmarks.methods.map_runs`
+# reads this file, and tries only the rates near the best.
 name: map
 workers: 2
 steps: 1024
@@ -31,16 +29,34 @@ compare:
     4-bits: {algorithm.bits: 4}
     2-bits: {algorithm.bits: 2}
     1-bit: {algorithm.bits: 1}
+    2-bits-4-batches: {algorithm.bits: 2, gradient.accumulate: 4}
+    2-bits-16-batches: {algorithm.bits: 2, gradient.accumulate: 16}
+    Local-SGD-H2-2-bits-overlap: {algorithm: {name: local_sgd, period: 2, bits: 2, overlap: true}}
+    Local-SGD-H8-2-bits-overlap: {algorithm: {name: local_sgd, period: 8, bits: 2, overlap: true}}
+    Local-SGD-H32-2-bits: {algorithm: {name: local_sgd, period: 32, bits: 2}}
     Local-SGD-8: {algorithm: {name: local_sgd, period: 8}}
     Local-SGD-32: {algorithm: {name: local_sgd, period: 32}}
     DiLoCo-32: {algorithm: {name: diloco, period: 32, momentum: 0.5}}
     DiLoCo-128: {algorithm: {name: diloco, period: 128, momentum: 0.5}}
+    DiLoCo-H8-2-bits: {algorithm: {name: diloco, period: 8, momentum: 0.5, bits: 2}}
+    DiLoCo-H32-2-bits: {algorithm: {name: diloco, period: 32, momentum: 0.5, bits: 2}}
+    DiLoCo-H128-2-bits: {algorithm: {name: diloco, period: 128, momentum: 0.5, bits: 2}}
     Gossip-ring: {algorithm: {name: gossip_sgd}, topology: ring}
     Gossip-one-peer: {algorithm: {name: gossip_sgd}, topology: one_peer_exponential}
     Gossip-PGA: {algorithm: {name: gossip_pga, period: 32}, topology: one_peer_exponential}
     Gossip-2-bits:
       algorithm: {name: choco_sgd, compression: {name: rotated, bits: 2}, consensus_step: 1.0}
       topology: ring
+    Gossip-2-bits-overlap:
+      algorithm:
+        {name: choco_sgd, compression: {name: rotated, bits: 2}, consensus_step: 1.0, overlap: true}
+      topology: ring
+    Gossip-PGA-H8-2-bits:
+      algorithm: {name: gossip_pga, period: 8, bits: 2}
+      topology: one_peer_exponential
+    Gossip-PGA-H8-2-bits-overlap:
+      algorithm: {name: gossip_pga, period: 8, bits: 2, overlap: true}
+      topology: one_peer_exponential
     One-machine: {workers: 1, task.partition: {kind: iid}, steps: 1024}
     One-machine-2: {workers: 1, task.partition: {kind: iid}, steps: 2048}
     One-machine-4: {workers: 1, task.partition: {kind: iid}, steps: 4096}

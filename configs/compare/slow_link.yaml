@@ -29,9 +29,9 @@ compare:
     DDP-free-network: {network.bandwidth_gbps: 1000, network.overlap: true}
     Gradients-2-bits: {algorithm.bits: 2, network.overlap: true}
     Gradients-2-bits-2-batches:
-      {algorithm.bits: 2, network.overlap: true, gradient.accumulate: 2, network.compute_ms: 40}
+      {algorithm.bits: 2, network.overlap: true, gradient.accumulate: 2}
     Gradients-2-bits-4-batches:
-      {algorithm.bits: 2, network.overlap: true, gradient.accumulate: 4, network.compute_ms: 80}
+      {algorithm.bits: 2, network.overlap: true, gradient.accumulate: 4}
     Gossip-PGA: {algorithm: {name: gossip_pga, period: 8}, topology: one_peer_exponential}
     Gossip-PGA-2-bits-overlap:
       algorithm: {name: gossip_pga, period: 8, bits: 2, overlap: true}

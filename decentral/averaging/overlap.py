@@ -30,7 +30,7 @@ class _Unfinished:
     Attributes:
         averaging: Who averages.
         messages: What each stage so far sends. Empty if this process has no shard of the model.
-        buffers: The float buffers that travel with the first stage, [..., B].
+        buffers: The float buffers that travel beside the messages, [..., B].
         age: The number of local steps since the model was encoded.
         wait: Waits for the current stage. None until that stage has started.
         wait_for_buffers: The same for the buffers.
@@ -71,7 +71,7 @@ class Overlap:
         step = steps - 1
         if len(unfinished.messages) < 2:
             step -= unfinished.age  # not 0 after a resume
-        if unfinished.buffers.numel():
+        if unfinished.buffers.numel() and unfinished.wait_for_buffers is None:
             message = replica.buffer_averages.message(unfinished.buffers)
             unfinished.wait_for_buffers = replica.start_exact(message, unfinished.averaging, step)
         unfinished.wait = lambda: None
@@ -132,29 +132,27 @@ class Overlap:
         unfinished.age += 1
         average, messages = self._averages[unfinished.averaging], unfinished.messages
         if 0 < len(messages) < average.stages(replica):
-            messages.append(average.reduce(replica, self._receive(replica, unfinished)))
+            messages.append(average.reduce(replica, self._receive(unfinished)))
         if unfinished.averaging is Averaging.EVERYONE:
             must_yield = due is Averaging.EVERYONE
         else:
             must_yield = due is not Averaging.NOBODY
         if must_yield or unfinished.age >= MAX_DELAY:
             self.send(replica, replica.step + 1)
-            received = self._receive(replica, unfinished)
+            received = self._receive(unfinished)
             self.clear()
             if messages and replica.comm.failure is None:
                 average.apply(replica, messages[0], received)
+            if unfinished.wait_for_buffers is not None:
+                with replica.comm.beside():
+                    averaged = unfinished.wait_for_buffers()
+                replica.buffer_averages.apply_late_(
+                    replica.shared_buffers, unfinished.buffers, averaged, replica.comm.n
+                )
 
     @staticmethod
-    def _receive(replica: "Replica", unfinished: _Unfinished) -> Any:
-        """Wait for the current stage and return its result. The buffers are updated here."""
-        if unfinished.wait_for_buffers is not None:
-            replica.buffer_averages.apply_late_(
-                replica.shared_buffers,
-                unfinished.buffers,
-                unfinished.wait_for_buffers(),
-                replica.comm.n,
-            )
-            unfinished.buffers = unfinished.buffers[..., :0]
-        wait, unfinished.wait, unfinished.wait_for_buffers = unfinished.wait, None, None
+    def _receive(unfinished: _Unfinished) -> Any:
+        """Wait for the current stage and return its result."""
+        wait, unfinished.wait = unfinished.wait, None
         assert wait is not None, "each step begins with `send`"
         return wait()

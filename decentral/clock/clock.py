@@ -6,14 +6,15 @@ a run on the clock, so both engines report the same time for the same run.
 """
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Hashable, Mapping, Sequence
 from typing import Any
 
 import networkx as nx
 import numpy as np
 
+from decentral.clock.gossip import GossipStep
 from decentral.clock.jitter import Variation
-from decentral.clock.links import RING, AllReduce, GossipStep, Links, Nodes
+from decentral.clock.links import RING, AllReduce, Links, Nodes
 from decentral.clock.timeline import Slice, Timeline
 from decentral.network.comm import Event, consecutive_groups
 from decentral.network.faults import Faults, MessageFaults
@@ -24,6 +25,7 @@ from decentral.training.weighting import Participation
 
 # Data parallel training sends gradients during the backward pass, which takes two thirds of a step.
 BACKWARD = 2 / 3
+RECENT_STEPS = 4  # an exchange beside others finishes within this number of steps
 
 
 class Clock:
@@ -54,6 +56,7 @@ class Clock:
         faults: Scripted faults. Lost messages are not sent, and slow workers take longer.
         participation: Selects the workers that train in a round. They average together with one
             idle worker, which stands for the server.
+        codec_s: Seconds of encoding and decoding after each exchange, by `Event.kind`.
     """
 
     def __init__(
@@ -77,6 +80,7 @@ class Clock:
         cluster: nx.Graph | None = None,
         faults: Faults | None = None,
         participation: Participation | None = None,
+        codec_s: Mapping[str, float] | None = None,
     ):
         self.now = np.zeros(len(compute_s))
         self._everyone = np.arange(len(compute_s))
@@ -90,6 +94,10 @@ class Clock:
         self._starts_late = starts_late
         self._free: np.ndarray | float = 0.0  # when the link is free for a delayed exchange
         self._on_wire = 1 + overhead  # bytes on the wire for a byte of a message
+        self._codec_s = codec_s or {}
+        self._busy: dict[Hashable, float] = {}  # until when gossip occupies shared cards and cables
+        # When the first exchange of each recent step began, for those that travel beside it.
+        self._first_began: dict[int, np.ndarray] = {}
         self._faults = faults
         self._participation = participation
         self._all_reduce = all_reduce
@@ -122,6 +130,8 @@ class Clock:
         """Set the time of all workers back to 0."""
         self.now = np.zeros_like(self.now)
         self._computed.clear()
+        self._first_began.clear()
+        self._busy.clear()
         self._free = 0.0
         self._exchange_from = self._idle_from = None
 
@@ -170,6 +180,11 @@ class Clock:
         hop = self._links.hop(i, j, self._links.direct([(i, j)])[0])
         return hop.latency_s + size * self._on_wire * hop.byte_s
 
+    def shared_s(self, pairs: Sequence[tuple[int, int]], size: int) -> list[float]:
+        """Return each pair's seconds on shared cards and cables, while all swap `size` bytes."""
+        byte_s = self._links.shared_byte_s([*pairs, *((j, i) for i, j in pairs)])
+        return (np.reshape(byte_s, (2, -1)).max(axis=0) * size * self._on_wire).tolist()
+
     def bucket_s(self, worker: int, size: int) -> float:
         """Return the seconds that `worker` needs to write or read `size` bytes in a bucket."""
         hop = self._links.to_bucket(worker)
@@ -216,22 +231,22 @@ class Clock:
             began = np.maximum(computed, self._free)
         idle_from = began if self._idle_from is None else self._idle_from
         self._idle_from = None
-        if event.kind == "neighbours":
-            exchange = self._exchange(event.step)
-            done = exchange.done(began, event.size * self._on_wire, idle_from)
+        exchange = self._exchange(event.step) if event.kind == "neighbours" else None
+        if event.beside and event.step in self._first_began:
+            # Its latency passes together with that of the others, but its bytes need the link too.
+            began = idle_from = self._first_began[event.step]
+            done = self._done(event, exchange, began, idle_from)
+            sending_s = done - self._done(event._replace(size=0), exchange, began, idle_from)
+            done = np.maximum(done, self._free + sending_s)
         else:
-            exchange = None
-            done = began.copy()
-            for members in self._averaging(event):
-                start = began[members].max()
-                pause_s = start - idle_from[members].max()
-                done[members] = start + self._mean_s(event, members, pause_s)
+            self._first_began.setdefault(event.step, began)
+            if len(self._first_began) > RECENT_STEPS:
+                del self._first_began[min(self._first_began)]
+            done = self._done(event, exchange, began, idle_from)
+        if exchange is not None:
+            exchange.queue_(done, began, event.size * self._on_wire, self._busy)
         self.now = np.maximum(now, done)
-        self._exchange_from = done
-        if self._starts_late:
-            self._free = done
-        elif event.kind != "neighbours":
-            self._free = float(done[self._members].max())
+        self._exchange_from = self._free = done
         if self.timeline is not None and self.timeline.covers(event.step):
             if exchange is not None:
                 kind = "exchange"
@@ -247,6 +262,22 @@ class Clock:
             shown = np.clip(started, now, self.now)  # the end of computing and waiting
             self._add_to_timeline(event, "wait", now, shown, waits_for=peer)
             self._add_to_timeline(event, kind, shown, self.now)
+        if not event.beside and (codec_s := self._codec_s.get(event.kind)):
+            now, self.now = self.now, self.now + codec_s * self._is_member
+            self._add_to_timeline(event, "compute", now, self.now)
+
+    def _done(
+        self, event: Event, gossip: GossipStep | None, began: np.ndarray, idle_from: np.ndarray
+    ) -> np.ndarray:
+        """Return when each worker ends an exchange, given when it is ready and last sent, [n]."""
+        if gossip is not None:
+            return gossip.done(began, event.size * self._on_wire, idle_from)
+        done = began.copy()
+        for members in self._averaging(event):
+            start = began[members].max()
+            pause_s = start - idle_from[members].max()
+            done[members] = start + self._mean_s(event, members, pause_s)
+        return done
 
     def _exchange(self, step: int) -> GossipStep:
         """Return the gossip messages of `step`, without those that faults lose."""
@@ -282,7 +313,9 @@ class Clock:
             return self.all_reduce_s(event.size, halved)
         if event.kind == "direct":
             return self._links.direct_s(size, members.tolist(), halved)
-        return self._links.ring_s(size, members.tolist(), self._all_reduce.bandwidth, halved)
+        rings = [group.tolist() for group in self._groups] if self._links.may_share else []
+        measured = self._all_reduce.bandwidth
+        return self._links.ring_s(size, members.tolist(), measured, halved, rings=rings)
 
     def _add_to_timeline(
         self,

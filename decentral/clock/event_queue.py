@@ -28,6 +28,7 @@ class EventQueue(EventHeap):
         compute_s: Maps (worker, m) to the seconds of that worker's m-th gradient.
         link_s: Maps two workers to the seconds of their exchange.
         timeline: Receives the activities of the workers.
+        shared_s: Maps the pairs of a round to the seconds that each needs on shared links.
     """
 
     kinds = "start", "finish", "meet", "part"
@@ -40,11 +41,13 @@ class EventQueue(EventHeap):
         compute_s: Callable[[int, int], float],
         link_s: Callable[[int, int], float],
         timeline: Timeline | None = None,
+        shared_s: Callable[[list[tuple[int, int]]], list[float]] = lambda pairs: [0.0] * len(pairs),
     ):
         super().__init__(matchings.n, compute_s, timeline)
         self._matchings = matchings
         self._exchanges = exchanges
         self._link_s = link_s
+        self._shared_s = shared_s
         self._free = [0.0] * self._n  # when each worker's last exchange is over
         self._ready = [0.0] * self._n  # when its exchanges before the last round are over
 
@@ -90,10 +93,10 @@ class EventQueue(EventHeap):
         for turn in range(opened, rounds(self._started, n, self._exchanges)):
             self._ready = list(self._free)
             partner = self._matchings.partners(turn)
-            for i in np.flatnonzero(partner > np.arange(n)).tolist():
-                j = int(partner[i])
+            pairs = [(i, int(partner[i])) for i in np.flatnonzero(partner > np.arange(n)).tolist()]
+            for (i, j), shared_s in zip(pairs, self._shared_s(pairs), strict=True):
                 begin_s = max(now, self._free[i], self._free[j])
-                self._free[i] = self._free[j] = end_s = begin_s + self._link_s(i, j)
+                self._free[i] = self._free[j] = end_s = begin_s + max(self._link_s(i, j), shared_s)
                 self._plan(begin_s, "meet", i, j)
                 self._plan(end_s, "part", i, j)
                 for one, other in ((i, j), (j, i)):

@@ -1,8 +1,8 @@
 """The simulated links between workers, and the duration of messages and all-reduces on them."""
 
-import copy
 import itertools
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Hashable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -11,15 +11,16 @@ import numpy as np
 
 from decentral.clock.paths import Link, Pair, Paths
 from decentral.network.tcp.distance import (
-    IDLE_S,
-    carried,
+    MAX_RING_LATENCY_S,
     connections_for,
-    connections_to_each,
-    halvings,
+    needs_pipeline,
     needs_ring,
     pieces_of,
     slow_start_s,
+    tcp_byte_s,
 )
+
+MAX_ROUTED = 64  # workers, up to which the clock follows each message over the cables
 
 
 @dataclass(frozen=True)
@@ -103,8 +104,47 @@ class Links:
         self.round_trip_s = self.latencies * farthest_s
         self.connections = connections_for(self.round_trip_s)
         self._min_round_trip_s = self.latencies * nearest_s  # between different nodes
-        # TCP's minimum seconds per byte, for each second of round trip.
-        self.byte_s = 0.0 if is_measured else 1 / (self.connections * carried(1.0))
+        self._is_measured = is_measured
+        self._is_routed = cluster is not None and n <= MAX_ROUTED
+        self.may_share = nodes is not None or self._is_routed  # cards or cables, between workers
+        self._direct_hops: dict[tuple[Hashable, ...], list[Hop]] = {}
+        self._cards: dict[int, float] = {}  # the bandwidth of each node's fastest cable to another
+        for (u, v), (_, bandwidth) in self.cables.items():
+            if nodes is not None and not self.share_node(u, v):
+                for node in nodes.of[[u, v]].tolist():
+                    self._cards[node] = max(self._cards.get(node, 0.0), bandwidth)
+
+    def tcp_byte_s(self, round_trip_s: float, peers: int = 1) -> float:
+        """Return TCP's minimum seconds per byte, to each of `peers` at once."""
+        return 0.0 if self._is_measured else tcp_byte_s(round_trip_s, peers)
+
+    def shared_byte_s(self, pairs: Sequence[Pair], prefers_cable: bool = True) -> list[float]:
+        """Return each message's seconds per byte on the busiest node's card or cable that it uses.
+
+        All `pairs` send at once, and share equally. `prefers_cable` routes them as `direct` does.
+        """
+        if not self.may_share:
+            return [0.0] * len(pairs)
+        used = [self.resources(i, j, prefers_cable) for i, j in pairs]
+        counts = Counter(resource for each in used for resource in each)
+        return [max((counts[r] / rate for r, rate in each.items()), default=0.0) for each in used]
+
+    def resources(self, i: int, j: int, prefers_cable: bool = True) -> dict[Hashable, float]:
+        """Return the bandwidth of each node's card and each cable between workers `i` and `j`."""
+        used: dict[Hashable, float] = {}
+        if self.share_node(i, j):
+            return used
+        if self._nodes is not None:
+            for direction, node in zip(("out", "in"), self._nodes.of[[i, j]].tolist(), strict=True):
+                used[direction, node] = self._card(node)
+        if self._paths is not None and self._is_routed:
+            route = [i, j] if prefers_cable and (i, j) in self.cables else self._paths.route(i, j)
+            used |= {cable: self.cables[cable][1] for cable in itertools.pairwise(route)}
+        return used
+
+    def _card(self, node: int) -> float:
+        """Return the bandwidth of a node's network card."""
+        return self._cards.get(node, self._default[1])
 
     def share_node(self, i: int, j: int) -> bool:
         """Return whether workers `i` and `j` are on the same node."""
@@ -153,11 +193,15 @@ class Links:
     def to_bucket(self, i: int) -> Hop:
         """Return the latency, time per byte and round trip from worker `i` to the bucket.
 
-        The worker uses its fastest cable, or the default link if it has no cable.
+        The worker uses its fastest cable, or the default link if it has no cable. The workers of a
+        node share its bandwidth.
         """
         outgoing = [link for (u, _), link in self.cables.items() if u == i]
-        link = max(outgoing, key=lambda link: link[1], default=self._default)
-        return self._hop_over(link)
+        latency_s, bandwidth = max(outgoing, key=lambda link: link[1], default=self._default)
+        if (nodes := self._nodes) is not None:
+            share = self._card(int(nodes.of[i])) / np.count_nonzero(nodes.of == nodes.of[i])
+            bandwidth = min(bandwidth, float(share))
+        return self._hop_over((latency_s, bandwidth))
 
     def _hop_over(self, link: Link, is_near: bool = False) -> Hop:
         """Return the latency, time per byte and round trip of `link`.
@@ -166,7 +210,7 @@ class Links:
         """
         latency_s, bandwidth = link
         round_trip_s = 0.0 if is_near else self.latencies * latency_s
-        return Hop(latency_s, max(1 / bandwidth, self.byte_s * round_trip_s), round_trip_s)
+        return Hop(latency_s, max(1 / bandwidth, self.tcp_byte_s(round_trip_s)), round_trip_s)
 
     def all_reduce_s(
         self, size: float, chosen: AllReduce, members: list[int], halved: int = 0
@@ -181,11 +225,16 @@ class Links:
             return self._tree_s(size, chosen.bandwidth, members, halved)
         if chosen.kind == "ring":
             ring = list(itertools.chain(*groups))
-            if len(groups) == 1 or self.connections == 1:
+            if len(groups) == 1 or not needs_pipeline(self.round_trip_s, len(ring)):
                 return self.ring_s(size, ring, chosen.bandwidth, halved)
-            some_share_node = len(groups) < len(members)
-            is_direct = not needs_ring([0.0 if some_share_node else self._min_round_trip_s])
-            return self.pipelined_s(size, ring, chosen.bandwidth, is_direct, halved)
+            nearest_s = 0.0 if len(groups) < len(members) else self._min_round_trip_s
+            is_direct = not needs_ring([nearest_s, self.round_trip_s])
+            # The pipeline has costs of its own, so it never beats the ring on a nearer network.
+            nearer = MAX_RING_LATENCY_S / ((len(ring) - 1) * self.round_trip_s)
+            return max(
+                self.pipelined_s(size, ring, chosen.bandwidth, is_direct, halved),
+                self.ring_s(size, ring, chosen.bandwidth, distance=nearer),
+            )
         inside = max(self.ring_s(size, group, None) for group in groups)
         over = self.ring_s(size, [group[0] for group in groups], chosen.bandwidth, halved)
         back = max(self._broadcast_s(size, group) for group in groups)
@@ -199,12 +248,18 @@ class Links:
         n = len(members)
         if n == 1:
             return 0.0
-        hops = self._hops(_around(members), None, at_once=n - 1)
+        hops = self._hops_to_all(members, None)
         slowest, farthest = max(hop.byte_s for hop in hops), max(hop.latency_s for hop in hops)
         return size * slowest + farthest + self._slow_start_s(size, hops, halved)
 
     def ring_s(
-        self, size: float, ring: list[int], measured: float | None, halved: int = 0
+        self,
+        size: float,
+        ring: list[int],
+        measured: float | None,
+        halved: int = 0,
+        distance: float = 1.0,
+        rings: Sequence[list[int]] = (),
     ) -> float:
         """Return the seconds of a ring all-reduce, which has 2 (n-1) rounds of size / n bytes.
 
@@ -213,11 +268,14 @@ class Links:
             ring: The n workers, in ring order.
             measured: The measured bytes per second between nodes, or None to use the links' own.
             halved: How often TCP has halved its congestion window in the preceding idle time.
+            distance: A factor on the latencies between nodes.
+            rings: All rings that reduce at the same time, if there are several.
         """
         n = len(ring)
         if n == 1:
             return 0.0
-        hops = self._hops(_around(ring), measured)
+        others = [pair for each in rings if each != ring and each[1:] for pair in _around(each)]
+        hops = self._hops(_around(ring) + others, measured, distance=distance)[:n]
         slowest = max(hop.byte_s for hop in hops)
         sending_s = 2 * size * (n - 1) / n * slowest + self._slow_start_s(size / n, hops, halved)
         return sending_s + _twice_around_s([hop.latency_s for hop in hops])
@@ -240,11 +298,9 @@ class Links:
         """
         n = len(ring)
         stages = 2 if is_direct else 2 * (n - 1)
-        peers = n - 1 if is_direct else 1
-        hops = self._hops(_around(ring), measured, at_once=peers)
-        if measured is None:
-            byte_s = self.byte_s * self.connections / connections_to_each(self.connections, peers)
-            hops = [h._replace(byte_s=max(h.byte_s, byte_s * h.round_trip_s)) for h in hops]
+        hops = (
+            self._hops_to_all(ring, measured) if is_direct else self._hops(_around(ring), measured)
+        )
         one_way = [hop.round_trip_s / 2 or hop.latency_s for hop in hops]
         way_s = 2 * max(one_way) if is_direct else _twice_around_s(one_way)
         stage_s = size / n * max(hop.byte_s for hop in hops)
@@ -284,21 +340,41 @@ class Links:
         slowest = min(bandwidth for _, bandwidth in links)
         return size / slowest + sum(latency_s for latency_s, _ in links)
 
-    def _hops(self, pairs: Sequence[Pair], measured: float | None, at_once: int = 1) -> list[Hop]:
-        """Return the latency, time per byte and round trip of each of `pairs` in an all-reduce.
+    def _hops(
+        self, pairs: Sequence[Pair], measured: float | None, at_once: int = 1, distance: float = 1.0
+    ) -> list[Hop]:
+        """Return the latency, time per byte and round trip of simultaneous messages.
 
         Args:
             pairs: The senders and receivers.
             measured: The measured bytes per second between nodes, or None to use the links' own.
             at_once: Number of messages that share a worker's link.
+            distance: A factor on the latencies between nodes.
         """
         hops = []
-        for (i, j), (latency_s, bandwidth) in zip(pairs, self.between(pairs), strict=True):
-            hop = self.hop(i, j, (latency_s, bandwidth / at_once))
-            if measured is not None and not self.share_node(i, j):
-                hop = hop._replace(byte_s=at_once / measured)
-            hops.append(hop)
+        links = zip(pairs, self.between(pairs), self.shared_byte_s(pairs, False), strict=True)
+        for (i, j), (latency_s, bandwidth), shared_s in links:
+            if self.share_node(i, j):
+                hops.append(Hop(latency_s, at_once / bandwidth, 0.0))
+                continue
+            round_trip_s = self.latencies * latency_s * distance
+            byte_s = max(at_once / bandwidth, shared_s, self.tcp_byte_s(round_trip_s, at_once))
+            byte_s = byte_s if measured is None else at_once / measured
+            hops.append(Hop(latency_s * distance, byte_s, round_trip_s))
         return hops
+
+    def _hops_to_all(self, members: list[int], measured: float | None) -> list[Hop]:
+        """Return the distinct costs of messages from each of `members` to all others at once."""
+        key, n = (measured, *members), len(members)
+        if key not in self._direct_hops:
+            pairs = [*itertools.permutations(members, 2)] if self._is_routed else _around(members)
+            hops = {*self._hops(pairs, measured, at_once=n - 1)}
+            if self._nodes is not None and measured is None:
+                counts = Counter(self._nodes.of[members].tolist())
+                card_s = max(k * (n - k) / self._card(node) for node, k in counts.items())
+                hops = {hop._replace(byte_s=max(hop.byte_s, card_s)) for hop in hops}
+            self._direct_hops = {key: [*hops]}
+        return self._direct_hops[key]
 
     def _slow_start_s(self, size: float, hops: Sequence[Hop], halved: int) -> float:
         """Return the longest delay that TCP slow start adds to `size` bytes on any of `hops`.
@@ -307,110 +383,6 @@ class Links:
         """
         _, byte_s, round_trip_s = np.array(hops).T
         return float(slow_start_s(size, byte_s, round_trip_s, halved, self.connections).max())
-
-
-# The attributes of `GossipStep` that have one entry per message.
-PER_MESSAGE = (
-    *("senders", "receivers", "_out", "_into"),
-    *("_latency_s", "_round_trip_s", "_bandwidth"),
-)
-
-
-class GossipStep:
-    """The messages of one gossip step, as arrays, and their timing.
-
-    A message starts when both its sender and its receiver are ready. Senders wait too, because they
-    may not change what they send. A message takes latency + size / bandwidth. Its bandwidth is the
-    minimum of the link's, and of its share of the sender's and the receiver's network card.
-    Simultaneous messages share a card equally.
-
-    A card is full duplex, and as fast as the worker's fastest link, used or not. Messages inside a
-    node do not use it. Messages whose paths share a cable do not slow each other down.
-    """
-
-    def __init__(self, graph: nx.Graph, links: Links, members: np.ndarray):
-        ends = members[np.array(messages_of(graph), dtype=np.int64).reshape(-1, 2)]
-        messages = [(int(u), int(v)) for u, v in ends]
-        self.senders, self.receivers = ends[:, 0], ends[:, 1]
-        edges = np.array(links.direct(messages)).reshape(-1, 2)
-        self._latency_s, self._bandwidth = edges[:, 0], edges[:, 1]
-        inside = np.array([links.share_node(u, v) for u, v in messages], dtype=np.int64)
-        self._round_trip_s = links.latencies * self._latency_s * (1 - inside)
-        self._links = links
-        self._out, self._into = 2 * self.senders + inside, 2 * self.receivers + inside
-        self._card = card = np.zeros(2 * links.n)
-        for ends in (self._out, self._into):
-            np.maximum.at(card, ends, self._bandwidth)
-        for (u, v), (_, bandwidth) in links.cables.items():
-            for end in (2 * u, 2 * v):
-                index = end + links.share_node(u, v)
-                card[index] = max(card[index], bandwidth)
-        self._share_bandwidth()
-
-    def without(self, lost: np.ndarray) -> "GossipStep":
-        """Return a copy without the messages in the bool mask `lost`, with bandwidths updated."""
-        remaining = copy.copy(self)
-        for name in PER_MESSAGE:
-            setattr(remaining, name, getattr(self, name)[~lost])
-        remaining._share_bandwidth()
-        return remaining
-
-    def _share_bandwidth(self) -> None:
-        """Compute the seconds per byte of each message. Messages share a worker's network card."""
-        out, into, card = self._out, self._into, self._card
-        sent, received = (np.bincount(ends, minlength=len(card)) for ends in (out, into))
-        shares = [self._bandwidth, card[out] / sent[out], card[into] / received[into]]
-        limit = self._links.byte_s * self._round_trip_s
-        self._byte_s = np.maximum(1 / np.minimum.reduce(shares), limit)
-
-    def done(self, began: np.ndarray, size: float, idle_from: np.ndarray) -> np.ndarray:
-        """Return the time at which each worker has sent and received all its messages, [n].
-
-        Args:
-            began: When each worker is ready to exchange, [n].
-            size: Bytes per message.
-            idle_from: Since when each worker's connections have been idle, [n].
-        """
-        done = began.copy()
-        _, sent, received = self._times(began, size, idle_from)
-        np.maximum.at(done, self.senders, sent)
-        np.maximum.at(done, self.receivers, received)
-        return done
-
-    def last(
-        self, began: np.ndarray, size: float, idle_from: np.ndarray
-    ) -> tuple[np.ndarray, np.ndarray]:
-        """Return when each worker's last-finishing message started, and its peer, [n] each.
-
-        Args:
-            began: When each worker is ready to exchange, [n].
-            size: Bytes per message.
-            idle_from: Since when each worker's connections have been idle, [n].
-        """
-        start, sent, received = self._times(began, size, idle_from)
-        worker = np.concatenate([self.senders, self.receivers])
-        peer = np.concatenate([self.receivers, self.senders])
-        order = np.lexsort((np.tile(start, 2), np.concatenate([sent, received])))
-        started, waits_for = began.copy(), np.arange(len(began))
-        started[worker[order]] = np.tile(start, 2)[order]  # the last assignment wins
-        waits_for[worker[order]] = peer[order]
-        return started, waits_for
-
-    def _times(
-        self, began: np.ndarray, size: float, idle_from: np.ndarray
-    ) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-        """Return the times at which each message of `size` bytes starts, is sent, and arrives.
-
-        `began` is when each worker is ready, and `idle_from` when its connections became idle.
-        """
-        start = np.maximum(began[self.senders], began[self.receivers])
-        sent = start + size * self._byte_s
-        if start.max(initial=0.0) - idle_from.min() > IDLE_S:  # otherwise no TCP window has shrunk
-            pause_s = start - np.maximum(idle_from[self.senders], idle_from[self.receivers])
-            halved = halvings(pause_s, self._round_trip_s)
-            link = self._byte_s, self._round_trip_s
-            sent += slow_start_s(size, *link, halved, self._links.connections)
-        return start, sent, sent + self._latency_s
 
 
 def _around(ring: list[int]) -> list[Pair]:

@@ -7,7 +7,9 @@ import networkx as nx
 import numpy as np
 
 from decentral.algorithms import Algorithm
+from decentral.algorithms.rules.outer_steps import OuterSteps
 from decentral.algorithms.selection import participation_of
+from decentral.averaging.encoded import count_pieces
 from decentral.averaging.overlap import MAX_DELAY
 from decentral.clock.clock import BACKWARD
 from decentral.clock.jitter import JITTERS, Variation
@@ -58,7 +60,21 @@ def clock_options(
         "turn_steps": algorithm.gossip_period,
         "cluster": cluster if network.file is not None else None,
         "compute_scale": _compute_scale(cluster, config.workers),
+        "codec_s": _codec_s(config, algorithm),
     }
+
+
+def _codec_s(config: Config, algorithm: Algorithm) -> dict[str, float]:
+    """Divide `network.codec_ms` among the encoded exchanges of one average, by their kind."""
+    seconds, rule = config.network.codec_ms * 1e-3, algorithm.rule
+    if seconds and config.over is not None:
+        raise UserError("is not simulated with a bucket (over); remove it", "network.codec_ms")
+    if algorithm.quantized_bits is not None:
+        return {"neighbours": seconds, "direct": seconds / min(2, count_pieces(config.workers))}
+    if isinstance(rule, OuterSteps) and rule.wire is not None:
+        seconds /= rule.fragments
+        return {"neighbours": seconds, "direct": seconds / (1 if rule.wire.sparse else 2)}
+    return {"neighbours": seconds} if algorithm.wire or rule.custom_gossip else {}
 
 
 def _overlap(config: Config, algorithm: Algorithm) -> float:

@@ -34,6 +34,7 @@ class Paths:
     def __init__(self, graph: nx.Graph, cables: Mapping[Pair, Link]):
         self._graph = graph
         self._cables = cables
+        self._routes: dict[Pair, list[int]] = {}
 
     def between(self, pairs: Sequence[Pair]) -> list[Link]:
         """Return the latency and the bandwidth of a path of least latency for each of `pairs`."""
@@ -55,9 +56,16 @@ class Paths:
             links[far] = _through_separators(cables, ends[far])
         return [(latency, bandwidth) for latency, bandwidth in links.tolist()]
 
+    def route(self, i: int, j: int) -> list[int]:
+        """Return the nodes of the least-latency path from node `i` to `j`."""
+        if (i, j) not in self._routes:
+            path = nx.shortest_path(self._graph, i, j, weight=lambda u, v, _: self._cables[u, v][0])
+            self._routes[i, j] = [*path]
+        return self._routes[i, j]
+
     def _with_networkx(self, i: int, j: int) -> Link:
         """Return the latency and bandwidth of the least-latency path from node `i` to `j`."""
-        path = nx.shortest_path(self._graph, i, j, weight=lambda u, v, _: self._cables[u, v][0])
+        path = self.route(i, j)
         links = (self._cables[ends] for ends in itertools.pairwise(path))
         latencies, bandwidths = zip(*links, strict=True)
         return sum(latencies), min(bandwidths)

@@ -59,10 +59,14 @@ def plan(
     codec_ms: Annotated[
         float,
         Option(
-            help="Time per step that a worker needs to quantize gradients. decentral profile"
+            help="Time that a worker spends on the codec for each average. decentral profile"
             " measures it."
         ),
     ] = 0,
+    ddp_overlap: Annotated[
+        bool,
+        Option("--ddp-overlap", help="Send gradients during the backward pass, as DDP does."),
+    ] = False,
     hosts: Annotated[
         int | None,
         Option(

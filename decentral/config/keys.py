@@ -65,3 +65,13 @@ def section_of(annotation: Any) -> type[BaseModel] | None:
         if get_origin(kind) is None and isinstance(kind, type) and issubclass(kind, BaseModel):
             return kind
     return None
+
+
+def changed_keys(old: Any, new: Any, key: str = "") -> dict[str, tuple[Any, Any]]:
+    """Map each dotted key in which two dumped configs differ to its old and new value."""
+    if not (isinstance(old, dict) and isinstance(new, dict)):
+        return {} if old == new else {key: (old, new)}
+    changed = {}
+    for name in old | new:
+        changed |= changed_keys(old.get(name), new.get(name), f"{key}.{name}".lstrip("."))
+    return changed

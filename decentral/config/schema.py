@@ -205,7 +205,9 @@ class NetworkConfig(Keys):
     overhead: NonNegative = 0.0
     """Protocol overhead in bytes per byte of payload; 0.068 for TCP over Ethernet."""
     compute_ms: NonNegative | None = None
-    """The time of a local step; by default it is measured when the run starts."""
+    """The time of a local step, with all its batches; by default it is measured at the start."""
+    codec_ms: NonNegative = 0.0
+    """A worker's time to encode and decode the model for one average, if the method has a codec."""
     jitter: Jitter | None = None
     """How the time of a local step varies."""
     stragglers: StragglersConfig | None = None

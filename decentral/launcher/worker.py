@@ -96,7 +96,7 @@ class Worker:
         offset = sum(sizes[: self.number]) + index
         if steps is None:
             if source.samples is None:
-                raise UserError("a function has no last batch; say how many steps to take", "steps")
+                raise UserError("a function has no last batch; pass the number of steps", "steps")
             steps = source.samples // source.batch_size // stride
         return self._steps(peers, source, steps, stride, offset, frozen, others)
 

@@ -45,7 +45,7 @@ def check_trainer(trainer: Any, is_site: bool) -> None:
     ):
         raise UserError(
             f'Average needs strategy="ddp", but the Trainer has {name}; for a model that needs'
-            " several GPUs, use decentral.wrap with fully_shard in a loop of your own"
+            " several GPUs, use decentral.wrap with fully_shard in a custom training loop"
         )
     hook_settings = ("_ddp_comm_state", "_ddp_comm_hook") if is_a(strategy, "DDPStrategy") else ()
     if any(require_attribute(strategy, setting) for setting in hook_settings):
@@ -64,7 +64,7 @@ def check_trainer(trainer: Any, is_site: bool) -> None:
             "val_check_interval",
         )
     if sum(is_a(callback, "Average") for callback in trainer.callbacks) > 1:
-        raise UserError("the Trainer has several callbacks Average; give it one")
+        raise UserError("the Trainer has several Average callbacks; keep only one")
     if any(is_a(callback, "StochasticWeightAveraging") for callback in trainer.callbacks):
         raise UserError(
             "StochasticWeightAveraging would end with the average of one worker; use the callback"

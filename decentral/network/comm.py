@@ -6,7 +6,8 @@ peer.py is one worker, [D], and exchanges tensors with the others. `Replica` cal
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from enum import Enum
 from typing import Literal, NamedTuple, Protocol
 
@@ -48,12 +49,14 @@ class Event(NamedTuple):
         step: The step at which it happened.
         size: Bytes per message.
         load: The amount of computation, relative to a step with the configured batch size.
+        beside: Whether the exchange was in flight together with the earlier exchanges of its step.
     """
 
     kind: Kind
     step: int
     size: int
     load: float = 1.0
+    beside: bool = False
 
 
 Decode = Callable[[Tensor], Tensor]
@@ -184,6 +187,13 @@ class Comm(ABC):
         `load` is the amount of computation, relative to a step with the configured batch size.
         """
         self.events.append(Event("compute", step, 0, load))
+
+    @contextmanager
+    def beside(self) -> Iterator[None]:
+        """Mark the exchanges that finish in the context as `Event.beside`."""
+        first = len(self.events)
+        yield
+        self.events[first:] = [event._replace(beside=True) for event in self.events[first:]]
 
     def take_events(self) -> list[Event]:
         """Return and clear the recorded events."""

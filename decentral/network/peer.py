@@ -428,7 +428,9 @@ class PeerComm(Comm):
         others = [other for other in range(self.n) if other != self.rank]
         start = self.transport.start_exchange
         sent = sent[others] if one_each else sent
-        wait = self._start(step, "everyone", start, sent, others, others, one_each=one_each)
+        wait = self._start(
+            step, "everyone", start, sent, others, others, one_each=one_each, repeats=True
+        )
 
         def finish() -> Tensor:
             received = wait()

@@ -84,6 +84,7 @@ class Transport:
         self._owns_group = owns_group
         self._connections = connections_of(group)
         self._pipelined = pipelined.of(group)
+        self._posts_ahead = self._connections > 1 or self._pipelined is not None
         self.header_group = group if sends_from_host(group) else header_group
         on_gpu = self.device.type == "cuda"
         # If no backend was named, torch chooses it by the device of the tensors.
@@ -141,7 +142,7 @@ class Transport:
         for number, works in enumerate(exchange.works):
             works += [work for each in receives for work in each.works[number]]
         self._post(exchange, self.group.send, outgoing, kind)
-        if repeats and self._connections > 1:
+        if repeats and self._posts_ahead:
             self._posted |= {(peer, kind): self._receive(peer, kind) for peer in receive_from}
         return exchange
 
@@ -186,7 +187,7 @@ class Transport:
             messages: Pairs of a peer's rank and the tensor to send or to receive into.
             kind: The shape, dtype and number of pieces of each message.
         """
-        tag = first_tag(self._connections, *kind) if self._connections > 1 else 0
+        tag = first_tag(self._connections, *kind) if self._posts_ahead else 0
         in_pieces = [(peer, cut(tensor, len(exchange.works))) for peer, tensor in messages]
         for number in range(len(exchange.works)):
             for peer, pieces in in_pieces:

@@ -71,6 +71,8 @@ STEP_OPTIONS = (
     "total_iters",
     "total_steps",
 )
+# Rounding the period of these schedules would change their number of cycles, and their final rate.
+PERIODIC = ("every", "cosine_warm_restarts", "cyclic")
 
 
 def stretch_options(
@@ -95,15 +97,47 @@ def stretch_options(
     ratio = (new_steps - new_warmup) / (steps - warmup)
 
     def stretch(count: float) -> int:
-        return max(1, round(count * ratio)) if count else 0
+        stretched = round(count * ratio)
+        if count < steps - warmup:  # what happened before the last step still does
+            stretched = min(stretched, new_steps - new_warmup - 1)
+        return max(1, stretched) if count else 0
 
     stretched: dict[str, Any] = {"warmup": new_warmup} if warmup else {}
+    has_default_length = (
+        name in ("constant", "linear", "polynomial") and "total_iters" not in options
+    )
+    if name in PERIODIC or has_default_length or "stretched_from" in options:
+        original = steps - warmup if new_steps != steps else None
+        return stretched | {"stretched_from": options.get("stretched_from", original)}
     for option in STEP_OPTIONS:
         if (value := options.get(option)) is not None:
             stretched[option] = [*map(stretch, value)] if option == "milestones" else stretch(value)
-    if "gamma" in options and name in ("exponential", "cyclic"):  # a factor for each step
+    if "gamma" in options and name == "exponential":  # a factor for each step
         stretched["gamma"] = options["gamma"] ** (1 / ratio)
     return stretched
+
+
+class Stretched:
+    """Plays the first `original` steps of `schedule` in `steps`, with its first and last rate."""
+
+    def __init__(self, schedule: lr_scheduler.LRScheduler, original: int, steps: int):
+        self._schedule = schedule
+        self._ratio = (original - 1) / max(1, steps - 1)
+        self._last = original - 1
+        self._finished = 0
+
+    def step(self) -> None:
+        """Advance the wrapped schedule to the position of the next step."""
+        self._finished += 1
+        while self._schedule.last_epoch < min(self._last, round(self._finished * self._ratio)):
+            self._schedule.step()
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"finished": self._finished, "schedule": self._schedule.state_dict()}
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        self._finished = state_dict["finished"]
+        self._schedule.load_state_dict(state_dict["schedule"])
 
 
 class WarmUp:
@@ -115,7 +149,10 @@ class WarmUp:
     """
 
     def __init__(
-        self, schedule: lr_scheduler.LRScheduler, optimizer: torch.optim.Optimizer, steps: int
+        self,
+        schedule: lr_scheduler.LRScheduler | Stretched,
+        optimizer: torch.optim.Optimizer,
+        steps: int,
     ):
         self._schedule = schedule
         self._optimizer = optimizer
@@ -149,7 +186,7 @@ class WarmUp:
             group["lr"] = lr * factor
 
 
-Scheduler = lr_scheduler.LRScheduler | WarmUp
+Scheduler = lr_scheduler.LRScheduler | Stretched | WarmUp
 MakeScheduler = Callable[[torch.optim.Optimizer], Scheduler]
 
 
@@ -159,17 +196,19 @@ def lr_schedule(name: str, options: dict[str, Any], steps: int) -> MakeScheduler
     Args:
         name: a key of `LR_SCHEDULES`.
         options: the scheduler's arguments, which count steps rather than epochs. Every schedule
-            also accepts `warmup`, the number of linear warm-up steps before it starts.
+            also accepts `warmup`, the number of linear warm-up steps before it starts, and
+            `stretched_from`, the number of its own steps that fill the rest of the run.
         steps: the length of the run, including the warm-up.
 
     Raises:
         UserError: if the name or an option is invalid, or the warm-up does not end before the run.
     """
     kind = choose(LR_SCHEDULES, name, "lr_schedule.name", "learning-rate schedule")
-    scheduler_options = {option: value for option, value in options.items() if option != "warmup"}
-    given = ("optimizer", "steps")
-    bound = bind(kind, scheduler_options, "lr_schedule", given, name, beside=("warmup",))
-    bind(_warmup_schema, {"warmup": options.get("warmup", 0)}, "lr_schedule")
+    common = "warmup", "stretched_from"
+    scheduler_options = {key: value for key, value in options.items() if key not in common}
+    bound = bind(kind, scheduler_options, "lr_schedule", ("optimizer", "steps"), name, common)
+    bind(_common_schema, {key: options[key] for key in common if key in options}, "lr_schedule")
+    original = options.get("stretched_from")
     warmup = options.get("warmup", 0)
     if warmup >= steps:
         raise UserError(
@@ -177,17 +216,22 @@ def lr_schedule(name: str, options: dict[str, Any], steps: int) -> MakeScheduler
             "lr_schedule.warmup",
         )
     if "steps" in inspect.signature(kind).parameters:
-        bound["steps"] = steps - warmup
+        bound["steps"] = original or steps - warmup
 
     def make(optimizer: torch.optim.Optimizer) -> Scheduler:
         schedule = kind(optimizer, **bound)
+        if original is not None:
+            schedule = Stretched(schedule, original, steps - warmup)
         return WarmUp(schedule, optimizer, warmup) if warmup else schedule
 
     return make
 
 
-def _warmup_schema(warmup: Annotated[int, Field(ge=0)]) -> None:
-    """Declare the type of the option `warmup`, so that `bind` can validate it."""
+def _common_schema(
+    warmup: Annotated[int, Field(ge=0)] = 0,
+    stretched_from: Annotated[int, Field(ge=1, le=10**7)] = 1,
+) -> None:
+    """Declare the types of the options of all schedules, so that `bind` can validate them."""
 
 
 def check_schedule(make: MakeScheduler, make_optimizer: MakeOptimizer, steps: int) -> list[float]:

@@ -55,7 +55,7 @@ def optimizer(name: str, options: dict[str, Any], key: str = "optimizer") -> Mak
     bound = bind(kind, optimizer_options, key, given=("params",), name=name, beside=(EXCLUDE,))
     bind(_exclude_schema, {EXCLUDE: excluded(options)}, key)
     if excluded(options) != "none" and "weight_decay" not in inspect.signature(kind).parameters:
-        raise UserError(f"{name} has no weight_decay; take it away", f"{key}.{EXCLUDE}")
+        raise UserError(f"{name} has no weight_decay; remove this key", f"{key}.{EXCLUDE}")
     if "lr" not in bound:
         raise UserError(f"is required; set it, for example {key}.lr=0.1", f"{key}.lr")
     if not bound["lr"] >= 0:
@@ -73,7 +73,7 @@ def optimizer(name: str, options: dict[str, Any], key: str = "optimizer") -> Mak
     if not element_wise:
         raise UserError(
             f"{name} is not element-wise (an element's update depends on others), but all"
-            " parameters of a worker are one flat vector; take one that is, such as sgd or adamw",
+            " parameters of a worker are one flat vector; use sgd or adamw, for example",
             f"{key}.name",
         )
     return _factory(kind, bound)

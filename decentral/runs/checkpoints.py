@@ -118,7 +118,7 @@ class Checkpoints:
         """
         if new and self._listed():
             raise UserError(
-                f"{self.storage.url} holds checkpoints of a run; give each run a place of its own,"
+                f"{self.storage.url} holds checkpoints of a run; use one location for each run,"
                 " or continue that run with --resume",
                 KEY,
             )

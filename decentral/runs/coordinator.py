@@ -368,5 +368,10 @@ def _queue(experiment: Experiment, clock: Clock, engine: Engine) -> EventHeap | 
         return max(clock.link_s(i, j, size), clock.link_s(j, i, size))
 
     return EventQueue(
-        experiment.matchings, rule.exchanges, clock.compute_s_of, link_s, clock.timeline
+        experiment.matchings,
+        rule.exchanges,
+        clock.compute_s_of,
+        link_s,
+        clock.timeline,
+        lambda pairs: clock.shared_s(pairs, size),
     )

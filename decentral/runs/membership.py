@@ -61,7 +61,7 @@ class Membership:
             if policy == "stop":
                 raise WorkerError(what)
             if not stay:
-                raise WorkerError(f"{what}; nobody is left")
+                raise WorkerError(f"{what}; no workers are left")
             self._notify(what)
         replaced = killed if policy == "replace" else ()
         new = sorted({*replaced, *changes.joined})

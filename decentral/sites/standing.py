@@ -153,7 +153,7 @@ class Standing:
         Also warn with `reason`, unless a warning with the same `key` was issued before.
         """
         self._lost[fragment] = self.trouble = reason
-        self._warn_once(key, f"This site goes on from the common model: {reason}.")
+        self._warn_once(key, f"This site continues from the global model: {reason}.")
 
     # Outcomes of storage requests.
 

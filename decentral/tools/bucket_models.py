@@ -60,7 +60,7 @@ def export(url: str, out: Path, number: int | None = None, notify: Notify = prin
         names = ", ".join(each.name for each in run.parameters if each.is_matrix)
         notify(
             "warning: this bucket of decentral 0.2 does not say which parameters are hidden"
-            f" matrices, so they are taken to be {names or 'none'}. To be sure, let a site of this"
+            f" matrices, so export assumes {names or 'none'}. To be sure, let a site of this"
             " version join once, and export again"
         )
     metadata = {"round": str(head.number), "steps": str(head.steps)}
@@ -150,7 +150,7 @@ class _Models:
         method = {k.removeprefix("algorithm."): v for k, v in self.run.same.items() if "." in k}
         if not isinstance(method.get("name"), str) or method["name"] not in PRESETS:
             raise UserError(
-                f"the run has a method of your own, {method.get('name')!r:.80}, which this command"
+                f"the run uses a custom method, {method.get('name')!r:.80}, which this command"
                 " does not import; start your script with no steps, and save the model inside"
                 " `with optimizer.averaged():`",
                 "URL",

@@ -7,7 +7,6 @@ and both engines run it: `StackedReplicas` in the simulator, and `PeerReplica`
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import partial
 from typing import Any
 
 import torch
@@ -216,7 +215,16 @@ class AsynchronousReplica:
         self.step = segment.stop
         self._measured.choose(segment, last=True)
         if segment.record or segment.global_average:
+            shared = self.buffers[..., : self._shared]
+            wait_for_buffers = None
+            if segment.global_average and shared.numel():
+                message = self.buffer_averages.message(shared)
+                wait_for_buffers = self.comm.start_mean(message, segment.stop - 1)
             mean = self.comm.mean(self.x, segment.stop - 1, counted=segment.global_average)
+            if wait_for_buffers is not None:
+                with self.comm.beside():
+                    averaged = wait_for_buffers()
+                shared.copy_(self.buffer_averages.result(shared, averaged, self.comm.n))
             if segment.record:
                 self._measured.add_deviation(self.x, mean)
                 self._measured.add_drift(self.x, self.anchor)
@@ -224,12 +232,9 @@ class AsynchronousReplica:
                 self.x.copy_(mean)
                 if self.anchor is not None:
                     self.anchor.copy_(mean)
-                global_mean = partial(self.comm.mean, step=segment.stop - 1)
-                shared = self.buffers[..., : self._shared]
-                shared.copy_(self.buffer_averages.average(shared, global_mean, self.comm.n))
                 for value in self.state.values():
                     if value.numel():
-                        value.copy_(global_mean(value))
+                        value.copy_(self.comm.mean(value, segment.stop - 1))
         report = self._measured.report(
             stop=segment.stop,
             bytes_sent=self.comm.bytes_sent,

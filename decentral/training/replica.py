@@ -165,10 +165,14 @@ class Replica:
         gradient = self.passes.gradient.value
         return gradient if self.loss_scale is None else gradient.mul_(self.loss_scale)
 
-    def mean_gradient(self) -> Tensor:
-        """Compute the mean gradient (1/n) sum_j g_j(x_j), [..., D]. The next call overwrites it."""
+    def mean_gradient(self, with_buffers: bool = False) -> Tensor:
+        """Compute the mean gradient (1/n) sum_j g_j(x_j), [..., D]. The next call overwrites it.
+
+        `with_buffers` averages the float buffers at the same time.
+        """
         gradient = self.gradient()
-        self._average_gradient_(gradient)
+        with self.averaging_buffers(Averaging.EVERYONE if with_buffers else Averaging.NOBODY):
+            self._average_gradient_(gradient)
         return gradient
 
     def descend(self, direction: Tensor) -> None:
@@ -233,6 +237,24 @@ class Replica:
         v_j after encoding and decoding. This form preserves the mean exactly.
         """
         self._start_mix(v)(v)
+
+    @contextmanager
+    def mixing(self, v: Tensor) -> Iterator[None]:
+        """Do `mix_(v)` during the exchanges of the context, so that all wait for one latency."""
+        finish = self._start_mix(v)
+        yield
+        with self.comm.beside():
+            finish(v)
+
+    @contextmanager
+    def averaging_buffers(self, averaging: Averaging | None = None) -> Iterator[None]:
+        """Average the float buffers during the exchanges of the context.
+
+        `averaging` says who averages. The default is this step's mixing matrix.
+        """
+        finish = self._start_buffers(averaging or self.averaging)
+        yield
+        finish()
 
     def mean_(self, v: Tensor, include_idle: bool = False) -> None:
         """Replace v by its mean over all workers, regardless of the schedule.
@@ -372,10 +394,10 @@ class Replica:
         encoded = self._options.averages.get(self.averaging)
         if encoded is not None or not everyone:  # an exact mean gives the distance for free
             self.record(x)
+        finish_buffers = self._start_buffers(self.averaging)
         if encoded is not None:
             encoded.run(self)
         finish_x = self._start_mix(x) if encoded is None else lambda target: None
-        finish_buffers = self._start_buffers()
 
         def finish() -> None:
             measured = self.passes.measured
@@ -392,20 +414,24 @@ class Replica:
 
         return finish
 
-    def _start_buffers(self) -> Callable[[], None]:
+    def _start_buffers(self, averaging: Averaging) -> Callable[[], None]:
         """Start averaging the float buffers, and return a function that applies the result.
 
         Changes made to the buffers in the meantime are added to the average.
         """
         buffers = self.shared_buffers
-        if self.averaging is Averaging.NOBODY or not buffers.numel():
+        if averaging is Averaging.NOBODY or not buffers.numel():
             return lambda: None
         sent = buffers.clone()
         message = self.buffer_averages.message(buffers)
-        mix = self._start_mix(message, exact=True)
+        if averaging is Averaging.NEIGHBOURS:
+            mix = self.comm.start_mix_(message, self.step)
+        else:
+            mix = self._start_mean(message, of_group=averaging is Averaging.GROUP)
 
         def finish() -> None:
-            mix(message)
+            with self.comm.beside():
+                mix(message)
             average = self.buffer_averages.result(sent, message, self.comm.n)
             buffers.copy_(with_change(average, sent, buffers))
 

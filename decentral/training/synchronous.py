@@ -125,6 +125,13 @@ class SynchronousReplica(Replica):
             next_lr=self.lr,
         )
 
+    def exchanges(self, segment: Segment) -> bool:
+        """Return whether workers communicate in the one step that `segment` describes."""
+        if self.overlap is not None and self.overlap.is_busy:
+            return True
+        alone = self.periods.averaging_at(segment.start, segment) is Averaging.NOBODY
+        return not (alone and (self.rule.plain_average or self.rule.is_local(segment.start)))
+
     def run_step(self, segment: Segment, step: int) -> None:
         """Run training step `step`, with the averaging and measurements that `segment` requests."""
         self._prepare_step(segment, step)

@@ -188,7 +188,7 @@ def _connect(trained: UserModel, checked: Checked, timeout_s: float) -> PeerComm
     own_group = open_group(*local_groups) if local_groups else None
     advice = (
         f"another worker has ended, or this one has waited for timeout_s={timeout_s:g}. If another"
-        " worker has an error of its own, fix that first. If workers have unequal numbers of"
+        " worker has raised an error, fix that first. If workers have unequal numbers of"
         " batches, put the loop over them into `with optimizer.join():`. Call averaged(), save()"
         " and the like on all workers. For longer pauses, give wrap a larger timeout_s. Details: "
     )

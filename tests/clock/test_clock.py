@@ -14,7 +14,7 @@ from decentral.clock.links import AllReduce, Nodes, bytes_per_second
 from decentral.config.reading import load
 from decentral.experiment import build
 from decentral.network.comm import Event
-from decentral.network.tcp.distance import halvings, slow_start_s
+from decentral.network.tcp.distance import carried, halvings, slow_start_s
 from tests.helpers.published_times import (
     ALL_REDUCE_MS,
     BATCH,
@@ -161,11 +161,11 @@ def test_a_time_varying_topology_waits_for_the_peer_of_the_step():
 
 
 @pytest.mark.parametrize("topology", [None, "ring", "star"])
-def test_an_all_reduce_is_two_rounds_of_the_ring(topology):
+def test_an_all_reduce_of_near_workers_is_two_rounds_of_the_ring(topology):
     """2 (n-1) hops in sequence, each with 1/n of the message."""
     chosen = topologies.build(4, topology) if topology else None
-    clock = Clock(np.zeros(4), LATENCY_S, BANDWIDTH, chosen)
-    assert clock.all_reduce_s(SIZE) == pytest.approx(2 * 3 * (1e-3 / 4 + 1e-3))
+    clock = Clock(np.zeros(4), 1e-4, BANDWIDTH, chosen)
+    assert clock.all_reduce_s(SIZE) == pytest.approx(2 * 3 * (1e-3 / 4 + 1e-4))
 
 
 @pytest.mark.parametrize("n", [2, 3, 7])
@@ -174,7 +174,7 @@ def test_an_all_reduce_takes_as_long_as_its_messages_do_one_by_one(n, tmp_path):
 
     In each of 2 (n-1) rounds, a worker forwards what it received in the previous round.
     """
-    latency_s = np.random.default_rng(n).uniform(1, 9, n) * 1e-3
+    latency_s = np.random.default_rng(n).uniform(1, 9, n) * 1e-5
     edges = [(i, (i + 1) % n, 1e3 * seconds) for i, seconds in enumerate(latency_s)]
     nodes = "".join(f"node [ id {i} ] " for i in range(n))
     links = "".join(f"edge [ source {i} target {j} latency_ms {ms} ] " for i, j, ms in edges)
@@ -192,27 +192,28 @@ def test_a_single_worker_spends_no_time_on_communication():
 
 def test_an_all_reduce_over_a_file_uses_the_paths_of_least_latency():
     """house5, ring 0-1-2-3-4-0: 0 to 1 goes 0-3-2-1, around the floor of 20 ms, and 4 to 0 goes
-    4-3-0. The links of 2.5 Gbit/s to the roof set the pace; the floor's 1 Gbit/s would not."""
+    4-3-0. The links of 2.5 Gbit/s to the roof set the pace; the floor's 1 Gbit/s would not.
+    But TCP carries less than that over the longest hop, with its round trip of 12 ms."""
     clock = clock_of(topologies.build(file="topologies/house5.gml"))
     hops_ms = [1 + 0.5 + 1, 1, 0.5, 5, 5 + 1]
     latency_ms = 2 * sum(hops_ms) - (1 + 0.5)  # 8 hops on end: twice around, but for the two least
     size = 10**6
-    expected = 2 * size * 4 / 5 / bytes_per_second(2.5) + latency_ms * 1e-3
+    expected = 2 * size * 4 / 5 / carried(12e-3) + latency_ms * 1e-3
     assert clock.all_reduce_s(size) == pytest.approx(expected)
 
 
 def test_an_all_reduce_over_a_directed_file_follows_its_arrows(tmp_path):
     """The ring 0-1-2-0 against arrows that run 0-2-1-0: each hop takes two links, and the 4 on end
-    that take longest leave out 1 to 2 and 2 to 0."""
+    that take longest leave out 1 to 2 and 2 to 0. Each cable carries two messages."""
     topology = file_graph(
         tmp_path,
         """graph [ directed 1 node [ id 0 ] node [ id 1 ] node [ id 2 ]
         edge [ source 0 target 2 latency_ms 1 ]
         edge [ source 2 target 1 latency_ms 2 ]
-        edge [ source 1 target 0 latency_ms 4 ] ]""",
+        edge [ source 1 target 0 latency_ms 5 ] ]""",
     )
-    hops_ms = [1 + 2, 4 + 1, 2 + 4]
-    expected = 2 * 1e-3 * 2 / 3 + (2 * sum(hops_ms) - (3 + 5)) * 1e-3
+    hops_ms = [1 + 2, 5 + 1, 2 + 5]
+    expected = 2 * 2e-3 * 2 / 3 + (2 * sum(hops_ms) - (3 + 6)) * 1e-3
     assert clock_of(topology).all_reduce_s(SIZE) == pytest.approx(expected)
 
 
@@ -229,7 +230,7 @@ def test_the_time_of_a_run_is_that_of_its_events():
         topology={"name": "ring"},
         network={"latency_ms": 0.5, "bandwidth_gbps": 128e-6, "compute_ms": 10},
     )
-    gossip, everyone = 0.5 + 2 * 1, 2 * 3 * (1 / 4 + 0.5)
+    gossip, everyone = 0.5 + 2 * 1, 2 * 3 / 4 + 2  # an all-reduce waits for at least 2 ms here
     each = np.array([10 + (everyone if k in (3, 6) else gossip) for k in range(1, 8)])
     np.testing.assert_allclose(result.metrics.sim_time_s, each.cumsum() * 1e-3)
 
@@ -328,10 +329,10 @@ def test_a_long_link_carries_what_fits_into_the_buffers_of_its_connections():
 def test_distant_workers_wait_once_for_the_latency_of_a_large_all_reduce():
     """And a round trip for a small one, however many they are. Near ones wait for each hop."""
     size, bandwidth = 64 * 2**20, 1e7
-    far, near = (Clock(np.zeros(4), latency_s, bandwidth) for latency_s in (0.05, 0.01))
+    far, near = (Clock(np.zeros(4), latency_s, bandwidth) for latency_s in (0.05, 1e-4))
     assert far.all_reduce_s(size) == pytest.approx(0.05 + 1.5 * size / bandwidth)
     assert far.all_reduce_s(4000) == pytest.approx(0.1 + 1.5 * 4000 / bandwidth)
-    assert near.all_reduce_s(size) == pytest.approx(6 * 0.01 + 1.5 * size / bandwidth)
+    assert near.all_reduce_s(size) == pytest.approx(6e-4 + 1.5 * size / bandwidth)
 
 
 def test_distant_nodes_with_several_workers_pass_pieces_around_a_ring():
@@ -541,7 +542,7 @@ def test_overlapped_exchanges_run_one_after_the_other(computing, takes):
 
 
 def test_a_global_average_overlaps_with_the_computation_too():
-    all_reduce = 2 * 2 * (1e-3 / 3 + 1e-3)
+    all_reduce = 2 * (2e-3 / 3 + 1e-3)
     np.testing.assert_allclose(
         after(overlapping([9e-3, 1e-3, 1e-3]), compute(), everyone()),
         [9e-3, all_reduce, all_reduce],
@@ -549,8 +550,8 @@ def test_a_global_average_overlaps_with_the_computation_too():
 
 
 def test_gradients_may_be_sent_during_the_last_part_of_a_step():
-    """An all-reduce of 4/3 + 4 ms starts after 3 of 9 ms, or after the 9 ms of the slowest."""
-    all_reduce = 2 * 2 * (1e-3 / 3 + 1e-3)
+    """An all-reduce of 4/3 + 2 ms starts after 3 of 9 ms, or after the 9 ms of the slowest."""
+    all_reduce = 2 * (2e-3 / 3 + 1e-3)
 
     def finished(compute_s):
         clock = Clock(np.array(compute_s), LATENCY_S, BANDWIDTH, overlap=2 / 3)
@@ -623,7 +624,7 @@ def test_a_ring_over_nodes_goes_through_each_of_them_once():
 
 
 def test_a_measured_all_reduce_bandwidth_applies_between_nodes():
-    assert reduced(4, "ring", bandwidth=BANDWIDTH / 2) == pytest.approx(2 * 3 * (2 / 4 + 1) * 1e-3)
+    assert reduced(4, "ring", bandwidth=BANDWIDTH / 2) == pytest.approx(2 * (3 * 2 / 4 + 1) * 1e-3)
     inside, back = 2 * 3 * (0.1 / 4 + 0.1), 0.1 + 3 * 0.1
     over = 2 * 2 * (2 / 3 + 1)
     slower = reduced(10, "hierarchical", FAST, bandwidth=BANDWIDTH / 2)
@@ -665,7 +666,9 @@ def test_nodes_come_from_the_config_or_from_the_graph_file(tmp_path):
 def test_an_idle_link_takes_its_latency_and_the_time_of_the_message():
     clock = clock_of(topologies.build(file="topologies/house5.gml"))
     assert clock.link_s(0, 1, 10**6) == pytest.approx(20e-3 + 8e-3)  # its own, not the way around
-    assert clock.link_s(4, 0, 10**6) == pytest.approx((5 + 1) * 1e-3 + 3.2e-3)  # no edge: 4-3-0
+    assert clock.link_s(4, 0, 10**6) == pytest.approx(
+        (5 + 1) * 1e-3 + 1e6 / carried(12e-3)
+    )  # 4-3-0
     assert clock_of(topologies.build(3, "path")).link_s(0, 2, SIZE) == pytest.approx(2e-3)
 
 
@@ -673,7 +676,7 @@ def test_every_message_has_the_protocols_overhead():
     path = topologies.build(3, "path")
     clock = Clock(np.zeros(3), LATENCY_S, BANDWIDTH, path, overhead=0.5)
     assert clock.link_s(0, 1, SIZE) == pytest.approx(1e-3 + 1.5e-3)
-    assert clock.all_reduce_s(SIZE) == pytest.approx(2 * 2 * (1.5e-3 / 3 + 1e-3))
+    assert clock.all_reduce_s(SIZE) == pytest.approx(2 * (2 * 1.5e-3 / 3 + 1e-3))
     np.testing.assert_allclose(after(clock, neighbours()), np.full(3, 1e-3 + 2 * 1.5e-3))
     network = {"overhead": 0.5, "all_reduce_gbps": 8e-3, "latency_ms": 0}
     config = load(quadratic(3, 1, 1) | {"algorithm": {"name": "parallel_sgd"}, "network": network})

@@ -53,7 +53,7 @@ def test_a_stragglers_neighbour_waits_for_it_and_the_other_does_not():
 
 def test_everyone_waits_for_the_straggler_at_a_global_average():
     timeline = timeline_of([1e-3, 10e-3, 3e-3], [("compute", 0), ("everyone", 0)])
-    all_reduce = 2 * 2 * (1 / 3 + 1)
+    all_reduce = 2 * (2 / 3 + 1)
     done = round(10 + all_reduce, 9)
     assert in_ms(timeline) == {
         (0, "compute", 0, 1),

@@ -120,7 +120,7 @@ def test_a_run_whose_workers_all_hang_ends_after_a_long_wait(monkeypatch):
     monkeypatch.setattr(worker_group, "STALL_S", 100)
     with scripted(*[("hang", worker, "step", 2) for worker in range(3)]) as cluster:
         with pytest.raises(
-            WorkerError, match="worker 2 has not answered for 100 s; nobody is left"
+            WorkerError, match="worker 2 has not answered for 100 s; no workers are left"
         ):
             cluster.train(4, limit_s=20)
         assert cluster.broken == []

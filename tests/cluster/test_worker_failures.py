@@ -356,7 +356,9 @@ def test_a_run_whose_workers_all_hang_ends(cluster, quick):
         for worker in run.engine.members:
             os.kill(run.pid(worker), signal.SIGSTOP)
         run.at_each_turn(lambda workers: clock.sleep(10))
-        with pytest.raises(WorkerError, match=r"worker . .* has not answered .*nobody is left"):
+        with pytest.raises(
+            WorkerError, match=r"worker . .* has not answered .*no workers are left"
+        ):
             run.end()
 
 

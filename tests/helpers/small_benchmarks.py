@@ -16,7 +16,7 @@ from tests.helpers.pretrained import write_model, write_text
 from tests.helpers.runs import python
 
 ROOT = Path(__file__).parents[2]
-HELPERS = {"bad_days_program", "baseline", "outer_tasks", "race_figure", "trials"}
+HELPERS = {"bad_days_program", "baseline", "outer_tasks", "race_figure", "trials", "tuning"}
 SCRIPTS = {
     path.stem: path
     for path in ROOT.glob("benchmarks/*/[!_]*.py")
@@ -63,6 +63,7 @@ SMALL = {
     "lora": ["--averages", "1", "--period", "2", "--length", "16", "--seeds", "1"],
     "memory": ["--workers", "2", "--hidden", "8", "--steps", "2"],
     "mixing": ["--workers", "9", "--parameters", "20", "--rounds", "1"],
+    "map_runs": ["--task", "mlp_long", "--shorten", "4096"],
     "race_map": ["--every", "9"],
     "published_diloco": ["--width", "8"],
     "scale": [
@@ -122,6 +123,7 @@ AS_A_USER = (
     "bad_days",
     "driver_kills",
     "local_steps",
+    "map_runs",
     "race_on_hosts",
     "sites",
     "sites_lora",
@@ -203,6 +205,7 @@ DATA = {
     "sites_lora": write_pretrained,
     "two_machines": lambda folder: ["--text", str(write_text(folder / "book.txt"))],
     "race_on_hosts": lambda folder: ["--cifar", write_images(folder)[1]],
+    "map_runs": lambda folder: ["--cifar", write_images(folder)[1]],
     "slow_link": lambda folder: ["--cifar", write_images(folder)[1]],
     "unequal_data": write_images,
 }

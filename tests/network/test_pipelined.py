@@ -18,7 +18,7 @@ from decentral.network.transport import Transport
 from tests.helpers.processes import run_on_ranks
 
 pytestmark = pytest.mark.slow
-NEAR, ALL_FAR, SOME_FAR = [1e-3, 0.019], [0.03, 0.05], [1e-4, 0.05]  # round trips
+NEAR, ALL_FAR, SOME_FAR = [1e-4, 1e-3], [0.002, 0.005], [1e-4, 0.05]  # round trips
 SIZES = (0, 1, 3, 101, 1013)  # some have fewer numbers than there are workers
 
 

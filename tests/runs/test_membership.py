@@ -143,7 +143,7 @@ def test_stop_stops_at_a_scripted_death(points):
 @pytest.mark.slow
 def test_a_run_without_workers_fails(points):
     faults = [{"kind": "kill", "worker": worker, "step": 3} for worker in range(5)]
-    with pytest.raises(decentral.WorkerError, match="nobody is left"):
+    with pytest.raises(decentral.WorkerError, match="no workers are left"):
         decentral.run(points | {"faults": faults})
 
 

@@ -29,7 +29,7 @@ def waits(x):
 
 
 PASSES = {
-    "an attribute": (Counting(), "changes an attribute of its own"),
+    "an attribute": (Counting(), "changes one of its attributes"),
     "Python's draws": (lambda x: x * random.random(), "draws on the host"),
     "NumPy's draws": (lambda x: x * np.random.rand(), "draws on the host"),
     "torch's draws": (lambda x: x * torch.rand(1), "draws on the host"),

@@ -137,7 +137,7 @@ def test_what_would_give_other_numbers_is_not_recorded():
 
 def test_what_changes_a_tensor_of_its_own_is_not_recorded():
     count = torch.zeros(())
-    with pytest.raises(RuntimeError, match="a tensor of its own"):
+    with pytest.raises(RuntimeError, match="one of its tensors"):
         record(lambda x: (x * count.add_(1),), (torch.ones(2),))
 
 

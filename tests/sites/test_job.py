@@ -292,7 +292,7 @@ def test_export_runs_no_code_that_a_bucket_names_and_knows_its_memory(tmp_path, 
     Script().optimizer.close()
     run = tmp_path / "run" / "run.json"
     run.write_text(run.read_text().replace('"diloco"', '"os:abort"'))
-    assert "a method of your own" in call(capsys, "export", "run", code=2)
+    assert "a custom method" in call(capsys, "export", "run", code=2)
     run.write_text(run.read_text().replace("[4,4]", "[4000000,4000000]"))
     assert "needs the memory of 4 models of 64 TB" in call(capsys, "export", "run", code=2)
 
@@ -441,7 +441,7 @@ def test_a_trainer_that_resumes_after_a_rollback_follows_the_run_and_says_if_it_
     call(capsys, "rollback", "run", "--round", "1")
     [(rates, said)] = run_on_ranks(1, in_a_run_of_20_steps, tmp_path, "a", None, saves, True)
     assert rates == pytest.approx([0.1 * (1 - step / 20) for step in range(4, 8)])
-    assert "max_steps=20 steps of its own, but the run is not over" in said
+    assert "max_steps=20 local steps, but the run is not over" in said
 
 
 @pytest.mark.system

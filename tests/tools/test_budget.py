@@ -369,7 +369,7 @@ class TestReport:
 
     def test_the_page_and_latex_have_the_picked_rates(self, race, capsys, tmp_path):
         page = (race.directory / "report/report.html").read_text()
-        assert re.findall("<h2>(.*?)</h2>", page)[0] == "test loss"
+        assert re.findall("<h2>(.*?)</h2>", page)[0] == "Final results"
         assert page.count(">picked lr<") == 1
         assert page.count("<td>0.375</td>") >= 3
         assert 'data-axis="time" aria-pressed="true"' in page

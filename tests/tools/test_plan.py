@@ -19,7 +19,6 @@ from decentral.clock.clock import BACKWARD, Clock
 from decentral.clock.links import AllReduce
 from decentral.config.reading import load
 from decentral.errors import RunError
-from decentral.tools.compare.worth import length_for
 from decentral.tools.plan import search
 from decentral.tools.plan.advice import advise_diloco
 from decentral.tools.plan.candidates import HOST_METHODS, Candidate, candidates
@@ -115,11 +114,11 @@ def test_measured_times_include_the_latencies_that_are_given_too():
 
 
 # By hand. Three workers on equal links: 10 ms of compute, messages of 1 MB that take 8 ms at
-# 1 Gbit/s, latency 1 ms. An all-reduce: 4 hops of 8/3 + 1 ms, 14.667 ms; gossip on the ring
+# 1 Gbit/s, latency 1 ms. An all-reduce: 2 hops of 16/3 + 1 ms, 12.667 ms; gossip on the ring
 # of three, two neighbours on one card: 16 + 1 = 17 ms.
 
 MB = 1_000_000
-ALL_REDUCE = 4 * (8 / 3 + 1) * 1e-3
+ALL_REDUCE = 2 * (16 / 3 + 1) * 1e-3
 RING = 17e-3
 
 
@@ -156,13 +155,13 @@ def test_bytes_of_three_workers_by_hand(candidate, sent):
 
 
 def test_the_parts_of_a_step_by_hand():
-    """gossip_pga, H = 4: gossip three times, 16 and 1 ms; an all-reduce once, 10.667 and 4 ms."""
+    """gossip_pga, H = 4: gossip three times, 16 and 1 ms; an all-reduce once, 10.667 and 2 ms."""
     terms = estimate(Candidate("gossip_pga", "ring", 4), toy(), MB).terms_s
     expected = {
         "compute": 10e-3,
         "neighbours": 3 / 4 * 16e-3,
         "all_reduce": 2 * 8 * 2 / 3 / 4 * 1e-3,
-        "latency": (3 * 1 + 4) / 4 * 1e-3,
+        "latency": (3 * 1 + 2) / 4 * 1e-3,
     }
     assert terms == pytest.approx(expected, rel=1e-9)
 
@@ -175,7 +174,7 @@ def test_the_parts_of_a_step_by_hand():
         ({"latency_ms": 18.0}, "gossip_sgd", "latency"),
         ({}, "parallel_sgd", "all_reduce"),  # 10.667 against 10
         ({"compute_ms": 11.0}, "parallel_sgd", "compute"),
-        ({"latency_ms": 4.0}, "parallel_sgd", "latency"),  # four hops of it, 16 ms
+        ({"latency_ms": 8.0}, "parallel_sgd", "latency"),  # two hops of it, 16 ms
     ],
 )
 def test_what_dominates_a_step_by_hand(changes, method, dominated_by):
@@ -319,27 +318,6 @@ def test_a_plan_ranks_by_the_time_to_the_same_loss():
         assert rank([*rows, ddp]).index(ddp) == place
 
 
-@pytest.mark.parametrize("data", ["iid", "non_iid"])
-@pytest.mark.parametrize(
-    ("method", "candidate"),
-    [
-        ("Local-SGD-8", Candidate("local_sgd", period=8)),
-        ("Local-SGD-32", Candidate("local_sgd", period=32)),
-        ("DiLoCo-32", Candidate("diloco", period=32)),
-        ("Gossip-ring", Candidate("gossip_sgd", "ring")),
-        ("Gossip-one-peer", Candidate("gossip_sgd", "one_peer_exponential")),
-    ],
-)
-def test_the_extra_steps_of_a_method_are_those_of_the_map(method, candidate, data):
-    losses = json.loads((ROOT / "benchmarks/results/methods/race_map.json").read_text())["losses"]
-    rows = [row for row in losses if (row["workers"], row["data"]) == (8, data)]
-    of = {(row["method"], row["steps"]): row["loss"] for row in rows}
-    ddp = {steps: loss for (name, steps), loss in of.items() if name == "Parallel-SGD"}
-    cluster = cluster_of(workers=8, compute_ms=1, latency_ms=1, bandwidth_gbps=1)
-    predicted = estimate(candidate, cluster, MB, Work(data=data)).drift_steps
-    assert 1 / 1.4 < predicted * length_for(of[method, 1024], ddp) / 1024 < 1.4
-
-
 def test_only_those_that_others_beat_in_all_that_counts_are_left_out():
     beaten = row("beaten", 1.1, 95.0)
     rows = [*ROWS, beaten]
@@ -439,7 +417,7 @@ def test_a_search_finds_the_time_that_the_closed_form_has(here):
     made = searching([0.01, 0.1], seeds=2, max_steps=40, every=1)
     found, steps = made.fastest(estimates)
     assert (found[0].candidate, found[0].lr) == (Candidate("local_sgd", None, 4), 0.1)
-    all_reduce = 4 * (1e-3 + 8 / 3 / 1.25e8)
+    all_reduce = 2 * (1e-3 + 16 / 3 / 1.25e8)
     assert found[0].times_s == pytest.approx([19 * 10e-3 + 4 * all_reduce] * 2)  # at 4, 8, 12, 16
     assert found[0].spread_s == pytest.approx(0)
     assert steps <= 4 * 40
@@ -504,6 +482,7 @@ def test_json_has_everything(capsys):
     keys = {
         "method", "topology", "period", "bits", "step_s", "bytes_per_worker_and_step", "terms_s",
         "dominated_by", "beta", "transient_steps", "seconds", "too_short", "seconds_to_loss",
+        "overlap",
     }  # fmt: skip
     assert all(set(row) == keys for row in said["estimates"])
     assert {row["method"] for row in said["estimates"]} == {
@@ -529,10 +508,12 @@ def test_a_table_marks_steps_that_the_transient_stage_may_outlast(capsys):
 @pytest.mark.slow
 def test_a_written_config_loads_runs_and_is_the_best(capsys, place):
     said = call(capsys, "plan", *CLUSTER, *FAST, *DIGITS, "--json", "--write", "best.yaml",
-                "--max-steps", "8", "task.batch_size=4", "--lr", "0.2")  # fmt: skip
+                "--max-steps", "8", "task.batch_size=4", "--lr", "0.2",
+                "--codec-ms", "100")  # fmt: skip
     best = json.loads(said)["estimates"][0]
     config = load("best.yaml")
     assert config.algorithm.name == best["method"]
+    assert (config.network.codec_ms, best["bits"]) == (100, None)
     assert (config.task.batch_size, config.steps) == (4, 8)
     assert config.optimizer.options == {"lr": 0.2}
     assert yaml.safe_load((place / "best.yaml").read_text())["network"]["latency_ms"] == 0.5
@@ -540,6 +521,17 @@ def test_a_written_config_loads_runs_and_is_the_best(capsys, place):
     final = result.summary["final"]
     assert final["sim_time_s"] == pytest.approx(8 * best["step_s"], rel=1e-9)
     assert final["bytes_sent"] == pytest.approx(8 * 4 * best["bytes_per_worker_and_step"])
+
+
+@pytest.mark.slow
+def test_ddp_wins_if_its_backward_pass_hides_the_all_reduce(capsys):
+    words = ["plan", "--workers=2", "--bandwidth-gbps=1", "--latency-ms=0.5", "--compute-ms=2"]
+    words += [*DIGITS, "--method=parallel_sgd", "--method=local_sgd", "--period=2", "--json"]
+    assert json.loads(call(capsys, *words))["estimates"][0]["method"] == "local_sgd"
+    said = json.loads(call(capsys, *words, "--ddp-overlap"))
+    assert said["estimates"][0]["step_s"] == pytest.approx(2e-3)
+    assert said["best"]["algorithm"] == {"name": "parallel_sgd"}
+    assert said["best"]["network"]["overlap"] is True
 
 
 def group_lives(group):
@@ -777,7 +769,7 @@ def for_hosts(**options):
 @pytest.mark.slow
 def test_a_data_parallel_step_by_hand():
     """6 x 1e9 x 2^20 operations on 16 GPUs of 100 TFLOP/s, half used: 7.86 s. All-reduces of 4 GB
-    over two hosts take 32 s at 1 Gbit/s, and 20 ms of latency; a third of the step is not hidden.
+    over two hosts take 32 s at 1 Gbit/s, and 10 ms of latency; a third of the step is not hidden.
     After it, a window of 14,480 bytes, or 0.116 ms, grows until it fills a round trip of 20 ms.
     """
     made = for_hosts(hosts=2, parameters=1e9, gpu_tflops=100, utilization=0.5, tokens=2**30)
@@ -785,7 +777,7 @@ def test_a_data_parallel_step_by_hand():
     compute_s = 6e9 * 2**20 / (16 * 50e12)
     slow_start_s = 8 * 0.02 - (2**8 - 1) * 14480 * 8e-9
     assert made.cluster.compute_s == pytest.approx(compute_s)
-    assert data_parallel.step_s == pytest.approx(compute_s / 3 + 32 + 0.02 + slow_start_s)
+    assert data_parallel.step_s == pytest.approx(compute_s / 3 + 32 + 0.01 + slow_start_s)
     assert data_parallel.seconds == pytest.approx(1024 * data_parallel.step_s)
     assert data_parallel.bytes_per_gpu == 4 * 4e9 / 8
 

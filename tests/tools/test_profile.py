@@ -74,7 +74,7 @@ def test_the_backward_pass_hides_what_it_hides_of_ddp_but_never_the_last_bucket(
 
 def test_the_advice_is_in_time_to_the_same_loss(monkeypatch):
     monkeypatch.setattr(worth, "WORTH_OF_TWO", Range(1.25, 1.8))
-    monkeypatch.setitem(worth.KEPT[2], 4, Range(0.75, 1.0))
+    monkeypatch.setitem(worth.KEPT, 4, Range(0.75, 1.0))
     option = decide(SLOW).remedies[1]
     assert option.time_over_ddp == pytest.approx((0.15 / 0.32, 0.15 / 0.32 * 1.8 / 1.6))
     assert option.time_over_one == pytest.approx((0.15 / 0.11 / 1.8, 0.15 / 0.11 / 1.1875))
@@ -94,7 +94,7 @@ def test_the_advice_is_in_time_to_the_same_loss(monkeypatch):
     ("changes", "method", "bits"),
     [
         ({"ddp_s": 0.16, "link": Link(0.0, 1.0)}, "parallel_sgd", 8),
-        ({}, "parallel_sgd", 4),
+        ({"ddp_s": 0.28, "link": Link(0.0, 0.25)}, "parallel_sgd", 4),
         ({"ddp_s": 0.62, "link": Link(0.0, 0.08), "loop": Loop("plain", 100)}, "parallel_sgd", 2),
         ({"ddp_s": 4.1, "link": Link(0.0, 0.01), "diloco_refusal": "ZeRO"}, "parallel_sgd", 1),
         ({"ddp_s": 4.1, "link": Link(0.0, 0.01)}, "diloco", None),  # a very thin link

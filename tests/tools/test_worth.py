@@ -12,7 +12,8 @@ from decentral.config.reading import parse_overrides
 from decentral.experiment import build
 from decentral.tools.compare.spec import read_sweep
 from decentral.tools.compare.worth import length_for
-from decentral.tools.plan.worth import KEPT, WORTH_OF_TWO, Range, ddp_worth
+from decentral.tools.plan.candidates import Candidate
+from decentral.tools.plan.worth import KEPT, WORTH_OF_TWO, Range, ddp_worth, drift, worth
 from tests.helpers.command_line import ROOT
 
 WORKERS = {"gpt_2": 2, "gpt_2_short": 2, "cnn": 2, "lora": 2, "gpt_8": 8}
@@ -92,13 +93,45 @@ def test_the_worth_of_ddp_is_the_measured_one():
     assert ddp_worth(8).high == pytest.approx(measured_worths("gpt_8")["ddp"], rel=0.05)
 
 
-@pytest.mark.parametrize("workers", KEPT)
-def test_the_discounts_are_the_measured_ones(workers):
-    tasks = [measured_worths(task) for task, n in WORKERS.items() if n <= workers]
-    for remedy, kept in KEPT[workers].items():
-        name = remedy if remedy == "diloco" else f"{remedy} bit{'s' * (remedy > 1)}"
-        shares = [min(1, (w[name] - 1) / (w["ddp"] - 1)) for w in tasks if name in w]
-        assert kept == pytest.approx((min(shares), max(shares)), abs=0.015), name
+@pytest.mark.parametrize("bits", KEPT)
+def test_the_discounts_are_the_measured_ones(bits):
+    name, tasks = f"{bits} bit{'s' * (bits > 1)}", map(measured_worths, WORKERS)
+    shares = [min(1, (w[name] - 1) / (w["ddp"] - 1)) for w in tasks if name in w]
+    assert KEPT[bits] == pytest.approx((min(shares), max(shares)), abs=0.015)
+
+
+@pytest.mark.parametrize("task", [task for task in WORKERS if task != "lora"])
+def test_the_range_for_diloco_has_the_worth_of_other_models(task):
+    measured, typical = measured_worths(task), drift(Candidate("diloco", period=30), WORKERS[task])
+    low, high = worth(measured["ddp"], Range(1, 1), typical)
+    assert 0.95 * low < measured["diloco"] < 1.05 * high
+
+
+@pytest.mark.parametrize("data", ["iid", "non_iid"])
+@pytest.mark.parametrize(
+    ("method", "candidate", "memory"),
+    [
+        ("Local-SGD-8", Candidate("local_sgd", period=8), 1),
+        ("Local-SGD-32", Candidate("local_sgd", period=32), 1),
+        ("DiLoCo-32", Candidate("diloco", period=32), 1),
+        ("Local-SGD-H2-2-bits-overlap", Candidate("local_sgd", period=2, overlap=True), 1),
+        ("Local-SGD-H8-2-bits-overlap", Candidate("local_sgd", period=8, overlap=True), 1),
+        ("Gossip-ring", Candidate("gossip_sgd", "ring"), 1 / (1 - 0.805)),
+        ("Gossip-2-bits-overlap", Candidate("choco_sgd", "ring", overlap=True), 1 / (1 - 0.805)),
+    ],
+)
+def test_the_drift_of_a_method_is_that_of_the_map(method, candidate, memory, data):
+    runs = json.loads((ROOT / "benchmarks/results/methods/map_runs.json").read_text())["runs"]
+    runs = [run for run in runs if run["task"] == "mlp"]
+    alone = {run["steps"] / 1024: run["loss"] for run in runs if run["workers"] == 1}
+    worths = {
+        run["method"]: length_for(run["loss"], alone)
+        for run in runs
+        if (run["workers"], run["data"], run["steps"]) == (8, data, 1024)
+    }
+    ddp = worths["Parallel-SGD"]
+    predicted = ddp / (1 + drift(candidate, 8, data, memory) * (ddp - 1))
+    assert 1 / 1.4 < predicted / worths[method] < 1.4
 
 
 def test_a_range_is_written_with_two_digits():

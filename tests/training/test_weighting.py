@@ -224,8 +224,8 @@ def test_bytes_and_time_are_those_of_the_drawn_workers_and_a_server():
     assert [*metrics.bytes_sent] == [rounds * 2 * 2 * size for rounds in range(1, 11)]
     has_slow = [Participation(0.4, PERIOD, 0).drawn(step, range(5))[4] for step in range(0, 30, 3)]
     assert 0 < sum(has_slow) < 10
-    ring_of_three_s = 2 * 2 * (2e-3 + size / 3 / 125e3)
-    expected = np.cumsum(PERIOD * np.where(has_slow, 10e-3, 1e-3) + ring_of_three_s)
+    mean_of_three_s = 2 * (2e-3 + 2 * size / 3 / 125e3)
+    expected = np.cumsum(PERIOD * np.where(has_slow, 10e-3, 1e-3) + mean_of_three_s)
     np.testing.assert_allclose(metrics.sim_time_s, expected, rtol=1e-12)
 
 

@@ -7,6 +7,7 @@ import torch
 from decentral.counter_random import hash64, normal
 from decentral.training.replica import Replica
 from decentral.training.rule import StepRule
+from decentral.training.segment import Averaging
 
 MAX_EXPONENT = 60.0  # of a weight: e^60 and its inverse are well within the range of float32
 
@@ -78,7 +79,8 @@ class ConsensusBased(StepRule):
         above = loss - replica.comm.minimum(loss, replica.step)
         weight = (MAX_EXPONENT - self.alpha * above).clamp_(min=-MAX_EXPONENT).exp_()
         sums = torch.cat([weight * x, weight], dim=-1)
-        average_(sums)
+        with replica.averaging_buffers(None if self.neighbours else Averaging.EVERYONE):
+            average_(sums)
         away = x - sums[..., :-1] / sums[..., -1:]
         direction = self.drift * away
         if self.noise > 0 and lr > 0:
@@ -86,4 +88,3 @@ class ConsensusBased(StepRule):
             xi = normal(hash64(replica.key(), 1), size, x.dtype)
             direction.sub_(length * xi, alpha=self.noise / math.sqrt(lr))
         replica.descend(direction)
-        replica.average_buffers(average_)

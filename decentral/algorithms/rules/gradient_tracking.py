@@ -32,7 +32,7 @@ class GradientTracking(StepRule):
         else:
             tracker = gradient.clone()
         replica.descend(tracker)
-        replica.average()
-        replica.mix_(tracker)
+        with replica.mixing(tracker):
+            replica.average()
         state["mixed_tracker"] = tracker
         state["gradient"] = gradient.clone()

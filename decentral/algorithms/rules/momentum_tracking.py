@@ -36,8 +36,9 @@ class MomentumTracking(StepRule):
         u = state.setdefault("momentum", torch.zeros_like(replica.x))
         c = state.setdefault("correction", torch.zeros_like(replica.x))
         u.mul_(self.beta).add_(replica.gradient())
-        replica.average()
-        replica.descend(u - c)
         c -= u
-        replica.mix_(c)
+        direction = -c
+        with replica.mixing(c):
+            replica.average()
+        replica.descend(direction)
         c += u

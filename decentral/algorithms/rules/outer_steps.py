@@ -24,6 +24,7 @@ from decentral.training.host_threads import host_threads
 from decentral.training.interfaces import Compressor, Outer
 from decentral.training.replica import Replica
 from decentral.training.rule import StepRule
+from decentral.training.segment import Averaging
 
 Start = Callable[[Tensor, int], Pending]  # (message, step) -> the exchange in flight
 TakeStep = Callable[[Tensor, dict[str, Tensor]], Tensor]  # (average, outer state) -> outer model
@@ -143,12 +144,16 @@ class OuterSteps(StepRule):
         """Take a local step, then send, reduce or merge the model fragments that are due."""
         replica.local_step()
         replica.record(replica.x)
-        for lag, act in self._actions:
-            fragment = self._fragment(replica.step, lag)
-            if fragment is None or replica.comm.failure is not None:
-                continue
-            if replica.x[self._places(replica, fragment)].numel():  # may be empty in a tiny model
-                act(replica, fragment)
+        # Buffers are averaged once in a period, while the last fragment is merged.
+        averaging = Averaging.NEIGHBOURS if self._neighbours else Averaging.EVERYONE
+        is_last = self._fragment(replica.step, self.delay) == self.fragments - 1
+        with replica.averaging_buffers(averaging if is_last else Averaging.NOBODY):
+            for lag, act in self._actions:
+                fragment = self._fragment(replica.step, lag)
+                if fragment is None or replica.comm.failure is not None:
+                    continue
+                if replica.x[self._places(replica, fragment)].numel():  # may be empty if tiny
+                    act(replica, fragment)
 
     def _fragment(self, step: int, lag: int) -> int | None:
         """Return the index of the model fragment sent `lag` steps before `step`, or None."""
@@ -303,9 +308,6 @@ class OuterSteps(StepRule):
             new = self._outer_step(replica)(average, outer)
         replica.state.pop(f"message_{fragment}", None)
         blend_(replica.x[self._places(replica, fragment)], new, self.keep)
-        if fragment == self.fragments - 1:
-            mixed = replica.comm.mix if self._neighbours else replica.comm.mean
-            replica.average_buffers(lambda buffers: buffers.copy_(mixed(buffers, replica.step)))
 
     def _average(self, replica: Replica, fragment: int) -> Tensor:
         """Wait for the exchange of a model fragment, and return the decoded mean pseudo-gradient.

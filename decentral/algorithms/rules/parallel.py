@@ -32,8 +32,7 @@ class Parallel(StepRule):
 
     def step(self, replica: Replica) -> None:
         """Take an optimizer step with the mean gradient of all workers, and average the buffers."""
-        replica.descend(replica.mean_gradient())
-        replica.average_buffers(replica.mean_)
+        replica.descend(replica.mean_gradient(with_buffers=True))
         replica.average()
 
 

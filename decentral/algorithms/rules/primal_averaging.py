@@ -4,6 +4,7 @@ import torch
 
 from decentral.training.replica import Replica
 from decentral.training.rule import StepRule
+from decentral.training.segment import Averaging
 
 
 class PrimalAveraging(StepRule):
@@ -81,15 +82,16 @@ class PrimalAveraging(StepRule):
         x.copy_(y)
         replica.descend(self.beta * u + g)
         y.copy_(x)
-        replica.mix_(y)
+        averages_x = self.pause is None or replica.averaging.is_exact
+        with replica.averaging_buffers(Averaging.NOBODY if averages_x else None):
+            replica.mix_(y)
         if lr > 0 and not replica.averaging.is_exact:
             u.mul_(self.mu).add_((before - y) / lr, alpha=1 - self.mu)
         torch.lerp(slow, y, a, out=x)
-        if self.pause is None or replica.averaging.is_exact:
+        if averages_x:
             replica.average()
         else:
             replica.record(x)
-            replica.average_buffers()
 
 
 def _interpolate(first: float, last: float, progress: float) -> float:

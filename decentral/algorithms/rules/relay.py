@@ -45,9 +45,9 @@ class Relay(StepRule):
         if "heard" not in state:
             state["heard"] = torch.zeros_like(comm.spread(local))
         local_sum = local + comm.collect(state["heard"])
-        received = comm.swap(comm.spread(local_sum) - state["heard"], replica.step)
+        with replica.averaging_buffers():
+            received = comm.swap(comm.spread(local_sum) - state["heard"], replica.step)
         total, count = comm.collect(received).tensor_split([x.shape[-1]], dim=-1)
         n = comm.n
         x.copy_(((n - count) * x + total) / n)
         state["heard"] = received
-        replica.average_buffers()

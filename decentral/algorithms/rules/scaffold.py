@@ -93,12 +93,12 @@ def _average_drawn_and_correct(replica: Replica, lr_sum: Tensor, is_drawn: Tenso
     control.copy_(torch.where(is_drawn & (lr_sum > 0), mean_gradient, control))
     # One message for both means. The last number gives the drawn workers' share of the weights.
     message = torch.cat([(x - last_average) * is_drawn, control, is_drawn.to(x.dtype)], dim=-1)
-    replica.mean_(message, include_idle=True)
+    with replica.averaging_buffers():
+        replica.mean_(message, include_idle=True)
     change, mean_control, share = message.split([x.shape[-1], x.shape[-1], 1], dim=-1)
     mean = last_average + torch.where(share > 0, change / share, 0)
     replica.record(x, mean)
     x.copy_(mean)
-    replica.average_buffers()
     torch.sub(mean_control, control, out=correction)
 
 
@@ -122,8 +122,8 @@ def average_and_correct(replica: Replica, reach: Tensor) -> None:
     x, correction = replica.x, correction_of(replica)
     uncorrected = torch.addcmul(x, reach, correction).to(x.dtype)
     mean = uncorrected.clone()
-    replica.mean_(mean)
+    with replica.averaging_buffers():
+        replica.mean_(mean)
     replica.record(x, mean)
     x.copy_(mean)
-    replica.average_buffers()
     correction.copy_(torch.where(reach > 0, uncorrected.sub_(mean) / reach, correction))

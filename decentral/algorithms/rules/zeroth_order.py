@@ -6,6 +6,7 @@ from torch import Tensor
 from decentral.counter_random import hash64, normal
 from decentral.training.replica import Replica
 from decentral.training.rule import StepRule
+from decentral.training.segment import Averaging
 
 
 class ZerothOrder(StepRule):
@@ -54,12 +55,12 @@ class ZerothOrder(StepRule):
             losses.append((above + below) / 2)
         replica.count(torch.stack(losses).mean(0))
         slope = torch.stack(slopes, dim=-1)  # [..., R]
-        replica.mean_(slope)
+        with replica.averaging_buffers(Averaging.EVERYONE):
+            replica.mean_(slope)
         gradient = torch.zeros_like(x)
         for r in range(self.directions):
             gradient.addcmul_(slope[..., r, None], self.direction(replica, r))
         replica.descend(gradient.div_(self.directions))
-        replica.average_buffers(replica.mean_)
         replica.average()
 
     def direction(self, replica: Replica, r: int) -> Tensor:

@@ -7,7 +7,7 @@ however fast the link is. So distant workers open several connections to each ot
 import math
 import socket
 import struct
-from collections.abc import Iterable
+from collections.abc import Collection
 from pathlib import Path
 
 import numpy as np
@@ -19,6 +19,9 @@ PAYLOAD_SHARE = 0.6  # of a send buffer, measured; the rest is the kernel's over
 # rate would take seconds at each rendezvous, and each connection takes most of a second to open.
 LINK_RATE = 1.25e8
 MAX_CONNECTIONS = 8
+# gloo's ring all-reduce is used while the latencies of its 2 (n-1) hops add up to at most this.
+MAX_RING_LATENCY_S = 2e-3
+MAX_DISTANCE_RATIO = 4  # of the longest to the shortest round trip, for direct messages
 # In the pipelined all-reduce, each shard travels in pieces.
 SHARD_PIECE_BYTES = 2**19  # the minimum size of a piece
 MAX_SHARD_PIECES = 16
@@ -57,16 +60,32 @@ def is_far(round_trip_s: float) -> bool:
     return carried(round_trip_s) < LINK_RATE
 
 
-def needs_ring(round_trips_s: Iterable[float]) -> bool:
+def needs_pipeline(round_trip_s: float, n: int) -> bool:
+    """Return whether `n` workers with this round trip use the pipelined all-reduce."""
+    return (n - 1) * round_trip_s > MAX_RING_LATENCY_S
+
+
+def needs_ring(round_trips_s: Collection[float]) -> bool:
     """Return whether the pipelined all-reduce goes around a ring instead of sending directly.
 
-    Direct messages take only one round trip. But if any two workers are near each other, a ring
-    sends far less over the long links.
+    Direct messages take only one round trip. But if some workers are much nearer to each other than
+    the rest, a ring sends far less over the long links.
 
     Args:
-        round_trips_s: The round trips between pairs of workers, or only the shortest of them.
+        round_trips_s: The round trips between pairs of workers, or only the extremes.
     """
-    return not all(map(is_far, round_trips_s))
+    if all(map(is_far, round_trips_s)):
+        return False
+    return max(round_trips_s) > MAX_DISTANCE_RATIO * min(round_trips_s)
+
+
+def tcp_byte_s(round_trip_s: float, peers: int = 1) -> float:
+    """Return TCP's minimum seconds per byte to each of `peers` that are served at once.
+
+    Further connections count only up to `LINK_RATE`, which is what `connections_for` guarantees.
+    """
+    one = carried(round_trip_s)
+    return 1 / max(one, min(LINK_RATE, MAX_CONNECTIONS * one) / peers)
 
 
 def connections_for(round_trip_s: float, buffer: int = USUAL_BUFFER) -> int:

@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 
 from decentral.network.tcp import pipelined
-from decentral.network.tcp.distance import connections_for, needs_ring, send_buffer
+from decentral.network.tcp.distance import connections_for, needs_pipeline, needs_ring, send_buffer
 from decentral.network.tcp.gloo_sockets import OwnSockets
 from decentral.network.tcp.sockets import LOCAL
 
@@ -104,18 +104,20 @@ def for_distance(
 ) -> dist.ProcessGroup:
     """Return a process group tuned for long links if any processes are distant, else `group`.
 
-    The new group has several connections per pair, and uses the pipelined all-reduce. It connects
+    The new group uses the pipelined all-reduce, over several connections if needed. It connects
     through `store`, and listens on `address`. All processes must call this, each with its
     `round_trips_s` to the others.
     """
     options = dist.AllreduceOptions()
     options.reduceOp = dist.ReduceOp(dist.ReduceOp.MAX)
     options.timeout = timeout
-    needed = connections_for(max(round_trips_s, default=0.0), send_buffer())
-    needs = torch.tensor([needed, needs_ring(round_trips_s)])
+    farthest_s = max(round_trips_s, default=0.0)
+    needed = connections_for(farthest_s, send_buffer())
+    is_distant = needs_pipeline(farthest_s, group.size())
+    needs = torch.tensor([needed, is_distant, needs_ring(round_trips_s)])
     group.allreduce([needs], options).wait()
-    connections, around_ring = needs.tolist()
-    if connections == 1:
+    connections, is_distant, around_ring = needs.tolist()
+    if connections == 1 and not is_distant:
         return group
     store = dist.PrefixStore("far", store)
     patience = timeout * connections

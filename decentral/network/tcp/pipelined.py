@@ -87,7 +87,7 @@ class Reduction:
 
 
 class PipelinedAllReduce:
-    """Runs the all-reduces of one group in order, in background threads.
+    """Runs the all-reduces of one group in background threads; those of one size in order.
 
     It references the group only during an all-reduce, so that the group's connections can close.
 
@@ -102,7 +102,7 @@ class PipelinedAllReduce:
         # Receives posted in advance for the first stage of the next all-reduce, by tag. gloo sends
         # a message only after the receiver has announced itself, which takes half a round trip.
         self._expected: dict[int, Receives] = {}
-        self._last: threading.Thread | None = None
+        self._last: dict[int, threading.Thread] = {}  # by tag
         self._in_flight: list[dist.ProcessGroup] = []  # the group, once for each all-reduce
         self._failure: str | None = None  # permanent, because later messages would be out of order
 
@@ -110,7 +110,8 @@ class PipelinedAllReduce:
         self, group: dist.ProcessGroup, total: Tensor, operation: Operation, timeout: timedelta
     ) -> Reduction:
         """Start an all-reduce of `total` in place. `timeout` applies to each message."""
-        before = self._last
+        tag = first_tag(self._connections, "all-reduce", total.numel(), total.dtype)
+        before = self._last.get(tag)
         errors = []
 
         def run() -> None:
@@ -118,7 +119,7 @@ class PipelinedAllReduce:
                 before.join()
             try:
                 if self._failure is None:
-                    self._reduce(self._in_flight[0], total.view(-1), operation, timeout)
+                    self._reduce(self._in_flight[0], total.view(-1), operation, timeout, tag)
             except Exception as error:  # keep only the text: a traceback would hold the connections
                 self._failure = self._failure or str(error)
             if self._failure is not None:
@@ -126,9 +127,10 @@ class PipelinedAllReduce:
             self._in_flight.pop()
 
         self._in_flight.append(group)
-        self._last = threading.Thread(target=run, name="decentral-all-reduce", daemon=True)
-        self._last.start()
-        return Reduction(self._last, errors)
+        thread = threading.Thread(target=run, name="decentral-all-reduce", daemon=True)
+        self._last[tag] = thread
+        thread.start()
+        return Reduction(thread, errors)
 
     def abandon(self) -> None:
         """Abort the all-reduces in flight, and make all later ones fail."""
@@ -138,11 +140,12 @@ class PipelinedAllReduce:
 
     def end_thread(self, patience_s: float) -> None:
         """Wait up to `patience_s` for the all-reduces in flight, and then abort them."""
-        if self._last is not None:
-            self._last.join(patience_s)
-            for group in self._in_flight[:1]:
-                self._close_connections(group)
-            self._last.join()
+        for thread in self._last.values():
+            thread.join(patience_s)
+        for group in self._in_flight[:1]:
+            self._close_connections(group)
+        for thread in self._last.values():
+            thread.join()
 
     def _close_connections(self, group: dist.ProcessGroup) -> None:
         """Close the group's connections, to wake the all-reduce thread if it is blocked in gloo.
@@ -158,11 +161,15 @@ class PipelinedAllReduce:
 
     @torch.inference_mode()  # the caller may have created `total` in that mode
     def _reduce(
-        self, group: dist.ProcessGroup, total: Tensor, operation: Operation, timeout: timedelta
+        self,
+        group: dist.ProcessGroup,
+        total: Tensor,
+        operation: Operation,
+        timeout: timedelta,
+        tag: int,
     ) -> None:
         """Run all stages of one all-reduce on the flat tensor `total`."""
         n, stages = group.size(), self._stages
-        tag = first_tag(self._connections, "all-reduce", len(total), total.dtype)
         connections = connections_to_each(self._connections, len(stages[0].sends))
         pieces = pieces_of(total.nbytes / n)
         shards = [shard.tensor_split(pieces) for shard in total.tensor_split(n)]

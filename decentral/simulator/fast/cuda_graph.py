@@ -114,7 +114,7 @@ class CudaGraphs:
         if drawn_since(host_states):
             self._refuse("the model draws on the host, not on the GPU")
         elif snapshot.changes():
-            self._refuse("the model changes an attribute of its own at each pass")
+            self._refuse("the model changes one of its attributes in each forward pass")
         return result
 
     def _refuse(self, reason: str) -> None:

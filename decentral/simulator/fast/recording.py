@@ -169,7 +169,7 @@ class _Recorder(TorchDispatchMode):
         for memory in changed:
             if memory.constant is not None:
                 if not any(memory in operation.written for operation in self.operations):
-                    raise RuntimeError("the model changes a tensor of its own")
+                    raise RuntimeError("the model modifies one of its tensors")
                 memory.constant = None
 
 

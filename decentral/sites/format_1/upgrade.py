@@ -141,8 +141,8 @@ def carry_over(
     history.save(new, fragment, head, site)
     if number == 0:
         log.warning(
-            "%s was begun by decentral 0.2, and goes on in a new format. End the sites that still"
-            " have that version: their work no longer counts.",
+            "%s was created by decentral 0.2, and has been upgraded. Stop the sites that still"
+            " have that version: their contributions are now ignored.",
             store.url,
         )
 

@@ -36,10 +36,11 @@ ROUNDING = 1e-9  # relative error of a sum of simulated times
 
 
 class Estimate(NamedTuple):
-    """The number of steps that fit into a budget, and their exact cost if that is known."""
+    """The number of steps that fit into a budget, their exact cost if known, and a step's."""
 
     steps: int
     cost: float | None
+    max_step_cost: float = 0.0
 
 
 class _OffBudgetError(Exception):
@@ -72,7 +73,9 @@ def run_within(config: Config, budget: Budget, directory: Path, watcher: Watcher
             cost = costs[steps] = float(progress.metrics[budget.column])
             predicted = estimate.cost if steps == estimate.steps else None
             is_exact = predicted is not None and abs(cost - predicted) <= ROUNDING * cost
-            if not is_exact and abs(cost / budget.amount - 1) > TOLERANCE:
+            # The rest of the budget may be too small for the next exchange.
+            is_full = len(costs) > 1 and 0 <= budget.amount - cost < estimate.max_step_cost
+            if not (is_exact or is_full) and abs(cost / budget.amount - 1) > TOLERANCE:
                 raise _OffBudgetError(f"{steps} steps cost {cost:.4g} {budget.unit}")
 
     while steps not in costs and len(costs) < MAX_ATTEMPTS:
@@ -94,7 +97,9 @@ def run_within(config: Config, budget: Budget, directory: Path, watcher: Watcher
 def probe_steps(config: Config, budget: Budget) -> tuple[Experiment, Estimate]:
     """Simulate a short trial of `config`. Return its experiment, and the steps that fit."""
     probe = prepare(_probe_config(config))
-    return probe, estimate_steps(_probe_costs(probe, budget), budget)
+    costs = _probe_costs(probe, budget)
+    largest = float(np.diff(costs, prepend=0.0).max())
+    return probe, estimate_steps(costs, budget)._replace(max_step_cost=largest)
 
 
 def estimate_steps(costs: np.ndarray, budget: Budget) -> Estimate:
@@ -144,6 +149,8 @@ def _probe_costs(experiment: Experiment, budget: Budget) -> np.ndarray:
     config = experiment.config
     min_exchanges = MIN_PROBE_EXCHANGES if config.workers > 1 else 0
     min_steps = max(MIN_PROBE_STEPS, min_exchanges * (experiment.algorithm.schedule.period or 0))
+    if budget.seconds is not None and (config.network.jitter or config.network.stragglers):
+        min_steps = MAX_PROBE_STEPS  # times never repeat, but the run will draw the same ones
     costs = []
     sent: set[float | None] = {0}
     with forked_generators(config.sim.device), closing(Simulator(experiment)) as engine:

@@ -11,7 +11,7 @@ from rich.markup import escape
 from rich.table import Table
 
 from decentral.records.run_directory import GAP, TRAIN_LOSS, higher_is_better
-from decentral.tools.compare.pick import Picked
+from decentral.tools.compare.pick import Picked, never_averaged
 from decentral.tools.compare.spec import Sweep
 from decentral.tools.compare.worth import loss_column
 from decentral.tools.units import without_folders, written, written_worth
@@ -157,10 +157,11 @@ def _describe_winner(comparison: Comparison) -> str | None:
     if "length" in rows:
         rows = rows.loc[rows.length.isna() | (rows.length == 1)]
     labels = [
-        ", ".join([row.method, *(f"{key} {row[key]}" for key in varied if _text(row[key]))])
+        ", ".join([row.method, *(f"{key} {_text(row[key])}" for key in varied if _text(row[key]))])
         for _, row in rows.iterrows()
     ]
     scores = rows[column].astype(float).where(rows.status == "done")
+    scores = scores.mask(never_averaged(rows, compare))
     means = scores.groupby(labels).agg(lambda seeds: seeds.mean(skipna=False)).dropna()
     if len(means) < 2:
         return None
@@ -182,6 +183,8 @@ def failures_table(comparison: Comparison) -> Table:
 
 def _text(value: Any) -> str:
     """Convert a table value to a string. None and NaN become the empty string."""
+    if isinstance(value, float) and not value.is_integer():
+        value = float(f"{value:g}")  # a scaled learning rate has 17 digits
     return "" if value is None or value != value else str(value)  # NaN: the method has no such key
 
 

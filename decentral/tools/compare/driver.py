@@ -7,38 +7,53 @@ so repeating the command continues a sweep that was interrupted or extended.
 """
 
 import logging
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import cache
+import math
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import closing, suppress
+from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from decentral.config import own_code
-from decentral.config.reading import Source, to_yaml
+from decentral.config.reading import Source, load, to_yaml
 from decentral.config.schema import Config
 from decentral.errors import UserError
 from decentral.records import data_files
-from decentral.records.budget import read_budget
 from decentral.records.notebook import is_notebook
-from decentral.records.run_directory import GAP, TRAIN_LOSS, locked, read_code, write_atomically
+from decentral.records.run_directory import (
+    GAP,
+    TRAIN_LOSS,
+    Record,
+    locked,
+    read_code,
+    write_atomically,
+)
+from decentral.runs.coordinator import Coordinator
 from decentral.runs.preflight import prepare
+from decentral.simulator.engine import Simulator
 from decentral.tasks import Stream, length
 from decentral.tasks.build import build_task
+from decentral.tasks.generators import forked_generators
 from decentral.tools.compare.comparison import Comparison
 from decentral.tools.compare.job import Job, run_jobs, summary_of
 from decentral.tools.compare.observer import Observer
-from decentral.tools.compare.pick import pick, results
+from decentral.tools.compare.pick import never_averaged, pick, results
 from decentral.tools.compare.places import find, remove_outdated, update
 from decentral.tools.compare.processes import Processes
 from decentral.tools.compare.show_sweep import Notebook
 from decentral.tools.compare.spec import PickConfig, Point, Sweep, read_sweep
+from decentral.tools.compare.warnings import (
+    budget_warnings,
+    config_warnings,
+    result_warnings,
+    validity_warnings,
+)
 from decentral.tools.compare.worth import add_worth, loss_column
 
 if TYPE_CHECKING:
     from decentral.tools.compare.on_ray import Cluster
 
 log = logging.getLogger(__name__)
-
-MAX_CLOSING_SHARE = 0.05  # warn if a final average would cost more than this fraction of the budget
 
 
 def compare(
@@ -85,6 +100,8 @@ def conduct(sweep: Sweep, directory: Path, observer: Observer) -> Comparison:
 
     with locked(directory):
         write_atomically(directory / "compare.yaml", sweep.dump().encode())
+        for warning in config_warnings(sweep):
+            notify(f"warning: {warning}")
         update(sweep.points, run_dirs, notify)
         jobs = [Job(point, run_dirs[point.identity]) for point in sweep.points]
         if outdated:
@@ -111,8 +128,13 @@ def conduct(sweep: Sweep, directory: Path, observer: Observer) -> Comparison:
         picked = pick(sweep.points, sweep.compare, table)
         comparison = Comparison(sweep, directory, table, picked)
         if sweep.compare.one_machine:
-            is_best = table.index.isin(comparison.best.index).tolist()
-            add_worth(table, sweep.points, is_best, loss_column(sweep.compare, table))
+            is_best = table.index.isin(comparison.best.index) & ~never_averaged(
+                table, sweep.compare
+            )
+            column = loss_column(sweep.compare, table)
+            initial = partial(_initial_loss, column=column, known={})
+            for warning in add_worth(table, sweep.points, is_best.tolist(), column, initial):
+                notify(f"warning: {warning}")
         write_atomically(directory / "table.csv", table.to_csv(index=False).encode())
         if sweep.compare.pick is not None:
             rows = [
@@ -125,44 +147,27 @@ def conduct(sweep: Sweep, directory: Path, observer: Observer) -> Comparison:
                 for choice in picked
             ]
             write_atomically(directory / "picked.yaml", to_yaml({"picked": rows}).encode())
-        for warning in _budget_warnings(comparison):
+        for warning in (*validity_warnings(comparison), *budget_warnings(comparison)):
             notify(f"warning: {warning}")
-        warnings += _result_warnings(comparison)
+        warnings += result_warnings(comparison)
         (directory / "warnings.yaml").unlink(missing_ok=True)
         if warnings:
             write_atomically(directory / "warnings.yaml", to_yaml({"warnings": warnings}).encode())
         return comparison
 
 
-def _result_warnings(comparison: Comparison) -> Iterator[str]:
-    """Yield warnings about failed runs, and about best values at the edge of the grid."""
-    for method, failed in comparison.failed.groupby("method", sort=False):
-        runs = (comparison.table.method == method).sum()
-        yield f"{method}: {len(failed)} of {runs} runs failed, and are not in the final results"
-    at_edge: dict[tuple[str, Any], dict[str, None]] = {}
-    for choice in comparison.picked:
-        for key in choice.at_edge:
-            at_edge.setdefault((key, choice.values[key]), {})[choice.method] = None
-    for (key, value), methods in at_edge.items():
-        yield (
-            f"{', '.join(methods)}: the best {key}, {value:g}, is the lowest or highest that was"
-            " tried, so the grid may be too small; try more values"
-        )
-
-
-def _budget_warnings(comparison: Comparison) -> Iterator[str]:
-    """Warn about each method for which a final global average would cost over 5% of the budget.
-
-    The reported loss is that of the averaged model, but the budget does not include that average.
-    """
-    for method, runs in comparison.best.groupby("method", sort=False):
-        records = [read_budget(Path(directory)) for directory in runs.directory]
-        share = max((record.closing_share for record in records if record), default=0.0)
-        if share > MAX_CLOSING_SHARE:
-            yield (
-                f"{method}: its loss is that of the workers' mean model, and collecting that model"
-                f" would cost another {share:.0%} of the budget; use a larger budget"
-            )
+def _initial_loss(point: Point, column: str, known: dict[str, float]) -> float:
+    """Evaluate the untrained model of a one-machine run. `known` caches it for each reference."""
+    if point.reference not in known:
+        known[point.reference] = math.inf
+        # The data of a finished sweep may be gone.
+        with suppress(UserError), forked_generators():
+            experiment = prepare(load(point.config, {"sim": None}))
+            with closing(Simulator(experiment)) as engine:
+                record: Record = {}
+                Coordinator(experiment, engine).evaluate(record)
+            known[point.reference] = record.get(column) or record.get(TRAIN_LOSS) or math.inf
+    return known[point.reference]
 
 
 def _unfinished(

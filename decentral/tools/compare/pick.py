@@ -63,6 +63,11 @@ def pick(points: Sequence[Point], compare: CompareConfig, table: pd.DataFrame) -
         return []
     others = [key for key in compare.grid if key not in chosen.keys]
     score = table.reindex(columns=[chosen.by])[chosen.by].where(table.status == "done")
+    is_isolated = never_averaged(table, compare)
+    has_others = (
+        (~is_isolated).groupby(pd.Series([p.method for p in points], table.index)).transform("any")
+    )
+    score = score.mask(is_isolated & has_others)
     scored = pd.DataFrame(
         {
             "point": points,
@@ -86,6 +91,13 @@ def pick(points: Sequence[Point], compare: CompareConfig, table: pd.DataFrame) -
         at_edge = tuple(key for key in chosen.keys if _is_at_edge(values[key], tried[key]))
         picked.append(Picked(members[0].method, values, float(scores[best]), members, at_edge))
     return picked
+
+
+def never_averaged(table: pd.DataFrame, compare: CompareConfig) -> pd.Series:
+    """Return which rows are runs of a race whose workers have sent nothing to each other."""
+    known = table.reindex(columns=["workers", "bytes_sent"])
+    is_race = compare.budget is not None
+    return (table.status == "done") & (known.workers > 1) & (known.bytes_sent == 0) & is_race
 
 
 def _is_at_edge(value: Any, tried: Sequence[Any]) -> bool:

@@ -9,8 +9,10 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import cache
 from pathlib import Path
+from typing import Any
 
 from decentral.clock.options import describes_network
+from decentral.config.keys import changed_keys
 from decentral.config.reading import dump, load
 from decentral.config.schema import Config
 from decentral.errors import UserError
@@ -21,6 +23,7 @@ from decentral.tools.compare import one_machine
 from decentral.tools.compare.job import Job, summary_of
 from decentral.tools.compare.length import with_steps
 from decentral.tools.compare.spec import (
+    NOT_IN_IDENTITY,
     Point,
     Sweep,
     identify,
@@ -61,14 +64,49 @@ def find(sweep: Sweep, directory: Path) -> tuple[dict[str, Path], list[Job]]:
             matched[point.identity] = unmatched.pop(by_paths)
     outdated = _match_changed_files(sweep.points, unmatched, matched)
     outdated += _match_unused_topology(sweep.points, unmatched, matched)
-    if unmatched:
+    for identity, path in list(unmatched.items()):
+        point, differing = _most_similar(path, sweep.points)
+        # Until version 0.5, a step of several batches took the time of one.
+        is_corrected = [*differing] == ["network.compute_ms"] and has_old_clock(path)
+        if point is not None and is_corrected and point.config.gradient.accumulate > 1:
+            outdated.append(Job(point, unmatched.pop(identity)))
+            continue
+        changes = [f"{k} is {a!r:.40} there and {b!r:.40} now" for k, (a, b) in differing.items()]
         raise UserError(
             f"{directory} holds {len(unmatched)} runs that are not part of this sweep, such as"
-            f" {next(iter(unmatched.values())).name}; a sweep may grow, but a different sweep"
+            f" {'; '.join([path.name, *changes[:3]])}. A sweep may grow, but a different sweep"
             " needs another directory",
             "--out",
         )
     return {p.identity: matched.get(p.identity, folder / p.name) for p in sweep.points}, outdated
+
+
+def has_old_clock(path: Path) -> bool:
+    """Return whether a release before 0.5, whose simulated times differ, wrote this run."""
+    try:
+        with open_file(path / "config.yaml") as file:
+            return b"codec_ms" not in file.read()  # a stored config has all keys of its release
+    except OSError:
+        return False
+
+
+def _most_similar(
+    path: Path, points: Sequence[Point]
+) -> tuple[Point | None, dict[str, tuple[Any, Any]]]:
+    """Return the point that is most like the run in `path`, and the keys in which they differ."""
+
+    def keys(config: Config, budget: Budget | None) -> dict[str, Any]:
+        known = config.model_dump(mode="json", exclude=NOT_IN_IDENTITY)
+        return known | {"compare.budget": budget and budget.model_dump()}
+
+    try:
+        config, (budget, _) = _read_stored_point(path, points)
+    except UserError:
+        return None, {}
+    stored = keys(config, budget)
+    same_method = [point for point in points if point.method == config.name]
+    compared = [(p, changed_keys(stored, keys(p.config, p.budget))) for p in same_method or points]
+    return min(compared, key=lambda pair: len(pair[1]))
 
 
 def _match_changed_files(

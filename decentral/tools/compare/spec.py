@@ -8,7 +8,7 @@ once, even if the sweep is extended later or files are moved.
 import hashlib
 import json
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cache
 from itertools import product
@@ -26,12 +26,14 @@ from decentral.config.options import validation_error
 from decentral.config.schema import Config
 from decentral.config.types import Count, Keys, Positive, PositiveInt
 from decentral.errors import UserError
+from decentral.optim.lr_schedules import STEP_OPTIONS
 from decentral.records import data_files
 from decentral.records.budget import Budget, applies_to_one_machine
 from decentral.tools.compare import one_machine
 from decentral.tools.compare.length import length_keys, with_steps
 
 MAX_POINTS = 10_000
+COMPUTE = "network.compute_ms"
 PLACEHOLDER_STEPS = 1000  # used for a config that has a budget and no `steps`
 NOT_IN_IDENTITY = {"name", "loggers", "checkpoint", "ray"}
 MAX_NAME_CHARS = 120  # in the name of a point's directory, not counting the identity
@@ -282,15 +284,17 @@ def _expand(raw: Mapping[str, Any], compare: CompareConfig) -> list[Point]:
         if count >= MAX_POINTS:
             raise UserError(f"a sweep has at most {MAX_POINTS} points; try fewer", "compare.grid")
         method_keys = compare.methods[method] if method is not None else {}
-        changes = {
-            k: v for k, v in zip(compare.grid, values, strict=True) if k not in method_keys
-        } | method_keys
-        changes["seed"] = seed
+        cell = dict(zip(compare.grid, values, strict=True)) | {"seed": seed}
+        changes = _changes(cell, method_keys)
         try:
-            point = _point(_load(raw, changes, compare), method, compare, *of_file)
+            point = _point(
+                _load(raw, with_step_time(raw, changes, method_keys), compare),
+                method,
+                compare,
+                *of_file,
+            )
             _check_point_budget(point)
             if compare.one_machine:
-                cell = dict(zip(compare.grid, values, strict=True)) | {"seed": seed}
                 reference_points = _one_machine_points(raw, cell, point.config, compare, *of_file)
                 point = replace(point, reference=reference_points[0].reference)
                 references |= {other.identity: other for other in reference_points}
@@ -307,6 +311,51 @@ def _expand(raw: Mapping[str, Any], compare: CompareConfig) -> list[Point]:
     return [*points.values(), *sorted(references.values(), key=lambda point: point.length or 0)]
 
 
+def _changes(cell: Mapping[str, Any], method_keys: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the overrides of a run: a cell of the grid, and then the keys of its method."""
+    return {key: value for key, value in cell.items() if key not in method_keys} | {**method_keys}
+
+
+def with_step_time(
+    raw: Mapping[str, Any], changes: Mapping[str, Any], method_keys: Mapping[str, Any]
+) -> Mapping[str, Any]:
+    """Add to `changes` the time of a step, if they change the number of batches in it."""
+    changed = configs.override(raw, changes)
+    before, after = (_lookup(each, "gradient.accumulate") or 1 for each in (raw, changed))
+    compute_ms = _lookup(changed, COMPUTE)
+    are_valid = all(isinstance(each, int | float) for each in (before, after, compute_ms))
+    if before == after or not are_valid or _lookup(configs.override({}, method_keys), COMPUTE):
+        return changes
+    return _changes(changes, {COMPUTE: compute_ms * after / before})
+
+
+def unreached_keys(sweep: Sweep) -> Iterator[tuple[str, str]]:
+    """Yield (method, key) if a grid key would change a method's runs, but a section replaces it.
+
+    A method that sets the dotted key itself overrides the grid on purpose.
+    """
+    compare = sweep.compare
+    first = {key: values[0] for key, values in compare.grid.items()}
+
+    def resolved(changes: Mapping[str, Any]) -> Config | None:
+        try:
+            config = _load(sweep.base, changes, compare)
+            choose_algorithm(config)
+        except UserError:
+            return None  # the method does not have that option
+        return without_unused_topology(config, describes_network)
+
+    for method, keys in (compare.methods or {"the sweep": {}}).items():
+        for key, values in compare.grid.items():
+            if key in keys or not any(key.startswith(f"{other}.") for other in (*keys, *first)):
+                continue
+            for value in values:
+                changes = _changes(first | {key: value}, keys)
+                if resolved(_changes(changes, {key: value})) not in (None, resolved(changes)):
+                    yield method, key
+                    break
+
+
 def _load(raw: Mapping[str, Any], changes: Mapping[str, Any], compare: CompareConfig) -> Config:
     """Load the config of one run: the base config `raw` with the dotted `changes` applied.
 
@@ -315,7 +364,12 @@ def _load(raw: Mapping[str, Any], changes: Mapping[str, Any], compare: CompareCo
     if compare.budget is None or "steps" in changes or "steps" in raw:
         return configs.load(raw, changes)
     config = configs.load(raw, {**changes, "steps": PLACEHOLDER_STEPS})
-    if counting := [key for key in length_keys(config, 1) if key != "steps"]:
+    options = config.lr_schedule.options if config.lr_schedule else {}
+    counting = [f"lr_schedule.{name}" for name in options if name in STEP_OPTIONS]
+    counting += [
+        k for k in length_keys(config, 1) if k not in ("steps", "lr_schedule.stretched_from")
+    ]
+    if counting:
         raise UserError(
             f"{counting[0]} depends on the length of the run; set steps to the length that it is"
             " written for, and it is stretched to the steps that fit into the budget",
@@ -367,7 +421,7 @@ def _one_machine_points(
         content: Returns the content hash of a file.
         describes_network: Returns whether the simulated clock would read a given graph file.
     """
-    keys = configs.override(raw, cell)
+    keys = configs.override(raw, with_step_time(raw, cell, {}))
     if _lookup(keys, "network.compute_ms") is None:
         raise UserError(
             "one machine requires the time of a step; set it outside of compare.methods",

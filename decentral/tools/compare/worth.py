@@ -8,7 +8,7 @@ several lengths, and never extrapolated.
 import itertools
 import json
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 import numpy as np
 import pandas as pd
@@ -44,8 +44,12 @@ def loss_column(compare: CompareConfig, table: pd.DataFrame) -> str:
 
 
 def add_worth(
-    table: pd.DataFrame, points: Sequence[Point], is_best: Sequence[bool], column: str
-) -> None:
+    table: pd.DataFrame,
+    points: Sequence[Point],
+    is_best: Sequence[bool],
+    column: str,
+    initial_loss: Callable[[Point], float] = lambda point: math.inf,
+) -> list[str]:
     """Add each run's speed-up over one machine (its "worth") to the sweep's table, in place.
 
     The worth is how many times as long one machine must train to reach the run's loss, averaged
@@ -58,6 +62,10 @@ def add_worth(
         points: The runs of the sweep.
         is_best: For each run, whether it has the best tuned values. Other runs get no worth.
         column: The column with the final loss. The new column `worth_by` records its name.
+        initial_loss: Returns a run's loss before training. A run that ends above it has diverged.
+
+    Returns:
+        Warnings about one-machine runs that cannot serve as a reference.
     """
     losses = np.array(table.reindex(columns=[column])[column].where(table.status == "done"), float)
     if column == GAP:  # the gap falls by orders of magnitude, so interpolate its logarithm
@@ -67,23 +75,38 @@ def add_worth(
         if is_best[row]:
             rows_of.setdefault(json.dumps([point.method, point.values]), []).append(row)
     groups = [(points[rows[0]], rows, float(losses[rows].mean())) for rows in rows_of.values()]
-    groups = [group for group in groups if math.isfinite(group[2])]
+    warnings: dict[str, None] = {}
     table["length"] = [point.length for point in points]
     table["worth"] = math.nan
     table["worth_bound"] = None
     table["worth_by"] = column
+    curves: dict[str, dict[float, float]] = {point.reference: {} for point in points}
+    references = [group for group in groups if group[0].length is not None]
+    worse = set()  # the references whose longest run is not their best
+    for point, rows, loss in sorted(references, key=lambda group: group[0].length or 0):
+        curve = curves[point.reference]
+        if not (math.isfinite(loss) and table[column].iloc[rows].max() < initial_loss(point)):
+            warnings[f"{point.method} has diverged or failed, so no worth is based on it"] = None
+            continue
+        table.loc[rows, "worth"] = point.length
+        if loss < min(curve.values(), default=math.inf):
+            curve[point.length or 0] = loss
+            worse.discard(point.reference)
+        else:
+            worse.add(point.reference)
     for point, rows, loss in groups:
-        curve = {
-            other.length: other_loss
-            for other, _, other_loss in groups
-            if other.length is not None and other.reference == point.reference
-        }
-        if point.length is not None:
-            table.loc[rows, "worth"] = point.length
-        elif (worth := length_for(loss, curve)) is not None:
+        curve = curves[point.reference]
+        if point.length is not None or not curve or not math.isfinite(loss):
+            continue
+        if (worth := length_for(loss, curve)) is not None:
             table.loc[rows, "worth"] = worth
-        elif curve:
-            is_better = loss < min(curve.values())
-            table.loc[rows, "worth_bound"] = (
-                f"> {max(curve):g}" if is_better else f"< {min(curve):g}"
-            )
+        elif loss > min(curve.values()):
+            table.loc[rows, "worth_bound"] = f"< {min(curve):g}"
+        elif point.reference not in worse:
+            table.loc[rows, "worth_bound"] = f"> {max(curve):g}"
+        else:
+            warnings[
+                f"{point.method} has no worth, because one machine gets worse after {max(curve):g}"
+                " times the length, as in overfitting; use a smaller budget or more data"
+            ] = None
+    return [*warnings]

@@ -6,6 +6,10 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+import torch
+
+from decentral.algorithms import COMPRESSORS
+from decentral.algorithms.chunks import encoded_size, split_into_chunks
 from decentral.algorithms.outer_advice import OuterSettings, outer_settings
 from decentral.algorithms.quantization import BITS, Bits
 from decentral.config.options import choose
@@ -13,9 +17,10 @@ from decentral.errors import UserError
 from decentral.tools.plan.options import METHODS
 from decentral.topology import GENERATORS
 
-PERIODS = (4, 8, 16, 32)
+PERIODS = (2, 4, 8, 16, 32)
 DILOCO_PERIODS = (32, 128)
-CHOCO_BITS = 2
+MODEL_BITS = 2  # of methods that send models
+MAX_OVERLAP_PERIOD = 8  # after longer periods, a late correction requires a lower learning rate
 AGA_PERIOD = 4  # first period of gossip_aga, as in its paper for ResNet-50
 MAX_COMPLETE_WORKERS = 16  # the complete graph is a candidate up to this number of workers
 STATIC_UNDIRECTED = ("ring", "torus", "hypercube", "complete")  # for ad_psgd and choco_sgd
@@ -40,7 +45,9 @@ class Candidate:
         delay: The number of steps that workers continue to train while an average is in flight.
         code: The codec that quantizes messages; None to send them unchanged.
         outer: The settings of DiLoCo's outer optimizer; None for the method's defaults.
-        bits: The bits per value that parallel_sgd or choco_sgd send; None for exact values.
+        bits: The bits per value that are sent; None for exact values.
+        overlap: Whether messages travel while the next gradients are computed.
+        ddp_overlap: For parallel_sgd, whether gradients travel during the backward pass.
     """
 
     method: str
@@ -51,6 +58,8 @@ class Candidate:
     code: str | None = None
     outer: OuterSettings | None = None
     bits: Bits | None = None
+    overlap: bool = False
+    ddp_overlap: bool = False
 
     def tuned(self, steps: float | None, workers: int) -> "Candidate":
         """Return a copy whose outer optimizer suits the training's length and number of workers.
@@ -79,6 +88,8 @@ class Candidate:
             }
         elif self.bits is not None:
             options["bits"] = self.bits
+        if self.overlap:
+            options["overlap"] = True
         return options if self.code is None else {**options, "wire": {"name": self.code}}
 
     @property
@@ -89,6 +100,11 @@ class Candidate:
             kind = "name" if self.topology in GENERATORS else "file"
             sections["topology"] = {kind: self.topology}
         return sections
+
+    @property
+    def network(self) -> dict[str, Any]:
+        """The candidate's overrides of the `network` section, as dotted keys."""
+        return {"network.overlap": True} if self.ddp_overlap else {}
 
     @property
     def every(self) -> int:
@@ -110,24 +126,42 @@ class Candidate:
         return self.method == "parallel_sgd" and self.bits is None
 
     @property
-    def quantizes_gradients(self) -> bool:
-        """Whether the candidate averages quantized gradients at every step."""
-        return self.method == "parallel_sgd" and self.bits is not None
-
-    @property
     def precision(self) -> str:
         """The number of bits as text, such as "2 bits"; empty if `bits` is None."""
         return "" if self.bits is None else f"{self.bits} bit{'s' * (self.bits > 1)}"
 
+    def sent_bytes(self, shapes: tuple[tuple[int, ...], ...], dtype: torch.dtype, n: int) -> int:
+        """Return the size in which `n` workers send a model with tensors of these `shapes`."""
+        numbers = sum(map(math.prod, shapes))
+        if codec := self.options.get("wire") or self.options.get("compression"):
+            return COMPRESSORS[codec.pop("name")](**codec).size(torch.zeros(numbers, dtype=dtype))
+        if self.bits is not None:
+            return encoded_size(split_into_chunks(shapes, self.bits), n)
+        return numbers * dtype.itemsize
+
     def __str__(self) -> str:
         period = "" if self.period is None else f"H={self.period}"
-        parts = self.method, self.topology_name, self.precision, period
+        parts = self.method, self.topology_name, self.precision, "overlap" * self.overlap, period
         return " ".join(part for part in parts if part)
 
 
 def quantized(exact: Candidate) -> list[Candidate]:
     """Return a copy of the parallel_sgd candidate `exact` for each bit width, most bits first."""
     return [replace(exact, bits=bits) for bits in sorted(BITS, reverse=True)]
+
+
+def faster_forms(plain: Candidate) -> list[Candidate]:
+    """Return the forms of a candidate with `bits` or `overlap`, the most similar to it first."""
+    if plain.is_ddp:
+        return quantized(plain)
+    if plain.method in ("gossip_sgd", "choco_sgd"):
+        return [replace(plain, overlap=True)]
+    if plain.method not in ("local_sgd", "gossip_pga", "diloco"):
+        return []
+    with_bits = replace(plain, bits=MODEL_BITS)
+    is_frequent = plain.topology is not None or (plain.period or 1) <= MAX_OVERLAP_PERIOD
+    may_overlap = is_frequent and plain.method != "diloco"
+    return [with_bits, *[replace(with_bits, overlap=True)] * may_overlap]
 
 
 def candidates(
@@ -156,14 +190,14 @@ def candidates(
         "parallel_sgd": ([None], [None]),
         "local_sgd": ([None], periods or PERIODS),
         "gossip_sgd": (graphs, [None]),
-        "gossip_pga": (graphs, periods or PERIODS),
+        "gossip_pga": (graphs, periods or PERIODS[1:]),
         "gossip_aga": (graphs, [AGA_PERIOD]),
         "ad_psgd": (undirected, [None]),
         "diloco": ([None], periods or DILOCO_PERIODS),
         "choco_sgd": (undirected, [None]),
     }
     result = [
-        Candidate(method, graph, period, bits=CHOCO_BITS if method == "choco_sgd" else None)
+        Candidate(method, graph, period, bits=MODEL_BITS if method == "choco_sgd" else None)
         for method in methods or METHODS
         for graph in options[method][0]
         for period in options[method][1]

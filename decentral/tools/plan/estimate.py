@@ -7,12 +7,11 @@ A real run uses the same clock, so it takes the same simulated time.
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from functools import cache
+from functools import cache, partial
 
 import numpy as np
 
 from decentral import topology as topologies
-from decentral.averaging.encoded import count_pieces
 from decentral.clock.clock import Clock
 from decentral.clock.event_queue import EventQueue
 from decentral.config.reading import load
@@ -23,7 +22,8 @@ from decentral.runs.coordinator import clock_of
 from decentral.tools.plan.candidates import Candidate
 from decentral.tools.plan.cluster import Cluster
 from decentral.tools.plan.options import Work
-from decentral.tools.plan.worth import MAX_SLOWDOWN, drift_steps, extra_steps
+from decentral.tools.plan.traffic import events_of
+from decentral.tools.plan.worth import MAX_SLOWDOWN, extra_steps
 from decentral.topology import Topology
 from decentral.topology.theory import Transient, c_beta
 from decentral.training.asynchronous import AsynchronousRule
@@ -53,7 +53,7 @@ class Estimate:
         transient_steps: The order of magnitude of the steps before linear speed-up; None if there
             is no theory for the method.
         work: The length of the training and the kind of data.
-        extra_steps: The factor by which quantized gradients increase the number of steps.
+        extra_steps: The factor by which `bits` and `overlap` increase the number of steps.
         drift_steps: The factor by which drift between the workers' models increases the number of
             steps; None if it was never measured for the method.
     """
@@ -86,7 +86,7 @@ class Estimate:
 
     @property
     def discounted_step_s(self) -> float:
-        """The step time, scaled up to account for the extra steps that quantization requires."""
+        """The step time, scaled up to account for the extra steps of `bits` and `overlap`."""
         return self.step_s * self.extra_steps
 
     @property
@@ -155,7 +155,7 @@ def estimate(
         cluster: The workers and their links.
         size: The size of the model as the candidate sends it, in bytes.
         work: The length of the training and the kind of data.
-        codec_s: The codec's time per step. It applies only if the candidate has `bits`.
+        codec_s: The codec's time for each average. It applies only if the candidate has `bits`.
 
     Raises:
         UserError: If the method cannot use the topology.
@@ -167,65 +167,43 @@ def estimate(
         "steps": 1,
         "task": {"name": "quadratic", "dim": 1, "samples_per_worker": 1},
         "optimizer": {"name": "sgd", "lr": 0.1},
-        "network": cluster.section,
+        "network": cluster.section | {"codec_ms": codec_s * 1e3},
         **candidate.config,
     }
-    experiment = build(load(config), topology)
-    clock = clock_of(experiment, np.full(n, cluster.compute_s + codec_s * bool(candidate.bits)))
+    experiment = build(load(config, candidate.network), topology)
+    clock = clock_of(experiment, np.full(n, cluster.compute_s))
+    name = "gossip_pga" if candidate.method == "gossip_aga" else candidate.method
     period = AGA_MEAN_PERIOD if candidate.method == "gossip_aga" else candidate.period
     if isinstance(experiment.algorithm.rule, AsynchronousRule):
         step_s, sent = _asynchronous(experiment, clock, size)
     else:
-        step_s, sent = _synchronous(replace(candidate, period=period), topology, clock, size)
-    latency_s = step_s("latency")
+        step_s, sent = _synchronous(
+            replace(candidate, method=name, period=period), topology, clock, size
+        )
+    latency_s = step_s("latency")  # with the time of the codec, which each exchange brings
+    encoding_s = 0.0
+    if codec_s and candidate.bits:
+        encoding_s = latency_s - estimate(candidate, cluster, size, work).terms_s["latency"]
     terms = {
-        "compute": step_s("compute"),
+        "compute": step_s("compute") + encoding_s,
         "neighbours": step_s("latency", "neighbours") - latency_s,
         "all_reduce": step_s("latency", "everyone", "direct") - latency_s,
-        "latency": latency_s,
+        "latency": latency_s - encoding_s,
     }
     beta, norm, graphs = (None, 0.0, 1) if topology is None else _mixing(topology)
     if candidate.method == "parallel_sgd":
         transient = Transient(0.0, 0.0)
     else:
-        name = "gossip_pga" if candidate.method == "gossip_aga" else candidate.method
         transient = topologies.transient_steps(norm, n, period, graphs).get(name)
     total_s = step_s("compute", "latency", "neighbours", "everyone", "direct")
-    extra = extra_steps(candidate, n).typical if candidate.quantizes_gradients else 1.0
-    drift = None
+    extra, drift = 1.0, None
     if not experiment.algorithm.rule.asynchronous:
-        drift = drift_steps(candidate, n, work.data, c_beta(norm, period, graphs))
+        drift, total = (
+            extra_steps(each, n, work.data, c_beta(norm, period, graphs)).typical
+            for each in (replace(candidate, bits=None, overlap=False), candidate)
+        )
+        extra = total / drift
     return Estimate(candidate, total_s, sent, terms, beta, transient, work, extra, drift)
-
-
-def events_of(candidate: Candidate, step: int, workers: int, size: float) -> Iterator[Event]:
-    """Yield the compute and communication events of a synchronous method at `step`.
-
-    The events drive the simulated clock. A delayed exchange is yielded at the step at which it
-    completes. `size` is the size of the model as the method sends it, in bytes.
-    """
-    yield Event("compute", step, 0)
-    every, delay = candidate.every, candidate.delay
-
-    def ends(lag: int) -> bool:
-        """Return whether a fragment was sent `lag` steps ago."""
-        return every > 0 and step + 1 - lag >= every and (step + 1 - lag) % every == 0
-
-    if candidate.quantizes_gradients:
-        pieces = count_pieces(workers)
-        yield from [Event("direct", step, round(size / pieces))] * min(pieces, 2)
-    elif candidate.code is not None:
-        # Each worker adds up a piece of all messages, and then sends the sum to the others.
-        piece = round(size / candidate.fragments / workers)
-        half = (delay + 1) // 2
-        if ends(half):
-            yield Event("direct", step - half, piece)
-        if ends(delay):
-            yield Event("direct", step - delay + half, piece)
-    elif ends(delay):
-        yield Event("everyone", step - delay, round(size / candidate.fragments))
-    elif candidate.topology is not None:
-        yield Event("neighbours", step, round(size))
 
 
 def mean_step_s(
@@ -269,15 +247,19 @@ def _synchronous(
         return mean_step_s(clock, events, steps, steps)
 
     sent = 0
-    for event in (event for step in range(cycle) for event in events_of(candidate, step, n, size)):
+    for event in (
+        event
+        for step in range(steps, steps + cycle)
+        for event in events_of(candidate, step, n, size)
+    ):
         if event.kind == "everyone":
-            sent += all_reduce_bytes(size, n)
+            sent += all_reduce_bytes(event.size, n)
         elif event.kind == "direct":
             sent += n * (n - 1) * event.size
         elif event.kind == "neighbours":
             assert topology is not None
             W = topology.matrix(event.step)
-            sent += (W.nnz - np.count_nonzero(W.diagonal())) * size
+            sent += (W.nnz - np.count_nonzero(W.diagonal())) * event.size
     return step_s, sent / cycle / n
 
 
@@ -310,7 +292,9 @@ def _asynchronous(experiment: Experiment, clock: Clock, size: int) -> tuple[Step
                 return 0.0
             return max(one_way_s(i, j, bytes_), one_way_s(j, i, bytes_))
 
-        queue = EventQueue(matchings, rule.exchanges, compute_s, link_s)
+        queue = EventQueue(
+            matchings, rule.exchanges, compute_s, link_s, None, partial(clock.shared_s, size=bytes_)
+        )
         ends = []
         for step in range(1, 2 * steps + 1):  # one by one: long lists of events slow Python down
             queue.run(step)

@@ -20,9 +20,10 @@ from decentral.clock.links import bytes_per_second
 from decentral.experiment import DTYPES
 from decentral.tools.plan.candidates import CODECS, Candidate
 from decentral.tools.plan.cluster import Cluster
-from decentral.tools.plan.estimate import events_of, mean_step_s
+from decentral.tools.plan.estimate import mean_step_s
 from decentral.tools.plan.options import PlanOptions
 from decentral.tools.plan.quality import Reported, reported
+from decentral.tools.plan.traffic import events_of
 from decentral.tools.plan.worth import TIME_TOLERANCE, Range, extra_steps
 
 

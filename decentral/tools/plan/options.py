@@ -76,6 +76,7 @@ class PlanOptions(Work, HostOptions, ClusterOptions):
     parameters: float | None = Field(default=None, ge=1)
     dtype: Literal["float32", "float64", "bfloat16"] = "float32"
     codec_ms: float = Field(default=0, ge=0)
+    ddp_overlap: bool = False
     method: list[str] = []
     topology: list[str] = []
     period: list[int] = []

@@ -2,14 +2,11 @@
 
 import math
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from decentral.algorithms.chunks import encoded_size, split_into_chunks
-from decentral.algorithms.compression import Rotated
 from decentral.algorithms.outer_advice import MAX_ROUNDS
-from decentral.algorithms.quantization import BITS
 from decentral.config.reading import dump, override
 from decentral.config.schema import Config
 from decentral.errors import UserError
@@ -21,11 +18,10 @@ from decentral.tools.plan.buckets import (
     for_buckets,
 )
 from decentral.tools.plan.candidates import (
-    CHOCO_BITS,
     Candidate,
     candidates,
     candidates_for_hosts,
-    quantized,
+    faster_forms,
 )
 from decentral.tools.plan.cluster import Cluster, count_workers, option_of
 from decentral.tools.plan.estimate import Estimate, estimate, rank
@@ -34,13 +30,12 @@ from decentral.tools.plan.language_models import (
     bytes_of_number,
     clock_of_hosts,
     estimate_for_hosts,
-    quantized_bytes,
     rank_for_hosts,
     sent_as,
 )
 from decentral.tools.plan.options import METHODS, HostOptions, PlanOptions, Work
 from decentral.tools.plan.search import Found, Search, Target, config_of
-from decentral.tools.plan.worth import mildest
+from decentral.tools.plan.worth import MAX_SLOWDOWN, mildest
 from decentral.training.flat_model import trained_parts
 
 # Config keys that a plan sets itself, and the options that control them.
@@ -77,7 +72,7 @@ class Plan:
     Attributes:
         cluster: The workers and their links.
         size: The size of the model, in bytes.
-        codec_s: The time per step that a worker spends on quantizing gradients.
+        codec_s: The time that a worker spends on the codec for each average.
         work: The length of the training and the kind of data.
         estimates: The estimates of all candidates, the best first.
         best: The config of the best candidate, if there is a task.
@@ -108,7 +103,7 @@ class Plan:
 
     def json(self) -> dict[str, Any]:
         """Return the whole plan in JSON types."""
-        candidate = "method", "topology", "period", "bits"
+        candidate = "method", "topology", "period", "bits", "overlap"
         search = None
         if self.found is not None and self.target is not None:
             names = "lr", "time_s", "spread_s", "times_s", "steps", "dropped"
@@ -203,36 +198,34 @@ def _plan(options: PlanOptions, notify: Callable[[str], None]) -> Plan:
     steps = options.steps or options.max_steps
     if options.parameters is not None:
         size = round(options.parameters * DTYPES[options.dtype].itemsize)
-        encoded = {bits: round(options.parameters * quantized_bytes(bits)) for bits in BITS}
+        shapes, scale = ((workers, 1024),), options.parameters / (workers * 1024)
     else:
         experiment = build(config(Candidate("parallel_sgd"), lr, steps))
         size = experiment.message_size
         shapes = tuple(part.shape for part in trained_parts(experiment.task.model).values())
-        encoded = {bits: encoded_size(split_into_chunks(shapes, bits), workers) for bits in BITS}
+        scale = 1.0
     cluster = Cluster.build(options, size)
     codec_s = options.codec_ms * 1e-3
     considered = candidates(workers, cluster.file, options.method, options.topology, options.period)
-    rotated = Rotated(CHOCO_BITS).quantizer
-    numbers = size / DTYPES[options.dtype].itemsize
-    choco_size = math.ceil(numbers / rotated.size) * rotated.record_bytes
-    estimates = [
-        estimate(each.tuned(options.steps, workers), cluster, size, options)
-        if each.bits is None
-        else estimate(each, cluster, choco_size, options, codec_s)
-        for each in considered
-    ]
-    for exact in [each for each in estimates if each.candidate.is_ddp]:
-        variants = [exact] + [
-            estimate(each, cluster, encoded[each.bits], options, codec_s)
-            for each in quantized(exact.candidate)
-            if each.bits is not None
-        ]
-        if chosen := mildest({n: each.discounted_step_s for n, each in enumerate(variants)}):
-            estimates.append(variants[chosen])
+    if options.ddp_overlap:
+        considered = [replace(each, ddp_overlap=each.is_ddp) for each in considered]
+
+    def estimate_of(candidate: Candidate) -> Estimate:
+        sent = size
+        if candidate.bits is not None:
+            sent = round(scale * candidate.sent_bytes(shapes, DTYPES[options.dtype], workers))
+        return estimate(candidate, cluster, sent, options, codec_s)
+
+    estimates = [estimate_of(each.tuned(options.steps, workers)) for each in considered]
+    waiting = [each for each in estimates if each.step_s > (1 + MAX_SLOWDOWN) * cluster.compute_s]
+    for plain in waiting:
+        forms = [plain, *map(estimate_of, faster_forms(plain.candidate))]
+        if chosen := mildest({n: each.discounted_step_s for n, each in enumerate(forms)}):
+            estimates.append(forms[chosen])
     ranked = rank(estimates)
     if options.task is None:
         return Plan(cluster, size, codec_s, options, ranked)
-    base["network"] = cluster.section
+    base["network"] = cluster.section | ({"codec_ms": options.codec_ms} if codec_s else {})
     if target is None:
         best = config(ranked[0].candidate, lr, steps)
         return Plan(cluster, size, codec_s, options, ranked, best)

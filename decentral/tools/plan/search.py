@@ -352,4 +352,4 @@ def config_of(
     optimizer = {"name": "sgd", **base.get("optimizer", {}), "lr": lr}
     record = {**base.get("record", {}), "every": every, "evaluate_every": every}
     overrides = {"steps": steps, "seed": seed, "optimizer": optimizer, "record": record}
-    return load({"name": "plan", **base, **overrides, **candidate.config})
+    return load({"name": "plan", **base, **overrides, **candidate.config}, candidate.network)

@@ -159,7 +159,7 @@ def _notes(plan: HostPlan, rows: list[HostEstimate]) -> Iterator[str]:
     )
     quantized = [e.candidate for e in rows if e.candidate.bits is not None]
     if quantized:
-        shares = ", ".join(f"{c.precision} {kept(c, plan.cluster.workers)}" for c in quantized)
+        shares = ", ".join(f"{c.precision} {kept(c)}" for c in quantized)
         yield from _wrapped(
             f"bits: share of data parallel training's gain over one host that was kept: {shares}."
             + f" {CODEC_IS_FREE}" * (not options.codec_ms)

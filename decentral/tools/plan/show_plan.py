@@ -23,7 +23,7 @@ SPENT_ON = {
     "all_reduce": "averaging",
     "latency": "latency",
 }
-CANDIDATE_COLUMNS = ("method", "topology,\nor bits", "average\nevery")
+CANDIDATE_COLUMNS = ("method", "topology\nand options", "average\nevery")
 TEXT_COLUMNS = (*CANDIDATE_COLUMNS[:2], "mostly\nspent on", "sent as")  # aligned left
 
 
@@ -165,11 +165,8 @@ def _names(candidate: Candidate) -> tuple[str, str, str]:
     every = {"gossip_aga": "varies", "parallel_sgd": "step"}.get(candidate.method)
     if every is None:
         every = "never" if candidate.period is None else f"{candidate.period} steps"
-    return (
-        candidate.method,
-        ", ".join(filter(None, (candidate.topology_name, candidate.precision))),
-        every,
-    )
+    options = ", ".join(filter(None, (candidate.precision, "overlap" * candidate.overlap)))
+    return candidate.method, "\n".join(filter(None, (candidate.topology_name, options))), every
 
 
 def _order(value: float) -> str:

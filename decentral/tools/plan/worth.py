@@ -2,12 +2,13 @@
 
 The *worth* of training on several machines is the number of steps that one machine needs to reach
 the same held-out loss, divided by their number of steps. DDP on n machines is worth less than n,
-because a larger batch gains less than more steps do. A method that communicates less keeps a
-fraction of DDP's gain:
+because a larger batch gains less than more steps do. Quantization keeps a fraction of DDP's gain,
+and models that drift apart lose some more:
 
-    worth = 1 + kept * (worth of DDP - 1)
+    worth = (1 + kept * gain) / (1 + drift * gain),    gain = worth of DDP - 1
 
-The ranges here are from benchmarks/results/methods/equal_steps.json, whose models are small.
+So with a drift of 1, further machines are useless. `decentral plan` and `decentral profile` both
+use this model. It is fitted to small models: see benchmarks/methods/README.md.
 """
 
 import math
@@ -46,52 +47,35 @@ class Range(NamedTuple):
 
 
 WORTH_OF_TWO = Range(1.4, 1.9)  # of DDP on two machines
-# The fraction of DDP's gain that quantization (by bits) and DiLoCo kept, with up to 2 or 8 workers.
-KEPT: dict[int, dict[int | str, Range]] = {
-    2: {
-        8: Range(1.0, 1.0),
-        4: Range(1.0, 1.0),
-        2: Range(0.84, 1.0),
-        1: Range(0.53, 0.83),
-        "diloco": Range(0.28, 0.94),
-    },
-    8: {
-        8: Range(1.0, 1.0),
-        4: Range(0.99, 1.0),
-        2: Range(0.84, 1.0),
-        1: Range(0.53, 0.83),
-        "diloco": Range(0.16, 0.94),
-    },
-}
+MEASURED_WORKERS = (2, 8)
+# The fraction of DDP's gain that quantization kept, by bits, in equal_steps.json.
+KEPT = {8: Range(1.0, 1.0), 4: Range(0.99, 1.0), 2: Range(0.84, 1.0), 1: Range(0.53, 0.83)}
+# Drifts of the MLP in map_runs.json: for each local step, for the square root of DiLoCo's period,
+# and for late corrections.
+LOCAL_DRIFT, DILOCO_DRIFT, OVERLAP_DRIFT = 0.0065, 0.028, 0.025
+NON_IID_FACTOR = {"periodic": 3.0, "gossip": 6.0, "overlap": 8.0}
+DRIFT_RANGE = Range(0.25, 4.0)  # DiLoCo's drift for the models of equal_steps.json, over the MLP's
 
 
-# The extra steps per additional worker that model drift causes, fitted to the runs of
-# configs/compare/map.yaml. They grow with Local SGD's period, and with the square root of DiLoCo's.
-LOCAL_DRIFT, DILOCO_DRIFT = 0.0065, 0.028
-NON_IID_FACTOR = {"periodic": 3.0, "gossip": 6.0}
-
-
-def drift_steps(candidate: Candidate, workers: int, data: str, memory: float = 1.0) -> float:
-    """Return how many times more steps than DDP a method needs because its models drift apart.
-
-    The factor is `1 + (workers - 1) * drift`, where `drift` is fitted to benchmark runs.
+def drift(candidate: Candidate, workers: int, data: str = "iid", memory: float = 1.0) -> float:
+    """Return the typical drift of a synchronous method, which is 0 for DDP.
 
     Args:
-        candidate: A synchronous method.
+        candidate: The method and its options.
         workers: The number of workers.
         data: `iid` or `non_iid`.
         memory: For gossip, the number of steps for which a disagreement between workers persists
             (`topology.theory.c_beta`).
     """
+    factors = NON_IID_FACTOR if data == "non_iid" else dict.fromkeys(NON_IID_FACTOR, 1.0)
+    late = OVERLAP_DRIFT * candidate.overlap * factors["overlap"]
     if candidate.topology is not None:
-        drift, factor = LOCAL_DRIFT * (math.sqrt(memory) - 1), NON_IID_FACTOR["gossip"]
-    else:
-        period = candidate.period or 1
-        drift = LOCAL_DRIFT * (period - 1)
-        if candidate.method == "diloco":
-            drift = DILOCO_DRIFT * math.sqrt(period)
-        factor = NON_IID_FACTOR["periodic"] * (workers - 1) / workers
-    return 1 + (workers - 1) * drift * (factor if data == "non_iid" else 1)
+        return late + LOCAL_DRIFT * (math.sqrt(memory) - 1) * factors["gossip"]
+    period = candidate.period or 1
+    local = LOCAL_DRIFT * (period - 1)
+    if candidate.method in ("diloco", "streaming_diloco"):
+        local = DILOCO_DRIFT * math.sqrt(period)
+    return late + local * max(1.0, factors["periodic"] * (workers - 1) / workers)
 
 
 def ddp_worth(workers: int) -> Range:
@@ -106,31 +90,37 @@ def ddp_worth(workers: int) -> Range:
 
 def nearest_measured(workers: int) -> int:
     """Return the benchmarked number of workers that is nearest to `workers`, on a log scale."""
-    return min(KEPT, key=lambda measured: abs(math.log2(measured) - math.log2(workers)))
+    return min(MEASURED_WORKERS, key=lambda measured: abs(math.log2(measured) - math.log2(workers)))
 
 
-def kept(candidate: Candidate, workers: int) -> Range:
-    """Return the fraction of DDP's gain over one machine that a method retained in benchmarks.
-
-    The gain is the speed-up in steps, minus 1. Every method other than parallel_sgd gets the value
-    measured for DiLoCo.
-    """
-    shares = KEPT[nearest_measured(workers)]
-    if candidate.method != "parallel_sgd":
-        return shares["diloco"]
-    return Range(1, 1) if candidate.bits is None else shares[candidate.bits]
+def kept(candidate: Candidate) -> Range:
+    """Return the fraction of DDP's gain over one machine that the candidate's `bits` keep."""
+    return Range(1, 1) if candidate.bits is None else KEPT[candidate.bits]
 
 
-def extra_steps(candidate: Candidate, workers: int) -> Range:
-    """Return a candidate's number of steps to reach a loss, divided by that of DDP."""
-    ddp, share = ddp_worth(workers), kept(candidate, workers)
-    return Range(ddp.low / _worth(ddp.low, share.high), ddp.high / _worth(ddp.high, share.low))
+def extra_steps(
+    candidate: Candidate, workers: int, data: str = "iid", memory: float = 1.0
+) -> Range:
+    """Return a candidate's number of steps to reach a loss, divided by that of DDP. See `drift`."""
+    low, high = ddp_worth(workers)
+    parts = kept(candidate), drift(candidate, workers, data, memory)
+    return Range(low / worth(low, *parts).high, high / worth(high, *parts).low)
 
 
 def steps_over_one_machine(candidate: Candidate, workers: int) -> Range:
-    """Return a candidate's number of steps to reach a loss, divided by that of one machine."""
-    ddp, share = ddp_worth(workers), kept(candidate, workers)
-    return Range(1 / _worth(ddp.high, share.high), 1 / _worth(ddp.low, share.low))
+    """Return the steps to reach a loss, divided by those of one machine, without gossip."""
+    low, high = ddp_worth(workers)
+    parts = kept(candidate), drift(candidate, workers)
+    return Range(1 / worth(high, *parts).high, 1 / worth(low, *parts).low)
+
+
+def worth(of_ddp: float, share: Range, typical_drift: float) -> Range:
+    """Evaluate this module's model, given the worth of DDP, the `kept` share and the `drift`."""
+    gain = of_ddp - 1
+    low, high = (min(1.0, each) for each in DRIFT_RANGE.times(typical_drift))
+    return Range(
+        (1 + share.low * gain) / (1 + high * gain), (1 + share.high * gain) / (1 + low * gain)
+    )
 
 
 def mildest(seconds: Mapping[T, float]) -> T:
@@ -142,8 +132,3 @@ def mildest(seconds: Mapping[T, float]) -> T:
 def one_machine_is_as_good(time_over_one_machine: Range) -> bool:
     """Return whether several machines are likely to save less than 10% of one machine's time."""
     return time_over_one_machine.typical * (1 + TIME_TOLERANCE) > 1
-
-
-def _worth(full_worth: float, share: float) -> float:
-    """Return the speed-up of a method that retains `share` of the gain `full_worth - 1` of DDP."""
-    return 1 + share * (full_worth - 1)

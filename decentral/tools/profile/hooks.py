@@ -96,7 +96,7 @@ class Hooks:
         if self.ddp is not None and ddp is not self.ddp:
             self._refuse(
                 "profile measures the training of one model, but the script trains several, each"
-                " with a DistributedDataParallel of its own. Put them into one module with one DDP,"
+                " with a separate DistributedDataParallel. Put them into one module with one DDP,"
                 " or time a step on one machine and give that to `decentral plan`"
             )
         if has_hook(ddp):

@@ -50,6 +50,15 @@ class Group:
         return [run for run in self.runs if run.finished]
 
     @property
+    def may_win(self) -> bool:
+        """Whether no run has failed, or has spent its budget without ever averaging."""
+        return not any(
+            run.status == "failed"
+            or (run.budget and run.config.workers > 1 and run.final("bytes_sent") == 0)
+            for run in self.runs
+        )
+
+    @property
     def shown(self) -> list[Run]:
         """The runs to plot: the finished runs, or all runs if none has finished."""
         return self.finished or self.runs

@@ -16,6 +16,7 @@ from importlib import resources
 import jinja2
 from markupsafe import Markup
 
+from decentral.tools.report.answer import answers
 from decentral.tools.report.columns import Axis
 from decentral.tools.report.curves import Chart
 from decentral.tools.report.groups import by_method, differing, short
@@ -75,6 +76,8 @@ def html(
         style=Markup(files.joinpath("page.css").read_text(encoding="utf-8")),
         data=Markup(_data(results, charts, axes, visible, x)),
         results=results,
+        answers=[*answers(results)],
+        baselines={*map(results.baseline_label, range(len(groups)))},
         charts=charts,
         axes=axes,
         x=x,

@@ -15,7 +15,7 @@ import pandas as pd
 from decentral.config.options import choose
 from decentral.records.run_directory import GAP, OF_TRAINING, TRAIN_LOSS, higher_is_better
 from decentral.tools.report import columns as names
-from decentral.tools.report import sweeps
+from decentral.tools.report import conditions, sweeps
 from decentral.tools.report.comparison import MAX_SEEDS, Comparison, compare, holm
 from decentral.tools.report.groups import Group, short, value_of
 from decentral.tools.report.runs import Run
@@ -92,6 +92,8 @@ class Results:
         columns: The results.
         cells: The values, indexed as [column][group].
         main: The column that ranks the groups.
+        baselines: For each group, the index of the baseline under the same conditions, or None.
+        contests: The groups that compete with each other.
         before: Text columns to show before the main result, by title: the picked values and the
             steps that fit into the budget.
         after: Text columns to show after the main result, by title: the worth.
@@ -102,8 +104,22 @@ class Results:
     columns: list[Column]
     cells: list[list[Cell]]
     main: Column
+    baselines: Sequence[int | None]
+    contests: Sequence[conditions.Contest]
     before: Mapping[str, Sequence[str]] = field(default_factory=dict)
     after: Mapping[str, Sequence[str]] = field(default_factory=dict)
+
+    def baseline_label(self, row: int) -> str:
+        """Return the label of the group that the group in `row` is compared with, or a dash."""
+        other = self.baselines[row]
+        return "–" if other is None else self.groups[other].label
+
+    @property
+    def baseline_name(self) -> str:
+        """The baseline's label, or its method if there is a baseline for each set of conditions."""
+        if len({*self.baselines}) == 1:
+            return self.baseline.label
+        return f"{self.baseline.method} under the same conditions"
 
     @property
     def is_main_chosen(self) -> bool:
@@ -177,7 +193,8 @@ def final_results(
     for goal in targets:
         columns += [cost(axis, *goal) for axis in names.AXES[:3]]
     main = main or columns[0]
-    cells = _corrected([_compared(column, groups, baseline) for column in columns], columns, main)
+    baselines = conditions.baselines(groups, baseline, picked)
+    cells = _corrected([_compared(column, groups, baselines) for column in columns], columns, main)
     before = {
         f"picked {key.removeprefix('optimizer.')}": [_value(group, key) for group in groups]
         for key in sorted(picked)
@@ -186,7 +203,8 @@ def final_results(
         before["steps"] = [_range([run.steps for run in group.shown]) for group in groups]
     worths = sweeps.worths([group.runs[0] for group in groups])
     after = {"worth": worths} if {*worths} != {"–"} else {}
-    return Results(groups, baseline, columns, cells, main, before, after)
+    contests = conditions.contests(groups, picked)
+    return Results(groups, baseline, columns, cells, main, baselines, contests, before, after)
 
 
 def _value(group: Group, key: str) -> str:
@@ -215,17 +233,17 @@ def first_at(run: Run, column: str, target: float, axis: str) -> float:
     return float(run.columns[axis][np.argmax(reached)]) if reached.any() else math.inf
 
 
-def _compared(column: Column, groups: Sequence[Group], baseline: Group) -> list[Cell]:
-    """Compute the result `column` for each group of runs, with a t-test against `baseline`."""
+def _compared(
+    column: Column, groups: Sequence[Group], baselines: Sequence[int | None]
+) -> list[Cell]:
+    """Compute the result `column` for each group of runs, with a t-test against its baseline."""
     values = [{run.config.seed: column.value(run) for run in group.finished} for group in groups]
     values = [
         {s: value for s, value in by_seed.items() if not math.isnan(value)} for by_seed in values
     ]
-    baseline_values = next(
-        by_seed for group, by_seed in zip(groups, values, strict=True) if group is baseline
-    )
     cells = []
-    for by_seed in values:
+    for by_seed, row in zip(values, baselines, strict=True):
+        baseline_values = {} if row is None else values[row]
         difference = Cell(by_seed).mean - Cell(baseline_values).mean
         if by_seed is baseline_values or not math.isfinite(difference):
             cells.append(Cell(by_seed))
@@ -291,13 +309,14 @@ def finals(results: Results, columns: Sequence[Column] | None = None) -> Table:
     budgeted = {run.budget.column for group in results.groups for run in group.runs if run.budget}
     best = set()
     for column, cells in shown:
-        means = [cell.mean for cell in cells if math.isfinite(cell.mean)]
         # Workers that agree less fit their local data better, so the lowest `loss` is not the best.
         is_ranked = column.name != "loss" or column is results.main
         is_ranked = is_ranked and column.name not in budgeted
-        if is_ranked and len(means) > 1 and min(means) < max(means):
-            top = max(means) if column.higher else min(means)
-            best |= {(row, len(table)) for row, cell in enumerate(cells) if cell.mean == top}
+        for _, rows in results.contests if is_ranked else ():
+            rows = [r for r in rows if math.isfinite(cells[r].mean) and results.groups[r].may_win]
+            if len(means := {cells[row].mean for row in rows}) > 1:
+                top = max(means) if column.higher else min(means)
+                best |= {(row, len(table)) for row in rows if cells[row].mean == top}
         table.append((column.title, [_cell(column, cell) for cell in cells]))
         if column is results.main:
             table += results.after.items()
@@ -399,12 +418,9 @@ def format_cell(column: Column, values: Sequence[float], typical: float = 0.0) -
 def differences(results: Results, column: Column) -> Table:
     """Tabulate each group's difference from the baseline in `column`, with significance tests."""
     cells = results.cells[results.columns.index(column)]
-    baseline_cell = next(
-        c for g, c in zip(results.groups, cells, strict=True) if g is results.baseline
-    )
     rows = []
-    for group, cell in zip(results.groups, cells, strict=True):
-        if group is results.baseline:
+    for number, (group, cell) in enumerate(zip(results.groups, cells, strict=True)):
+        if (baseline := results.baselines[number]) == number:
             continue
         comparison = cell.comparison
         row = ["–"] * 6
@@ -416,15 +432,15 @@ def differences(results: Results, column: Column) -> Table:
             row += ["< 0.001" if p < 0.001 else f"{p:.3f}" for p in (comparison.p, cell.holm)]
             row.append("paired" if comparison.paired else "Welch")
             row.append(f"> {MAX_SEEDS}" if comparison.needed is None else str(comparison.needed))
-        elif cell.difference is not None:
+        elif cell.difference is not None and baseline is not None:
             factor, unit = scale(abs(cell.difference), column.unit)
             row[0] = f"{cell.difference / factor:+.3g} {unit}".strip() if cell.difference else "0"
-            seeds = min(len(cell.values), len(baseline_cell.values))
+            seeds = min(len(cell.values), len(cells[baseline].values))
             row[1] = "the same in each seed" if seeds > 1 else "one seed"
         rows.append([group.label, *row])
     title = f"{column.title[0].upper()}{column.title[1:]}"
     head = ["", "difference", "95% interval", "p", "p (Holm)", "test", "seeds needed"]
-    return Table(f"{title}: difference from {results.baseline.label}.", head, rows)
+    return Table(f"{title}: difference from {results.baseline_name}.", head, rows)
 
 
 def attendance(run: Run) -> Table:
@@ -555,7 +571,7 @@ def comma_separated(results: Results) -> str:
     """Render all results as CSV at full precision, with one row per group and result."""
     rows = []
     for column, cells in zip(results.columns, results.cells, strict=True):
-        for group, cell in zip(results.groups, cells, strict=True):
+        for number, (group, cell) in enumerate(zip(results.groups, cells, strict=True)):
             values = [value for value in cell.values.values() if math.isfinite(value)]
             row = {
                 "group": group.label,
@@ -564,7 +580,7 @@ def comma_separated(results: Results) -> str:
                 "finite": len(values),
                 "mean": np.mean(values) if values else None,
                 "sd": np.std(values, ddof=1) if len(values) > 1 else None,
-                "baseline": results.baseline.label,
+                "baseline": results.baseline_label(number),
                 "difference": cell.difference,
             }
             if (comparison := cell.comparison) is not None:

@@ -76,7 +76,7 @@ class DataParallel:
             if ddp._delay_all_reduce_params:
                 raise UserError(
                     "workers do not average gradients by DistributedDataParallel, but with"
-                    " delay_all_reduce_named_params it would go on doing so; remove that argument"
+                    " delay_all_reduce_named_params it would still do so; remove that argument"
                 )
             if hook := ddp._get_ddp_logging_data().get("comm_hook"):  # built-in ones too
                 remedy = "remove it. To send fewer bits, use a method with bits or a wire format"

@@ -51,8 +51,8 @@ def _inspect_sampler(sampler: Any, caller: str) -> tuple[int, bool]:
             return sampler.num_samples, True
         got += " with replacement" if sampler.replacement else " with num_samples"
     raise UserError(
-        f"{caller} deals out each sample once per epoch, so the DataLoader needs a dataset with"
-        f" indices and no sampler of its own; got {got}. Use shuffle=True or False, and"
+        f"{caller} draws each sample once per epoch, so the DataLoader needs a dataset with"
+        f" indices and no custom sampler; got {got}. Use shuffle=True or False, and"
         " torch.utils.data.Subset for a part of the data"
     )
 
@@ -89,8 +89,8 @@ class Data(NamedTuple):
             )
         if isinstance(source.dataset, IterableDataset) or source.batch_size is None:
             raise UserError(
-                f"{caller} deals out the samples itself, so the DataLoader needs a dataset with"
-                " indices, a batch_size, and no sampler of its own; or pass a function that maps a"
+                f"{caller} distributes the samples, so the DataLoader needs a dataset with"
+                " indices, a batch_size, and no custom sampler; or pass a function that maps a"
                 " batch index to a batch"
             )
         check_plain_iteration(source, caller)

@@ -25,7 +25,7 @@ from decentral.network.agreement import default_store, gather
 from decentral.network.leader_ranks import LeaderRanks, ReshardingComm
 from decentral.network.mixing import Mixing
 from decentral.network.peer import PeerComm
-from decentral.network.tcp.distance import is_far
+from decentral.network.tcp.distance import MAX_RING_LATENCY_S
 from decentral.network.tcp.gloo_sockets import OwnSockets
 from decentral.network.tcp.groups import for_distance, sends_from_host
 from decentral.network.tcp.groups import open_group as open_standalone_group
@@ -135,8 +135,8 @@ def find_replica_groups(
     if sorted(r for ranks in groups for r in ranks) != world or len({*map(len, groups)}) > 1:
         raise UserError(
             "must connect one process of each worker, and each process must be in one such group;"
-            f" got the groups {', '.join(str([*ranks]) for ranks in groups)}. If fully_shard shares"
-            " the models, leave it out",
+            f" got the groups {', '.join(str([*ranks]) for ranks in groups)}. If fully_shard shards"
+            " the models, omit this argument",
             "mesh",
         )
     workers = meshes[rank]
@@ -244,7 +244,7 @@ def _process_group(mesh: DeviceMesh | dist.ProcessGroup | None) -> dist.ProcessG
         if mesh.ndim != 1:
             raise UserError(
                 f"must have one dimension, that of the workers; got {mesh.mesh_dim_names or mesh};"
-                ' take a part of it, such as mesh["worker"]',
+                ' pass a submesh, such as mesh["worker"]',
                 "mesh",
             )
         return mesh.get_group()
@@ -280,13 +280,14 @@ def open_exchange_group(
     )
     if not uses_gloo or len(replica_groups.workers) == 1:
         return replica_groups.group
-    # An all-reduce takes at least one round trip, so a fast one shows that the workers are near.
+    # An all-reduce waits for all hops of its ring, so a fast one shows that the workers are near.
     all_reduce_s = math.inf
     for _ in range(LATENCY_PROBES):
         start = time.perf_counter()
         dist.all_reduce(torch.zeros(1), group=group)
         all_reduce_s = min(all_reduce_s, time.perf_counter() - start)
-    if not is_far(max(gather(all_reduce_s, timeout_s))) or not replica_groups.exchanges:
+    is_near = max(gather(all_reduce_s, timeout_s)) <= MAX_RING_LATENCY_S
+    if is_near or not replica_groups.exchanges:
         return replica_groups.group
     # Count in the store, because a process may have opened groups under an earlier default group.
     number = default_store().add(f"decentral/exchange_groups/{dist.get_rank()}", 1)
@@ -298,7 +299,8 @@ def open_exchange_group(
         near = open_standalone_group(store, replica_groups.number, group.size(), timeout)
     round_trips_s = sockets.round_trips_s()
     sockets.forget()
-    return for_distance(near, round_trips_s, store, timeout)
+    chosen = for_distance(near, round_trips_s, store, timeout)
+    return replica_groups.group if chosen is near else chosen  # near workers may just be busy
 
 
 def open_header_group(replica_groups: ReplicaGroups, timeout_s: float) -> dist.ProcessGroup | None:

@@ -22,7 +22,7 @@ from decentral.training.flat_model import copy_tensors
 from decentral.training.measurements import squared_distance
 from decentral.training.pace import trains
 from decentral.training.recovery import change_workers
-from decentral.training.segment import Averaging, Segment
+from decentral.training.segment import Segment
 from decentral.training.synchronous import SynchronousReplica
 from decentral.wrapper.core.checks import check_arguments, check_first_step, find_different
 from decentral.wrapper.core.model import UserModel, parameters_hash, trained_parameters
@@ -212,11 +212,7 @@ class Peers(Strategy):
 
     def exchanges(self, segment: Segment) -> bool:
         """Return whether workers communicate in the one step that `segment` describes."""
-        if self.replica.overlap is not None and self.replica.overlap.is_busy:
-            return True
-        step, rule = segment.start, self.algorithm.rule
-        alone = self.replica.periods.averaging_at(step, segment) is Averaging.NOBODY
-        return not (alone and (rule.plain_average or rule.is_local(step)))
+        return self.replica.exchanges(segment)
 
     def _start_next_average(self) -> None:
         """Start sending the model for the next step, if the method averages before its gradient."""

@@ -43,7 +43,7 @@ log = logging.getLogger(__name__)
 
 IN_BUCKET = (
     "the bucket has the model, so there is nothing to save or load; call wrap again, and the site"
-    " goes on from there. `decentral export` writes the model to keep. Load the state of your"
+    " resumes from there. `decentral export` writes the model to keep. Load the state of your"
     " optimizer before wrap"
 )
 PAUSE_S = 0.005  # polling interval for the results of the threads
@@ -407,7 +407,7 @@ class SiteStrategy(Strategy):
         if with_copies:
             raise UserError(
                 "sites exchange only the parameters that train, so a copy of the model has no mean;"
-                " leave it out, and each site keeps its own"
+                " omit it, so that each site keeps a local copy"
             )
         if self.machine is None or self._keeps_local_model:
             return [*local]

@@ -117,7 +117,7 @@ def not_dealt(why: str) -> UserError:
     `why` completes the message, such as "has no indices".
     """
     return UserError(
-        "a run with total_steps or total_tokens deals out the samples itself, so the trainer needs"
-        " a data set with indices, and no grouping by length or sampler of its own, but its data"
+        "a run with total_steps or total_tokens distributes the samples, so the trainer needs"
+        " a data set with indices, and no grouping by length or custom sampler, but its data"
         f" {why}"
     )

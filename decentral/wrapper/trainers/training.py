@@ -105,8 +105,8 @@ class Training:
             self._load_workers(folder)
         elif folder is not None and self.site is None:
             log.warning(
-                "%s has no checkpoint of the workers; all go on from the model that the trainer has"
-                " loaded",
+                "%s has no checkpoint of the workers; all resume from the model that the trainer"
+                " has loaded",
                 folder,
             )
         self._sent = strategy.bytes_sent
@@ -132,8 +132,8 @@ class Training:
         rounding = 8 * max(torch.finfo(p.dtype).eps for p in peers.model.named.values())
         if (mean - loaded).norm() > rounding * loaded.norm():
             log.warning(
-                "Training goes on from the workers in %s, but their mean is not the model beside"
-                " them. If they are left from another run, remove that folder and resume again",
+                "Training resumes from the workers in %s, but their mean is not the model"
+                " beside them. If they are from another run, remove that folder and retry",
                 folder,
             )
 
