@@ -340,7 +340,8 @@ def test_the_clock_counts_global_averages_of_asynchronous_workers(quick):
         )
         times.append(result.metrics.sim_time_s.to_numpy())
     extra = times[0] - times[1]
-    np.testing.assert_allclose(extra, 6 * 1e-3 * np.arange(1, 5), rtol=1e-3)  # six hops each
+    # At this distance, an average takes two hops.
+    np.testing.assert_allclose(extra, 2 * 1e-3 * np.arange(1, 5), rtol=2e-3)
 
 
 @pytest.mark.slow

@@ -43,7 +43,7 @@ def test_a_bucket_is_exported_trained_on_and_rolled_back(expected, method, capsy
         return {name: t.tolist() for name, t in load_file("model.safetensors").items()}
 
     models = expected[method]
-    has_guessed = "they are taken to be hidden.weight" in " ".join(
+    has_guessed = "export assumes hidden.weight" in " ".join(
         call(capsys, "export", method).split()
     )
     assert has_guessed == (method == "isoloco" and Overview(method).run.format == 1)

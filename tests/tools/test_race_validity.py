@@ -45,6 +45,17 @@ def test_a_grid_key_that_a_section_replaces_is_reported_where_it_would_matter():
     ]
 
 
+@pytest.mark.slow
+def test_a_method_keeps_its_whole_grid_if_another_method_has_the_same_settings(tmp_path):
+    methods = {"fixed": LOCAL | {"optimizer.lr": 0.2}, "tuned": LOCAL}
+    config = race(methods=methods, grid={"optimizer.lr": [0.1, 0.2]}, budget=None) | {"steps": 10}
+    result = decentral.compare(config, out=tmp_path)
+    rows = result.table[["method", "optimizer.lr"]].to_numpy().tolist()
+    assert rows == [["fixed", 0.2], ["tuned", 0.1], ["tuned", 0.2]]
+    assert result.table.eval_loss[0] == result.table.eval_loss[2]
+    assert decentral.compare(config, out=tmp_path).table.equals(result.table)
+
+
 def test_accumulated_batches_take_their_time_and_a_larger_batch_gets_a_warning():
     ten = PARALLEL | {"gradient.accumulate": 10}
     methods = {"one": PARALLEL, "ten": ten, "measured": ten | {"network.compute_ms": 30}}

@@ -226,7 +226,7 @@ REFUSED = {
     hook_after: "but it has fp16_compress_hook",
     built_in_hook: "FP16_COMPRESS",
     hook_of_replicate: "but it has fp16_compress_hook",
-    delayed: "with delay_all_reduce_named_params it would go on",
+    delayed: "with delay_all_reduce_named_params it would still do so",
     joined: "use `with optimizer.join():` in its place",
     older_fsdp: "FullyShardedDataParallel shards the model over the ranks [0, 1]",
     worker_without_ddp: "the ranks [0, 1] train one model together, but they have different",

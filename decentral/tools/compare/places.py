@@ -179,7 +179,7 @@ def _match_unused_topology(
         return identify(config.model_copy(update={"topology": None}), content, budget, length)
 
     for point in points if unmatched else ():
-        if not uses_topology(point.config):
+        if not uses_topology(point.config) and not point.repeat:
             similar[identity_without_topology(point.config, point.budget, point.length)].append(
                 point
             )

@@ -103,6 +103,7 @@ class Point:
         budget: The run's budget, if any.
         length: For a run of `compare.one_machine`, its length as a multiple of the budget or steps.
         reference: A key that a run shares with the one-machine runs that it is compared with.
+        repeat: The number of earlier methods that have a run with the same settings.
     """
 
     config: Config
@@ -112,10 +113,11 @@ class Point:
     budget: Budget | None = None
     length: float | None = None
     reference: str = ""
+    repeat: int = 0
 
     def identify(self, of_file: Callable[[str], str]) -> str:
         """Hash this run's config, with each file path replaced by `of_file(path)`."""
-        return identify(self.config, of_file, self.budget, self.length)
+        return identify(self.config, of_file, self.budget, self.length, self.repeat)
 
     @property
     def name(self) -> str:
@@ -278,6 +280,7 @@ def _expand(raw: Mapping[str, Any], compare: CompareConfig) -> list[Point]:
     """
     points: dict[str, Point] = {}
     references: dict[str, Point] = {}  # the one-machine runs
+    methods_with: dict[str, dict[str, int]] = {}  # by identity: the `repeat` of each method
     cells = product(compare.methods or [None], product(*compare.grid.values()), compare.seeds)
     of_file = cache(data_files.content), cache(describes_network)
     for count, (method, values, seed) in enumerate(cells):
@@ -294,6 +297,11 @@ def _expand(raw: Mapping[str, Any], compare: CompareConfig) -> list[Point]:
                 *of_file,
             )
             _check_point_budget(point)
+            # Every method needs its whole grid, even where another method has the same settings.
+            repeats = methods_with.setdefault(point.identity, {})
+            if repeat := repeats.setdefault(point.method, len(repeats)):
+                point = replace(point, repeat=repeat)
+                point = replace(point, identity=point.identify(of_file[0]))
             if compare.one_machine:
                 reference_points = _one_machine_points(raw, cell, point.config, compare, *of_file)
                 point = replace(point, reference=reference_points[0].reference)
@@ -526,6 +534,7 @@ def identify(
     of_file: Callable[[str], str],
     budget: Budget | None = None,
     length: float | None = None,
+    repeat: int = 0,
 ) -> str:
     """Return a hash that identifies a run by the settings that affect its results.
 
@@ -534,6 +543,7 @@ def identify(
         of_file: Maps each file path in the config to the text to hash, such as a content hash.
         budget: The run's budget of seconds or bytes, if any.
         length: The relative training length, for a one-machine reference run.
+        repeat: Distinguishes the runs of methods that have the same settings.
     """
     # Defaults are left out, so that a new option in a later version changes no identity.
     kept = config.model_dump(exclude_defaults=True, exclude=NOT_IN_IDENTITY)
@@ -541,6 +551,8 @@ def identify(
         kept["budget"] = budget.model_dump(exclude_none=True)
     if length is not None:
         kept["one_machine"] = length
+    if repeat:
+        kept["repeat"] = repeat
     text = json.dumps(data_files.replace(kept, of_file), sort_keys=True)
     return hashlib.sha256(text.encode()).hexdigest()[:12]
 
