@@ -78,8 +78,8 @@ def check_resources(
     if (count := workers - config.cpu_workers) > (fit := _capacity(config, needs, nodes)):
         demand = " and ".join(f"{need:g} {name}" for name, need in needs.items())
         raise UserError(
-            f"{count} workers need {demand} each, and the nodes that have all of it hold"
-            f" {int(fit)}; lower workers, or add nodes",
+            f"{count} workers need {demand} each, but the suitable nodes have room for"
+            f" {int(fit)}; reduce workers, or add nodes",
             "workers",
         )
 

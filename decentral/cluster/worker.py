@@ -160,7 +160,7 @@ class ClusterWorker:
         If writing is still in progress, block if `wait` is true, and return None otherwise.
         """
         if self._writing is None:
-            return StorageError(f"{self._file} was not begun by this process")
+            return StorageError(f"{self._file} is not being written by this process")
         return self._writing.result(wait)
 
     def load(

@@ -58,7 +58,7 @@ def build_task(chosen: TaskConfig, workers: int, seed: int) -> Task:
             )
         if parameter.requires_grad and parameter.is_complex():
             raise UserError(
-                f"parameters must be real, and {key} of {name} is complex; keep it as a real one,"
+                f"parameters must be real, and {key} of {name} is complex; store it as real,"
                 " and use torch.view_as_complex in forward",
                 "task.name",
             )

@@ -97,8 +97,8 @@ def _fetch(url: str, path: Path, md5: str) -> None:
         size = partial.stat().st_size
         partial.unlink()
         raise OSError(
-            f"it broke off, or is another file: {size} bytes came, with the MD5 sum {checksum} and"
-            f" not {md5}; try again"
+            f"the file is incomplete or wrong: its {size} bytes have the MD5 sum {checksum}"
+            f" instead of {md5}; try again"
         )
     os.replace(partial, path)
 

@@ -46,7 +46,7 @@ class Values(NamedTuple):
         if (places < 0).any():
             raise UserError(
                 f"{self.name} of {source} has {self.values[places < 0][0].item()!r}, and the"
-                f" training rows have only {known[:10].tolist()}; write both files alike",
+                f" training rows have only {known[:10].tolist()}; use the same values in both",
                 "task.test_file",
             )
         return places.astype(np.int64)
@@ -151,7 +151,7 @@ def read_samples(
     if test_samples.features.shape[1] != samples.features.shape[1]:
         raise UserError(
             f"{test.source} needs the {samples.features.shape[1]} features of {train.source}, but"
-            f" its lists give {test_samples.features.shape[1]}; write both files alike",
+            f" its lists give {test_samples.features.shape[1]}; use the same layout in both",
             test.key,
         )
     return samples, test_samples
@@ -180,7 +180,7 @@ def _check_columns(train: Table, test: Table, used: Sequence[str], guesses: bool
     if is_by_place and not guesses and {*train.frame} != {*test.frame}:
         raise UserError(
             f"{test.source} needs the {train.frame.shape[1]} columns of {train.source}, but has"
-            f" {test.frame.shape[1]}; write both files alike, or name all columns in a header",
+            f" {test.frame.shape[1]}; use the same columns in both, or name them in a header",
             test.key,
         )
 

@@ -338,7 +338,7 @@ def _parse_libsvm_lines(lines: Sequence[str], first: int) -> tuple[Any, np.ndarr
     except (ValueError, OverflowError) as error:
         if len(lines) == 1:
             raise ValueError(
-                f"line {first} must be a number and features in rising order, such as"
+                f"line {first} must be a number and features in ascending order, such as"
                 f" '-1 3:0.5 7:1', but is {lines[0].strip()!r:.80}"
             ) from None
         half = len(lines) // 2  # bisect, because scikit-learn does not report the line

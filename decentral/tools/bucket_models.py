@@ -137,7 +137,7 @@ class _Models:
         size = sum(t.itemsize * sizes[name] for name, t in joining.dtypes_of(self.run).items())
         if not 0 < MODEL_COPIES * size <= (memory := psutil.virtual_memory().total):
             raise UserError(
-                f"this needs the memory of {MODEL_COPIES} models of {written(size, 'bytes', 3)},"
+                f"this requires memory for {MODEL_COPIES} models of {written(size, 'bytes', 3)},"
                 f" and this machine has {written(memory, 'bytes', 3)}; use a larger one",
                 "URL",
             )

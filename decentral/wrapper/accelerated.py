@@ -44,7 +44,7 @@ def follow_accelerators(optimizer: AveragingOptimizer, given: list[Any]) -> None
     is_prepared = any(hasattr(each, "gradient_state") for each in given)
     if is_prepared and peers.is_new and peers.optimizers.state and dist.get_rank() == 0:
         log.warning(
-            "The optimizer has a state already, and the method starts anew. If that state is from"
+            "The optimizer already has a state, but the method starts afresh. If that state is from"
             " accelerator.load_state, call it after wrap, so that each worker resumes from its own."
         )
     # Use `type`, because isinstance raises for a proxy of a dead weak reference.

@@ -155,7 +155,7 @@ class ElasticPeers(Peers):
             raise UserError(
                 "with decentral.launch, all parameter groups must be there before wrap, or new"
                 f" workers would lack them; {added} came later. Add them before wrap, frozen by"
-                " requires_grad_(False), and unfreeze them when they are to train"
+                " requires_grad_(False), and unfreeze them later"
             )
         super()._follow_changes()
 

@@ -46,7 +46,7 @@ def test_a_cluster_that_is_too_small_is_refused(config, missing):
         ({"gpus_per_worker": 0.6}, "x 0.6 GPU needed, the cluster has 2, in which 2 fit"),
         ({"cpus_per_worker": 3}, "x 3 CPU needed, the cluster has 9, in which 2 fit"),
         ({"resources": {"ssd": 3}}, "ray.resources: 3 workers x 3 ssd needed, the cluster has 8"),
-        ({"resources": {"ssd": 1}, "cpus_per_worker": 2}, "the nodes that have all of it hold 2"),
+        ({"resources": {"ssd": 1}, "cpus_per_worker": 2}, "the suitable nodes have room for 2"),
     ],
 )
 def test_workers_must_fit_on_single_nodes_and_gpus(keys, missing):

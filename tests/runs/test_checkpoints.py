@@ -247,7 +247,9 @@ def test_an_impossible_path_is_refused_before_anything_starts(
 def test_a_path_with_checkpoints_of_another_run_is_refused(small, tmp_path, bucket):
     small["checkpoint"]["path"] = bucket
     decentral.run(small, out=tmp_path / "one")
-    with pytest.raises(UserError, match="holds checkpoints of a run; use one location for each run"):
+    with pytest.raises(
+        UserError, match="holds checkpoints of a run; use one location for each run"
+    ):
         decentral.run(small, out=tmp_path / "other")
     assert not (tmp_path / "other").exists()
     assert names_in(bucket) == ["step-00000015", "step-00000020"]

@@ -207,7 +207,7 @@ def test_export_has_the_keys_of_the_plain_model_and_names_the_missing_ones(wrapp
 
 
 def test_a_run_may_end_after_its_tokens():
-    with pytest.raises(UserError, match="each step must tell its tokens"):
+    with pytest.raises(UserError, match="each step must report its tokens"):
         Script(total_tokens=1e3).train()
     script = Script(total_tokens=1000).train(tokens=torch.tensor(64.0))
     assert (len(script.rates), rounds()[-1].head.tokens) == (16, 1024)
@@ -294,7 +294,7 @@ def test_export_runs_no_code_that_a_bucket_names_and_knows_its_memory(tmp_path, 
     run.write_text(run.read_text().replace('"diloco"', '"os:abort"'))
     assert "a custom method" in call(capsys, "export", "run", code=2)
     run.write_text(run.read_text().replace("[4,4]", "[4000000,4000000]"))
-    assert "needs the memory of 4 models of 64 TB" in call(capsys, "export", "run", code=2)
+    assert "requires memory for 4 models of 64 TB" in call(capsys, "export", "run", code=2)
 
 
 def test_a_site_whose_work_cannot_get_in_keeps_its_model_in_a_file(tmp_path):

@@ -43,9 +43,7 @@ def test_a_bucket_is_exported_trained_on_and_rolled_back(expected, method, capsy
         return {name: t.tolist() for name, t in load_file("model.safetensors").items()}
 
     models = expected[method]
-    has_guessed = "export assumes hidden.weight" in " ".join(
-        call(capsys, "export", method).split()
-    )
+    has_guessed = "export assumes hidden.weight" in " ".join(call(capsys, "export", method).split())
     assert has_guessed == (method == "isoloco" and Overview(method).run.format == 1)
     before = {path: path.read_bytes() for path in Path(method).rglob("*") if path.is_file()}
     assert_near([exported("--round", "3"), exported()], [models[3], models[ROUNDS]])

@@ -110,7 +110,9 @@ def test_fashion_mnist_has_grey_images(site, monkeypatch):
 def test_a_download_that_breaks_off_is_not_kept(cifar10, site):
     packed = (site / "cifar-10-binary.tar.gz").read_bytes()
     (site / "cifar-10-binary.tar.gz").write_bytes(packed[: len(packed) // 2])
-    with pytest.raises(UserError, match=r"cannot download file.*: it broke off.*; try again"):
+    with pytest.raises(
+        UserError, match=r"cannot download file.*: the file is incomplete.*; try again"
+    ):
         images(1, 0, data="cifar10")
     (site / "cifar-10-binary.tar.gz").write_bytes(packed)
     assert length(images(1, 0, data="cifar10").train) == 20

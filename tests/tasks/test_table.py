@@ -108,7 +108,7 @@ REFUSED = {
     "label or class of data may be the label": CSV.replace("label", "class").replace(
         "age", "label"
     ),
-    "line 3 must be a number and features in rising order": LIBSVM.replace("1:29", "4:29"),
+    "line 3 must be a number and features in ascending order": LIBSVM.replace("1:29", "4:29"),
     "line 1 must be a number and features": LIBSVM.replace("+1", "yes"),
     "classes need 2 to 1000 labels.* 4: 0.5, 1.5": "a,b\n1,0.5\n2,1.5\n3,2.5\n4,3.5\n",
     "classes need 2 to 1000 labels.* 1: 1": labelled(1, 1),

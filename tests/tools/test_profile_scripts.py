@@ -343,7 +343,7 @@ def test_lightning_is_measured_with_manual_optimisation_too(tmp_path):
 REFUSED = {
     "fails": (plain(BACKWARD, "1 / 0"), "RunError: train.py has failed with the ZeroDivisionError"),
     "exits": (plain(BACKWARD, "sys.exit(3)"), r"RunError: .* exit\(3\)"),
-    "no training": (MODEL, "UserError: .* has ended without a step of it"),
+    "no training": (MODEL, "UserError: .* has ended without a DDP step"),
     "no DDP": (plain("DDP(net)", "net"), "has taken 5 steps without a forward pass"),
     "too short": (plain(f"range({STEPS})", "range(6)"), "has ended after 6; let it train longer"),
     "two models": (
@@ -406,7 +406,7 @@ def test_a_single_process_and_a_missing_script_are_refused(capsys, tmp_path, mon
     for name in WORLD_SIZES:
         monkeypatch.delenv(name, raising=False)
     Path("train.py").write_text("raise AssertionError")
-    assert "this one is alone" in call(capsys, "profile", "train.py", "--help", code=2)
+    assert "but found only one" in call(capsys, "profile", "train.py", "--help", code=2)
     assert "there is no file trian.py" in call(capsys, "profile", "trian.py", code=2)
     assert "there is no module trian" in call(capsys, "profile", "-m", "trian", code=2)
     assert "--out: must be" in call(capsys, "profile", "--out", "no/x.json", "train.py", code=2)

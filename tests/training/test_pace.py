@@ -97,7 +97,7 @@ def test_a_step_is_timed_without_its_wait_and_a_long_wait_is_reported_once(caplo
         clock.sleep(2 + waited_s)
         assert timer.end_step(waited_s) == 2
         assert len(caplog.messages) == warnings
-    assert "With delay=4 it would train on" in caplog.text
+    assert "With delay=4 it would not wait" in caplog.text
 
 
 def train(rank, method, options):

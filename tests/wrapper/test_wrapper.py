@@ -500,7 +500,7 @@ def test_a_wrapped_model_and_optimizer_are_held_to_what_they_were(group_of_one):
     with pytest.raises(decentral.UserError, match="wrap it once"):
         decentral.wrap(model, optimizer, "parallel_sgd")
     of_two = decentral.wrap(model, [sgd(model[0]), sgd(model[1:])], "local_sgd", period=2)
-    with pytest.raises(decentral.UserError, match="call its own add_param_group"):
+    with pytest.raises(decentral.UserError, match="call add_param_group on the optimizer"):
         of_two.add_param_group({"params": []})
     with pytest.raises(decentral.UserError, match=r"optimizer\.step\(loss=loss\)"):
         optimizer.step()

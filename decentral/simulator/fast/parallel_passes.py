@@ -65,8 +65,8 @@ class ParallelPasses:
         results = list(self._pool.map(self._run, passes))
         if not torch.equal(before, torch.default_generator.get_state()):
             raise RuntimeError(
-                "the model has begun to draw random numbers, and several threads draw them in any"
-                " order; set sim.threads=1"
+                "the model now draws random numbers, whose order is undefined with several"
+                " threads; set sim.threads=1"
             )
         return results
 

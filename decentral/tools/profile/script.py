@@ -81,7 +81,7 @@ def profile(
     if hooks.ddp is None:
         raise UserError(
             "profile measures a script that trains with DistributedDataParallel, but"
-            f" {script} has ended without a step of it"
+            f" {script} has ended without a DDP step"
         )
     raise UserError(
         f"profile needs {MAX_SCRIPT_STEPS} steps, or as many as its own --steps, but {script} has"
@@ -104,7 +104,7 @@ def _check(script: str, is_module: bool) -> None:
         raise UserError(f"there is no file {script}; give the script's path, or -m for a module")
     if _int_from_env(WORLD_SIZES, 1) < 2:
         raise UserError(
-            "profile measures how processes wait for each other, but this one is alone. Start it"
+            "profile measures how processes wait for each other, but found only one. Start it"
             " on each machine as you start the training, with `-m decentral profile` before the"
             f" script: torchrun --nnodes 2 ... -m decentral profile {'-m ' * is_module}{script}"
         )

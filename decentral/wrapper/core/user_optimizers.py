@@ -179,8 +179,8 @@ class UserOptimizers:
         """Add `group` to the user's optimizer. Raise UserError if there are several optimizers."""
         if len(self._optimizers) > 1:
             raise UserError(
-                "one of several optimizers must get the parameter group; call its own"
-                " add_param_group, and the next step notices"
+                "with several optimizers, call add_param_group on the optimizer that should train"
+                " the group; the next step detects the change"
             )
         self._optimizers[0].add_param_group(group)
 

@@ -36,7 +36,7 @@ class StepTimer:
             self._has_warned = True
             log.warning(
                 "This worker waited %.0f ms for the others: an exchange takes longer than delay=%d"
-                " allows. With delay=%d it would train on. Fewer bits or a longer period help too.",
+                " allows. With delay=%d it would not wait. Fewer bits or a longer period help too.",
                 waited_s * 1e3,
                 self._delay,
                 self._delay + math.ceil(waited_s / step_s),

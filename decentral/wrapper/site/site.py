@@ -203,7 +203,7 @@ class SiteStrategy(Strategy):
             raise UserError(f"must be one number, at least 0; got {tokens!r:.80}", "tokens")
         if self.total_tokens is not None and not count and self.machine and not self.machine.steps:
             raise UserError(
-                "the run ends after total_tokens, so each step must tell its tokens; call"
+                "the run ends after total_tokens, so each step must report its tokens; call"
                 " optimizer.step(tokens=...)"
             )
         return round(count)
