@@ -103,6 +103,7 @@ def main(
         option = f"--configs={json.dumps([c.known() for c in these])}"
         link = 2 * network["latency_ms"], network["bandwidth_gbps"] * 1e3
         with distance.far_hosts(WORKERS, *link) as made:
+            made.configure("net.ipv4.tcp_congestion_control=reno")  # every kernel has it
             measured = ranks.on_hosts(made, __spec__.name, option)
         for method, config, figures in zip(ENTRANTS, these, measured, strict=True):
             row: dict[str, Any] = {"data": data, "sending": sending, "round_trip": round_trip}

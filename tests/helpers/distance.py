@@ -26,6 +26,7 @@ IFF_TUN, IFF_NO_PI, IFF_VNET_HDR = 0x0001, 0x1000, 0x4000
 TUN_F_CSUM, TUN_F_TSO4 = 0x01, 0x02
 HEADER = 10  # bytes of virtio's header before each packet
 QUEUE_S = 0.1  # of packets that wait for the line, as in a router
+MIN_QUEUE_BYTES = 2**16  # below 5 Mbit/s, QUEUE_S would hold only a few packets
 
 
 class FarHosts(Hosts):
@@ -86,9 +87,12 @@ class FarHosts(Hosts):
                     now = time.monotonic()
                     source, address = (packet[HEADER + n : HEADER + n + 4] for n in (12, 16))
                     target = self._cards.get(address)
-                    if target is None or max(sends[card], hears[target]) - now > QUEUE_S:
+                    if target is None:
                         continue
                     rates = self._bytes_per_s
+                    queue_s = max(QUEUE_S, MIN_QUEUE_BYTES / min(rates[source], rates[address]))
+                    if max(sends[card], hears[target]) - now > queue_s:
+                        continue
                     sends[card] = max(now, sends[card]) + len(packet) / rates[source]
                     hears[target] = max(now, hears[target]) + len(packet) / rates[address]
                     due = max(sends[card], hears[target]) + self._delay_s
