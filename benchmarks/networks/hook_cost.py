@@ -66,7 +66,7 @@ def measure(rank: int, width: int, rounds: int) -> Iterator[dict[str, Any]]:
 
 def main(
     width: Annotated[int, typer.Option(min=6, help="Of the models; a multiple of 6.")] = 384,
-    rounds: Annotated[int, typer.Option(min=1)] = 9,
+    rounds: Annotated[int, typer.Option(min=1)] = 31,
     out: Annotated[Path | None, typer.Option(help="Write the figures there, as JSON.")] = None,
     rank: Annotated[int | None, typer.Option(hidden=True)] = None,
 ) -> None:

@@ -226,7 +226,7 @@ def main(
     text: Annotated[Path, typer.Option(exists=True, dir_okay=False, help="To train on.")],
     method: Annotated[list[str] | None, typer.Option(help="Only this one.")] = None,
     part: Annotated[str, typer.Option(help="Stop after this part.")] = "profile",
-    rate: Annotated[float, typer.Option(min=1, help="Mbit/s of each host.")] = 80,
+    rate: Annotated[float, typer.Option(min=1, help="Mbit/s of each host.")] = 120,
     steps: Annotated[int, typer.Option(min=20, help="Of DDP on two hosts.")] = 300,
     width: Annotated[int, typer.Option(min=8, help="Of the model.")] = 192,
     pairs: Annotated[int, typer.Option(min=1, help="Runs of the leading methods.")] = 3,
