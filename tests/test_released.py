@@ -145,6 +145,16 @@ def test_runs_of_an_earlier_release_continue_as_they_would_have(stored):
 
 
 @pytest.mark.slow
+def test_a_run_of_an_earlier_release_keeps_the_time_of_its_steps(stored):
+    """Gradient tracking now waits for one latency in a step, and then waited for two."""
+    directory = stored / "runs/gradient_tracking"
+    decentral.resume(directory, steps=STEPS)
+    times = decentral.resume(directory, steps=STEPS + 2).metrics.sim_time_s
+    step_s = times.diff().dropna()
+    assert [*step_s] == pytest.approx([step_s.iloc[0]] * (STEPS + 1))
+
+
+@pytest.mark.slow
 def test_optimizers_of_an_earlier_release_continue_as_they_would_have(stored):
     right = json.loads((stored / "expected.json").read_text())["wrapped"]
     for found, of_rank in zip(run_on_ranks(2, load_wrapped, stored), right, strict=True):

@@ -57,6 +57,11 @@ class Clock:
         participation: Selects the workers that train in a round. They average together with one
             idle worker, which stands for the server.
         codec_s: Seconds of encoding and decoding after each exchange, by `Event.kind`.
+
+    Attributes:
+        serial_exchanges: Whether to time exchanges as releases before 0.5 sent them: one after the
+            other, and around a ring unless workers need several connections. A run of such a
+            release is resumed with this setting, so that all its steps have the same cost.
     """
 
     def __init__(
@@ -87,6 +92,7 @@ class Clock:
         self.timeline = timeline
         self._compute_s = np.asarray(compute_s * compute_scale, dtype=float)
         self.pace: tuple[float, ...] | None = None  # of each worker, see training/pace.py
+        self.serial_exchanges = False
         self._variation = variation
         self._overlap = overlap
         # The last steps, and when the exchanges of each could start.
@@ -197,10 +203,14 @@ class Clock:
         """
         key = size, halved
         if key not in self._all_reduces:
-            self._all_reduces[key] = self._links.all_reduce_s(
-                size * self._on_wire, self._all_reduce, self._members.tolist(), halved
-            )
+            members = self._members.tolist()
+            self._all_reduces[key] = self._all_reduce_among_s(size * self._on_wire, members, halved)
         return self._all_reduces[key]
+
+    def _all_reduce_among_s(self, size: float, members: list[int], halved: int) -> float:
+        """Return the seconds of an all-reduce of `size` bytes on the wire over `members`."""
+        may_pipeline = not self.serial_exchanges or self._links.connections > 1
+        return self._links.all_reduce_s(size, self._all_reduce, members, halved, may_pipeline)
 
     def advance(self, event: Event) -> None:
         """Advance the workers' times by one computation or exchange."""
@@ -232,7 +242,7 @@ class Clock:
         idle_from = began if self._idle_from is None else self._idle_from
         self._idle_from = None
         exchange = self._exchange(event.step) if event.kind == "neighbours" else None
-        if event.beside and event.step in self._first_began:
+        if event.beside and event.step in self._first_began and not self.serial_exchanges:
             # Its latency passes together with that of the others, but its bytes need the link too.
             began = idle_from = self._first_began[event.step]
             done = self._done(event, exchange, began, idle_from)
@@ -308,7 +318,7 @@ class Clock:
         if event.kind == "everyone" and self._participation is not None:
             drawn = self._participation.drawn(event.step, members.tolist())
             with_server = np.union1d(members[drawn], members[~drawn][:1]).tolist()
-            return self._links.all_reduce_s(size, self._all_reduce, with_server, halved)
+            return self._all_reduce_among_s(size, with_server, halved)
         if event.kind == "everyone":
             return self.all_reduce_s(event.size, halved)
         if event.kind == "direct":

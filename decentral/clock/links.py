@@ -213,19 +213,26 @@ class Links:
         return Hop(latency_s, max(1 / bandwidth, self.tcp_byte_s(round_trip_s)), round_trip_s)
 
     def all_reduce_s(
-        self, size: float, chosen: AllReduce, members: list[int], halved: int = 0
+        self,
+        size: float,
+        chosen: AllReduce,
+        members: list[int],
+        halved: int = 0,
+        may_pipeline: bool = True,
     ) -> float:
         """Return the seconds of an all-reduce of `size` bytes over the workers `members`.
 
         `chosen` selects the algorithm: ring, tree or hierarchical. `halved` is how often TCP has
-        halved its congestion window in the preceding idle time.
+        halved its congestion window in the preceding idle time. `may_pipeline` lets distant workers
+        replace the ring by the pipelined all-reduce.
         """
         groups = self._nodes.groups(members) if self._nodes else [[i] for i in members]
         if chosen.kind == "tree":
             return self._tree_s(size, chosen.bandwidth, members, halved)
         if chosen.kind == "ring":
             ring = list(itertools.chain(*groups))
-            if len(groups) == 1 or not needs_pipeline(self.round_trip_s, len(ring)):
+            is_distant = len(groups) > 1 and needs_pipeline(self.round_trip_s, len(ring))
+            if not (is_distant and may_pipeline):
                 return self.ring_s(size, ring, chosen.bandwidth, halved)
             nearest_s = 0.0 if len(groups) < len(members) else self._min_round_trip_s
             is_direct = not needs_ring([nearest_s, self.round_trip_s])

@@ -110,7 +110,9 @@ def coordinator_state(content: State, latest: int) -> State:
     if content["format"] == 3:  # da9c37b, in which only the workers stored the bytes sent
         content = content | {"format": 4, "bytes_sent": 0}
     if content["format"] == 4:  # a098c8f and b5c6b3f, which did not count rounds
-        return content | {"format": latest, "rounds": [-1, -1]}
+        content = content | {"format": 5, "rounds": [-1, -1]}
+    if content["format"] == 5:  # 9772ad1, the last release whose exchanges waited for each other
+        return content | {"format": latest, "serial_exchanges": True}
     return content
 
 

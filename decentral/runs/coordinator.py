@@ -307,6 +307,7 @@ class Coordinator:
             "recorded": asdict(self._loss),
             "bytes_sent": self._sent,
             "rounds": [self._rounds, self._last_exchange],
+            "serial_exchanges": self._clock.serial_exchanges,
         }
 
     def restore(self, state: dict[str, Any], load: Callable[[], None]) -> None:
@@ -322,6 +323,7 @@ class Coordinator:
         self._seconds_before = state["seconds"]
         self._loss = MeanLoss(**state["recorded"])
         self._rounds, self._last_exchange = state["rounds"]
+        self._clock.serial_exchanges = state["serial_exchanges"]
         known = self._engine.bytes_sent()
         self._sent_by_absent = bytes_of_absent(state["bytes_sent"], known)
         self._sent = self._sent_by_absent + known
