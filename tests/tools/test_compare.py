@@ -183,9 +183,11 @@ class TestIdentity:
     def test_what_does_not_change_the_records_does_not(self, sweep, change):
         assert self.one(sweep) == self.one(sweep, **change)
 
-    def test_one_run_under_two_names_is_one_point(self, sweep):
+    def test_two_methods_with_the_same_settings_both_run(self, sweep):
         sweep["compare"]["methods"] = {"pga": {}, "same": {"algorithm.period": 4}}
-        assert {p.method for p in read_sweep(sweep).points} == {"pga"}
+        points = read_sweep(sweep).points
+        assert {p.method for p in points} == {"pga", "same"}
+        assert len({p.identity for p in points}) == len(points)
 
 
 BAD = {
