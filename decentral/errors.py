@@ -29,6 +29,10 @@ class WorkerError(RunError):
     """A worker failed or died during a run. The message names the worker and the step."""
 
 
+class EvaluationError(RunError):
+    """An evaluation has failed. The workers and their models are intact."""
+
+
 class NodeError(RunError):
     """A worker's machine lacks a requirement. Raised on that worker; another machine may work."""
 

@@ -7,7 +7,7 @@ copy.
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
@@ -45,7 +45,7 @@ from decentral.tasks import (
 )
 from decentral.tasks.build import build_task, split_data
 from decentral.tasks.fingerprint import Fingerprint, data_fingerprint, model_fingerprint
-from decentral.tasks.own_test import select_worker_test_samples, worker_test_size
+from decentral.tasks.own_test import extra_samples, select_worker_test_samples
 from decentral.topology import Topology
 from decentral.training.asynchronous import AsynchronousRule
 from decentral.training.clipping import Clipping
@@ -69,8 +69,11 @@ from decentral.validation import (
     weighting_errors,
 )
 
+if TYPE_CHECKING:
+    from decentral.evaluation.scoring import EvaluationPlan
+
 DTYPES = {"float32": torch.float32, "float64": torch.float64, "bfloat16": torch.bfloat16}
-MIN_TRAIN_SAMPLES = 2000
+MIN_LARGE_PARAMETERS = 10**7
 _TRAIN_SAMPLES = int.from_bytes(b"train", "little")  # separates this random stream from others
 
 
@@ -84,6 +87,8 @@ class Experiment:
         validation: The indices of the samples that are held out of the shards.
         clock: The keyword arguments of the run's `Clock`. Empty on workers.
         batch_s: Seconds that the forward and backward pass of the first batch took on this machine.
+        evaluation: How the task is evaluated; see `plan_of` in evaluation/probe.py.
+        has_common_data: Whether an index names the same sample here and in the driver.
         topology_of: Returns the topology for a set of members; see `topology_of_members`.
     """
 
@@ -99,10 +104,12 @@ class Experiment:
     make_scheduler: MakeScheduler | None
     clock: dict[str, Any]
     batch_s: float = 0.0
+    evaluation: "EvaluationPlan | None" = None
 
     def __post_init__(self) -> None:
         """Set `topology_of`, a function that returns the topology for a subset of workers."""
         self.topology_of = topology_of_members(self.config, self.topology, self.algorithm)
+        self.has_common_data = self.task.check_data is not False
 
     @property
     def dtype(self) -> torch.dtype:
@@ -150,6 +157,28 @@ class Experiment:
         return None if classes is None else label_counts(classes, self.shards)
 
     @cached_property
+    def parameters(self) -> int:
+        """The number of parameters that the model trains."""
+        return sum(p.numel() for p in self.task.model.parameters() if p.requires_grad)
+
+    @cached_property
+    def is_large(self) -> bool:
+        """Whether the model is so large that evaluations use small batches and fewer extras."""
+        return sum(p.numel() for p in self.task.model.parameters()) >= MIN_LARGE_PARAMETERS
+
+    def extra_samples(self, is_large: bool) -> tuple[int, int]:
+        """Return `record.train_samples` and `record.worker_test_samples`, or their defaults."""
+        record, test = self.config.record, self.task.test
+        size = None if test is None else length(test)
+        train, own = extra_samples(self.config.workers, size, is_large)
+        return record.train_samples or train, record.worker_test_samples or own
+
+    @property
+    def worker_test_size(self) -> int:
+        """The number of test samples on which each worker's local model is evaluated."""
+        return self.extra_samples(self.is_large)[1]
+
+    @cached_property
     def own_test(self) -> Sequence[Tensor] | None:
         """The indices of each worker's test samples.
 
@@ -164,9 +193,8 @@ class Experiment:
         labels, counts = known_labels(task.test), self.label_counts
         if labels is None or counts is None:
             return None
-        max_samples = worker_test_size(self.config)
         return select_worker_test_samples(
-            labels, counts[1], counts[0], self.config.seed, max_samples
+            labels, counts[1], counts[0], self.config.seed, self.worker_test_size
         )
 
     @cached_property
@@ -187,9 +215,7 @@ class Experiment:
 
         These are all samples of the workers, or a fixed random subset. Empty for a stream.
         """
-        samples, test = torch.cat(self.shards), self.task.test
-        max_samples = max(MIN_TRAIN_SAMPLES, 0 if test is None else length(test))
-        max_samples = self.config.record.train_samples or max_samples
+        samples, max_samples = torch.cat(self.shards), self.extra_samples(self.is_large)[0]
         if len(samples) > max_samples and not self.knows_optimum:
             rng = np.random.default_rng([self.config.seed, _TRAIN_SAMPLES])
             samples = samples[rng.choice(len(samples), max_samples, replace=False)]

@@ -1,10 +1,10 @@
 """Executes a run from config to result, for `decentral run` and `decentral.run`."""
 
 import os
-import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager, nullcontext
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing, nullcontext
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -12,26 +12,30 @@ import torch
 
 from decentral.algorithms import PRESETS
 from decentral.algorithms.outer_advice import against_defaults, discarded_steps
-from decentral.callbacks import Callback, call_callbacks, check_callbacks
+from decentral.callbacks import Callback, check_callbacks
 from decentral.config.keys import changed_keys
 from decentral.config.reading import Source, check_cluster, load
 from decentral.config.schema import Config
-from decentral.errors import RunError, UserError
-from decentral.experiment import Experiment
+from decentral.errors import UserError
+from decentral.evaluation.probe import plan_of
+from decentral.experiment import Experiment, build
 from decentral.imports import without_garbage_collection
+from decentral.network.wall_clock import REAL_TIME
 from decentral.records import data_files, run_directory
 from decentral.records.notebook import default_watcher, result_of
 from decentral.records.progress import Watcher, summary_rows, summary_title
 from decentral.records.summary import summary_of
+from decentral.records.time_split import TimeSplit
 from decentral.released import data, programs
 from decentral.runs import task_file
-from decentral.runs.checkpoints import Checkpoints
+from decentral.runs.checkpoints import Checkpoint, Checkpoints
 from decentral.runs.coordinator import Coordinator
 from decentral.runs.engine import Engine
 from decentral.runs.output import Output, WrittenOutput
-from decentral.runs.preflight import prepare
+from decentral.runs.preflight import try_task
 from decentral.simulator.engine import Simulator
 from decentral.tasks.generators import forked_generators
+from decentral.training_loop import TrainingLoop
 from decentral.validation import engine_errors, refuse
 
 if TYPE_CHECKING:
@@ -164,7 +168,7 @@ def resume(
         if config.steps < newest.step:
             message = f"a resumed run needs at least the {newest.step} steps that it has taken"
             raise UserError(f"{message}; got {config.steps}", "steps")
-        return _execute(config, directory, watcher or default_watcher(), callbacks, resumes=True)
+        return _execute(config, directory, watcher or default_watcher(), callbacks, newest)
 
 
 def _check_unchanged(before: Config, now: Config, same_files: Mapping[str, str]) -> None:
@@ -196,7 +200,7 @@ def execute(
 ) -> Result:
     """Run a validated config, and write to the run directory `out` unless it is None."""
     with nullcontext() if out is None else run_directory.locked(out):
-        return _execute(config, out, watcher, callbacks, resumes=False)
+        return _execute(config, out, watcher, callbacks, None)
 
 
 def _execute(
@@ -204,17 +208,19 @@ def _execute(
     out: Path | None,
     watcher: Watcher,
     callbacks: Sequence[Callback],
-    resumes: bool,
+    checkpoint: Checkpoint | None,
 ) -> Result:
     """Validate the run, start its engine, train, and write the results to `out`, if given.
 
-    `resumes` is True if the run continues from a checkpoint of the run directory `out`.
+    `checkpoint` is the newest checkpoint of `out` if the run is resumed.
     """
-    started = time.perf_counter()
+    times, resumes = TimeSplit(REAL_TIME.now), checkpoint is not None
     check_callbacks(callbacks)
-    experiment = prepare(config)
-    if resumes and out is not None:
+    experiment = build(config)
+    if checkpoint is not None and out is not None:
         task_file.check_unchanged(out, experiment)
+        if kept := data.kept_extras(experiment, checkpoint.version):
+            config = experiment.config = load(config, kept)
     warnings: list[str] = []
     notify = _recording_warnings(watcher.say, warnings)
     if experiment.task.description is not None:
@@ -248,28 +254,24 @@ def _execute(
         )
     output = Output(config, notify) if out is None else WrittenOutput(config, notify, out, resumes)
     with forked_generators(config.sim.device), closing(_engine(experiment, watcher)) as engine:
-        coordinator = Coordinator(experiment, engine, notify, programs.evaluate_of(watcher))
+        for warning in plan_of(experiment).warnings:
+            notify(f"warning: {warning}")
+        coordinator = Coordinator(experiment, engine, notify, programs.evaluate_of(watcher), times)
         status = "failed"
         try:
             output.start(experiment, coordinator, engine)
             watcher.begin(programs.steps_of(experiment), coordinator.step)
             if coordinator.step == 0:
                 output.add_initial(coordinator)
-            with _completing_checkpoint(output, engine):
-                reached = _take_steps(coordinator, engine, output, watcher, callbacks)
-            if reached == "stopped":
-                watcher.say(f"stopped at step {coordinator.step}; {output.describe_checkpoint()}")
-            model = coordinator.average_model()
-            output.save(model.state_dict(), coordinator.timeline)
-            status = reached
+            status, model = TrainingLoop(coordinator, engine, output, watcher, callbacks).run()
         except BaseException as error:
-            summary = _summary(experiment, coordinator, output, "failed", started, warnings)
+            summary = _summary(experiment, coordinator, output, "failed", warnings)
             output.writer.finish(summary | {"error": str(error)})
             raise
         finally:
             watcher.end()
             output.writer.close_loggers(status)
-    summary = _summary(experiment, coordinator, output, status, started, warnings)
+    summary = _summary(experiment, coordinator, output, status, warnings)
     output.writer.finish(summary)
     import pandas  # slow to import
 
@@ -300,71 +302,14 @@ def _recording_warnings(
 
 
 def _engine(experiment: Experiment, watcher: Watcher) -> Engine:
-    """Create the engine that the config selects: the simulator or the Ray engine."""
+    """Try the task, and create the engine that the config selects."""
     if experiment.config.engine == "sim":
+        try_task(experiment)
         return Simulator(experiment)
     with without_garbage_collection():
         from decentral.cluster.engine import RayEngine  # importing ray is slow
 
-    return RayEngine(experiment, watcher.say)
-
-
-@contextmanager
-def _completing_checkpoint(output: Output, engine: Engine) -> Iterator[None]:
-    """Wait, when the block exits, until any checkpoint in progress has been written.
-
-    It also waits if the block raises an exception, unless that is a RunError.
-    """
-    try:
-        yield
-    except Exception as error:
-        if not isinstance(error, RunError):
-            output.complete_checkpoint(engine)
-        raise
-    output.complete_checkpoint(engine)
-
-
-def _take_steps(
-    coordinator: Coordinator,
-    engine: Engine,
-    output: Output,
-    watcher: Watcher,
-    callbacks: Sequence[Callback],
-) -> str:
-    """Run the training loop, recording metrics and saving checkpoints.
-
-    Returns "done" after the last step, or "stopped" if the user or a callback stops the run.
-    """
-    config = coordinator.config
-    callback_stops = False
-    if callbacks:
-        coordinator.pause_at_records()
-    for record in coordinator.run():
-        if record is not None:
-            if callbacks:
-                with coordinator.evaluation():
-                    callback_stops = call_callbacks(callbacks, record, coordinator.average_model)
-            if callback_stops and "eval_loss" not in record:
-                coordinator.evaluate(record)
-            output.add(record, coordinator.worker_metrics)
-            coordinator.worker_metrics = None
-        watcher.advance(coordinator.step, record)
-        output.complete_checkpoint(engine, wait=False)
-        if coordinator.not_finite is not None and config.on_not_finite == "stop":
-            output.complete_checkpoint(engine)
-            raise RunError(f"{coordinator.not_finite}; stopped after {coordinator.step} steps")
-        is_done = coordinator.step == config.steps
-        wants_stop = callback_stops or watcher.wants_stop()
-        stops = coordinator.may_stop and wants_stop and not is_done
-        every = config.checkpoint.every
-        is_due = every is not None and coordinator.step % every == 0
-        # Save at the end of a resumed run, or resuming it again would lose the steps since then.
-        is_last = is_done and every is None and output.resumes
-        if stops or is_due or is_last:
-            output.save_checkpoint(coordinator, engine)
-        if stops:
-            return "stopped"
-    return "done"
+    return RayEngine(experiment, watcher.say, check=partial(try_task, experiment))
 
 
 def _summary(
@@ -372,19 +317,17 @@ def _summary(
     coordinator: Coordinator,
     output: Output,
     status: str,
-    started: float,
     warnings: Sequence[str],
 ) -> dict[str, Any]:
-    """Build the content of summary.json. `started` is the `perf_counter` time at the start."""
-    topology, model = experiment.topology, experiment.task.model
+    """Build the content of summary.json."""
+    topology = experiment.topology
     summary = summary_of(
         experiment.config,
         status,
-        seconds=time.perf_counter() - started,
-        evaluation_s=coordinator.evaluation_s,
-        parameters=sum(p.numel() for p in model.parameters() if p.requires_grad),
+        time=coordinator.times.seconds(),
+        parameters=experiment.parameters,
         topology=topology.name if topology else None,
-        final=output.writer.records[-1] if output.writer.records else None,
+        final=coordinator.unwritten or next(reversed(output.writer.records), None),
         failures=coordinator.failures,
     )
     if experiment.task.description is not None:
@@ -393,6 +336,8 @@ def _summary(
         summary["warnings"] = [*warnings]
     if coordinator.not_finite is not None:
         summary["not_finite"] = coordinator.not_finite
+    if coordinator.evaluation_error is not None:
+        summary["evaluation_error"] = coordinator.evaluation_error
     if output.checkpoint_error is not None:
         summary["checkpoint_error"] = output.checkpoint_error
     return summary

@@ -14,6 +14,7 @@ import pytest
 import torch.distributed as dist
 
 from decentral.algorithms import PRESETS
+from decentral.cluster.shared_evaluation import SharedEvaluation
 from decentral.cluster.worker import ClusterWorker
 from decentral.config.reading import load
 from decentral.experiment import build
@@ -44,26 +45,23 @@ UNEQUAL_AND_EXACT = {
 class OneProcess:
     """The engine of a process that is one worker. Each process runs its own coordinator."""
 
-    ahead_s, absent, sites = 0.0, {}, None
+    ahead_s, absent, sites, failures = 0.0, {}, None, ()
 
     def __init__(self, worker, workers):
         self._worker, self.members = worker, tuple(range(workers))
+        self._shared = SharedEvaluation(worker._experiment, self._call, lambda: self.members, print)
+        self.evaluate, self.average_model = self._shared.evaluate, self._shared.average_model
 
     def run(self, segment, ahead=()):
+        self._shared.forget_mean()
         reports = [None] * len(self.members)
         dist.all_gather_object(reports, self._worker.run([segment])[0][0])
         return joined(reports)
 
-    def evaluate(self):
+    def _call(self, method, *arguments):
         answers = [None] * len(self.members)
-        dist.all_gather_object(answers, self._worker.evaluate())
-        own = [metrics for _, metrics in answers]
-        return answers[0][0], {name: [each[name][0] for each in own] for name in own[0]}
-
-    def average_model(self):
-        first = [self._worker.average_model()]
-        dist.broadcast_object_list(first)
-        return first[0]
+        dist.all_gather_object(answers, [getattr(self._worker, method)(*arguments)])
+        return dict(enumerate(answers))
 
 
 def arrays_of(state):
@@ -80,7 +78,7 @@ def run_all(rank, configs, ports, _):
         worker.rendezvous()
         engine: Any = OneProcess(worker, config["workers"])
         records = list(Coordinator(experiment, engine).run())
-        ends.append((records, worker._trained.x.numpy(), arrays_of(worker.average_model())))
+        ends.append((records, worker._trained.x.numpy(), arrays_of(engine.average_model())))
     return ends
 
 

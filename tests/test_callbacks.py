@@ -1,7 +1,6 @@
 """Callbacks add figures to records, see the averaged model, and end a run."""
 
 import json
-from functools import partial
 from typing import Any
 
 import pytest
@@ -9,7 +8,6 @@ import torch
 
 import decentral
 from decentral import runner
-from decentral.runs.coordinator import Coordinator
 from tests.helpers.manual_clock import ManualClock
 
 pytestmark = pytest.mark.slow
@@ -98,7 +96,7 @@ def test_callbacks_must_be_functions(quick):
 
 def test_time_in_callbacks_counts_as_evaluation_and_not_as_training(quick, monkeypatch):
     clock = ManualClock()
-    monkeypatch.setattr(runner, "Coordinator", partial(Coordinator, wall_clock=clock))
+    monkeypatch.setattr(runner, "REAL_TIME", clock)
     result = decentral.run(quick, steps=6, callbacks=[lambda progress: clock.sleep(1)])
     assert result.summary["evaluation_s"] == len(result.metrics) == 2
     assert result.summary["final"]["time_s"] == 0

@@ -22,6 +22,7 @@ ALLOWED = {
     "cluster/ray_cluster.py": "starts a cluster that only this user can reach",
     "runs/state_files.py": "pytree",
     "evaluation/averaged_model.py": "the base class of BatchNorm",
+    "evaluation/outputs.py": "pytree",
     "hf.py": "the folder of a trial of the Trainer, and its random states",
     "wrapper/trainers/trl_metrics.py": "the metrics that TRL has not logged yet",
     "lightning/callback.py": "parts of Lightning's loop that callbacks do not reach",

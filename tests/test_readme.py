@@ -6,9 +6,11 @@ test_docs.py runs the other commands of both.
 import re
 import subprocess
 import sys
+from typing import get_args
 
 import pytest
 
+from decentral.records.time_split import Part
 from tests.helpers.command_line import call
 from tests.helpers.pages import README, ROOT, one_block
 
@@ -33,7 +35,7 @@ def test_the_folders_that_it_lists_exist():
 def lines_of(text):
     """The lines that are the same in each run, and their numbers."""
     lines = [line.rstrip() for line in text.splitlines()]
-    varying = ("training time", "evaluation time", "with start-up", "written to")
+    varying = ("real time", *(f"  {part}" for part in get_args(Part)), "written to")
     return {
         re.sub(r"\d+\.\d+", "0", line): [float(x) for x in re.findall(r"\d+\.\d+", line)]
         for line in lines

@@ -22,7 +22,8 @@ import torch
 from torch import Tensor
 
 from decentral.averaging.encoded import Encoding, Part, Whole, encoding_for_mean, finite_mean
-from decentral.network.comm import BLOCK_BYTES, Averaging, Comm, Mix, all_finite, is_finite
+from decentral.network.checksums import is_equal
+from decentral.network.comm import Averaging, Comm, Mix, all_finite, is_finite
 
 if TYPE_CHECKING:
     from decentral.training.interfaces import Compressor
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
 Split = Callable[[tuple[torch.Size, ...], bool], Sequence[Part]]
 
 MAX_MAGNITUDE = 1e15  # of a parameter; above it, the quantizer's norms may overflow
+MEAN_PARTS = 8  # that `mean_model` sends at a time, to limit its memory
 NAN_BYTE = 255  # a quantized message of these bytes decodes to NaN
 
 
@@ -164,6 +166,23 @@ class QuantizedMean(Average):
         if not self._is_late:
             x.copy_(anchor)
 
+    def mean_model(self, replica: "Replica", step: int) -> Tensor:
+        """Return anchor + m as a new tensor, [D] or [1, D], without counting the traffic."""
+        comm, anchor = replica.comm, replica.common_anchor(step)
+        model = (anchor if anchor.dim() == 1 else anchor[:1]).clone()
+        parts, mean = self._split(replica.shapes, True), partial(self._mean, replica)
+        is_sound = _is_sound(replica.x)
+        with comm.uncounted():
+            for first in range(0, len(parts), MEAN_PARTS):
+                encoding = encoding_for_mean(parts[first : first + MEAN_PARTS], comm.n)
+                message = _encode_difference(replica, encoding, is_sound)
+                received = encoding.start_mean(comm, message, step)()
+                if encoding.pieces is not None:
+                    received = comm.start_gather(encoding.reduce(received, mean), step)()
+                for part, m in zip(encoding.parts, encoding.means(received, mean), strict=True):
+                    part.write(encoding.read(part, model) + m, model)
+        return model
+
     def _encoding(self, replica: "Replica", unbiased: bool = True) -> Encoding:
         return encoding_for_mean(self._split(replica.shapes, unbiased), replica.comm.n)
 
@@ -183,23 +202,26 @@ def make_equal_(v: Tensor, comm: Comm, step: int) -> Tensor:
 
     Workers first compare a checksum, so equal tensors are not sent. The traffic is not counted.
     """
-    integers = v.view({2: torch.int16, 4: torch.int32, 8: torch.int64}[v.itemsize])
-    blocks = integers.split(BLOCK_BYTES[v.device.type] // torch.int64.itemsize, dim=-1)
-    checksum = torch.stack([block.sum(dim=-1, keepdim=True) for block in blocks]).sum(dim=0)
-    bits = ((checksum >> torch.arange(64, device=v.device)) & 1).float()
-    if ((comm.mean(bits, step, counted=False) - bits).abs() > 0.5 / comm.n).any():
+    if not is_equal(v, comm, step):
         v.copy_(comm.mean(v, step, counted=False))
     return v
 
 
-def _encode_difference(replica: "Replica", encoding: Encoding) -> Tensor:
-    """Encode x - anchor. If x is not finite, every piece of the message is NaN."""
+def _is_sound(x: Tensor) -> Tensor:
+    """Return whether each worker's model is finite and small enough to quantize, bool [...]."""
+    return torch.maximum(x.amax(dim=-1), -x.amin(dim=-1)).double() < MAX_MAGNITUDE
+
+
+def _encode_difference(
+    replica: "Replica", encoding: Encoding, is_sound: Tensor | None = None
+) -> Tensor:
+    """Encode x - anchor. Unless x `_is_sound`, every piece of the message is NaN."""
     x, anchor = replica.x, replica.common_anchor()
     differences = (encoding.read(part, x) - encoding.read(part, anchor) for part in encoding.parts)
     message = encoding.encode_parts(differences)
-    is_sound = torch.maximum(x.amax(dim=-1), -x.amin(dim=-1)).double() < MAX_MAGNITUDE
+    is_sound = _is_sound(x) if is_sound is None else is_sound
     rows = message.view(*x.shape[:-1], -1)
-    rows.masked_fill_(~is_sound.unsqueeze(-1), NAN_BYTE)
+    rows.bitwise_or_((~is_sound).to(torch.uint8).unsqueeze(-1) * NAN_BYTE)
     return message
 
 

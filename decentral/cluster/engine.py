@@ -9,6 +9,7 @@ the remaining workers finish the segments together.
     actor.py           one process, as a Ray actor
     shipping.py        gives that process the driver's paths, variables and script
     worker.py          the worker in that process: trains, and joins a rendezvous after a failure
+    worker_start.py    builds the task and the worker in that process
     poison_samples.py  finds samples that kill every process that reads them
 """
 
@@ -17,7 +18,8 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, NamedTuple
+from functools import cache
+from typing import Any
 
 import numpy as np
 import ray
@@ -25,23 +27,23 @@ from ray.exceptions import RayActorError, RayError
 from torch import Tensor
 
 from decentral.cluster import placement
-from decentral.cluster.actor import Process, missing_module
+from decentral.cluster.actor import Process
 from decentral.cluster.poison_samples import PoisonSamples
 from decentral.cluster.ray_cluster import connect
 from decentral.cluster.ray_processes import Needs
 from decentral.cluster.room import workers_to_start
+from decentral.cluster.shared_evaluation import SharedEvaluation
 from decentral.cluster.shipping import Shipped
 from decentral.cluster.worker import ClusterWorker
 from decentral.cluster.worker_group import WorkerGroup, WorkerHandle, needs_of
-from decentral.config.schema import Config
-from decentral.errors import NodeError, UserError, WorkerError
-from decentral.experiment import Experiment, build
+from decentral.cluster.worker_start import join, load_task, parts_of
+from decentral.errors import UserError, WorkerError
+from decentral.evaluation.probe import plan_of
+from decentral.experiment import Experiment
 from decentral.network.wall_clock import REAL_TIME, WallClock
 from decentral.records.storage import Storage, StorageError, Written
 from decentral.runs.engine import Engine
 from decentral.runs.state_files import all_written
-from decentral.tasks.fingerprint import CAUSES, Fingerprint, differences
-from decentral.topology import Topology
 from decentral.training.segment import Batches, Report, Segment, joined, of_worker
 
 log = logging.getLogger(__name__)
@@ -51,15 +53,6 @@ OVERDUE_S = 30.0  # minimum time that a worker gets to answer after the first wo
 LONG_CALL_FACTOR = 12
 
 
-class Parts(NamedTuple):
-    """The inputs from which a worker is built, and what the driver has found out about the task."""
-
-    config: Config
-    topology: Topology | None
-    fingerprints: dict[str, Fingerprint]
-    has_accuracy: bool
-
-
 class RayEngine(Engine):
     """Runs an experiment with one or more Ray actors per worker.
 
@@ -67,6 +60,7 @@ class RayEngine(Engine):
         experiment: The experiment to run.
         notify: Receives status messages about the start and about worker failures.
         clock: Measures the timeouts after which a worker is overdue.
+        check: Called once while the workers load, or before waiting for a busy cluster.
     """
 
     def __init__(
@@ -74,6 +68,7 @@ class RayEngine(Engine):
         experiment: Experiment,
         notify: Callable[[str], None] = log.info,
         clock: WallClock = REAL_TIME,
+        check: Callable[[], None] = lambda: None,
     ):
         config = experiment.config
         self.ahead_s = config.ray.ahead_s
@@ -87,16 +82,21 @@ class RayEngine(Engine):
         self._step = 0  # steps that the workers have finished
         self._reported = 0  # steps whose reports `run` has returned
         self._missed_at: list[int] = []  # the steps at which workers failed in the last plan
-        self._step_s = experiment.batch_s * config.gradient.accumulate
         self._max_plan_s = 0.0  # the longest duration of a plan so far
-        self._evaluation_s = LONG_CALL_FACTOR * config.ray.timeout_s  # timeout of the first worker
+        self._evaluation_s = LONG_CALL_FACTOR * config.ray.timeout_s  # timeout of the last worker
         self._saving: tuple[int, ...] = ()  # the workers that write the last checkpoint
         self._poison_samples = PoisonSamples(experiment, self._replay_steps)
+        self._evaluation = SharedEvaluation(
+            experiment,
+            lambda *call: self._call_members(*call, overdue_s=self._evaluation_s),
+            lambda: self.members,
+            notify,
+        )
         stays = ray.is_initialized()
         self._cluster = connect(config.ray, config.workers, notify=notify)
         try:
             workers = workers_to_start(config)
-            self._parts = ray.put(Shipped(_parts_of(experiment)))
+            self._parts = ray.put(Shipped(parts_of(experiment)))
             self._worker_group = WorkerGroup(
                 _needs_of(experiment),
                 workers,
@@ -107,7 +107,8 @@ class RayEngine(Engine):
                 clock,
             )
             self._cluster.callback(self._worker_group.close)
-            self._start(workers, notify)
+            self._start(workers, notify, cache(check))
+            self._step_s = experiment.batch_s * config.gradient.accumulate
         except BaseException:
             self.close()
             raise
@@ -175,6 +176,7 @@ class RayEngine(Engine):
         is stored for `run` to raise.
         """
         began = time.perf_counter()
+        self._evaluation.forget_mean()
         steps = sum((segment.stop - segment.start) * segment.load for segment in plan)
         members = self.members
         answers = self._call_members("run", plan, limit_s=self._limit_s(steps))
@@ -221,7 +223,8 @@ class RayEngine(Engine):
         timeout_s = self._experiment.config.ray.timeout_s
         actor = self._worker_group.start_spare(worker)
         try:
-            ray.get(actor.call.remote(join, self._parts, worker, False), timeout=timeout_s)
+            plan = plan_of(self._experiment)
+            ray.get(actor.call.remote(join, self._parts, plan, worker, False), timeout=timeout_s)
             for step in steps:
                 repeated = actor.call.remote(call_worker, "dry_run", step, members, batches)
                 try:
@@ -239,6 +242,7 @@ class RayEngine(Engine):
 
         The members listed in `new` are initialized with the mean state of the other members.
         """
+        self._evaluation.forget_mean()
         workers = self._worker_group.workers
         for worker in members:
             if worker not in workers:
@@ -268,42 +272,22 @@ class RayEngine(Engine):
         return [worker for worker in absent if worker in workers and workers[worker].is_idle]
 
     def evaluate(self) -> tuple[dict[str, float], dict[str, list[float]]]:
-        """Return the averaged model's metrics, and per-worker lists of local model metrics.
-
-        The evaluation is repeated if a worker failure interrupts it.
-        """
-        while True:
-            began = self._clock.now()
-            by_worker = self._call_members("evaluate", overdue_s=self._evaluation_s)
-            answers = [results[0] for results in by_worker.values()]
-            valid = [answer for answer in answers if answer is not None]
-            averaged = next((metrics for metrics, _ in valid if metrics is not None), None)
-            if averaged is not None and len(valid) == len(answers):
-                seconds = self._clock.now() - began
-                self._evaluation_s = max(OVERDUE_S, self._experiment.config.ray.patience * seconds)
-                local = [metrics for _, metrics in answers]
-                return averaged, {name: [each[name][0] for each in local] for name in local[0]}
+        """Return the averaged model's metrics, and per-worker lists of local model metrics."""
+        began = self._clock.now()
+        metrics = self._evaluation.evaluate()
+        # Next time, one worker may have to do the work of all.
+        seconds = (self._clock.now() - began) * len(self.members)
+        self._evaluation_s = max(OVERDUE_S, self._experiment.config.ray.patience * seconds)
+        return metrics
 
     def diagnose(self, step: int) -> dict[str, float]:
         """Return the configured diagnostics of the averaged model after `step` steps."""
-        return self._first_result("diagnose", step)
+        return self._evaluation.diagnose(step)
 
     def average_model(self) -> dict[str, Tensor]:
         """Return the state_dict of the mean of the workers' models, on the CPU."""
-        return self._first_result("model_for_driver")
-
-    def _first_result(self, method: str, *arguments: Any) -> Any:
-        """Call a `ClusterWorker` method on all workers, and return the first worker's result.
-
-        This is for collective methods that return None on all other workers. The call is repeated
-        if a worker failure leaves it without a result.
-        """
-        while True:
-            for answer in self._call_members(
-                method, *arguments, overdue_s=self._evaluation_s
-            ).values():
-                if answer[0] is not None:
-                    return answer[0]
+        here, workers = ray.util.get_node_ip_address(), self._worker_group.workers
+        return self._evaluation.average_model([i for i in self.members if workers[i].node == here])
 
     def check_storage(self, storage: Storage) -> None:
         """Raise UserError if a worker cannot read a test file that is written to `storage`."""
@@ -339,6 +323,7 @@ class RayEngine(Engine):
 
         `files` holds the expected size and hash of each file. Raise StorageError if reading fails.
         """
+        self._evaluation.forget_mean()
         for results in self._call_members("load", storage, folder, files).values():
             for error in results:
                 if error is not None:
@@ -363,27 +348,27 @@ class RayEngine(Engine):
 
     # Managing the workers.
 
-    def _start(self, count: int, notify: Callable[[str], None]) -> None:
+    def _start(self, count: int, notify: Callable[[str], None], check: Callable[[], None]) -> None:
         """Start the first `count` workers, placing neighbours on the same node if possible."""
         worker_group = self._worker_group
         experiment = self._experiment
         algorithm, config = experiment.algorithm, experiment.config.ray
         topology = experiment.topology_of(range(count))
-        is_multi_node = sum(node["Alive"] for node in ray.nodes()) > 1
-        self._is_placed = config.placement == "rank" or not is_multi_node
-        worker_group.reserve()
+        self._is_placed = False
+        worker_group.reserve(check)
         for worker in range(count):
             worker_group.start(worker)
+        check()
         self._wait_for(range(count))
+        self._is_placed = True
         addresses = [worker_group.workers[worker].node for worker in range(count)]
-        if not self._is_placed:
-            self._is_placed = True
+        if config.placement != "rank" and len({*addresses}) > 1:
             chosen = placement.choose_actors(algorithm, topology, addresses)
             worker_group.rename({place: worker for worker, place in enumerate(chosen)})
-            for handle in worker_group.workers.values():
-                self._begin(handle)
-            self._wait_for(range(count))
-            addresses = [worker_group.workers[worker].node for worker in range(count)]
+        for handle in worker_group.workers.values():
+            self._begin(handle)
+        self._wait_for(range(count))
+        addresses = [worker_group.workers[worker].node for worker in range(count)]
         nodes = len({*addresses})
         line = f"{count} workers on {nodes} node{'s' if nodes > 1 else ''} of the Ray cluster"
         if nodes > 1 and topology is not None and algorithm.needs_topology:
@@ -401,13 +386,13 @@ class RayEngine(Engine):
     def _begin(self, handle: WorkerHandle) -> None:
         """Send a newly started worker its first remote call, which builds its `ClusterWorker`.
 
-        While worker numbers are not yet assigned to nodes, the call only reports the node's
-        address.
+        While worker numbers are not yet assigned to nodes, the call only builds the task.
         """
         if self._is_placed:
-            handle.call(join, self._parts, handle.worker, bool(self.members))
+            plan = plan_of(self._experiment)
+            handle.call(join, self._parts, plan, handle.worker, bool(self.members))
         else:
-            handle.call(report_node)
+            handle.call(load_task, self._parts)
 
     def _rendezvous(self, members: Iterable[int]) -> None:
         """Repeat the rendezvous until all `members` that have not failed are connected."""
@@ -497,61 +482,7 @@ def _needs_of(experiment: Experiment) -> Needs:
     return replace(needs, on_failure="stop") if must_stop else needs
 
 
-def _parts_of(experiment: Experiment) -> Parts:
-    """Return what the workers need to build `experiment` again."""
-    config = experiment.config
-    # Workers simulate no clock, and their nodes may not have the file that describes the cluster.
-    network = config.network.model_copy(update={"file": None})
-    config = config.model_copy(update={"network": network})
-    has_accuracy = experiment.task.accuracy is not None
-    return Parts(config, experiment.topology, experiment.fingerprints, has_accuracy)
-
-
 # Functions that run in a worker's process.
-
-
-def report_node(process: Process) -> None:
-    """Connect `process` to the driver, so that the driver learns the address of its node."""
-    process.connect()
-
-
-def join(process: Process, parts: Shipped, number: int, is_late: bool) -> None:
-    """Build the `ClusterWorker` with id `number`, and store it in `process.state`.
-
-    `parts` holds the pickled `Parts`. `is_late` means that the run is in progress. The
-    worker then also runs a warm-up step, so that its peers need not wait for it later.
-    """
-    _, rendezvous = process.connect()
-    process.number = number
-    place = process.place
-    experiment = build_again(parts.unpickle())
-    local_rank = (place.process, place.processes)
-    process.state = ClusterWorker(experiment, number, rendezvous, process.device, local_rank)
-    if is_late:
-        process.state.prepare()
-
-
-def build_again(parts: Parts) -> Experiment:
-    """Build the driver's experiment. Raise NodeError if that fails or gives another task."""
-    try:
-        experiment = build(parts.config, parts.topology, check=False)
-    except UserError as error:
-        if missing_module(error) is not None:
-            raise
-        raise NodeError(
-            f"cannot build the task, although the driver can: {error}. Check that this node has the"
-            " files, and name the environment variables that the task reads: ray.env=[NAME]"
-        ) from None
-    for kind, expected in parts.fingerprints.items():
-        if (names := differences(expected, experiment.fingerprints[kind])) is None:
-            continue
-        message = f"has built another task than the driver. They differ in {names}. {CAUSES}"
-        if kind == "model" or experiment.task.shards is None:
-            raise NodeError(message)
-        log.warning("This worker %s.", message)  # with shards, a node may have only its own data
-    if not parts.has_accuracy:
-        experiment.task.accuracy = None
-    return experiment
 
 
 def call_worker(process: Process, method: str, *arguments: Any) -> Any:

@@ -49,10 +49,13 @@ class ShardedModel(FlatModel):
         finally:
             self._root.reshard()  # otherwise the next forward pass would reuse these parameters
 
-    def state_dict(self, x: Tensor, buffers: Tensor, counters: dict[str, Tensor]) -> dict[str, Any]:
+    def state_dict(
+        self, x: Tensor, buffers: Tensor, counters: dict[str, Tensor], copy: bool = True
+    ) -> dict[str, Any]:
         """Gather the full state_dict on the first process; return an empty dict on the others.
 
-        `x` and `buffers` are this process's flat parameter shard and buffers. `counters` is unused.
+        `x` and `buffers` are this process's flat parameter shard and buffers. The result is always
+        a copy, and has the module's own counters.
         """
         self._fill(self.parameters.views(x), self.buffers.views(buffers))
         state = {}

@@ -12,17 +12,17 @@ from typing import Any, TypeVar
 import numpy as np
 import torch
 import torch.distributed as dist
-from torch import Tensor
 
 from decentral.cluster.asynchronous_peer import PeerReplica
+from decentral.cluster.worker_evaluation import Share, WorkerEvaluation
 from decentral.cluster.worker_parts import WorkerParts
 from decentral.config.user_code import user_traceback
 from decentral.elastic.group import ElasticGroup
 from decentral.elastic.rendezvous import Assignment, RendezvousClient
-from decentral.errors import StepError, UserError, WorkerError
-from decentral.evaluation.averaged_model import averaged_buffers, averaged_metrics, mean_of_workers
+from decentral.errors import EvaluationError, StepError, UserError, WorkerError
+from decentral.evaluation.averaged_model import mean_of_workers
 from decentral.evaluation.diagnostics import diagnostics_of
-from decentral.evaluation.own_models import own_metrics
+from decentral.evaluation.probe import plan_of
 from decentral.experiment import Experiment
 from decentral.network.comm import consecutive_groups
 from decentral.network.peer import PeerComm
@@ -76,6 +76,7 @@ class ClusterWorker:
         self._number = number
         self._rendezvous = rendezvous
         self._local_rank, self._processes = local_rank
+        plan_of(experiment)  # needs the model before it is moved or sharded
         model_class = FlatModel
         if self._processes > 1:
             from decentral.cluster.sharded_model import ShardedModel  # slow to import
@@ -83,13 +84,12 @@ class ClusterWorker:
             model_class = ShardedModel
         self._model = model_class(experiment.task.model, experiment.dtype, device)
         self._parts = WorkerParts(experiment, number, self._model, local_rank)
-        if experiment.algorithm.compiles_codec(self._model.x.numel(), experiment.config.steps):
-            experiment.algorithm.compile_codec(device)  # no timeout applies before the rendezvous
         # A worker that rejoins by a scripted event reuses its process, but must start afresh.
         averaged = ModulePass(self._model, experiment.task).tensors
         self._initial_state = Snapshot(
             averaged, model=self._model.module, loss=experiment.task.loss
         )
+        self._evaluation = WorkerEvaluation(experiment, number, self._model, self._initial_state)
         self._diagnostics = diagnostics_of(experiment, device)
         idles = experiment.config.participation < 1
         self._timeout = AdaptiveTimeout(config.patience, config.timeout_s, idles=idles)
@@ -133,6 +133,11 @@ class ClusterWorker:
         determine the samples. They default to their values at the start of the run.
         """
         self._parts.dry_run(step, members, batches)
+
+    def try_evaluation(self) -> None:
+        """Evaluate one batch and discard the result, to find out whether it fits on the device."""
+        with self._parts.restoring_state():
+            self._evaluation.try_batch()
 
     def prepare(self) -> None:
         """Build the replica and run a warm-up step, before peers have to wait for this worker."""
@@ -186,6 +191,7 @@ class ClusterWorker:
             One report per finished range, and the error that ended the run or None.
         """
         self._plan = plan
+        self._evaluation.hold(None)
         self.steps = plan[0].start
         self._began = time.perf_counter()
         self._has_begun = True
@@ -200,41 +206,52 @@ class ClusterWorker:
         reports, self._reports = self._reports, []
         return reports, error
 
-    def evaluate(self) -> tuple[dict[str, float] | None, dict[str, list[float]]] | None:
-        """Evaluate the averaged model and the local model. All workers must call this together.
+    def average(self) -> dict[str, Any] | None:
+        """Compute the averaged model, and hold it for the next three methods until `run`.
 
         Returns:
-            The averaged model's metrics (None except on the first worker), and the local model's
-            metrics. The whole result is None if a connection failure interrupted the averaging.
+            A summary of the state that is not averaged, or None if the connections have failed.
         """
-        averaged = self._collective("evaluation", self._mean)
-        if averaged is None:
-            return None
-        replica = self._trained
-        values = None
-        if self._is_first:
-            values = averaged_metrics(self._model, self._experiment, *averaged)
-        local = replica.x.unsqueeze(0), replica.buffers.unsqueeze(0)
-        return values, own_metrics(self._model, self._experiment, *local, [self._number])
+        self._evaluation.hold(None)
+        size = self._experiment.parameters
+        mean = self._collective(
+            "evaluation", lambda: mean_of_workers(self._trained, self.steps, size)
+        )
+        self._evaluation.hold(mean)
+        return None if mean is None else self._evaluation.private_state()
 
-    def diagnose(self, step: int) -> dict[str, float] | None:
-        """Return the diagnostics of the averaged model on the first worker, and None elsewhere."""
-        averaged = self._collective("evaluation", self._mean)
-        if averaged is None or not self._is_first:
+    def evaluate(self, evaluators: Sequence[int], counter: int) -> Share | EvaluationError:
+        """Evaluate the local model, and help to evaluate the averaged model.
+
+        Args:
+            evaluators: The workers that share the batches of the averaged model.
+            counter: The number of an unused counter, from which they claim batches.
+        """
+
+        def claim() -> int:
+            index = 0 if self._local_rank else self._rendezvous.count(f"evaluation/{counter}")
+            return int(self._model.sum_shards(torch.tensor(index)))  # the same for all processes
+
+        local = self._trained.x, self._trained.buffers
+        claims = claim if self._number in evaluators else None
+        try:
+            return self._evaluation.evaluate(*local, claims, len(evaluators))
+        except Exception as error:
+            return EvaluationError(user_traceback(error))
+
+    def diagnose(self, worker: int, step: int) -> dict[str, float] | None:
+        """Return the diagnostics of the averaged model on `worker`, and None elsewhere."""
+        if worker != self._number:
             return None
         assert self._diagnostics is not None, "called only if diagnostics are configured"
-        return self._diagnostics.measure(step, *averaged)
+        return self._diagnostics.measure(step, *self._evaluation.averaged())
 
-    def average_model(self) -> dict[str, Tensor] | None:
-        """Return the averaged model's state_dict on the first worker, and None elsewhere."""
-        averaged = self._collective("evaluation", self._mean)
-        if averaged is None or not self._is_first:
+    def model_for_driver(self, worker: int) -> Any:
+        """On `worker`, return an object that unpickles as the averaged model's state_dict."""
+        if worker != self._number:
             return None
-        return self._model.state_dict(*averaged, self._trained.counters)
-
-    def model_for_driver(self) -> Any:
-        """Return `average_model()` in a form that Ray sends with a single copy."""
-        return pickled_as_arrays(self.average_model())
+        averaged = self._evaluation.averaged()
+        return pickled_as_arrays(self._model.state_dict(*averaged, self._trained.counters, False))
 
     def _collective(self, purpose: str, exchange: Callable[[], T]) -> T | None:
         """Run the collective operation `exchange`, and retry it if a worker fails meanwhile.
@@ -293,10 +310,13 @@ class ClusterWorker:
             raise
         except Exception as error:
             raise StepError(self._number, self._trained.step, user_traceback(error)) from error
+        compute_s, wait_s = gradient.stopwatch.take(), comm.transport.stopwatch.take()
         report = replace(
             report,
-            compute_s=np.array([gradient.stopwatch.take()]),
-            wait_s=np.array([comm.transport.stopwatch.take()]),
+            compute_s=np.array([compute_s]),
+            wait_s=np.array([wait_s]),
+            # An asynchronous worker waits in one thread while it computes in another.
+            busy_s=np.array([max(compute_s, time.perf_counter() - began - wait_s)]),
             ended=time.perf_counter() - self._began,
         )
         if self._gauges is not None:
@@ -312,13 +332,6 @@ class ClusterWorker:
     def round_trips(self) -> dict[str, float]:
         """Return the round-trip time in seconds to each other node, by address."""
         return self._rendezvous.round_trips()
-
-    def _mean(self) -> tuple[Tensor, Tensor]:
-        """Average the parameters and the buffers over all workers."""
-        x, buffers = mean_of_workers(self._trained, self.steps)
-        if self._is_first:  # only the first worker uses the averaged model
-            buffers = averaged_buffers(self._model, self._experiment, x, buffers)
-        return x, buffers
 
     # Fault tolerance: see elastic/group.py.
 
@@ -448,8 +461,3 @@ class ClusterWorker:
         """The replica that this worker trains. It exists after the first rendezvous."""
         assert self._replica is not None, "a rendezvous comes first"
         return self._replica
-
-    @property
-    def _is_first(self) -> bool:
-        """Whether this worker has rank 0 among the current workers."""
-        return self._joined.rank == 0

@@ -214,10 +214,15 @@ class WorkerGroup:
         )
         return {"workers_lost": lost, "workers_waiting": waiting}
 
-    def reserve(self) -> None:
+    def reserve(self, before_waiting: Callable[[], None] = lambda: None) -> None:
         """Reserve resources for all initial workers at once, waiting until they are free."""
         workers = range(self._expected)
-        self._processes.reserve(workers, lambda: self._report_missing_resources(workers))
+
+        def on_wait() -> None:
+            before_waiting()
+            self._report_missing_resources(workers)
+
+        self._processes.reserve(workers, on_wait)
 
     def start(self, worker: int) -> None:
         """Start the processes of `worker`. Do nothing during its back-off after a failure."""

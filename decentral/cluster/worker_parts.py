@@ -77,8 +77,10 @@ class WorkerParts:
 
     def step_seconds(self) -> float:
         """Measure the median duration of a local step in seconds, without changing any state."""
-        with self._restoring_state():
-            return step_seconds(self.experiment, self.gradient(self.sampler(), readers=0))
+        with self.restoring_state():
+            return step_seconds(
+                self.experiment, self.model, self.gradient(self.sampler(), readers=0)
+            )
 
     def dry_run(self, step: int, members: Sequence[int] | None, batches: Batches | None) -> None:
         """Compute the gradient of `step` and discard it, for example to trigger compilation.
@@ -88,11 +90,11 @@ class WorkerParts:
         """
         gradient = self.gradient(self.sampler(members))
         gradient.batches = batches or gradient.batches
-        with self._restoring_state():
+        with self.restoring_state():
             gradient(step)
 
     @contextmanager
-    def _restoring_state(self) -> Iterator[None]:
+    def restoring_state(self) -> Iterator[None]:
         """On exit, undo the changes that forward and backward passes made to module and loss."""
         counters = [*self.model.counters().values()]
         before = [counter.clone() for counter in counters]  # `restoring` skips GPU tensors

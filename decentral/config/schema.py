@@ -249,13 +249,17 @@ class RecordConfig(Keys):
     """Steps between records."""
     evaluate_every: PositiveInt | None = None
     """Steps between evaluations; by default only the last step is evaluated."""
+    batch_size: PositiveInt | None = None
+    """Samples in one batch of an evaluation; by default `task.batch_size`, or more if the model is
+    small."""
     worker_test_samples: PositiveInt | None = None
     """The number of test samples on which each worker's local model is evaluated; by default
-    10,000 / `workers`, but at least 100. If the test set is larger, workers get different
-    samples."""
+    10,000 / `workers`, but at least 100. From 10 million parameters on, a quarter of the test set
+    replaces the 10,000 if that is less. Workers get different samples."""
     train_samples: PositiveInt | None = None
     """The number of training samples on which the averaged model is evaluated; by default the size
-    of the test set, but at least 2,000. All samples are used if the task knows its optimum."""
+    of the test set, but at least 2,000. From 10 million parameters on, it is a quarter of the test
+    set, but at least 100. All samples are used if the task knows its optimum."""
     timeline: PositiveInt | None = None
     """The number of initial steps for which `timeline.json` shows which worker waits for which."""
 

@@ -234,6 +234,10 @@ class RendezvousClient:
         """Return this rendezvous's part of the store, for processes with the same local rank."""
         return dist.PrefixStore(f"rendezvous/{assignment.number}/{self._local_rank}", self._store)
 
+    def count(self, name: str) -> int:
+        """Return the next value, from 0, of the counter `name`, which all workers share."""
+        return self._store.add(name, 1) - 1
+
     def report_joined(self) -> None:
         """Notify the driver that this worker has received its state. Only local rank 0 sends."""
         if self._local_rank == 0:

@@ -5,7 +5,8 @@ from collections.abc import Callable, Iterator, Mapping
 import torch
 from torch import Tensor
 
-from decentral.evaluation.averaged_model import evaluate
+from decentral.evaluation.probe import plan_of
+from decentral.evaluation.scoring import Scoring
 from decentral.experiment import Experiment
 from decentral.records.run_directory import DISTANCE, GAP, TRAIN_LOSS
 from decentral.tasks import fetch, length
@@ -23,10 +24,11 @@ class Optimality:
     """
 
     def __init__(self, experiment: Experiment, optimum: Tensor):
-        task = self._task = experiment.task
+        task = experiment.task
         self._model = FlatModel(copy_module(task.model), torch.float64)
         self._names = [*trained_parts(task.model)]
-        self._samples = experiment.train_samples
+        samples = experiment.train_samples
+        self._scoring = Scoring(task, plan_of(experiment), task.train, samples, with_metrics=False)
         self._is_float64 = experiment.dtype == torch.float64
         self._optimum = torch.as_tensor(optimum).detach().double().cpu().flatten()
         self._optimal_loss = self._loss(self._optimum)
@@ -47,7 +49,7 @@ class Optimality:
 
     def _loss(self, x: Tensor) -> float:
         """Return the mean loss of the flat parameters `x` on all workers' training samples."""
-        return evaluate(self._model, self._task, x, self._model.b, self._samples, ())["loss"]
+        return self._scoring.of_model(self._model, x, self._model.b)["loss"]
 
 
 def optimality_of(experiment: Experiment, notify: Callable[[str], None]) -> Optimality | None:

@@ -10,11 +10,11 @@ from collections.abc import Mapping, Sequence
 import torch
 from torch import Tensor
 
-from decentral.evaluation.averaged_model import means
+from decentral.evaluation.probe import plan_of
+from decentral.evaluation.scoring import EvaluationPlan, Scoring
 from decentral.experiment import Experiment
 from decentral.records.run_directory import higher_is_better
 from decentral.tasks import Task, length
-from decentral.tasks.own_test import worker_test_size
 from decentral.training.flat_model import FlatModel
 
 
@@ -23,7 +23,7 @@ def own_metrics(
 ) -> dict[str, list[float]]:
     """Evaluate the local models of `workers`, with parameters `x` [m, D] and `buffers` [m, B].
 
-    Each worker uses only a part of a large test set: see `worker_test_size`.
+    Each worker uses only a part of a large test set: see `record.worker_test_samples`.
 
     Returns:
         Lists with one value per worker: `workers`, `eval_loss` and `eval_<metric>` on the shared
@@ -33,14 +33,15 @@ def own_metrics(
     task = experiment.task
     if task.test is None:
         return {}
-    names = ["loss", *task.all_metrics]
-    every = math.ceil(length(task.test) / worker_test_size(experiment.config))
-    values = evaluate_workers(model, task, x, buffers, workers, every)
+    plan = plan_of(experiment)
+    names = ["loss", *plan.metrics]
+    every = math.ceil(length(task.test) / experiment.worker_test_size)
+    values = evaluate_workers(model, task, plan, x, buffers, workers, every)
     metrics: dict[str, list[float]] = {"workers": [*workers]}
     metrics |= {f"eval_{name}": row for name, row in zip(names, values.tolist(), strict=True)}
     if experiment.own_test is not None:
         parts = [experiment.own_test[worker] for worker in workers]
-        values = _evaluate_on_local_tests(model, task, names, parts, x, buffers)
+        values = _evaluate_on_local_tests(model, task, plan, parts, x, buffers)
         metrics |= {f"own_{name}": row for name, row in zip(names, values.tolist(), strict=True)}
     return metrics
 
@@ -65,6 +66,7 @@ def columns(metrics: Mapping[str, Sequence[float]]) -> dict[str, float]:
 def evaluate_workers(
     model: FlatModel,
     task: Task,
+    plan: EvaluationPlan,
     x: Tensor,
     buffers: Tensor,
     workers: Sequence[int],
@@ -78,20 +80,19 @@ def evaluate_workers(
     assert task.test is not None, "the caller has checked it"
     samples = length(task.test)
     first = torch.tensor(workers) % every
-    names = ["loss", *task.all_metrics]
-    values = torch.empty(len(names), len(x), dtype=torch.float64)
+    values = torch.empty(1 + len(plan.metrics), len(x), dtype=torch.float64)
     for start in first.unique().tolist():
         rows = (first == start).nonzero().flatten().to(x.device)
         models = (x, buffers) if len(rows) == len(x) else (x[rows], buffers[rows])
         part = torch.arange(start, samples, every)
-        values[:, rows.cpu()] = means(model, task, names, task.test, part, *models)
+        values[:, rows.cpu()] = Scoring(task, plan, task.test, part).of_models(model, *models)
     return values
 
 
 def _evaluate_on_local_tests(
     model: FlatModel,
     task: Task,
-    names: Sequence[str],
+    plan: EvaluationPlan,
     parts: Sequence[Tensor],
     x: Tensor,
     buffers: Tensor,
@@ -99,12 +100,12 @@ def _evaluate_on_local_tests(
     """Evaluate each of m models on its own test samples, and return float64 [names, m].
 
     Model i has the parameters `x[i]` and `buffers[i]`, and uses the test indices `parts[i]`.
-    `names` lists the metrics to compute.
     """
     assert task.test is not None, "`parts` index the test set"
     if len({len(part) for part in parts}) == 1:
-        return means(model, task, names, task.test, torch.stack([*parts]), x, buffers)
+        return Scoring(task, plan, task.test, torch.stack([*parts])).of_models(model, x, buffers)
     per_worker = zip(parts, x.split(1), buffers.split(1), strict=True)
     return torch.cat(
-        [means(model, task, names, task.test, *inputs) for inputs in per_worker], dim=1
+        [Scoring(task, plan, task.test, part).of_models(model, *own) for part, *own in per_worker],
+        dim=1,
     )

@@ -62,6 +62,7 @@ class Records:
         self._step = step
         self._parameters = parameters
         self._began = time.monotonic()
+        self._start_s = self._began - self._started
         self._writer.open_loggers(self.config)
         self._writer.start(self.config, step)
         for last in self._writer.records[-1:]:
@@ -106,7 +107,7 @@ class Records:
             summary = summary_of(
                 self.config,
                 status,
-                seconds=time.monotonic() - self._started,
+                time=self._time(failures),
                 parameters=self._parameters,
                 topology=topology and (topology.name or topology.file),
                 final=self._writer.records[-1] if self._writer.records else None,
@@ -118,6 +119,12 @@ class Records:
                 raise
         finally:
             self._writer.close_loggers(status)
+
+    def _time(self, failures: Sequence[dict[str, Any]]) -> dict[str, float]:
+        """Return the seconds of each part of the run. The user's function is a single part."""
+        rest_s = time.monotonic() - self._started - self._start_s
+        recovery_s = min(rest_s, sum(failure["recovery_s"] for failure in failures))
+        return {"start": self._start_s, "loop": rest_s - recovery_s, "recovery": recovery_s}
 
     def _write(self, newest: int, absent: Mapping[str, int]) -> None:
         """Write the records up to step `newest`, averaging each logged value over the workers.

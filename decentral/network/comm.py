@@ -6,7 +6,7 @@ peer.py is one worker, [D], and exchanges tensors with the others. `Replica` cal
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from enum import Enum
 from typing import Literal, NamedTuple, Protocol
@@ -195,6 +195,16 @@ class Comm(ABC):
         yield
         self.events[first:] = [event._replace(beside=True) for event in self.events[first:]]
 
+    @contextmanager
+    def uncounted(self) -> Iterator[None]:
+        """Leave the exchanges of the context out of the statistics, and let them repair nobody."""
+        sent, events, not_finite = self.bytes_sent, self.take_events(), self.take_not_finite()
+        try:
+            yield
+        finally:
+            self.bytes_sent, self.events = sent, events
+            self.left_out, self.masked, self.not_finite = not_finite
+
     def take_events(self) -> list[Event]:
         """Return and clear the recorded events."""
         events, self.events = self.events, []
@@ -310,6 +320,13 @@ class Comm(ABC):
         """Return the mean of `x` over the workers for which the bool mask `new` is False.
 
         The result broadcasts against `x`. The traffic is not added to `bytes_sent`.
+        """
+
+    @abstractmethod
+    def give_mean_(self, tensors: Sequence[Tensor], new: Tensor) -> None:
+        """Overwrite the `tensors`, [..., M] each, of the `new` workers with the others' mean.
+
+        Values that are equal on the other workers are copied exactly. The traffic is not counted.
         """
 
     @abstractmethod

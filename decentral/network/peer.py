@@ -32,6 +32,7 @@ from decentral.network.comm import (
 )
 from decentral.network.headers import Header
 from decentral.network.mixing import Mixing, PerMatrix
+from decentral.network.relay import Wait, relay_mean_
 from decentral.network.tcp.messages import ends
 from decentral.network.transport import Exchange, Transport, TransportError
 from decentral.states import load_safely
@@ -298,6 +299,24 @@ class PeerComm(Comm):
         total = self._start_sum(x, 0, takes_part=not new, counted=False)()
         return x.clone() if total is None else (total[:-1] / total[-1]).view(x.shape).to(x)
 
+    def give_mean_(self, tensors: Sequence[Tensor], new: Tensor) -> None:
+        """Give the workers that pass True as `new` the mean of the others' flat `tensors`."""
+        transport = self.transport
+
+        def start(message: Tensor, send_to: Sequence[int], receive_from: Sequence[int]) -> Wait:
+            if not (send_to or receive_from):
+                return list
+            message = message.to(transport.device)
+            return self._start(0, None, transport.start_exchange, message, send_to, receive_from)
+
+        flags = torch.zeros(self.n, device=transport.device)
+        flags[self.rank] = bool(new)
+        is_new = (self.mean(flags, 0, counted=False) > 0).tolist()
+        if any(is_new) and self.failure is None:
+            with transport.timeout.one_transfer(sum(map(nbytes, tensors))):
+                relay_mean_(tensors, is_new, self.rank, start)
+                self.mean(flags, 0, counted=False)  # so that all notice a failure further down
+
     def share(self, value: Any, root: int, step: int) -> Any:
         """Broadcast `value` from worker `root`, and return it. All workers must call this.
 
@@ -425,7 +444,9 @@ class PeerComm(Comm):
         Returns:
             A function that waits, and returns one message per worker, stacked.
         """
-        others = [other for other in range(self.n) if other != self.rank]
+        # Messages leave in this order. If all workers began with worker 0, the last worker's link
+        # would be idle until the end, and the exchange would take twice as long.
+        others = [(self.rank + shift) % self.n for shift in range(1, self.n)]
         start = self.transport.start_exchange
         sent = sent[others] if one_each else sent
         wait = self._start(
@@ -437,8 +458,8 @@ class PeerComm(Comm):
             if received is None:
                 return local.expand(self.n, *local.shape)
             self._count("direct", step, nbytes(local), len(others) * nbytes(local))
-            answers = [self.transport.to_device(answer) for answer in received]
-            return torch.stack([*answers[: self.rank], local, *answers[self.rank :]])
+            answers = [local, *map(self.transport.to_device, received)]
+            return torch.stack([answers[(worker - self.rank) % self.n] for worker in range(self.n)])
 
         return finish
 

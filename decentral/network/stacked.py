@@ -31,7 +31,7 @@ from decentral.network.mixing import Mixing, PerMatrix
 MIN_ROW_BYTES = 2**10
 
 # Tensors up to this size are mixed in one product, because blocks would be copied twice. For larger
-# ones, mapping the pages of the result each time costs more (see simulator/fast/freed_memory.py).
+# ones, mapping the pages of the result each time costs more (see training/freed_memory.py).
 WHOLE_BYTES = 2**25
 
 
@@ -268,6 +268,13 @@ class StackedComm(Comm):
     def mean_of_others(self, x: Tensor, new: Tensor) -> Tensor:
         """Return the mean of the rows of `x` for which the bool mask `new`, [n], is False."""
         return self._mean_of(x[~new], None)
+
+    def give_mean_(self, tensors: Sequence[Tensor], new: Tensor) -> None:
+        """Overwrite the rows `new`, bool [n], of each tensor with the mean of its other rows."""
+        for x in tensors:
+            others = x[~new]
+            is_common = (others == others[0]).all(dim=0)
+            x[new] = torch.where(is_common, others[0], self._mean_of(others, None))
 
     def minimum(self, x: Tensor, step: int, counted: bool = True) -> Tensor:
         """Return the element-wise minimum of `x` over the workers: [n, ...] -> [1, ...].

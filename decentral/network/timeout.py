@@ -1,5 +1,7 @@
 """Timeouts of exchanges: how long a worker waits before it considers a peer failed."""
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from datetime import timedelta
 
 from decentral.network.wall_clock import REAL_TIME, WallClock
@@ -59,6 +61,16 @@ class AdaptiveTimeout:
             self._timeout = max(self._timeout, timedelta(seconds=self._first_s))
         self._in_flight += 1
         return self._timeout
+
+    @contextmanager
+    def one_transfer(self, size: int) -> Iterator[None]:
+        """Give all exchanges of the context the timeout of a single message of `size` bytes."""
+        largest, in_flight = self._largest, self._in_flight
+        self.start_exchange(size)
+        try:
+            yield
+        finally:
+            self._largest, self._in_flight = largest, in_flight
 
     def next(self) -> timedelta:
         """Return the timeout that an exchange would get if it started now."""

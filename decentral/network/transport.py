@@ -25,6 +25,8 @@ Work = dist.Work | pipelined.Reduction
 # receiver would then mistake the next message for it.
 _in_flight: set["Exchange"] = set()
 
+MAX_POSTED_BYTES = 2**20  # see `Transport._posts_ahead`
+
 Messages = Sequence[tuple[int, Tensor]]  # pairs of the peer's rank and a tensor
 
 
@@ -84,7 +86,6 @@ class Transport:
         self._owns_group = owns_group
         self._connections = connections_of(group)
         self._pipelined = pipelined.of(group)
-        self._posts_ahead = self._connections > 1 or self._pipelined is not None
         self.header_group = group if sends_from_host(group) else header_group
         on_gpu = self.device.type == "cuda"
         # If no backend was named, torch chooses it by the device of the tensors.
@@ -95,6 +96,7 @@ class Transport:
         self._copies_from_gpu = on_gpu and self._in_host_memory
         self._unused: dict[tuple[torch.Size, torch.dtype], list[Tensor]] = {}
         self._posted: dict[tuple[int, _Kind], Exchange] = {}  # receives posted in advance
+        self._posted_headers: dict[int, Exchange] = {}
 
     def start_exchange(
         self,
@@ -115,8 +117,8 @@ class Transport:
                 shape of one row.
             pieces: Number of pieces per message, for CPU tensors. `Exchange.wait` waits for one
                 piece at a time.
-            repeats: Whether the same ranks will send such messages again. On a long link, the next
-                receives are then posted in advance, and no other code may use the group afterwards.
+            repeats: Whether the same ranks will send such messages again. The next receives may
+                then be posted in advance, and no other code may use the group afterwards.
         """
         sent = self._copy(message, message.dtype) if self._copies_from_gpu else message
         messages = list(sent) if one_each else [sent] * len(send_to)
@@ -137,14 +139,25 @@ class Transport:
         ]
         received = [message for each in receives for message in each.received]
         reusable = [*received, sent] if self._copies_from_gpu else received
-        exchange = Exchange(self, received, reusable, timeout, pieces)
+        exchange = Exchange(self, [], reusable, timeout, pieces)
         _in_flight.add(exchange)
-        for number, works in enumerate(exchange.works):
-            works += [work for each in receives for work in each.works[number]]
+        for posted in receives:
+            exchange.adopt(posted)
         self._post(exchange, self.group.send, outgoing, kind)
-        if repeats and self._posts_ahead:
+        if repeats and self._posts_ahead(kind):
             self._posted |= {(peer, kind): self._receive(peer, kind) for peer in receive_from}
         return exchange
+
+    def _posts_ahead(self, kind: "_Kind") -> bool:
+        """Return whether the next receive of such a message is posted before it is needed.
+
+        gloo sends only after the receiver has announced its receive. That takes a round trip on a
+        long link, and waits behind other messages on a slow one. The price is a buffer for each
+        peer, so nearby workers do this only for small encoded messages.
+        """
+        is_distant = self._connections > 1 or self._pipelined is not None
+        is_small = kind.dtype == torch.uint8 and kind.shape.numel() <= MAX_POSTED_BYTES
+        return is_distant or (self._owns_group and is_small)
 
     def _receive(self, peer: int, kind: "_Kind") -> "Exchange":
         """Start receiving the next message from `peer`. `kind` is its shape, dtype and pieces."""
@@ -161,15 +174,25 @@ class Transport:
         Each call of `Exchange.wait` waits for the next sender.
         """
         assert self.header_group is not None, "the caller has checked it"
-        received = [torch.empty_like(header) for _ in receive_from]
+        # An owner posts its receives in advance. They must not take another transport's headers.
+        tag = HEADER + self._owns_group
+
+        def receive(peer: int) -> Exchange:
+            assert self.header_group is not None
+            posted = Exchange(self, [torch.empty_like(header)], [])
+            posted.add(0, peer, self.header_group.recv, posted.received, peer, tag)
+            return posted
+
         exchange = Exchange(
-            self, received, [], self.timeout.next(), len(receive_from) or 1, is_header=True
+            self, [], [], self.timeout.next(), len(receive_from) or 1, is_header=True
         )
         _in_flight.add(exchange)
-        for number, (peer, answer) in enumerate(zip(receive_from, received, strict=True)):
-            exchange.add(number, peer, self.header_group.recv, [answer], peer, HEADER)
+        for number, peer in enumerate(receive_from):
+            exchange.adopt(self._posted_headers.pop(peer, None) or receive(peer), number)
         for peer in send_to:
-            exchange.add(-1, peer, self.header_group.send, [header], peer, HEADER)
+            exchange.add(-1, peer, self.header_group.send, [header], peer, tag)
+        for peer in receive_from if self._owns_group else ():
+            self._posted_headers[peer] = receive(peer)
         return exchange
 
     def _post(
@@ -187,7 +210,7 @@ class Transport:
             messages: Pairs of a peer's rank and the tensor to send or to receive into.
             kind: The shape, dtype and number of pieces of each message.
         """
-        tag = first_tag(self._connections, *kind) if self._posts_ahead else 0
+        tag = first_tag(self._connections, *kind) if self._posts_ahead(kind) else 0
         in_pieces = [(peer, cut(tensor, len(exchange.works))) for peer, tensor in messages]
         for number in range(len(exchange.works)):
             for peer, pieces in in_pieces:
@@ -306,6 +329,7 @@ class Transport:
     def abandon_messages(self) -> None:
         """Abandon all of this transport's exchanges in flight, without waiting for them."""
         self._posted.clear()
+        self._posted_headers.clear()
         if self._pipelined is not None:
             self._pipelined.abandon()
         for exchange in [each for each in _in_flight if each.transport is self]:
@@ -396,6 +420,12 @@ class Exchange:
             self.works[number].append((peer, start(*args, **kwargs)))
         except RuntimeError as error:
             raise self._failed(peer, error) from error
+
+    def adopt(self, posted: "Exchange", first: int = 0) -> None:
+        """Take over the receives of `posted`, whose first piece becomes piece number `first`."""
+        self.received += posted.received
+        for number in range(len(posted.works)):
+            self.works[first + number] += posted.works.pop(0)
 
     def wait(self) -> list[Tensor]:
         """Wait for the next piece of all messages. By default, a message is a single piece.

@@ -347,8 +347,7 @@ def summary_rows(summary: Mapping[str, Any]) -> list[tuple[str, str]]:
         **{title: (final[name], "{:.4f}") for name, title in custom_metrics(final).items()},
         "sent by all workers": (final.get("bytes_sent", 0) / 1e6, "{:.1f} MB"),
         "simulated time": (final.get("sim_time_s"), "{:.2f} s"),
-        "training time": (final.get("time_s"), "{:.1f} s"),
-        "evaluation time": (summary["evaluation_s"], "{:.1f} s"),
-        "with start-up": (summary["seconds"], "{:.1f} s"),
+        "real time": (summary["seconds"], "{:.1f} s"),
+        **{f"  {part}": (value, "{:.1f} s") for part, value in summary.get("time", {}).items()},
     }
     return [(name, text.format(value)) for name, (value, text) in rows.items() if value is not None]

@@ -3,7 +3,7 @@
 import importlib.metadata
 import os
 import platform
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from decentral.config.schema import Config
@@ -16,8 +16,7 @@ def summary_of(
     config: Config,
     status: str,
     *,
-    seconds: float,
-    evaluation_s: float = 0.0,
+    time: Mapping[str, float],
     parameters: int,
     topology: str | None,
     final: Record | None,
@@ -28,8 +27,7 @@ def summary_of(
     Args:
         config: The run's config.
         status: `done`, `stopped` or `failed`.
-        seconds: Total duration of the run, including start-up.
-        evaluation_s: Time spent on evaluations.
+        time: The seconds of each part of the run, which add up to its duration.
         parameters: Number of parameters that the model learns.
         topology: Name of the topology, if any.
         final: The last record, if any.
@@ -45,8 +43,9 @@ def summary_of(
         "parameters": parameters,
         "final": final,
         "failures": failures,
-        "seconds": seconds,
-        "evaluation_s": evaluation_s,
+        "seconds": sum(time.values()),
+        "time": dict(time),
+        "evaluation_s": time.get("evaluation", 0.0),
         "versions": {
             "python": platform.python_version(),
             **{package: importlib.metadata.version(package) for package in PACKAGES},

@@ -7,6 +7,7 @@ Release da9c37b stored the same data as today, except in the folders of `decentr
 
 import math
 import os
+import re
 from collections.abc import Callable, Mapping, Sequence
 from itertools import chain
 from pathlib import Path
@@ -67,6 +68,23 @@ def kept_reading(task: Any, version: str) -> dict[str, int]:
     return {"task.reading": 1} if has_file and version == "0.3.0" else {}
 
 
+def kept_extras(experiment: Any, version: str) -> dict[str, int]:
+    """Return config overrides that keep a large model's evaluation as it was up to 0.5.0.
+
+    Args:
+        experiment: The experiment that is resumed.
+        version: The version that wrote the checkpoint.
+    """
+    if not (experiment.is_large and re.match(r"0\.[1-5]\.", version)):
+        return {}
+    train, own = experiment.extra_samples(is_large=False)
+    task = experiment.task
+    has_subset = len(experiment.shards[0]) and task.solve is None and task.optimum is None
+    return {"record.worker_test_samples": own} | (
+        {"record.train_samples": train} if has_subset else {}
+    )
+
+
 def dirichlet(labels: Tensor, workers: int, seed: int, *, alpha: float) -> list[Tensor]:
     """Return each worker's sample indices, with the Dirichlet label split of release 5bfc166.
 
@@ -112,7 +130,9 @@ def coordinator_state(content: State, latest: int) -> State:
     if content["format"] == 4:  # a098c8f and b5c6b3f, which did not count rounds
         content = content | {"format": 5, "rounds": [-1, -1]}
     if content["format"] == 5:  # 9772ad1, the last release whose exchanges waited for each other
-        return content | {"format": latest, "serial_exchanges": True}
+        content = content | {"format": 6, "serial_exchanges": True}
+    if content["format"] == 6:  # d52c387, which wrote each record before its checkpoint
+        return content | {"format": latest, "unwritten": []}
     return content
 
 

@@ -34,7 +34,7 @@ CHECKSUMS = "checksums.json"
 COORDINATOR = "coordinator.json"
 # Increase this when the content changes, for example when a key is renamed, and let
 # released/data.py convert the checkpoints of releases.
-FORMAT = 6
+FORMAT = 7
 FOLDER = re.compile(r"step-(\d{8,})")
 FILE = re.compile(r"\w[\w.-]*")
 NO_STATE = f"{COORDINATOR} is not a valid state for this run"
@@ -359,10 +359,16 @@ def _is_valid_state(state: dict[str, Any], coordinator: Coordinator) -> bool:
         all(isinstance(seconds, int | float) for seconds in state["clock"])
         and all(isinstance(share, int | float) for share in state["pace"] or ())
         and all(type(i) is int and i in workers for i in (*members, *state["away"]))
+        and all(_is_column(item) for item in state["unwritten"])
         and len(members) > 0
         and members == sorted(set(members))
         and (queue is None or queue.knows_events(state["queue"], workers))
     )
+
+
+def _is_column(item: Any) -> bool:
+    """Return whether `item` is the name and the value of a column of a record."""
+    return _same_structure(item, ["", 0.0]) or _same_structure(item, ["", None])
 
 
 def _same_structure(state: Any, template: Any) -> bool:

@@ -23,11 +23,14 @@ from decentral.clock.site_queue import SiteQueue
 from decentral.clock.site_queue_1 import SiteQueue1
 from decentral.clock.timeline import Timeline
 from decentral.config.schema import Config, DiagnosticsConfig
+from decentral.config.user_code import user_traceback
+from decentral.errors import RunError, WorkerError
 from decentral.evaluation import own_models
 from decentral.evaluation.optimality import optimality_of
 from decentral.experiment import Experiment
-from decentral.network.wall_clock import REAL_TIME, WallClock
+from decentral.network.wall_clock import REAL_TIME
 from decentral.records.run_directory import OF_TRAINING, ROUNDS, TRAIN_LOSS, Record
+from decentral.records.time_split import TimeSplit
 from decentral.records.writer import bytes_of_absent
 from decentral.runs.engine import Engine
 from decentral.runs.membership import Membership
@@ -52,13 +55,15 @@ class Coordinator:
         engine: The engine that holds the workers.
         notify: Called with messages for the user, such as changes of the workers.
         on_evaluation: Called before each evaluation.
-        wall_clock: The source of wall-clock time.
+        times: The run's wall-clock time, by part.
 
     Attributes:
         step: Number of finished steps.
         worker_metrics: The per-worker metrics of the last evaluation, or None.
         not_finite: Description of the first non-finite loss or model, or None.
-        evaluation_s: Total seconds spent on evaluations.
+        evaluation_error: Why the last evaluation has failed, or None.
+        unwritten: The record of this step without its evaluation, until the caller has written the
+            record. A checkpoint stores it, and a resumed run completes it.
     """
 
     def __init__(
@@ -67,12 +72,14 @@ class Coordinator:
         engine: Engine,
         notify: Callable[[str], None] = log.info,
         on_evaluation: Callable[[], None] = lambda: None,
-        wall_clock: WallClock = REAL_TIME,
+        times: TimeSplit | None = None,
     ):
         self.config: Config = experiment.config
-        self._now = wall_clock.now
+        self.times = times or TimeSplit(REAL_TIME.now)
+        self._now = self.times.now
         self.step = 0
-        self.evaluation_s = 0.0
+        self.evaluation_error: str | None = None
+        self.unwritten: Record | None = None
         self.worker_metrics: dict[str, Any] | None = None
         self._on_evaluation = on_evaluation
         self.not_finite: str | None = None
@@ -101,14 +108,18 @@ class Coordinator:
         self._sent = 0  # bytes sent by all workers so far
         self._sent_by_absent = 0  # the part of `_sent` from workers that are absent after a resume
 
-    def run(self) -> Iterator[Record | None]:
+    def run(self, before_evaluation: Callable[[], None] = lambda: None) -> Iterator[Record | None]:
         """Run the remaining steps, and yield after each segment (a planned range of steps).
 
         The yielded value is the record of metrics at that step, or None if no record is due. The
-        caller may stop iterating whenever `may_stop` is true.
+        caller may stop iterating whenever `may_stop` is true. `before_evaluation` is called before
+        each evaluation or diagnostics, when `state` is already that of the finished step.
         """
+        if self.unwritten is not None:
+            yield self._completed(self.unwritten, before_evaluation)
         while self.step < self.config.steps:
-            self._membership.update(self.step)
+            with self.times.counting("recovery"):
+                self._membership.update(self.step)
             ahead = self._engine.ahead_s / max(self._step_s, 1e-9)
             self._segments.extend(self._planner.plan(self.step, self._engine.members, ahead))
             steps = self._segments[-1].stop - self.step
@@ -119,11 +130,11 @@ class Coordinator:
                 seconds += self._now() - began
                 if not self._segments:
                     self._step_s = seconds / steps
-                record = self._record(report) if segment.record else None
+                record = self.unwritten = self._record(report) if segment.record else None
                 members = self._engine.members
                 topology = self._experiment.topology_of(members)
                 self._planner.learn(segment, report, len(members), topology)
-                yield record
+                yield record and self._completed(record, before_evaluation)
 
     def _set_pace(self, pace: tuple[float, ...]) -> None:
         """Set the fraction of steps in which each worker trains, and report slow workers."""
@@ -136,6 +147,11 @@ class Coordinator:
     def may_stop(self) -> bool:
         """Whether the run can stop now, because no worker may have run beyond `self.step`."""
         return not self._segments
+
+    @property
+    def evaluates(self) -> bool:
+        """Whether an evaluation is due at the current step."""
+        return self._planner.evaluates(self.step)
 
     @property
     def failures(self) -> list[dict[str, Any]]:
@@ -164,9 +180,20 @@ class Coordinator:
         if self._queue is not None:
             async_events = self._queue.run(segment.stop, together=segment.global_average)
             segment = replace(segment, async_events=async_events)
-        report = self._engine.run(segment, tuple(self._segments))
+        with self._counting_recoveries():
+            report = self._engine.run(segment, tuple(self._segments))
+        busy_s = math.inf if report.busy_s is None else float(report.busy_s.mean())
+        self.times.reassign(busy_s, "computing")
         self._apply_report(segment.start, report)
         return segment, report
+
+    @contextmanager
+    def _counting_recoveries(self) -> Iterator[None]:
+        """Count the time of the recoveries within the context as such."""
+        known = len(self.failures)
+        yield
+        for failure in self.failures[known:]:
+            self.times.reassign(failure["recovery_s"], "recovery")
 
     def _apply_report(self, start: int, report: Report) -> None:
         """Update the step, loss, traffic and clock from a report on the steps since `start`."""
@@ -202,7 +229,7 @@ class Coordinator:
                 self._notify(f"warning: {what}; set on_not_finite=stop to end such runs")
 
     def _record(self, report: Report) -> Record:
-        """Build the record of the current step, with an evaluation and diagnostics if due."""
+        """Build the record of the current step, with all columns that `report` provides."""
         deviation = deviation_of(report)
         if self.step == self.config.steps and not np.isfinite(deviation).all():
             self._note_not_finite("the model is not finite after the last step")
@@ -228,13 +255,30 @@ class Coordinator:
             }
         if self.config.norm_test is not None:
             record["batch_size"] = self._planner.batches_per_step * self.config.task.batch_size
-        if self._planner.evaluates(self.step):
-            self.evaluate(record)
-        diagnostics = self.config.diagnostics
-        if diagnostics is not None and self.step % diagnostics.every == 0:
-            with self.evaluation():
-                record.update(self._diagnose(diagnostics, report))
+        if (diagnostics := self._due_diagnostics()) is not None and diagnostics.curvature:
+            record["two_over_lr"] = 2 / report.lr if report.lr else math.inf
+        if report.drift is not None:
+            distances = np.sqrt(report.drift)
+            record["drift_mean"] = float(distances.mean())
+            record["drift_max"] = float(distances.max())
         return record
+
+    def _completed(self, record: Record, before_evaluation: Callable[[], None]) -> Record:
+        """Return a copy of `record` with the evaluation and the diagnostics that are due."""
+        record, diagnostics = dict(record), self._due_diagnostics()
+        diagnoses = diagnostics is not None and diagnostics.of_the_model
+        if self.evaluates or diagnoses:
+            before_evaluation()
+        if self.evaluates:
+            self.evaluate(record)
+        if diagnoses:
+            with self.evaluation():
+                record.update(self._engine.diagnose(self.step))
+        return record
+
+    def _due_diagnostics(self) -> DiagnosticsConfig | None:
+        diagnostics = self.config.diagnostics
+        return diagnostics if diagnostics and self.step % diagnostics.every == 0 else None
 
     def initial_record(self) -> tuple[Record, dict[str, Any] | None]:
         """Return the record and the per-worker metrics of step 0, when all models are identical.
@@ -252,11 +296,23 @@ class Coordinator:
         return record, per_worker
 
     def evaluate(self, record: Record) -> None:
-        """Evaluate the workers' models, and add the results to the record of this step."""
-        with self.evaluation():
-            columns, per_worker = self._engine.evaluate()
-            if self._optimality is not None:
-                columns |= self._optimality.columns(self._engine.average_model(), columns)
+        """Evaluate the workers' models, and add the results to the record of this step.
+
+        If that fails while there is a trained model to keep, warn and set `evaluation_error`.
+        """
+        try:
+            with self.evaluation():
+                columns, per_worker = self._engine.evaluate()
+                if self._optimality is not None:
+                    columns |= self._optimality.columns(self._engine.average_model(), columns)
+        except Exception as error:
+            if self.step == 0 or (isinstance(error, WorkerError) and self.step < self.config.steps):
+                raise
+            reason = str(error) if isinstance(error, RunError) else user_traceback(error)
+            self.evaluation_error = reason
+            self._notify(f"warning: the evaluation at step {self.step} has failed: {reason}")
+            return
+        self.evaluation_error = None
         last = {name: columns.pop(name) for name in OF_TRAINING if name in columns}
         # `columns` comes last too, so that a user-defined metric wins if names collide.
         record.update(columns | own_models.columns(per_worker) | columns)
@@ -268,10 +324,11 @@ class Coordinator:
         """Count the time within the context as evaluation time rather than training time."""
         began = self._now()
         self._on_evaluation()
-        yield
-        seconds = self._now() - began
-        self.evaluation_s += seconds
-        self._started += seconds
+        try:
+            with self.times.counting("evaluation"), self._counting_recoveries():
+                yield
+        finally:
+            self._started += self._now() - began
 
     @property
     def queue(self) -> EventHeap | None:
@@ -281,19 +338,6 @@ class Coordinator:
     def pause_at_records(self) -> None:
         """Make workers pause at each step that records metrics, instead of running ahead."""
         self._planner.pause_at_records()
-
-    def _diagnose(self, diagnostics: DiagnosticsConfig, report: Report) -> Record:
-        """Compute the configured diagnostics as columns of a record."""
-        record: Record = {}
-        if diagnostics.of_the_model:
-            record.update(self._engine.diagnose(self.step))
-        if diagnostics.curvature:
-            record["two_over_lr"] = 2 / report.lr if report.lr else math.inf
-        if report.drift is not None:
-            distances = np.sqrt(report.drift)
-            record["drift_mean"] = float(distances.mean())
-            record["drift_max"] = float(distances.max())
-        return record
 
     def state(self) -> dict[str, Any]:
         """Return a JSON-serializable state from which `restore` can continue at `step`."""
@@ -308,6 +352,7 @@ class Coordinator:
             "bytes_sent": self._sent,
             "rounds": [self._rounds, self._last_exchange],
             "serial_exchanges": self._clock.serial_exchanges,
+            "unwritten": [[*item] for item in (self.unwritten or {}).items()],
         }
 
     def restore(self, state: dict[str, Any], load: Callable[[], None]) -> None:
@@ -320,6 +365,7 @@ class Coordinator:
         if state["pace"] is not None and len(state["pace"]) == self.config.workers:
             self._set_pace(tuple(state["pace"]))
         self.step = state["step"]
+        self.unwritten = dict(state["unwritten"]) or None
         self._seconds_before = state["seconds"]
         self._loss = MeanLoss(**state["recorded"])
         self._rounds, self._last_exchange = state["rounds"]

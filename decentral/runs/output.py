@@ -102,6 +102,8 @@ class WrittenOutput(Output):
             experiment.label_counts,
             self._files,
         )
+        if any(record["step"] == coordinator.step for record in self.writer.records[-1:]):
+            coordinator.unwritten = None
         self.worker_rows += run_directory.read_workers(self._directory.path)
         self._task = task_file.content(experiment)
 

@@ -13,11 +13,11 @@ from decentral.config.schema import Config
 from decentral.config.user_code import error_with_line
 from decentral.errors import UserError
 from decentral.evaluation.objective import Objective, split
+from decentral.evaluation.probe import plan_of
 from decentral.experiment import DTYPES, Experiment, build
 from decentral.network.comm import accumulation_dtype
-from decentral.tasks import fetch, length
 from decentral.tasks.generators import forked_generators
-from decentral.tasks.task import NoAccuracy, first_sample, top1
+from decentral.tasks.task import first_sample
 from decentral.training.flat_model import FlatModel
 from decentral.training.module_copies import copy_module
 from decentral.training.module_gradient import ModuleGradient
@@ -32,12 +32,18 @@ def prepare(config: Config) -> Experiment:
             memory, or the task fails on its first batch.
     """
     experiment = build(config)
+    try_task(experiment)
+    return experiment
+
+
+def try_task(experiment: Experiment) -> None:
+    """Run one batch of the training and of the evaluation. Raise UserError if either fails."""
+    config = experiment.config
     _check_memory(experiment)
     with forked_generators(), restoring(loss=experiment.task.loss):
         _try_first_batch(experiment)
         if config.diagnostics is not None and config.diagnostics.curvature:
             _try_curvature(experiment)
-    return experiment
 
 
 def _check_memory(experiment: Experiment) -> None:
@@ -93,7 +99,7 @@ def _try_first_batch(experiment: Experiment) -> None:
     if not math.isfinite(loss.item()):
         raise UserError(f"the loss of {name} is {loss.item()} at the start", "task.name")
     experiment.batch_s = time.perf_counter() - started
-    _try_metrics(experiment, model)
+    plan_of(experiment, model)
 
 
 @contextmanager
@@ -109,42 +115,6 @@ def _tracking_gradients(module: torch.nn.Module) -> Iterator[list[str]]:
         reached += [name for name, parameter in named.items() if parameter.grad is not None]
         for name, parameter in named.items():
             parameter.grad = before[name]
-
-
-def _try_metrics(experiment: Experiment, model: FlatModel) -> None:
-    """Raise UserError if one of the task's metrics fails on a batch of samples.
-
-    If the default accuracy is not defined for the model's output, remove it from the task.
-    """
-    task = experiment.task
-    name = experiment.config.task.name
-    if task.test is None:
-        batch = fetch(task.train, experiment.sampler([0]).indices(0)[0])
-    else:
-        count = min(experiment.config.task.batch_size, length(task.test))
-        batch = fetch(task.test, torch.arange(count))
-    batch = model.cast(batch)
-    model.module.eval()
-    for metric in task.all_metrics:
-        is_default = metric == "accuracy" and task.accuracy is top1
-        try:
-            with torch.no_grad():
-                if is_default:
-                    task.evaluate(model.module, batch, ["loss", metric])
-                    continue
-                value = task.compute(model.module, batch, [metric])[0]
-        except Exception as error:
-            if is_default and isinstance(error, NoAccuracy):
-                task.accuracy = None
-                continue
-            raise UserError(
-                f"the metric {metric} of {name} fails: {error_with_line(error)}", "task.name"
-            ) from error
-        if not isinstance(value, torch.Tensor) or value.dim() != 0:
-            raise UserError(
-                f"the metric {metric} of {name} must return a scalar tensor; got {value!r:.80}",
-                "task.name",
-            )
 
 
 def _try_curvature(experiment: Experiment) -> None:

@@ -20,13 +20,13 @@ from decentral.records.storage import Storage, Written
 from decentral.runs.engine import Engine
 from decentral.runs.state_files import Writing, all_written
 from decentral.runs.timing import step_seconds
-from decentral.simulator.fast.freed_memory import keep_freed_memory
 from decentral.simulator.stacked_gradient import StackedGradient
 from decentral.simulator.worker_modules import WorkerModules
 from decentral.sites.format_1.stacked import SiteReplicas1
 from decentral.sites.stacked import SiteReplicas
 from decentral.training.asynchronous import AsynchronousRule, StackedReplicas
 from decentral.training.flat_model import FlatModel
+from decentral.training.freed_memory import keep_freed_memory
 from decentral.training.module_copies import copy_module
 from decentral.training.module_gradient import ModuleGradient
 from decentral.training.recovery import change_workers, rows_of
@@ -128,7 +128,7 @@ class Simulator(Engine):
         options = experiment.config.gradient.model_dump()
         gradient = ModuleGradient(model, experiment.task, experiment.sampler([0]), **options)
         with self._using_threads(), restoring(loss=experiment.task.loss):
-            return np.full(experiment.config.workers, step_seconds(experiment, gradient))
+            return np.full(experiment.config.workers, step_seconds(experiment, model, gradient))
 
     def run(self, segment: Segment, ahead: Sequence[Segment] = ()) -> Report:
         """Run the step range `segment` on all workers and return its report; ignore `ahead`."""
@@ -226,7 +226,7 @@ class Simulator(Engine):
     def _mean(self) -> tuple[Tensor, Tensor]:
         """Return the parameters and buffers of the averaged model."""
         replica = self.replica
-        x, buffers = mean_of_workers(replica, replica.step)
+        x, buffers = mean_of_workers(replica, replica.step, self._experiment.parameters)
         has_bucket = isinstance(replica, SiteReplicas | SiteReplicas1)
         x, buffers = replica.common if has_bucket else x[0], buffers[0]
         return x, averaged_buffers(self._gradient.model_of(0), self._experiment, x, buffers)

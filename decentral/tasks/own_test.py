@@ -1,9 +1,8 @@
-"""Per-worker test sets with the class proportions of each worker's training data."""
+"""The samples that an evaluation uses besides the test set: their number, and per-worker sets."""
 
 import torch
 from torch import Tensor
 
-from decentral.config.schema import Config
 from decentral.counter_random import hash64, shuffled
 from decentral.tasks.partition import label_counts
 
@@ -11,16 +10,19 @@ _STREAM = int.from_bytes(b"own test", "little")
 # The default size of a worker's test set is an equal share of the total, but at least the minimum.
 MIN_WORKER_SAMPLES = 100
 TOTAL_SAMPLES = 10_000
+MIN_TRAIN_SAMPLES = 2000
 
 
-def worker_test_size(config: Config) -> int:
-    """Return the number of test samples on which each worker's local model is evaluated.
+def extra_samples(workers: int, test_size: int | None, is_large: bool) -> tuple[int, int]:
+    """Return the defaults of `record.train_samples` and `record.worker_test_samples`.
 
-    The default is a subset, because evaluating every local model on the whole test set would take
-    many times as long as evaluating the averaged model.
+    These are subsets, because they would otherwise take many times as long as the test set does.
     """
-    default = max(MIN_WORKER_SAMPLES, TOTAL_SAMPLES // config.workers)
-    return config.record.worker_test_samples or default
+    train, total = max(MIN_TRAIN_SAMPLES, test_size or 0), TOTAL_SAMPLES
+    if is_large:
+        train = max(MIN_WORKER_SAMPLES, (test_size or MIN_TRAIN_SAMPLES) // 4)
+        total = min(total, train)
+    return train, max(MIN_WORKER_SAMPLES, total // workers)
 
 
 def select_worker_test_samples(

@@ -71,8 +71,8 @@ class Task:
             or if the output has no scores for classes, no accuracy is reported.
         optimum: the parameters that minimize the mean loss on `train`, flattened to shape [D]. If
             given, a run records its distance from them, unless it holds out validation samples.
-        metrics: further functions like `loss` to evaluate, by name. `{"error": f}` adds the columns
-            `eval_error` and so on, as for accuracy.
+        metrics: further functions like `loss`, or torchmetrics objects, by name. They are computed
+            on the whole test set. `{"error": f}` adds the columns `eval_error` and so on.
         test_shards: the test samples of each worker, as indices into `test`, shape [m_i]. The
             worker's local model is also evaluated on them. If the workers' data differ, the default
             is a sample with the class proportions of the worker's training data.
@@ -177,26 +177,36 @@ class Task:
         Returns:
             One scalar for each name.
         """
+        return self._compute(model, batch, names, overrides or {})[0]
+
+    def _compute(
+        self,
+        model: Callable[..., Any],
+        batch: Sequence[Tensor],
+        names: Sequence[str],
+        overrides: Mapping[str, Metric],
+    ) -> tuple[list[Tensor], Any]:
+        """Return the result of `compute`, and the model's output or None if nothing needed it."""
         keys = _keys(self.train)
         output = None
         values = []
         for name in names:
-            metric = (
-                self.loss if name == "loss" else {**self.all_metrics, **(overrides or {})}[name]
-            )
+            metric = self.loss if name == "loss" else {**self.all_metrics, **overrides}[name]
             if name in self.take_model:
                 named = None if keys is None else dict(zip(keys, batch, strict=True))
                 values.append(metric(model, named or tuple(batch)))
                 continue
-            output = self._forward(model, batch, keys) if output is None else output
-            is_from_torch = str(getattr(metric, "__module__", "")).startswith("torch.")
-            values.append(metric(_scores(output) if is_from_torch else output, batch[-1]))
-        return values
+            output = self.forward(model, batch) if output is None else output
+            values.append(_apply(metric, output, batch[-1]))
+        return values, output
 
-    def _forward(
-        self, model: Callable[..., Any], batch: Sequence[Tensor], keys: Sequence[str] | None
-    ) -> Any:
-        """Call `model` on a batch whose tensors have the names `keys`, or no names."""
+    def score(self, name: str, output: Any, target: Tensor) -> Tensor:
+        """Compute the metric function `name` from the model's output."""
+        return _apply(self.all_metrics[name], output, target)
+
+    def forward(self, model: Callable[..., Any], batch: Sequence[Tensor]) -> Any:
+        """Return the output of `model` on a batch."""
+        keys = _keys(self.train)
         if keys is None:
             if self.loss is model_loss:
                 return model(*batch[:-1], labels=batch[-1])
@@ -213,7 +223,11 @@ class Task:
         return model(**inputs, **target)
 
     def evaluate(
-        self, model: Callable[..., Any], batch: Sequence[Tensor], names: Sequence[str]
+        self,
+        model: Callable[..., Any],
+        batch: Sequence[Tensor],
+        names: Sequence[str],
+        on_output: Callable[[Any, Tensor, Tensor], None] | None = None,
     ) -> Tensor:
         """Compute metrics on a batch, with the weights needed to average them over batches.
 
@@ -225,6 +239,7 @@ class Task:
             batch: one tensor for each element of a sample.
             names: the metrics to compute. "loss" must come first, because the default accuracy
                 skips the targets that the loss ignores.
+            on_output: called with the model's output, the target and the weight of the loss.
 
         Returns:
             The values in row 0 and their weights in row 1, float64 [2, names].
@@ -243,17 +258,33 @@ class Task:
 
         overrides = {"accuracy": accuracy} if self.accuracy is top1 else {}
         with means:
-            values = self.compute(model, batch, names, overrides)
+            values, output = self._compute(model, batch, names, overrides)
         samples = torch.tensor(len(batch[-1]), device=target.device)
         pairs = []
         for name, value in zip(names, values, strict=True):
             weight = means.weight_of(value)
             if name in overrides:
                 weight = _is_labelled(target, means.ignore_index).sum()
+            if not isinstance(value, Tensor):
+                value = samples.new_tensor(value, dtype=torch.float64)
             pairs.append(
                 torch.stack([value.double(), (samples if weight is None else weight).double()])
             )
+        if on_output is not None:
+            output = self.forward(model, batch) if output is None else output
+            on_output(output, batch[-1], pairs[0][1].detach())
         return torch.stack(pairs, dim=1)
+
+
+def is_stateful(metric: Any) -> bool:
+    """Return whether `metric` is an object that accumulates batches, as in torchmetrics."""
+    return all(callable(getattr(metric, name, None)) for name in ("update", "compute", "reset"))
+
+
+def _apply(metric: Metric, output: Any, target: Tensor) -> Tensor:
+    """Call `metric` on a model's output. torch's own functions get only the logits."""
+    is_from_torch = str(getattr(metric, "__module__", "")).startswith("torch.")
+    return metric(scores_of(output) if is_from_torch else output, target)
 
 
 def _takes_model(metric: Metric) -> bool:
@@ -269,7 +300,7 @@ def _field(output: Any, name: str) -> Any:
     return output.get(name) if isinstance(output, Mapping) else getattr(output, name, None)
 
 
-def _scores(output: Any) -> Any:
+def scores_of(output: Any) -> Any:
     """Return the `logits` of a model's output if it has any, or else the output itself."""
     logits = None if isinstance(output, Tensor) else _field(output, "logits")
     return output if logits is None else logits
@@ -280,7 +311,7 @@ def top1(output: Any, target: Tensor, ignore_index: int = -100) -> Tensor:
 
     Negative targets and `ignore_index` mark padding, and are not counted.
     """
-    output = _scores(output)
+    output = scores_of(output)
     if not isinstance(output, Tensor):
         raise NoAccuracy(f"top-1 accuracy needs a tensor or logits; got {type(output).__name__}")
     if output.shape[:-1] != target.shape or output.shape[-1] < 2:

@@ -20,7 +20,7 @@ from torch import Tensor
 from decentral.config.reading import load
 from decentral.config.schema import Config, SimConfig
 from decentral.errors import UserError
-from decentral.evaluation.averaged_model import evaluate, recalibrated, recalibration_batches
+from decentral.evaluation.averaged_model import recalibrated, recalibration_batches, scorings_of
 from decentral.records.run_directory import open_file
 from decentral.records.storage import StorageError
 from decentral.runs.checkpoints import Checkpoints
@@ -112,8 +112,10 @@ def connectivity(
     data = data or ("train" if task.test is None else "test")
     if data == "train":
         task = replace(task, test=task.train)
+        experiment = replace(experiment, task=task, evaluation=None)
     if task.test is None:
         raise UserError("the task has no test data; use --data train", "--data")
+    scoring = scorings_of(experiment)["eval"]
     model = FlatModel(task.model, experiment.dtype)
     if len(directories) == 2:
         tasks = [{"name": config.task.name, **config.task.options} for config in configs]
@@ -132,7 +134,7 @@ def connectivity(
         buffers = torch.where(a.buffers == b.buffers, a.buffers, a.buffers.lerp(b.buffers, t))
         with forked_generators():
             buffers = recalibrated(model, task, x, buffers, batches)
-        evaluations.append(evaluate(model, task, x, buffers))
+        evaluations.append(scoring.of_model(model, x, buffers))
     distance = torch.linalg.vector_norm(a.x.double() - b.x.double()).item()
     accuracy = [value["accuracy"] for value in evaluations if "accuracy" in value] or None
     loss = [value["loss"] for value in evaluations]

@@ -135,15 +135,23 @@ class FlatModel:
         """Return `values` unchanged. A sharded subclass sums them over the model's processes."""
         return values
 
-    def state_dict(self, x: Tensor, buffers: Tensor, counters: dict[str, Tensor]) -> dict[str, Any]:
-        """Build a CPU state_dict from the flat parameters `x`, `buffers` and `counters`."""
+    def state_dict(
+        self, x: Tensor, buffers: Tensor, counters: dict[str, Tensor], copy: bool = True
+    ) -> dict[str, Any]:
+        """Build a CPU state_dict from the flat parameters `x`, `buffers` and `counters`.
+
+        Without `copy`, its matrices may be views of `x` and `buffers`.
+        """
         views = self.parameters.views(x) | self.buffers.views(buffers) | counters
         named = *self.module.named_parameters(), *self.module.named_buffers()
         tied = {id(tensor): views[name] for name, tensor in named if name in views}
         state = {}
         for name, original in self.module.state_dict(keep_vars=True).items():
             value = views[name] if name in views else tied.get(id(original))
-            state[name] = copy_to_host(original if value is None else value)
+            if not copy and value is not None and value.numel() > 1:
+                state[name] = value.cpu()
+            else:
+                state[name] = copy_to_host(original if value is None else value)
         return state
 
 

@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_map_only
 
+from decentral.network.checksums import checksum_bits, is_unanimous
 from decentral.network.comm import Comm
 from decentral.training.flat_model import local
 from decentral.training.synchronous import SynchronousReplica
@@ -92,7 +93,7 @@ def change_workers(replica: SynchronousReplica, comm: Comm, new: Tensor | None) 
     is_new = nobody if new is None else new
     for name in replica.rule.common:
         if (tensor := replica.state.get(name)) is not None:
-            tensor.copy_(comm.mean_of_others(tensor, is_new.to(tensor.device)))
+            _make_others_equal_(tensor, comm, is_new)
     if replica.rule.starts_anew:
         replica.state.clear()
     if new is not None or replica.rule.one_model:
@@ -106,17 +107,29 @@ def take_mean_of_others(replica: SynchronousReplica, new: Tensor) -> None:
     every worker takes the mean.
     """
     comm = replica.comm
-    replica.anchors_may_differ = True  # the mean of equal anchors is rounded
-    takes_mean = (new | replica.rule.one_model).unsqueeze(-1)
-    model = [t for t in (replica.x, replica.buffers, replica.anchor) if t is not None and t.numel()]
-    for tensor in [*model, *_state_tensors(replica)]:
-        flat = tensor.flatten(replica.x.dim() - 1)  # an optimizer's state may contain matrices
-        of_others = partial(comm.mean_of_others, new=new.to(flat.device))
-        if tensor is replica.buffers:
-            mean = replica.buffer_averages.mean(flat, of_others, comm.n)
-        else:
-            mean = of_others(flat)
-        tensor.copy_(torch.where(takes_mean.to(flat.device), mean, flat).view_as(tensor))
+    one_model, buffers = replica.rule.one_model, replica.buffers
+    if buffers.numel():
+        mean = replica.buffer_averages.mean(buffers, partial(comm.mean_of_others, new=new), comm.n)
+        buffers.copy_(torch.where((new | one_model).unsqueeze(-1), mean, buffers))
+    tensors = [t for t in (replica.x, replica.anchor) if t is not None and t.numel()]
+    tensors += _state_tensors(replica)
+    flats = [t.flatten(replica.x.dim() - 1) for t in tensors]  # an optimizer may keep matrices
+    comm.give_mean_(
+        [t for t in flats if not (one_model and _make_others_equal_(t, comm, new))], new
+    )
+    for tensor, flat in zip(tensors, flats, strict=True):
+        if not tensor.is_contiguous():
+            tensor.copy_(flat.view_as(tensor).clone())
+
+
+def _make_others_equal_(v: Tensor, comm: Comm, new: Tensor) -> bool:
+    """If `v` differs among the workers that are not `new`, give all their mean and return True."""
+    new = new.to(v.device)
+    bits = checksum_bits(v.reshape(*new.shape, -1))
+    differs = not is_unanimous(comm.mean_of_others(bits, new), comm.n)
+    if differs:
+        v.copy_(comm.mean_of_others(v, new))
+    return differs
 
 
 def forget_not_finite(replica: SynchronousReplica) -> None:

@@ -105,6 +105,7 @@ class Replica:
         needs_anchor = options.watches_drift or options.clips is not None or options.quantizes
         self.anchor = self.x.clone() if needs_anchor else None
         self.anchors_may_differ = True
+        self.quantizes = options.quantizes
         self.overlap = Overlap(options.averages) if options.overlap else None
         self.lr_of_all: float | None = None  # set while workers may have different rates
         self._local_optimizer = optimizer
@@ -308,15 +309,16 @@ class Replica:
             return self.comm.start_mix(v, step)
         return self._start_mean(v, of_group=averaging is Averaging.GROUP, step=step)
 
-    def common_anchor(self) -> Tensor:
+    def common_anchor(self, step: int | None = None) -> Tensor:
         """Return the model of the last global average, which is then equal on all workers.
 
         After a start, a resume or a failure, all workers must call this, to compare their copies.
+        `step` labels that exchange, and defaults to the current step.
         """
         assert self.anchor is not None, "quantized averages keep an anchor"
         if self.anchors_may_differ:
             self.anchors_may_differ = False
-            make_equal_(self.anchor, self.comm, self.step)
+            make_equal_(self.anchor, self.comm, self.step if step is None else step)
         return self.anchor
 
     def clip_(self, change: Tensor, start: int = 0) -> bool:
@@ -348,7 +350,7 @@ class Replica:
         if not self.passes.measured.wants_distances:
             return
         self.passes.measured.add_drift(x, self.anchor)
-        if mean is None and (self._options.quantizes or self.overlap is not None):
+        if mean is None and (self.quantizes or self.overlap is not None):
             x = sketch(x, self.shared_key())
             if self.weighting is None:  # the coordinator takes the mean, so no worker waits
                 self.passes.measured.sketch = x

@@ -9,7 +9,7 @@ import numpy as np
 
 from decentral.network.comm import Averaging, Event
 
-PER_WORKER = ("loss", "not_finite_at", "compute_s", "wait_s")  # arrays in a report
+PER_WORKER = ("loss", "not_finite_at", "compute_s", "wait_s", "busy_s")  # arrays in a report
 # Further arrays in a report: sums of squares, to which each process of a worker adds its part.
 SQUARES = ("deviation", "moved", "gradient_square", "variance", "drift")
 
@@ -106,6 +106,7 @@ class Report:
     sketch: np.ndarray | None = None  # [n, K]: projections of x_i, recorded in place of `deviation`
     compute_s: np.ndarray | None = None  # seconds in gradients; only on a cluster
     wait_s: np.ndarray | None = None  # seconds in exchanges; only on a cluster
+    busy_s: np.ndarray | None = None  # seconds outside exchanges; only on a cluster
     ended: float | None = None  # end of the segment, by the driver's clock; only on a cluster
 
 
@@ -116,6 +117,9 @@ def combine_reports(first: Report, second: Report) -> Report:
         loss=first.loss + second.loss,
         not_finite_at=np.minimum(first.not_finite_at, second.not_finite_at),
         events=[*first.events, *second.events],
+        busy_s=None
+        if first.busy_s is None or second.busy_s is None
+        else first.busy_s + second.busy_s,
     )
 
 

@@ -48,6 +48,13 @@ class Snapshot:
         assigned = [name for name, _, _, _ in self._assigned()]
         return assigned + [name for name, obj, old in self._contents if _differs(obj, old)]
 
+    def changed_flags(self) -> dict[str, Any]:
+        """Return the new value of each changed attribute that is now a bool, a string or None."""
+        values = {name: mapping.get(key) for name, mapping, key, _ in self._assigned()}
+        return {
+            name: value for name, value in values.items() if isinstance(value, bool | str | None)
+        }
+
     def restore(self, only: Collection[str] | None = None) -> None:
         """Undo all changes, or those named in `only`. Writes into large arrays cannot be undone."""
         for name, mapping, key, old in [*self._assigned()]:

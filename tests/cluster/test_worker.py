@@ -90,13 +90,12 @@ def test_a_worker_compiles_its_model_only_if_asked(quick, monkeypatch):
 
 
 @pytest.mark.slow
-def test_each_worker_is_tested_on_its_own_part_of_a_large_test_set(quick, monkeypatch):
+def test_each_worker_is_tested_on_its_own_part_of_a_large_test_set(quick):
     """Each worker may take 90 samples of 360: every fourth, from its own number on.
 
     This is the same in the simulator and on processes.
     """
-    monkeypatch.setattr("decentral.evaluation.own_models.worker_test_size", lambda config: 90)
-    config = load(quick, {"workers": 7, "dtype": "float64"})
+    config = load(quick, {"workers": 7, "dtype": "float64", "record.worker_test_samples": 90})
     simulator = Simulator(build(config))
     simulator.regroup((0, 1, 3, 4, 6))
     assert isinstance(simulator.replica, SynchronousReplica)
@@ -106,7 +105,7 @@ def test_each_worker_is_tested_on_its_own_part_of_a_large_test_set(quick, monkey
     for row, number in enumerate(simulator.members):
         with alone(config, number) as worker:
             worker._trained.x.copy_(x[row])
-            [own[number]] = worker.evaluate()[1]["eval_accuracy"]
+            [own[number]] = worker.evaluate([], 0).own["eval_accuracy"]
         task, model = worker._experiment.task, worker._model
         assert task.test is not None
         inputs, target = fetch(task.test, torch.arange(number % 4, 360, 4))

@@ -248,22 +248,21 @@ def test_an_error_ahead_of_the_reports_keeps_earlier_records(cluster, quick):
 def test_an_error_in_an_evaluation_is_reported_with_its_line(cluster, quick):
     with running(quick, workers=2) as run:
         run.on(1, fail_to_evaluate)
-        with pytest.raises(WorkerError, match=r"^worker 1 failed: ValueError: a bad") as e:
-            run.end()
-    assert re.search(
-        rf'\n  File "{__file__}", line \d+, in fail\n    raise ValueError', str(e.value)
-    )
+        run.end()
+    (warning,) = [line for line in run.lines if line.startswith("warning")]
+    assert "the evaluation at step 12 has failed: worker 1: ValueError: a bad" in warning
+    assert re.search(rf'\n  File "{__file__}", line \d+, in fail\n    raise ValueError', warning)
+    assert "eval_loss" in run.records[-1]
 
 
 def fail_to_evaluate(worker):
     """Fail once, after the exchange for which the others wait."""
 
     def hooked():
-        del worker._mean
-        worker._mean()
+        del worker._evaluation.averaged
         fail()
 
-    worker._mean = hooked
+    worker._evaluation.averaged = hooked
 
 
 def test_running_ahead_does_not_change_the_records(cluster, quick):
@@ -339,14 +338,14 @@ def evaluate_slowly(worker, began, may_end):
     """Evaluate slowly once, after the exchange for which the others wait."""
 
     def hooked():
-        del worker._mean
-        mean = worker._mean()
+        del worker._evaluation.averaged
+        mean = worker._evaluation.averaged()
         began.touch()
         while not may_end.exists():
             time.sleep(0.01)
         return mean
 
-    worker._mean = hooked
+    worker._evaluation.averaged = hooked
 
 
 def test_a_run_whose_workers_all_hang_ends(cluster, quick):
@@ -441,7 +440,10 @@ def test_a_run_stops_below_the_minimum_of_workers(cluster, quick, monkeypatch, t
     out = tmp_path / "run"
     told = call(capsys, "run", str(tmp_path / "config.yaml"), "--out", str(out), code=1)
     assert "1 workers are left, and it needs 2" in " ".join(told.split())
-    assert Checkpoints(Storage(out / "checkpoints"), keep=1).newest().step == 4
+    assert Checkpoints(Storage(out / "checkpoints"), keep=1).newest().step in (
+        4,
+        8,
+    )  # still writing
     summary = json.loads((out / "summary.json").read_text())
     assert summary["status"] == "failed"
     assert "stopped after 8 steps" in summary["error"]

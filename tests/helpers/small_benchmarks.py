@@ -96,10 +96,7 @@ NEEDS_HOSTS = {
         *("--rate", "1000", "--records", "2", "--hidden", "8"),
         *("--method", "gossip_pga, ring", "--method", "streaming_diloco"),
     ],
-    "bits_on_hosts": [
-        *("--workers", "2", "--steps", "21", "--step-ms", "10"),
-        *("--method", "gossip_pga, 2 bits, overlap"),
-    ],
+    "whole_job": ["--workers", "2", "--steps", "20", "--method", "gossip_pga"],
     "exchange": ["--rate", "1000", "--megabytes", "0.01", "--rounds", "1"],
     "sites": [
         *("--seconds", "20", "--step-ms", "10", "--period", "20"),
@@ -139,6 +136,7 @@ MORE_RESULTS = {
     "language_models_million",
     "lost_workers_compared",
     "lost_workers_hosts",
+    "whole_job_padded",
 }
 
 
@@ -208,6 +206,7 @@ DATA = {
     "map_runs": lambda folder: ["--cifar", write_images(folder)[1]],
     "slow_link": lambda folder: ["--cifar", write_images(folder)[1]],
     "unequal_data": write_images,
+    "whole_job": lambda folder: ["--cifar", write_images(folder)[1]],
 }
 
 

@@ -73,6 +73,7 @@ SUMMARY = [
     "final",
     "failures",
     "seconds",
+    "time",
     "evaluation_s",
     "versions",
     "machine",
@@ -663,10 +664,10 @@ def test_a_checkpoint_with_other_keys_has_another_format(small, tmp_path):
     decentral.run(small, out=tmp_path)
     state = torch.load(tmp_path / "checkpoints/step-00000020/workers.pt", weights_only=True)
     coordinator = "averaged away batches bytes_sent clock config drawn format members pace queue"
-    rest = "recorded rounds schedule seconds serial_exchanges step version"
+    rest = "recorded rounds schedule seconds serial_exchanges step unwritten version"
     workers = "anchor buffers bytes_sent counters history members optimizer scheduler state x"
     keys = " ".join(sorted(coordinator_of(tmp_path, 20))), " ".join(sorted(state))
-    assert (FORMAT, *keys) == (6, f"{coordinator} {rest}", workers)
+    assert (FORMAT, *keys) == (7, f"{coordinator} {rest}", workers)
 
 
 @pytest.mark.slow
@@ -771,7 +772,7 @@ def test_a_resumed_ray_run_is_the_uninterrupted_one(cluster, small, tmp_path, mo
     small |= {"engine": "ray", "workers": 2, "steps": 8} | OPTIMIZER
     small["checkpoint"]["every"] = 3
     whole = decentral.run(small)
-    crash(small, "part", 7)
+    crash(small, "part", 6)
     assert saved(tmp_path / "part") == ["step-00000003", "step-00000006"]
     resumed = decentral.resume("part")
     one, other = without_time(whole), without_time(resumed)

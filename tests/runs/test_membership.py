@@ -168,7 +168,7 @@ def test_a_resumed_run_has_the_workers_that_it_had(quick, tmp_path, method):
     if method == "sgp":
         quick["topology"] = {"name": "exponential", "weights": "push"}
     whole = decentral.run(quick)
-    decentral.run(quick | {"steps": 13}, out=tmp_path)
+    decentral.run(quick, out=tmp_path, watcher=Diary(stop_at=11))
     (tmp_path / "checkpoints/step-00000011/checksums.json").stat()
     resumed = decentral.resume(tmp_path, steps=24)
     assert list(resumed.metrics.workers)[-4:] == [3, 4, 4, 4]

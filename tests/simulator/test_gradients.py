@@ -454,7 +454,7 @@ def test_a_run_in_bfloat16_stays_near_the_exact_one_and_counts_right_answers_exa
 
 FAULTS = """
 import resource, torch
-from decentral.simulator.fast.freed_memory import keep_freed_memory
+from decentral.training.freed_memory import keep_freed_memory
 
 def step():
     return sum(tensor.shape[0] for tensor in [torch.ones(2**20) for _ in range(10)])  # of 4 MiB

@@ -357,13 +357,11 @@ def flattened(output, target):
     ("loss", "padding"),
     [(LOSSES["class weights"](), -100), (F.cross_entropy, -100), (flattened, 0)],
 )
-def test_evaluations_are_those_of_the_whole_test_set_without_padding(loss, padding, monkeypatch):
+def test_evaluations_are_those_of_the_whole_test_set_without_padding(loss, padding):
     """The test set is cut into passes, of which one has nothing but padding."""
-    for name in ("BATCH", "MAX_PASS_SIZE"):
-        monkeypatch.setattr(f"decentral.evaluation.averaged_model.{name}", 16)
     padded = torch.where((torch.arange(SAMPLES) < 20) | (X[:, 3] > 0.5), padding, Y)
     task = decentral.Task(model_of([]), loss, (X, Y), (X, padded))
-    result = decentral.run(config_of(task, steps=PERIOD))
+    result = decentral.run(config_of(task, steps=PERIOD), **{"record.batch_size": 16})
     output, final = result.model(X).detach(), result.summary["final"]
     right = (output.argmax(1) == padded)[padded != padding].double().mean().item()
     assert final["eval_loss"] == pytest.approx(loss(output, padded).item(), rel=1e-12)

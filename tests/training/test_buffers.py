@@ -13,6 +13,7 @@ from decentral.config.reading import load
 from decentral.evaluation import averaged_model as evaluation
 from decentral.evaluation.averaged_model import recalibrated, recalibration_batches
 from decentral.evaluation.own_models import evaluate_workers
+from decentral.evaluation.scoring import EvaluationPlan, Scoring
 from decentral.experiment import build
 from decentral.runs.coordinator import Coordinator
 from decentral.simulator.engine import Simulator
@@ -178,14 +179,14 @@ def test_accuracies_do_not_depend_on_the_size_of_a_pass(quick, monkeypatch, at_o
     """Compared with a plain loop, for one or two models and for 37 of the 360 samples per pass."""
     experiment = build(load(quick))
     task, flat = experiment.task, FlatModel(copy.deepcopy(experiment.task.model), torch.float64)
-    for name, value in {"MAX_PASS_SIZE": at_once, "BATCH": 37}.items():
-        monkeypatch.setattr(evaluation, name, value)
+    monkeypatch.setattr("decentral.evaluation.scoring.MAX_PASS_SIZE", at_once)
+    plan = EvaluationPlan(37, metrics=("accuracy",))
     x = torch.randn(5, len(flat.x), dtype=torch.float64, generator=torch.Generator().manual_seed(1))
     buffers = flat.b.repeat(5, 1)
     assert task.test is not None
     inputs, target = fetch(task.test, torch.arange(length(task.test)))
     flat.takes_vmap, flat.sample_bytes = True, 1
-    found = evaluate_workers(flat, task, x, buffers, [0, 1, 2, 3, 4])[1]
+    found = evaluate_workers(flat, task, plan, x, buffers, [0, 1, 2, 3, 4])[1]
     for row in range(5):
         state = flat.state_dict(x[row], buffers[row], {})
         flat.module.load_state_dict(state)
@@ -193,7 +194,7 @@ def test_accuracies_do_not_depend_on_the_size_of_a_pass(quick, monkeypatch, at_o
             output = flat.module(inputs.double())
         right = (output.argmax(1) == target).double().mean().item()
         assert found[row].item() == pytest.approx(right, abs=1e-6)
-        one = evaluation.evaluate(flat, task, x[row], buffers[row])
+        one = Scoring(task, plan, task.test, torch.arange(360)).of_model(flat, x[row], buffers[row])
         assert one["accuracy"] == pytest.approx(found[row].item(), abs=1e-6)
         assert one["loss"] == pytest.approx(task.loss(output, target).item(), rel=1e-12)
 

@@ -3,9 +3,8 @@
 import ctypes
 import sys
 
-from decentral.simulator.pass_sizes import PASS_BYTES
-
 M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3  # malloc.h
+KEPT_BYTES = 2**28  # two of the simulator's largest passes
 
 
 def keep_freed_memory() -> None:
@@ -18,5 +17,5 @@ def keep_freed_memory() -> None:
     if sys.platform == "linux":
         set_option = getattr(ctypes.CDLL(None), "mallopt", None)  # musl has none
         if set_option is not None:
-            set_option(M_TRIM_THRESHOLD, 2 * PASS_BYTES["cpu"])
+            set_option(M_TRIM_THRESHOLD, KEPT_BYTES)
             set_option(M_MMAP_THRESHOLD, 2**25)

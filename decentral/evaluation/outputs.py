@@ -1,0 +1,115 @@
+"""Gathers a model's outputs over batches, for metrics such as F1 that are not a mean."""
+
+import logging
+import math
+from collections.abc import Sequence
+from functools import cache
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+from torch.nn.functional import pad
+from torch.utils._pytree import tree_flatten, tree_leaves, tree_map, tree_unflatten
+
+from decentral.tasks import Task
+
+log = logging.getLogger(__name__)
+
+# Limits of each gathered tensor. A language model's logits exceed the second with a single token.
+MAX_BYTES = 2**26
+MAX_SAMPLE_BYTES = 2**16
+IGNORED_TARGET = -100  # pads integers, as in the collators of transformers
+REMEDY = (
+    "That is wrong for a metric that is not a mean over samples, such as F1; pass such a metric as"
+    " a torchmetrics object"
+)
+
+
+class Prediction(NamedTuple):
+    """The output and the target of a batch on the CPU, and the weight of its loss."""
+
+    output: Any
+    target: Tensor
+    weight: float
+
+
+def small_leaves(output: Any, batch_size: int, samples: int) -> tuple[bool, ...]:
+    """Return which leaves of a batch's `output` can be gathered for a set of `samples` samples."""
+    limit = batch_size * min(MAX_SAMPLE_BYTES, MAX_BYTES / samples)
+    return tuple(
+        isinstance(leaf, Tensor) and leaf.shape[:1] in ((), (batch_size,)) and leaf.nbytes <= limit
+        for leaf in tree_leaves(output)
+    )
+
+
+def prediction_of(output: Any, target: Tensor, kept: Sequence[bool], weight: float) -> Prediction:
+    """Copy `target` and the `kept` leaves of `output` to the CPU. Other leaves become None."""
+    leaves, structure = tree_flatten(output)
+    leaves = [
+        leaf.detach().to("cpu", copy=True) if keep else None
+        for leaf, keep in zip(leaves, kept, strict=True)
+    ]
+    return Prediction(tree_unflatten(leaves, structure), target.to("cpu", copy=True), weight)
+
+
+def metric_of_all(task: Task, name: str, predictions: Sequence[Prediction]) -> float:
+    """Compute the metric `name` on all `predictions` as one batch.
+
+    Sequences of different lengths are padded, provided that this changes the metric of no batch.
+    Otherwise the result is the mean over the batches, with a warning.
+    """
+    batches = [(each.output, each.target) for each in predictions]
+    blank = tree_map(_largest, *batches)
+    padded = [tree_map(_padded, batch, blank) for batch in batches]
+    if all(_is_unchanged(task, name, *pair) for pair in zip(batches, padded, strict=True)):
+        weights = torch.tensor([each.weight for each in predictions], dtype=torch.float64)
+        return float(task.score(name, *tree_map(lambda *parts: _joined(parts, weights), *padded)))
+    _warn_of_shapes(name)
+    total = sum(float(task.score(name, output, target)) * len(target) for output, target in batches)
+    return total / sum(len(target) for _, target in batches)
+
+
+def _largest(*leaves: Tensor | None) -> Tensor | None:
+    """Return a meta tensor with the largest size of `leaves` along each axis."""
+    shapes = [leaf.shape for leaf in leaves if leaf is not None]
+    return torch.empty([*map(max, zip(*shapes, strict=False))], device="meta") if shapes else None
+
+
+def _padded(leaf: Tensor | None, like: Tensor) -> Tensor | None:
+    """Pad all axes of `leaf` but the first to the shape of `like`."""
+    if leaf is None or leaf.shape[1:] == like.shape[1:]:
+        return leaf
+    widths = [n for i in range(leaf.ndim - 1, 0, -1) for n in (0, like.shape[i] - leaf.shape[i])]
+    is_index = leaf.is_signed() and not leaf.is_floating_point()
+    return pad(leaf, widths, value=IGNORED_TARGET if is_index else 0)
+
+
+def _is_unchanged(task: Task, name: str, batch: Any, padded: Any) -> bool:
+    """Return whether the metric `name` has the same value on `batch` and on its `padded` copy."""
+    if all(a is b for a, b in zip(tree_leaves(batch), tree_leaves(padded), strict=True)):
+        return True
+    try:
+        before, after = (float(task.score(name, *each)) for each in (batch, padded))
+    except Exception:  # the user's function rejects the padding
+        return False
+    return math.isclose(before, after, rel_tol=1e-5) or (math.isnan(before) and math.isnan(after))
+
+
+def _joined(parts: Sequence[Any], weights: Tensor) -> Tensor | None:
+    """Concatenate one leaf of all batches. A scalar, such as `output.loss`, is averaged."""
+    if parts[0] is None:
+        return None
+    if any(part.ndim for part in parts):  # `squeeze` makes a scalar of a batch with one sample
+        return torch.cat([torch.atleast_1d(part) for part in parts])
+    return torch.where(weights > 0, torch.stack([*parts]) * weights, 0).sum() / weights.sum()
+
+
+@cache
+def _warn_of_shapes(name: str) -> None:
+    log.warning(
+        "The metric %s is averaged over batches, because their shapes differ and it does not ignore"
+        " the target %d. %s.",
+        name,
+        IGNORED_TARGET,
+        REMEDY,
+    )

@@ -1,0 +1,246 @@
+"""Tries one batch of the evaluation before a run starts, and derives the `EvaluationPlan`."""
+
+import math
+import warnings
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.overrides import TorchFunctionMode
+
+from decentral.config.user_code import error_with_line
+from decentral.errors import UserError
+from decentral.evaluation.outputs import REMEDY, metric_of_all, prediction_of, small_leaves
+from decentral.evaluation.scoring import MAX_PASS_SIZE, EvaluationPlan, Scoring, fresh
+from decentral.experiment import Experiment
+from decentral.tasks import Data, Task, fetch, length
+from decentral.tasks.collation import Collated
+from decentral.tasks.generators import forked_generators, seed_generators
+from decentral.tasks.task import NoAccuracy, is_stateful, scores_of, top1
+from decentral.training.flat_model import FlatModel
+from decentral.training.module_copies import copy_module
+from decentral.training.snapshot import restoring
+
+# A small model gets batches of up to BATCH samples while no activation exceeds MAX_TENSOR_BYTES,
+# and still larger batches while none exceeds TINY_TENSOR_BYTES.
+BATCH = 512
+MAX_TENSOR_BYTES = 2**25
+TINY_TENSOR_BYTES = 2**22
+COLLATED_BATCH = 16  # the maximum for dicts and collators, whose later samples may be much longer
+
+
+def plan_of(experiment: Experiment, model: FlatModel | None = None) -> EvaluationPlan:
+    """Return the experiment's plan. The first call tries the evaluation.
+
+    Args:
+        experiment: The experiment, which keeps the plan.
+        model: A copy of the task's model on the CPU, if the caller has one.
+
+    Raises:
+        UserError: If the loss or a metric fails on a batch of the evaluation.
+    """
+    if experiment.evaluation is None:
+        task = experiment.task
+        model = model or FlatModel(copy_module(task.model), experiment.dtype)
+        with forked_generators(), restoring(loss=task.loss), warnings.catch_warnings():
+            warnings.simplefilter("ignore")  # such as a class that is missing from this batch
+            experiment.evaluation = _probe(experiment, model)
+    return experiment.evaluation
+
+
+def try_batch(experiment: Experiment, plan: EvaluationPlan, model: FlatModel) -> None:
+    """Compute the loss of the initial model on one batch of the planned size."""
+    data, samples = _spread_samples(experiment, plan.batch_size)
+    if len(samples):
+        Scoring(experiment.task, plan, data, samples, False).of_model(model, model.x, model.b)
+
+
+def _spread_samples(experiment: Experiment, count: int) -> tuple[Data, Tensor]:
+    """Return up to `count` evenly spaced samples to evaluate: a set may be sorted by class."""
+    task = experiment.task
+    # Without a test set, this machine may have only the training data of the first worker.
+    data = task.train if task.test is None else task.test
+    samples = experiment.shards[0] if task.test is None else torch.arange(length(data))
+    return data, samples[:: max(1, len(samples) // count)][:count]
+
+
+def _probe(experiment: Experiment, model: FlatModel) -> EvaluationPlan:
+    """Try the loss and each metric, and choose the batch size."""
+    config, task = experiment.config, experiment.task
+    size = config.record.batch_size or config.task.batch_size
+    # Two samples tell the batch axis from other axes, also in a model that squeezes its output.
+    data, samples = _spread_samples(experiment, size if experiment.is_large else max(2, size))
+    if not len(samples):  # a stream without a test set
+        return EvaluationPlan(size)
+    with _blaming(f"{config.task.name} fails on a batch of its evaluation"):
+        seed_generators(0)
+        trial = _Trial(task, model, model.cast(fetch(data, samples)))
+        with _LargestTensor(model, trial.batch) as largest:
+            trial.attempt(lambda: task.compute(model.module, trial.batch))
+    held_out = () if experiment.validation is None else experiment.validation
+    count = max(len(held_out), 0 if task.test is None else length(task.test))
+    for name in task.all_metrics if count else ():
+        with _blaming(f"the metric {name} of {config.task.name} fails"):
+            trial.try_metric(name, count)
+    plan = trial.plan(size)
+    if not (config.record.batch_size or experiment.is_large):
+        larger = _batch_size(size, largest.nbytes // len(samples), data)
+        try:
+            with _blaming(f"{config.task.name} fails on {larger} samples (record.batch_size)"):
+                try_batch(experiment, replace(plan, batch_size=larger), model)
+            plan = replace(plan, batch_size=larger, limits_memory=False)
+        except UserError as error:
+            if not isinstance(error.__cause__, torch.OutOfMemoryError | MemoryError):
+                raise
+    messages = [
+        f"the metric {name} is averaged over batches of {plan.batch_size} samples"
+        f" (record.batch_size), because {reason}. {REMEDY}"
+        for name, reason in trial.averaged.items()
+        if count > plan.batch_size
+    ]
+    return replace(plan, warnings=tuple(messages))
+
+
+def _batch_size(training: int, sample_bytes: int, data: Data) -> int:
+    """Return a small model's batch size, given the bytes per sample of its largest activation."""
+    sample_bytes = max(1, sample_bytes)
+    fits = max(1, min(BATCH, MAX_TENSOR_BYTES // sample_bytes), TINY_TENSOR_BYTES // sample_bytes)
+    size = max(training, 2 ** int(math.log2(fits)))
+    return min(size, COLLATED_BATCH if isinstance(data, Collated) else MAX_PASS_SIZE)
+
+
+@contextmanager
+def _blaming(subject: str) -> Iterator[None]:
+    """Turn any error of the user's code into a UserError that begins with `subject`."""
+    try:
+        yield
+    except Exception as error:
+        reason = error if isinstance(error, UserError) else error_with_line(error)
+        raise UserError(f"{subject}: {reason}", "task.name") from error
+
+
+class _Trial:
+    """Finds out how each metric can be computed, from one `batch`.
+
+    Attributes:
+        averaged: Maps each metric that can only be averaged over batches to the reason.
+    """
+
+    def __init__(self, task: Task, model: FlatModel, batch: tuple[Tensor, ...]):
+        self._task = task
+        self._module = model.module.eval()
+        self.batch = batch
+        self.averaged: dict[str, str] = {}
+        self._needs_grad = False
+        self._metrics: list[str] = []
+        self._gathered: list[str] = []
+        self._unmergeable: list[str] = []
+        self._kept: tuple[bool, ...] = ()
+        self._output: Any = None
+
+    def plan(self, batch_size: int) -> EvaluationPlan:
+        """Return the plan for the metrics that have been tried."""
+        return EvaluationPlan(
+            batch_size,
+            limits_memory=True,
+            needs_grad=self._needs_grad,
+            metrics=tuple(self._metrics),
+            gathered=tuple(self._gathered),
+            kept=self._kept,
+            unmergeable=tuple(self._unmergeable),
+        )
+
+    def attempt(self, function: Callable[[], Any]) -> Any:
+        """Call `function` without autograd, or with autograd if it fails without."""
+        try:
+            with torch.set_grad_enabled(self._needs_grad):
+                return function()
+        except RuntimeError:
+            self._needs_grad = True
+        with torch.enable_grad():
+            return function()
+
+    def try_metric(self, name: str, samples: int) -> None:
+        """Try the metric `name`, which will be computed on sets of up to `samples` samples."""
+        task, metric = self._task, self._task.all_metrics[name]
+        if name == "accuracy" and metric is top1:
+            try:
+                self.attempt(lambda: task.evaluate(self._module, self.batch, ["loss", name]))
+            except NoAccuracy:
+                return
+        elif name in task.take_model:
+            _scalar(self.attempt(lambda: task.compute(self._module, self.batch, [name])[0]))
+            self.averaged[name] = "it calls the model itself"
+        else:
+            if self._output is None:
+                self._output = self.attempt(lambda: task.forward(self._module, self.batch))
+                self._kept = small_leaves(self._output, len(self.batch[-1]), samples)
+            with torch.no_grad():
+                if is_stateful(metric):
+                    self._unmergeable += [] if self._can_merge(metric) else [name]
+                elif self._can_gather(name):
+                    self._gathered.append(name)
+                else:
+                    self.averaged[name] = "the model's outputs are too large or cannot be joined"
+        self._metrics.append(name)
+
+    def _can_gather(self, name: str) -> bool:
+        """Return whether the metric function `name` works on the gathered part of the output."""
+        target = self.batch[-1]
+        _scalar(self._task.score(name, self._output, target))
+        try:
+            metric_of_all(
+                self._task, name, [prediction_of(self._output, target, self._kept, 1)] * 2
+            )
+        except Exception:  # the user's function needs a leaf that is not kept
+            return False
+        return True
+
+    def _can_merge(self, metric: Any) -> bool:
+        """Return whether merged copies of a metric object give the result of a single one."""
+        single, *copies = (fresh(metric) for _ in range(4))
+        for shift, copied in enumerate(copies):
+            for state in single, copied:
+                state.update(scores_of(self._output), self.batch[-1].roll(shift, 0))
+        expected = _scalar(single.compute())
+        try:
+            for copied in copies[1:]:
+                copies[0].merge_state(copied)
+            return math.isclose(float(copies[0].compute()), expected, rel_tol=1e-5)
+        except Exception:  # the method is missing, or refuses this kind of state
+            return False
+
+
+def _scalar(value: Any) -> float:
+    """Return a metric's `value` as a float. Raise UserError unless it is a single number."""
+    if not isinstance(value, int | float) and getattr(value, "ndim", None) != 0:
+        raise UserError(f"it must return a scalar tensor or a number; got {value!r:.80}")
+    return float(value)
+
+
+class _LargestTensor(TorchFunctionMode):
+    """Measures `nbytes`, the size of the largest input or activation of a pass of `model`."""
+
+    def __init__(self, model: FlatModel, batch: Sequence[Tensor]):
+        super().__init__()
+        self.nbytes = max(part.nbytes for part in batch)
+        # A view of a weight, such as its transpose, does not grow with the batch.
+        tensors = *model.module.parameters(), *model.module.buffers()
+        self._weights = {tensor.data_ptr() for tensor in tensors if tensor.layout is torch.strided}
+
+    def __torch_function__(
+        self,
+        func: Callable[..., Any],
+        types: Sequence[type],
+        args: tuple[Any, ...] = (),
+        kwargs: dict[str, Any] | None = None,
+    ) -> Any:
+        result = func(*args, **(kwargs or {}))
+        for value in result if isinstance(result, tuple) else (result,):
+            with suppress(RuntimeError):  # a sparse or vmapped tensor has no address
+                if isinstance(value, Tensor) and value.data_ptr() not in self._weights:
+                    self.nbytes = max(self.nbytes, value.nbytes)
+        return result

@@ -1,0 +1,234 @@
+"""Computes the loss and metrics of models on a set of samples.
+
+The set is cut into numbered batches, and each batch is seeded by its number. So any worker can run
+any batch, and the result does not depend on how the batches are dealt out.
+"""
+
+import copy
+import logging
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+from torch.func import vmap
+
+from decentral.errors import first_line
+from decentral.evaluation.outputs import Prediction, metric_of_all, prediction_of
+from decentral.tasks import Data, Task, fetch
+from decentral.tasks.generators import seed_generators
+from decentral.tasks.task import is_collated, is_stateful, scores_of
+from decentral.training.flat_model import FlatModel
+
+log = logging.getLogger(__name__)
+
+# Limits of a pass of stacked models: the bytes of its activations, and models x samples. In much
+# larger passes, a ResNet takes three times as long.
+PASS_BYTES = 2**28
+MAX_PASS_SIZE = 2**18
+
+
+@dataclass(frozen=True)
+class EvaluationPlan:
+    """How a task is evaluated. probe.py determines it before the first step.
+
+    Attributes:
+        batch_size: The number of samples in a batch.
+        limits_memory: Whether a larger batch may not fit into memory.
+        needs_grad: Whether the loss or a metric uses autograd.
+        metrics: The names of the metrics that are defined for the model's output.
+        gathered: The metrics that are computed once, on the outputs of all batches.
+        kept: Which leaves of the model's output are gathered.
+        unmergeable: The metric objects that must see all batches in one process.
+        warnings: Messages about metrics that can only be averaged over batches.
+    """
+
+    batch_size: int
+    limits_memory: bool = False
+    needs_grad: bool = False
+    metrics: tuple[str, ...] = ()
+    gathered: tuple[str, ...] = ()
+    kept: tuple[bool, ...] = ()
+    unmergeable: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
+
+
+class Scores(NamedTuple):
+    """The results of m models on some batches, on the CPU.
+
+    Attributes:
+        names: `loss` and the names of all metrics.
+        averaged: The names that are averaged over batches.
+        values: Their values and their weights, float64 [batches, 2, averaged, m].
+        predictions: The outputs for the gathered metrics. This requires m = 1.
+        states: The updated metric objects, by name. This requires m = 1.
+    """
+
+    names: Sequence[str]
+    averaged: Sequence[str]
+    values: Tensor
+    predictions: list[Prediction]
+    states: dict[str, Any]
+
+
+class Scoring:
+    """The evaluation of models on one set of samples.
+
+    Args:
+        task: Provides the loss and the metrics.
+        plan: How to evaluate the task.
+        data: The data set that `samples` index.
+        samples: Indices shared by all models, [s], or separate indices per model, [m, s].
+        with_metrics: If False, only the loss is computed.
+    """
+
+    def __init__(
+        self,
+        task: Task,
+        plan: EvaluationPlan,
+        data: Data,
+        samples: Tensor,
+        with_metrics: bool = True,
+    ):
+        self._task = task
+        self._plan = plan
+        self._data = data
+        self._samples = samples
+        self.batches = range(-(-samples.shape[-1] // plan.batch_size))
+        metrics = plan.metrics if with_metrics else ()
+        self.names = ["loss", *metrics]
+        self._objects = [name for name in metrics if is_stateful(task.all_metrics[name])]
+        self._gathered = plan.gathered if with_metrics and len(self.batches) > 1 else ()
+        self._averaged = [n for n in self.names if n not in (*self._objects, *self._gathered)]
+
+    def of_models(self, model: FlatModel, x: Tensor, buffers: Tensor) -> Tensor:
+        """Return the results of the models `x` [m, D] and `buffers` [m, B], float64 [names, m]."""
+        if self._averaged == self.names and not is_collated(self._data):
+            return total(self._task, [self._run(model, x, buffers, self._samples, self.batches)])
+        models = zip(x.split(1), buffers.split(1), self._samples.expand(len(x), -1), strict=True)
+        scores = (self._run(model, *each, self.batches) for each in models)
+        return torch.cat([total(self._task, [each]) for each in scores], dim=1)
+
+    def of_model(self, model: FlatModel, x: Tensor, buffers: Tensor) -> dict[str, float]:
+        """Return the results of the model `x` [D] and `buffers` [B], by name."""
+        return named_total(self._task, [self.run(model, x, buffers, self.batches)])
+
+    def run(self, model: FlatModel, x: Tensor, buffers: Tensor, batches: range) -> Scores:
+        """Run the model `x` [D] and `buffers` [B] on some `batches`. See `total`."""
+        return self._run(model, x.unsqueeze(0), buffers.unsqueeze(0), self._samples, batches)
+
+    def _run(
+        self, model: FlatModel, x: Tensor, buffers: Tensor, samples: Tensor, batches: range
+    ) -> Scores:
+        """Run the models `x` [m, D] and `buffers` [m, B] on some `batches` of `samples`."""
+        states = {name: fresh(self._task.all_metrics[name], model.device) for name in self._objects}
+        predictions: list[Prediction] = []
+
+        def collect(output: Any, target: Tensor, weight: Tensor) -> None:
+            with torch.no_grad():
+                for state in states.values():
+                    state.update(scores_of(output), target)
+            if self._gathered:
+                predictions.append(prediction_of(output, target, self._plan.kept, float(weight)))
+
+        evaluate = partial(
+            self._task.evaluate,
+            names=self._averaged,
+            on_output=None if self._averaged == self.names else collect,
+        )
+        size, is_shared = self._plan.batch_size, samples.dim() == 1
+        capacity = min(MAX_PASS_SIZE, PASS_BYTES // (model.sample_bytes or PASS_BYTES))
+        values = x.new_empty(len(batches), 2, len(self._averaged), len(x), dtype=torch.float64)
+        model.module.eval()
+        try:
+            for place, number in enumerate(batches):
+                indices = samples[..., number * size : (number + 1) * size]
+                at_once = max(1, capacity // indices.shape[-1])
+                batch = ()
+                for first in range(0, len(x), at_once):
+                    rows = slice(first, first + at_once)
+                    if not (batch and is_shared):
+                        seed_generators(number, model.device)  # a collator may mask at random
+                        batch = model.cast(fetch(self._data, indices[... if is_shared else rows]))
+                    seed_generators(number, model.device)  # a loss may draw random numbers
+                    models = x[rows], buffers[rows]
+                    values[place, ..., rows] = self._pass(
+                        model, evaluate, *models, batch, is_shared
+                    )
+        finally:
+            model.module.train()
+        states = {name: _moved(state, "cpu") for name, state in states.items()}
+        return Scores(self.names, self._averaged, values.cpu(), predictions, states)
+
+    def _pass(
+        self,
+        model: FlatModel,
+        evaluate: Callable[..., Tensor],
+        x: Tensor,
+        buffers: Tensor,
+        batch: tuple[Tensor, ...],
+        is_shared: bool,
+    ) -> Tensor:
+        """Return `evaluate(module, batch)` for m models, [2, names, m].
+
+        If `is_shared`, all models use the same batch. Otherwise `batch` stacks one batch per model.
+        """
+        needs_grad = self._plan.needs_grad
+
+        def evaluate_one(x: Tensor, buffers: Tensor, batch: tuple[Tensor, ...]) -> Tensor:
+            parameters = model.parameters.views(x)
+            if needs_grad:
+                parameters = {name: p.detach().requires_grad_() for name, p in parameters.items()}
+            # A copy, so that a pass that writes to a buffer affects no other batch.
+            views = model.buffers.views(buffers.clone())
+            return model(parameters, views, partial(evaluate, batch=batch)).detach()
+
+        with torch.set_grad_enabled(needs_grad):
+            if model.takes_vmap and model.evaluates_stacked and len(x) > 1 and not needs_grad:
+                try:
+                    in_dims = 0, 0, None if is_shared else 0
+                    stacked = vmap(evaluate_one, in_dims, out_dims=2, randomness="different")
+                    return stacked(x, buffers, batch)
+                except (RuntimeError, NotImplementedError) as error:
+                    message = "vmap cannot take a metric, so models are tested in turn: %s"
+                    log.warning(message, first_line(error))
+                    model.evaluates_stacked = False
+            batches = [batch if is_shared else tuple(t[i] for t in batch) for i in range(len(x))]
+            return torch.stack([*map(evaluate_one, x, buffers, batches)], dim=2)
+
+
+@torch.no_grad()
+def total(task: Task, parts: Sequence[Scores]) -> Tensor:
+    """Combine the scores of all batches of a set, given in order, to float64 [names, m]."""
+    first = parts[0]
+    values, weights = torch.cat([part.values for part in parts]).unbind(1)
+    means = torch.where(weights > 0, values * weights, 0).sum(0) / weights.sum(0)
+    results = dict(zip(first.averaged, means, strict=True))
+    for name, state in first.states.items():
+        for part in parts[1:]:
+            state.merge_state(part.states[name])
+        results[name] = means.new_tensor([float(state.compute())])
+    predictions = [each for part in parts for each in part.predictions]
+    for name in first.names:
+        if name not in results:
+            seed_generators(0)
+            results[name] = means.new_tensor([metric_of_all(task, name, predictions)])
+    return torch.stack([results[name] for name in first.names])
+
+
+def named_total(task: Task, parts: Sequence[Scores]) -> dict[str, float]:
+    """Return the `total` of a single model by name."""
+    return dict(zip(parts[0].names, total(task, parts)[:, 0].tolist(), strict=True))
+
+
+def fresh(metric: Any, device: str = "cpu") -> Any:
+    """Return a copy of a metric object on `device`, without any accumulated state."""
+    copied = _moved(copy.deepcopy(metric), device)
+    copied.reset()
+    return copied
+
+
+def _moved(metric: Any, device: str) -> Any:
+    return metric.to(device) if isinstance(metric, torch.nn.Module) else metric

@@ -1,0 +1,35 @@
+"""Finds out whether workers have the same tensor, without sending it."""
+
+import torch
+from torch import Tensor
+
+from decentral.network.comm import Comm
+
+BLOCK_SIZE = 2**16  # the checksum depends on it, so it is the same on all devices
+_INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}  # by item size
+
+
+def checksum(v: Tensor) -> Tensor:
+    """Return a checksum of the bits of `v`, [..., D], as int64 [...]."""
+    size = max(1, min(v.shape[-1], BLOCK_SIZE))
+    # Each position has its own factor. In a plain sum, differences of rounding often cancel.
+    factors = torch.arange(1, 2 * size, 2, device=v.device) ** 3
+    total = torch.zeros(v.shape[:-1], dtype=torch.int64, device=v.device)
+    for block in v.view(_INTEGERS[v.itemsize]).split(size, dim=-1):
+        total.mul_(31).add_((block * factors[: block.shape[-1]]).sum(dim=-1))
+    return total
+
+
+def checksum_bits(v: Tensor) -> Tensor:
+    """Return the bits of the checksum of `v`, [..., D], as float32 [..., 64]."""
+    return ((checksum(v).unsqueeze(-1) >> torch.arange(64, device=v.device)) & 1).float()
+
+
+def is_unanimous(mean: Tensor, n: int) -> bool:
+    """Return whether up to `n` workers have the same bits, given the `mean` of these bits."""
+    return bool(((mean - mean.round()).abs() < 0.5 / n).all())
+
+
+def is_equal(v: Tensor, comm: Comm, step: int) -> bool:
+    """Return whether `v`, [..., D], is the same on all workers. The traffic is not counted."""
+    return is_unanimous(comm.mean(checksum_bits(v), step, counted=False), comm.n)

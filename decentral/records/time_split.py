@@ -1,0 +1,48 @@
+"""Divides the wall-clock time of a run into parts that add up to the whole."""
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Literal, get_args
+
+Part = Literal["start", "computing", "waiting", "evaluation", "checkpoints", "recovery", "end"]
+
+
+class TimeSplit:
+    """A stopwatch that always runs for exactly one part, beginning with "start".
+
+    Args:
+        now: Returns the time in seconds.
+    """
+
+    def __init__(self, now: Callable[[], float]):
+        self.now = now
+        self._seconds: dict[str, float] = dict.fromkeys(get_args(Part), 0.0)
+        self._part: Part = "start"
+        self._since = now()
+
+    def switch(self, part: Part) -> None:
+        """Count the time from now on for `part`."""
+        now = self.now()
+        self._seconds[self._part] += now - self._since
+        self._part, self._since = part, now
+
+    @contextmanager
+    def counting(self, part: Part) -> Iterator[None]:
+        """Count the time within the context for `part`."""
+        before = self._part
+        self.switch(part)
+        try:
+            yield
+        finally:
+            self.switch(before)
+
+    def reassign(self, seconds: float, part: Part) -> None:
+        """Move up to `seconds` from the current part to `part`."""
+        seconds = min(seconds, self.seconds()[self._part])
+        self._seconds[self._part] -= seconds
+        self._seconds[part] += seconds
+
+    def seconds(self) -> dict[str, float]:
+        """Return the seconds of each part so far."""
+        self.switch(self._part)
+        return dict(self._seconds)

@@ -1,0 +1,153 @@
+"""Drives a run to its end: records, callbacks, checkpoints and the final model.
+
+Whatever is due to be saved at a step is saved before that step's evaluation, which may fail.
+"""
+
+from collections.abc import Sequence
+
+from torch import nn
+
+from decentral.callbacks import Callback, call_callbacks
+from decentral.errors import RunError, WorkerError
+from decentral.records.progress import Watcher
+from decentral.records.run_directory import Record
+from decentral.runs.coordinator import Coordinator
+from decentral.runs.engine import Engine
+from decentral.runs.output import Output
+
+
+class TrainingLoop:
+    """The steps of one run, from the coordinator's current step."""
+
+    def __init__(
+        self,
+        coordinator: Coordinator,
+        engine: Engine,
+        output: Output,
+        watcher: Watcher,
+        callbacks: Sequence[Callback],
+    ):
+        self._coordinator = coordinator
+        self._engine = engine
+        self._output = output
+        self._watcher = watcher
+        self._callbacks = callbacks
+        self._config = coordinator.config
+        self._times = coordinator.times
+        self._saved_at = coordinator.step  # of the newest checkpoint
+        self._has_evaluated = coordinator.step == 0 and coordinator.evaluates
+        self._model: nn.Module | None = None
+
+    def run(self) -> tuple[str, nn.Module]:
+        """Train, and return the status, "done" or "stopped", and the averaged model."""
+        self._times.switch("waiting")  # the coordinator reassigns the time that workers compute
+        try:
+            status = self._take_steps()
+        except Exception as error:
+            if not isinstance(error, WorkerError):
+                self._complete_checkpoint()
+            raise
+        self._times.switch("end")
+        self._complete_checkpoint()
+        if status == "stopped":
+            step = self._coordinator.step
+            self._watcher.say(f"stopped at step {step}; {self._output.describe_checkpoint()}")
+        return status, self._final_model()
+
+    def _take_steps(self) -> str:
+        coordinator = self._coordinator
+        callback_stops = False
+        if self._callbacks:
+            coordinator.pause_at_records()
+        for record in coordinator.run(self._before_evaluation):
+            if record is not None:
+                callback_stops = self._add(record)
+            self._watcher.advance(coordinator.step, record)
+            self._complete_checkpoint(wait=False)
+            if self._has_diverged:
+                raise RunError(f"{coordinator.not_finite}; stopped after {coordinator.step} steps")
+            wants_stop = callback_stops or self._watcher.wants_stop()
+            stops = coordinator.may_stop and wants_stop and not self._is_done
+            if stops or self._is_checkpoint_due:
+                self._save_checkpoint()
+            if stops:
+                return "stopped"
+        return "done"
+
+    def _add(self, record: Record) -> bool:
+        """Pass `record` to the callbacks, and write it. Return whether they stop the run."""
+        coordinator, stops = self._coordinator, False
+        has_failed = self._is_done and coordinator.evaluation_error is not None
+        # Without a directory, an exception would lose the model.
+        if has_failed and self._output.writer.directory is not None:
+            raise self._evaluation_error()
+        if self._callbacks:
+            model = self._final_model if has_failed else coordinator.average_model
+            with coordinator.evaluation():
+                stops = call_callbacks(self._callbacks, record, model)
+        if stops and not coordinator.evaluates:
+            self._save_checkpoint()
+            self._complete_checkpoint()
+            coordinator.evaluate(record)
+        self._output.add(record, coordinator.worker_metrics)
+        coordinator.worker_metrics = coordinator.unwritten = None
+        return stops
+
+    def _evaluation_error(self) -> RunError:
+        """Save a checkpoint after the last evaluation has failed, and return the error to raise."""
+        message = "the model is in model.pt"
+        if self._engine.members:
+            self._save_checkpoint()
+            self._complete_checkpoint()
+        if self._saved_at == self._coordinator.step and self._output.checkpoint_error is None:
+            message += ", and --resume repeats the evaluation"
+        return RunError(
+            f"the training is complete, but its evaluation has failed; {message}. The error was:"
+            f" {self._coordinator.evaluation_error}"
+        )
+
+    def _before_evaluation(self) -> None:
+        """Save the checkpoint and the final model, if they are due at this step."""
+        if self._has_diverged:
+            return
+        if self._is_checkpoint_due:
+            self._save_checkpoint()
+        # An evaluation that has not yet succeeded may kill the processes that write the files.
+        self._complete_checkpoint(wait=self._is_done or not self._has_evaluated)
+        self._has_evaluated |= self._coordinator.evaluates
+        if self._is_done:
+            self._final_model()
+
+    def _final_model(self) -> nn.Module:
+        """Return the averaged model. The first call fetches and saves it."""
+        if self._model is None:
+            with self._times.counting("end"):
+                self._model = self._coordinator.average_model()
+                self._output.save(self._model.state_dict(), self._coordinator.timeline)
+        return self._model
+
+    def _save_checkpoint(self) -> None:
+        if self._saved_at != self._coordinator.step:
+            with self._times.counting("checkpoints"):
+                self._output.save_checkpoint(self._coordinator, self._engine)
+            self._saved_at = self._coordinator.step
+
+    def _complete_checkpoint(self, wait: bool = True) -> None:
+        with self._times.counting("checkpoints"):
+            self._output.complete_checkpoint(self._engine, wait)
+
+    @property
+    def _is_done(self) -> bool:
+        return self._coordinator.step == self._config.steps
+
+    @property
+    def _has_diverged(self) -> bool:
+        return self._coordinator.not_finite is not None and self._config.on_not_finite == "stop"
+
+    @property
+    def _is_checkpoint_due(self) -> bool:
+        """Whether to save at this step. A run that has any checkpoints also saves its last step."""
+        every = self._config.checkpoint.every
+        if self._is_done:
+            return every is not None or self._output.resumes
+        return every is not None and self._coordinator.step % every == 0
