@@ -13,7 +13,6 @@ import torch
 from decentral.algorithms import PRESETS
 from decentral.algorithms.outer_advice import against_defaults, discarded_steps
 from decentral.callbacks import Callback, check_callbacks
-from decentral.config.keys import changed_keys
 from decentral.config.reading import Source, check_cluster, load
 from decentral.config.schema import Config
 from decentral.errors import UserError
@@ -21,18 +20,19 @@ from decentral.evaluation.probe import plan_of
 from decentral.experiment import Experiment, build
 from decentral.imports import without_garbage_collection
 from decentral.network.wall_clock import REAL_TIME
-from decentral.records import data_files, run_directory
+from decentral.records import run_directory
 from decentral.records.notebook import default_watcher, result_of
 from decentral.records.progress import Watcher, summary_rows, summary_title
+from decentral.records.signals import Interruptible
 from decentral.records.summary import summary_of
 from decentral.records.time_split import TimeSplit
-from decentral.released import data, programs
+from decentral.released import programs
 from decentral.runs import task_file
-from decentral.runs.checkpoints import Checkpoint, Checkpoints
 from decentral.runs.coordinator import Coordinator
 from decentral.runs.engine import Engine
 from decentral.runs.output import Output, WrittenOutput
 from decentral.runs.preflight import try_task
+from decentral.runs.resuming import Resumed, resumed_or_cleared, resumed_run
 from decentral.simulator.engine import Simulator
 from decentral.tasks.generators import forked_generators
 from decentral.training_loop import TrainingLoop
@@ -42,22 +42,6 @@ if TYPE_CHECKING:
     import pandas
 
 MAX_WARNINGS = 100  # in summary.json
-
-# The config keys that may change when a run is resumed.
-MAY_CHANGE = (
-    "workers",
-    "min_workers",
-    "on_worker_failure",
-    "on_not_finite",
-    "steps",
-    "record",
-    "checkpoint",
-    "network",
-    "sim",
-    "ray",
-    "loggers",
-    "name",
-)
 
 
 @dataclass(frozen=True, repr=False)
@@ -82,6 +66,7 @@ class Result:
 
     def __repr__(self) -> str:
         rows = [f"  {name}: {value}" for name, value in summary_rows(self.summary)]
+        rows += [f"  warning: {warning}" for warning in self.summary.get("warnings", ())]
         return "\n".join([f"{summary_title(self.summary)}, {self.summary['status']}", *rows])
 
     def _repr_html_(self) -> str:
@@ -93,6 +78,7 @@ def run(
     config: Source,
     *,
     out: str | Path | None = None,
+    auto_resume: bool = False,
     callbacks: Sequence[Callback] = (),
     watcher: Watcher | None = None,
     **overrides: Any,
@@ -102,10 +88,12 @@ def run(
     Args:
         config: A `Config`, a mapping, or the path of a YAML file.
         out: The run directory to create. If None, nothing is written.
+        auto_resume: Whether to continue the run in `out` if it has a checkpoint, so that a
+            scheduler can restart the same script.
         callbacks: Functions that are called with a `Progress` at each record. They may return
             additional metrics to record, and may stop the run.
-        watcher: Displays the progress. By default, a notebook shows a progress bar and the loss,
-            and a script shows nothing.
+        watcher: Displays the progress. By default, a notebook or a terminal shows a progress bar.
+            Messages and warnings go to stderr.
         **overrides: Config keys to override, such as `task=moons` or `**{"algorithm.period": 4}`.
 
     Returns:
@@ -115,9 +103,16 @@ def run(
         UserError: If the input is invalid. It is raised before anything starts.
         WorkerError: If a worker fails.
         RunError: If the run cannot continue for another reason.
+        KeyboardInterrupt: After Ctrl-C has stopped the run, with a checkpoint in `out`.
+        SystemExit: Likewise after SIGTERM or SIGHUP.
     """
     checked = load(config, overrides)
-    return execute(checked, Path(out) if out else None, watcher or default_watcher(), callbacks)
+    if out:
+        start = partial(execute, checked, Path(out), auto_resume=auto_resume)
+        return _in_script(start, watcher, callbacks)
+    if auto_resume:
+        raise UserError("requires the run's directory; pass out=DIR", "auto_resume")
+    return execute(checked, None, watcher or default_watcher(), callbacks)
 
 
 def resume(
@@ -135,7 +130,7 @@ def resume(
         directory: The run directory.
         callbacks: As in `run`.
         watcher: As in `run`.
-        **overrides: Config keys to override. Only the keys in MAY_CHANGE may change, here or in the
+        **overrides: Config keys to override. Only keys such as `steps` may change, here or in the
             run's config.yaml. Also pass the new path of a data file that has moved, as in
             `**{"task.file": path}`, and any object that cannot be imported, as in `**{"task.name":
             moons}`.
@@ -148,81 +143,56 @@ def resume(
         WorkerError: If a worker fails.
         RunError: If the run cannot continue for another reason.
     """
-    directory = Path(directory)
+    return _in_script(partial(continue_run, Path(directory), overrides), watcher, callbacks)
+
+
+def _in_script(
+    start: Callable[[Watcher, Sequence[Callback]], Result],
+    watcher: Watcher | None,
+    callbacks: Sequence[Callback],
+) -> Result:
+    """Call `start`. A signal stops the run with a checkpoint, and then reaches the caller."""
+    check_callbacks(callbacks)
+    with Interruptible(watcher or default_watcher(), in_script=True) as guarded:
+        return start(guarded, callbacks and [*callbacks, guarded.last_callback()])
+
+
+def continue_run(
+    directory: Path,
+    overrides: Mapping[str, Any],
+    watcher: Watcher,
+    callbacks: Sequence[Callback] = (),
+) -> Result:
+    """Resume the run in `directory` with its stored config and `overrides`."""
     if not os.path.isfile(directory / "config.yaml"):
         raise UserError(f"{directory} is not a run directory: it has no config.yaml", "--resume")
-    files = run_directory.check_format(directory)
+    run_directory.check_format(directory)
     with run_directory.locked(directory):
         config = load(directory / "config.yaml", overrides)
         refuse(engine_errors(config))
         if config.engine == "ray":
             check_cluster(config.ray.address, overrides)
-        newest = Checkpoints.of(config.checkpoint, directory).newest()
-        before = newest.config
-        changes = data.kept_rounds(before) if before else data.kept_split(config.task.partition)
-        changes = {**changes, **data.kept_reading(config.task, newest.version)}
-        if changes:
-            config = load(config, changes)
-        same_files = data_files.check_unchanged(files, config)
-        _check_unchanged(load(before or directory / "config.yaml", changes), config, same_files)
-        if config.steps < newest.step:
-            message = f"a resumed run needs at least the {newest.step} steps that it has taken"
-            raise UserError(f"{message}; got {config.steps}", "steps")
-        return _execute(config, directory, watcher or default_watcher(), callbacks, newest)
-
-
-def _check_unchanged(before: Config, now: Config, same_files: Mapping[str, str]) -> None:
-    """Raise UserError if the configs differ in a key that a resumed run must keep.
-
-    `same_files` maps each data file's path to the original path with the same content, so that a
-    moved file does not count as a change.
-    """
-    old, new = (
-        data_files.replace(
-            config.model_dump(mode="json", exclude={*MAY_CHANGE}),
-            lambda path: same_files.get(path, path),
-        )
-        # Each process has saved its own shard of the model.
-        | {"ray.processes_per_worker": config.ray.processes_per_worker}
-        for config in (before, now)
-    )
-    for key, (kept, given) in changed_keys(old, new).items():
-        raise UserError(
-            f"a resumed run keeps its {key}, which is {kept!r:.80}; got {given!r:.80}. Only these"
-            f" may change: {', '.join(MAY_CHANGE)}, and the path of a file whose content is the"
-            " same",
-            key,
-        )
+        resumed = resumed_run(directory, config)
+        return _execute(resumed.config, directory, watcher, callbacks, resumed)
 
 
 def execute(
-    config: Config, out: Path | None, watcher: Watcher, callbacks: Sequence[Callback] = ()
-) -> Result:
-    """Run a validated config, and write to the run directory `out` unless it is None."""
-    with nullcontext() if out is None else run_directory.locked(out):
-        return _execute(config, out, watcher, callbacks, None)
-
-
-def _execute(
     config: Config,
     out: Path | None,
     watcher: Watcher,
-    callbacks: Sequence[Callback],
-    checkpoint: Checkpoint | None,
+    callbacks: Sequence[Callback] = (),
+    auto_resume: bool = False,
 ) -> Result:
-    """Validate the run, start its engine, train, and write the results to `out`, if given.
+    """Run a validated config, and write to the run directory `out` unless it is None."""
+    with nullcontext() if out is None else run_directory.locked(out):
+        resumed = resumed_or_cleared(out, config) if out and auto_resume else None
+        config = config if resumed is None else resumed.config
+        return _execute(config, out, watcher, callbacks, resumed, auto_resume)
 
-    `checkpoint` is the newest checkpoint of `out` if the run is resumed.
-    """
-    times, resumes = TimeSplit(REAL_TIME.now), checkpoint is not None
-    check_callbacks(callbacks)
-    experiment = build(config)
-    if checkpoint is not None and out is not None:
-        task_file.check_unchanged(out, experiment)
-        if kept := data.kept_extras(experiment, checkpoint.version):
-            config = experiment.config = load(config, kept)
-    warnings: list[str] = []
-    notify = _recording_warnings(watcher.say, warnings)
+
+def _announce(experiment: Experiment, notify: Callable[[str], None]) -> None:
+    """Tell the user what to know about the task and the settings before training."""
+    config = experiment.config
     if experiment.task.description is not None:
         notify(experiment.task.description)
     for warning in experiment.task.warnings:
@@ -233,27 +203,53 @@ def _execute(
             f"warning: {config.algorithm.name} turns from fast learning to a slow average over"
             f" algorithm.steps={steps}, but the run has {config.steps}; set them to the same number"
         )
+    if warning := discarded_steps(experiment.algorithm):
+        notify(f"warning: {warning}")
+    if experiment.algorithm.bits is not None or experiment.algorithm.overlap:
+        notify("with bits or overlap, the consensus distance is an estimate")
+    if experiment.topology is not None and not experiment.algorithm.needs_topology:
+        notify(
+            f"{config.algorithm.name} does not use the topology; {experiment.topology.name} is only"
+            " for the simulated clock"
+        )
+    if config.participation < 1 and config.engine == "ray":
+        notify(
+            "idle workers take part in each all-reduce, with the weight 0; bytes_sent and"
+            " sim_time_s count only the drawn workers and a server"
+        )
+
+
+def _execute(
+    config: Config,
+    out: Path | None,
+    watcher: Watcher,
+    callbacks: Sequence[Callback],
+    resumed: Resumed | None,
+    auto_resume: bool = False,
+) -> Result:
+    """Validate the run, start its engine, train, and write the results to `out`, if given."""
+    times, resumes = TimeSplit(REAL_TIME.now), resumed is not None
+    check_callbacks(callbacks)
+    experiment = build(config)
+    warnings: list[str] = []
+    notify = _recording_warnings(watcher.say, warnings)
+    if resumed is not None:
+        resumed.adopt(experiment, notify)
+        config = experiment.config
+    _announce(experiment, notify)
     advice = against_defaults(config.algorithm.model_dump(), config.steps, config.workers)
     if advice and resumes:  # a resumed run cannot change these keys, so warn only in the summary
         warnings.append(f"{advice.reason}; set {advice.keys}")
     elif advice:
         notify(f"warning: {advice.reason}; set {advice.keys}")
-    if warning := discarded_steps(experiment.algorithm):
-        notify(f"warning: {warning}")
-    if experiment.algorithm.bits is not None or experiment.algorithm.overlap:
-        watcher.say("with bits or overlap, the consensus distance is an estimate")
-    if experiment.topology is not None and not experiment.algorithm.needs_topology:
-        watcher.say(
-            f"{config.algorithm.name} does not use the topology; {experiment.topology.name} is only"
-            " for the simulated clock"
-        )
-    if config.participation < 1 and config.engine == "ray":
-        watcher.say(
-            "idle workers take part in each all-reduce, with the weight 0; bytes_sent and"
-            " sim_time_s count only the drawn workers and a server"
-        )
-    output = Output(config, notify) if out is None else WrittenOutput(config, notify, out, resumes)
-    with forked_generators(config.sim.device), closing(_engine(experiment, watcher)) as engine:
+    if (resumes or config.engine == "ray") and (gaps := task_file.unchecked(experiment)):
+        notify(f"cannot verify that every process has the same data: {gaps}")
+    if out is None:
+        output = Output(config, notify)
+    else:
+        output = WrittenOutput(config, notify, out, resumes, auto_resume)
+    output.writer.warnings = warnings
+    with forked_generators(config.sim.device), closing(_engine(experiment, notify)) as engine:
         for warning in plan_of(experiment).warnings:
             notify(f"warning: {warning}")
         coordinator = Coordinator(experiment, engine, notify, programs.evaluate_of(watcher), times)
@@ -265,14 +261,13 @@ def _execute(
                 output.add_initial(coordinator)
             status, model = TrainingLoop(coordinator, engine, output, watcher, callbacks).run()
         except BaseException as error:
-            summary = _summary(experiment, coordinator, output, "failed", warnings)
+            summary = _summary(experiment, coordinator, output, "failed")
             output.writer.finish(summary | {"error": str(error)})
             raise
         finally:
             watcher.end()
             output.writer.close_loggers(status)
-    summary = _summary(experiment, coordinator, output, status, warnings)
-    output.writer.finish(summary)
+    summary = output.writer.finish(_summary(experiment, coordinator, output, status))
     import pandas  # slow to import
 
     frames = [pandas.DataFrame(row) for row in output.worker_rows]  # one row per worker in each
@@ -301,7 +296,7 @@ def _recording_warnings(
     return record
 
 
-def _engine(experiment: Experiment, watcher: Watcher) -> Engine:
+def _engine(experiment: Experiment, notify: Callable[[str], None]) -> Engine:
     """Try the task, and create the engine that the config selects."""
     if experiment.config.engine == "sim":
         try_task(experiment)
@@ -309,7 +304,7 @@ def _engine(experiment: Experiment, watcher: Watcher) -> Engine:
     with without_garbage_collection():
         from decentral.cluster.engine import RayEngine  # importing ray is slow
 
-    return RayEngine(experiment, watcher.say, check=partial(try_task, experiment))
+    return RayEngine(experiment, notify, check=partial(try_task, experiment))
 
 
 def _summary(
@@ -317,7 +312,6 @@ def _summary(
     coordinator: Coordinator,
     output: Output,
     status: str,
-    warnings: Sequence[str],
 ) -> dict[str, Any]:
     """Build the content of summary.json."""
     topology = experiment.topology
@@ -332,8 +326,6 @@ def _summary(
     )
     if experiment.task.description is not None:
         summary["data"] = experiment.task.description
-    if warnings:
-        summary["warnings"] = [*warnings]
     if coordinator.not_finite is not None:
         summary["not_finite"] = coordinator.not_finite
     if coordinator.evaluation_error is not None:

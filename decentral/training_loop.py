@@ -149,5 +149,5 @@ class TrainingLoop:
         """Whether to save at this step. A run that has any checkpoints also saves its last step."""
         every = self._config.checkpoint.every
         if self._is_done:
-            return every is not None or self._output.resumes
+            return self._output.is_resumable
         return every is not None and self._coordinator.step % every == 0

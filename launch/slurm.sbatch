@@ -90,7 +90,10 @@ while sum(node["Alive"] for node in ray.nodes()) < int(sys.argv[2]):
 PYTHON
     { echo "Ray did not start on all nodes within 300 s" >&2 && exit 1; }
 
-[[ " $* " == *" --resume "* ]] || set -- "$@" --out "$RUNS/decentral-$SLURM_JOB_ID"
+if [[ " $* " != *" --resume "* ]]; then
+    set -- "$@" --out "$RUNS/decentral-$SLURM_JOB_ID"
+    [[ $1 == *:* ]] || set -- "$@" --auto-resume # a requeued job keeps its number
+fi
 if [[ $1 == *:* ]]; then # a training loop of one's own
     decentral launch "$@" --address="$address" &
 else

@@ -14,6 +14,7 @@ from decentral.config.objects import name_of
 from decentral.released.data import dirichlet
 from tests.helpers.command_line import call
 from tests.helpers.processes import run_on_ranks
+from tests.helpers.runs import contents
 
 QUICK = {
     "engine": "sim",
@@ -48,6 +49,18 @@ assert load(QUICK).workers == 4
 import pickle
 pickle.loads(b"cdecentral.wrapper.checks\\n_Hook\\n)R.")()
 assert pickle.loads(b"cdecentral.wrapper.site_weights\\nFirstBatch\\n)R.").take() is None
+""",
+    "a codec that shapes its result as `like`": """
+import dataclasses, torch
+from decentral.algorithms import gossip_sgd
+
+class Half:
+    def encode(self, x, key): return x.half().view(torch.uint8)
+    def decode(self, message, like): return message.view(torch.half).to(like).view_as(like)
+    def size(self, like): return 2 * like.shape[-1]
+
+run = decentral.run(QUICK, algorithm=dataclasses.replace(gossip_sgd(), wire=Half()))
+assert (run.metrics.loss / decentral.run(QUICK).metrics.loss - 1).abs().max() < 0.01
 """,
     "a step rule of no class": """
 from decentral.algorithms import Algorithm, Averaging
@@ -190,3 +203,23 @@ def test_a_method_given_as_an_object_keeps_the_name_that_its_runs_have_stored():
     )
     choco = PRESETS["choco_sgd"]({"name": "sign"}, 0.5)
     assert "rule=<Choco compressor=<Sign> consensus_step=0.5> " in name_of(choco)
+
+
+@pytest.mark.slow
+def test_a_sweep_keeps_runs_for_which_an_earlier_release_derived_other_values(
+    tmp_path, monkeypatch, caplog
+):
+    sweep = QUICK | {"compare": {"grid": {"gradient.accumulate": [1, 2]}, "processes": 1}}
+    with monkeypatch.context() as earlier:
+        earlier.setattr("decentral.tools.compare.spec.with_step_time", lambda _, keys, __: keys)
+        decentral.compare(sweep, out=tmp_path)
+    before = contents(tmp_path / "points")
+    for seeds in (1, 2):
+        assert (
+            len(decentral.compare(sweep, out=tmp_path, **{"compare.seeds": seeds}).table)
+            == 2 * seeds
+        )
+        assert before.items() <= contents(tmp_path / "points").items()
+    assert "network.compute_ms is 1.0 there and 2.0 now" in caplog.text
+    with pytest.raises(decentral.UserError, match="not part of this sweep"):
+        decentral.compare(sweep, out=tmp_path, **{"network.compute_ms": 3})

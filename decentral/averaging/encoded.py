@@ -86,7 +86,7 @@ class Whole:
         return self._codec.encode(values, self._key)
 
     def decode(self, message: Tensor) -> Tensor:
-        return self._codec.decode(message, self._piece)
+        return self._codec.decode(message, self._piece.expand(*message.shape[:-1], -1))
 
     def decode_mean(self, messages: Tensor) -> Tensor:
         return ordered_mean(self.decode(messages))

@@ -141,6 +141,30 @@ class Clock:
         self._free = 0.0
         self._exchange_from = self._idle_from = None
 
+    def link_state(self) -> list[Any]:
+        """Return what the next exchanges depend on besides `now`, in a form that JSON can store."""
+        times = self._free, self._idle_from, self._exchange_from
+        return [
+            [None if each is None else np.asarray(each).tolist() for each in times],
+            [[step, each.tolist()] for step, each in self._computed],
+            [[step, each.tolist()] for step, each in self._first_began.items()],
+            [[resource, float(until)] for resource, until in self._busy.items()],
+        ]
+
+    def restore_links(self, state: list[Any]) -> None:
+        """Load a `link_state`. Raise ValueError or TypeError if it is malformed."""
+
+        def array(times: Any) -> np.ndarray:
+            return np.full_like(self.now, times)
+
+        (free, idle_from, exchange_from), computed, first_began, busy = state
+        self._free = array(free)
+        self._idle_from = None if idle_from is None else array(idle_from)
+        self._exchange_from = None if exchange_from is None else array(exchange_from)
+        self._computed.extend((int(step), array(times)) for step, times in computed)
+        self._first_began = {int(step): array(times) for step, times in first_began}
+        self._busy = {tuple(resource): float(until) for resource, until in busy}
+
     def regroup(self, members: Sequence[int], topology: Topology | None) -> None:
         """Change the active workers to `members`, connected by `topology`.
 
@@ -236,7 +260,7 @@ class Clock:
         if self._overlap and self._exchange_from is not None:
             began = self._exchange_from
         if self._computed and self._computed[-1][0] > event.step:
-            # After loading a checkpoint, the exchange's step may be missing. Use the oldest then.
+            # A checkpoint of an earlier release lacks the exchange's step. Use the oldest then.
             computed = dict(self._computed).get(event.step, self._computed[0][1])
             began = np.maximum(computed, self._free)
         idle_from = began if self._idle_from is None else self._idle_from

@@ -107,19 +107,56 @@ class SiteQueue(EventHeap):
                     store.now = now
                     yield from self._exchange(worker, now)
 
+    def last_round(self) -> Iterator[AsyncEvent]:
+        """Yield the events in which sites contribute their remaining steps, as real sites do.
+
+        Steps in progress are postponed, so that the run can be resumed with more steps.
+        """
+        if not self.open_steps:
+            return
+        postponed = []
+        for worker, site in enumerate(self._sites):
+            self._stores[worker].now = self.time_s
+            site.set_leaving(True)
+            self._plan_advance(worker, max(self.time_s, self._busy_s[worker]))
+        while any(site.open_steps and site.leave_failure() is None for site in self._sites):
+            now, kind, worker, call = self._pop()
+            site, store = self._sites[worker], self._stores[worker]
+            self.time_s = store.now = now
+            if kind in ("start", "finish"):
+                postponed.append((kind, worker, call))
+            elif kind == "beat":
+                self._plan(now + site.beat(), "beat", worker, 0)
+            elif call == self._calls[worker]:
+                if not site.has_news:
+                    self._advance(worker, now)
+                store.now = now
+                is_blocked = self._blocked_s[worker] != NEVER
+                yield from (self._exchange if is_blocked else self._take_news)(worker, now)
+        for site in self._sites:
+            site.set_leaving(False)
+        for event in postponed:
+            self._plan(self.time_s, *event)
+
+    @property
+    def open_steps(self) -> int:
+        """The number of steps of all sites that are not in the outer model."""
+        return sum(site.open_steps for site in self._sites)
+
     def _ranges(self, workers: range) -> Sequence[range]:
         """Return the valid range of an event's only argument, a sequence number."""
         return (range(sys.maxsize),)  # the number of a call
 
-    def _exchange(self, worker: int, now: float) -> Iterator[AsyncEvent]:
-        """Yield an "exchange" event if `worker` has a round to apply or a contribution to send.
-
-        Then schedule the worker's next step, unless it must wait for a round.
-        """
-        site, since = self._sites[worker], self._blocked_s[worker]
-        if site.has_news:
+    def _take_news(self, worker: int, now: float) -> Iterator[AsyncEvent]:
+        """Yield an "exchange" event if `worker` has a round to apply or a contribution to send."""
+        if self._sites[worker].has_news:
             yield AsyncEvent("exchange", worker, 0, self._started / self._n)
             self._plan_advance(worker, max(now, self._busy_s[worker]))
+
+    def _exchange(self, worker: int, now: float) -> Iterator[AsyncEvent]:
+        """Let `worker` exchange, and schedule its next step unless it must wait for a round."""
+        site, since = self._sites[worker], self._blocked_s[worker]
+        yield from self._take_news(worker, now)
         if site.must_wait:
             self._blocked_s[worker] = now if since == NEVER else since
             return

@@ -36,7 +36,7 @@ from decentral.cluster.shared_evaluation import SharedEvaluation
 from decentral.cluster.shipping import Shipped
 from decentral.cluster.worker import ClusterWorker
 from decentral.cluster.worker_group import WorkerGroup, WorkerHandle, needs_of
-from decentral.cluster.worker_start import join, load_task, parts_of
+from decentral.cluster.worker_start import Start, join, load_task, parts_of, weights_of
 from decentral.errors import UserError, WorkerError
 from decentral.evaluation.probe import plan_of
 from decentral.experiment import Experiment
@@ -44,6 +44,7 @@ from decentral.network.wall_clock import REAL_TIME, WallClock
 from decentral.records.storage import Storage, StorageError, Written
 from decentral.runs.engine import Engine
 from decentral.runs.state_files import all_written
+from decentral.states import pickled_as_arrays
 from decentral.training.segment import Batches, Report, Segment, joined, of_worker
 
 log = logging.getLogger(__name__)
@@ -223,8 +224,10 @@ class RayEngine(Engine):
         timeout_s = self._experiment.config.ray.timeout_s
         actor = self._worker_group.start_spare(worker)
         try:
-            plan = plan_of(self._experiment)
-            ray.get(actor.call.remote(join, self._parts, plan, worker, False), timeout=timeout_s)
+            ray.get(
+                actor.call.remote(join, self._parts, self._start_with, worker, False),
+                timeout=timeout_s,
+            )
             for step in steps:
                 repeated = actor.call.remote(call_worker, "dry_run", step, members, batches)
                 try:
@@ -354,13 +357,17 @@ class RayEngine(Engine):
         experiment = self._experiment
         algorithm, config = experiment.algorithm, experiment.config.ray
         topology = experiment.topology_of(range(count))
-        self._is_placed = False
+        self._start_with: Start | None = None
         worker_group.reserve(check)
         for worker in range(count):
             worker_group.start(worker)
         check()
         self._wait_for(range(count))
-        self._is_placed = True
+        weights = None
+        if any(any(handle.answers.values()) for handle in worker_group.workers.values()):
+            notify("workers have built other initial weights, so they get those of the driver")
+            weights = ray.put(pickled_as_arrays([each.cpu() for each in weights_of(experiment)]))
+        self._start_with = Start(plan_of(experiment), weights)
         addresses = [worker_group.workers[worker].node for worker in range(count)]
         if config.placement != "rank" and len({*addresses}) > 1:
             chosen = placement.choose_actors(algorithm, topology, addresses)
@@ -388,9 +395,8 @@ class RayEngine(Engine):
 
         While worker numbers are not yet assigned to nodes, the call only builds the task.
         """
-        if self._is_placed:
-            plan = plan_of(self._experiment)
-            handle.call(join, self._parts, plan, handle.worker, bool(self.members))
+        if self._start_with is not None:
+            handle.call(join, self._parts, self._start_with, handle.worker, bool(self.members))
         else:
             handle.call(load_task, self._parts)
 

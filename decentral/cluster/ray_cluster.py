@@ -31,7 +31,7 @@ from decentral.config.schema import RayConfig
 from decentral.errors import RunError, UserError, WorkerError, require_attribute, set_existing
 from decentral.network.tcp.sockets import GIVE_ADDRESS, unreachable
 from decentral.network.wall_clock import REAL_TIME, WallClock
-from decentral.records.progress import delayed_signals
+from decentral.records.signals import delayed_signals
 
 log = logging.getLogger(__name__)
 

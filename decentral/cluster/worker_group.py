@@ -548,7 +548,7 @@ class WorkerGroup:
 
     def close(self) -> None:
         """Stop all workers and release their resources."""
-        self.server.disconnect()
+        self.server.dismiss()
         for handle in self.workers.values():
             self._processes.end(handle.actors)
         self._processes.close()

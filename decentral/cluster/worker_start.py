@@ -1,21 +1,27 @@
 """Builds the driver's task again in a worker's process, verifies it, and creates the worker."""
 
 import logging
-from typing import NamedTuple
+from typing import Any, NamedTuple
+
+import ray
+from torch import Tensor
 
 from decentral.cluster.actor import Process, missing_module
 from decentral.cluster.shipping import Shipped
 from decentral.cluster.worker import ClusterWorker
+from decentral.config import own_code
 from decentral.config.schema import Config
 from decentral.config.user_code import user_traceback
 from decentral.errors import NodeError, UserError
 from decentral.evaluation.scoring import EvaluationPlan
 from decentral.experiment import Experiment, build
-from decentral.tasks.fingerprint import CAUSES, Fingerprint, differences
+from decentral.tasks.fingerprint import CAUSES, FROZEN, INITIAL, Fingerprint, differences, gaps
 from decentral.topology import Topology
 from decentral.training.freed_memory import keep_freed_memory
 
 log = logging.getLogger(__name__)
+
+OTHER_TASK = f"has built another task than the driver. They differ in {{}}. {CAUSES}"
 
 
 class Parts(NamedTuple):
@@ -24,6 +30,7 @@ class Parts(NamedTuple):
     config: Config
     topology: Topology | None
     fingerprints: dict[str, Fingerprint]
+    code: dict[str, str]
 
 
 def parts_of(experiment: Experiment) -> Parts:
@@ -32,25 +39,53 @@ def parts_of(experiment: Experiment) -> Parts:
     # Workers simulate no clock, and their nodes may not have the file that describes the cluster.
     network = config.network.model_copy(update={"file": None})
     config = config.model_copy(update={"network": network})
-    return Parts(config, experiment.topology, experiment.fingerprints)
+    code = own_code.read(own_code.functions(config), as_imported=True)
+    return Parts(config, experiment.topology, experiment.fingerprints, code)
 
 
-def load_task(process: Process, parts: Shipped) -> None:
+class Loaded(NamedTuple):
+    """A worker's experiment, and the entries in which its weights differ from the driver's."""
+
+    experiment: Experiment
+    other_weights: list[str]
+
+
+class Start(NamedTuple):
+    """What the driver knows once it has tried the task, and the first workers have built it.
+
+    Attributes:
+        plan: How the task is evaluated.
+        weights: Ray's reference to the driver's `weights_of`, if any worker had other weights.
+    """
+
+    plan: EvaluationPlan
+    weights: Any
+
+
+def weights_of(experiment: Experiment) -> list[Tensor]:
+    """Return all parameters and buffers of the task's model, without copying them."""
+    model = experiment.task.model
+    return [tensor.detach() for tensor in (*model.parameters(), *model.buffers())]
+
+
+def load_task(process: Process, parts: Shipped) -> bool:
     """Build the experiment from the pickled `Parts` into `process.state`, and compile its codec.
 
     This needs neither the worker's number nor the driver's checks, so it runs beside them.
+
+    Returns:
+        Whether the worker needs the driver's weights.
     """
     process.connect()
     keep_freed_memory()
-    experiment = process.state = build_again(parts.unpickle())
+    experiment, other_weights = process.state = build_again(parts.unpickle())
     size = experiment.parameters // process.place.processes
     if experiment.algorithm.compiles_codec(size, experiment.config.steps):
         experiment.algorithm.compile_codec(process.device)  # no timeout applies yet
+    return bool(other_weights)
 
 
-def join(
-    process: Process, parts: Shipped, plan: EvaluationPlan, number: int, is_late: bool
-) -> None:
+def join(process: Process, parts: Shipped, start: Start, number: int, is_late: bool) -> None:
     """Build the `ClusterWorker` with id `number`, and store it in `process.state`.
 
     `is_late` means that the run is in progress. The worker then also runs a warm-up step, so that
@@ -58,10 +93,17 @@ def join(
     """
     _, rendezvous = process.connect()
     process.number = number
-    if not isinstance(process.state, Experiment):
+    if not isinstance(process.state, Loaded):
         load_task(process, parts)
-    experiment = process.state
-    experiment.evaluation = plan
+    experiment, other_weights = process.state
+    plan = experiment.evaluation = start.plan
+    # A late worker gets everything but the frozen parameters from its peers.
+    if needed := [name for name in other_weights if not is_late or name.startswith(FROZEN)]:
+        if start.weights is None:
+            raise NodeError(OTHER_TASK.format(needed[0]))
+        for tensor, value in zip(weights_of(experiment), ray.get(start.weights), strict=True):
+            if not tensor.is_sparse and not tensor.cpu().equal(value):  # some buffers are expanded
+                tensor.copy_(value)
     local_rank = process.place.process, process.place.processes
     worker = process.state = ClusterWorker(
         experiment, number, rendezvous, process.device, local_rank
@@ -78,7 +120,7 @@ def join(
             ) from None
 
 
-def build_again(parts: Parts) -> Experiment:
+def build_again(parts: Parts) -> Loaded:
     """Build the driver's experiment. Raise NodeError if that fails or gives another task."""
     try:
         experiment = build(parts.config, parts.topology, check=False)
@@ -89,12 +131,30 @@ def build_again(parts: Parts) -> Experiment:
             f"cannot build the task, although the driver can: {error}. Check that this node has the"
             " files, and name the environment variables that the task reads: ray.env=[NAME]"
         ) from None
-    for kind, expected in parts.fingerprints.items():
-        if (names := differences(expected, experiment.fingerprints[kind])) is None:
-            continue
-        message = f"has built another task than the driver. They differ in {names}. {CAUSES}"
-        if kind == "model" or experiment.task.shards is None:
-            raise NodeError(message)
-        log.warning("This worker %s.", message)  # with shards, a node may have only its own data
-        experiment.has_common_data = False
-    return experiment
+    if files := own_code.differing_files(own_code.functions(parts.config), parts.code):
+        raise NodeError(
+            f"would run other code than the driver, because {files[0]} has changed or differs on"
+            " this node. Restore the file, or restart the program to use the new code"
+        )
+    _check_data(experiment, parts.fingerprints["data"])
+    found = experiment.fingerprints["model"]
+    other = [
+        name
+        for name, value in parts.fingerprints["model"].items()
+        if differences({name: value}, found)
+    ]
+    if layout := [name for name in other if not name.startswith((INITIAL, FROZEN))]:
+        raise NodeError(OTHER_TASK.format(layout[0]))
+    return Loaded(experiment, other)
+
+
+def _check_data(experiment: Experiment, expected: Fingerprint) -> None:
+    """Raise NodeError if the data differ. With shards, a node may have only its own data."""
+    found = experiment.fingerprints["data"]
+    if names := differences(expected, found):
+        if experiment.task.shards is None:
+            raise NodeError(OTHER_TASK.format(names))
+        log.warning("This worker %s.", OTHER_TASK.format(names))
+    if reasons := [reason for reason in gaps(found) if reason not in expected]:
+        log.warning("This worker cannot compare its data with the driver's: %s.", reasons[0])
+    experiment.has_common_data &= not (names or reasons)

@@ -21,11 +21,12 @@ from decentral.errors import UserError
 from decentral.imports import without_garbage_collection
 from decentral.records.progress import (
     Terminal,
-    ignoring_closed_output,
+    Watcher,
     print_line,
     summary_rows,
     summary_title,
 )
+from decentral.records.signals import Interruptible, ignoring_closed_output
 
 if TYPE_CHECKING:
     from decentral.runner import Result
@@ -39,10 +40,14 @@ def run(
     words: Words = None,
     out: Annotated[Path | None, Option(help="New run directory; default: runs/NAME-TIME.")] = None,
     resume: Annotated[Path | None, Option(help="Directory of a run to continue.")] = None,
+    auto_resume: Annotated[
+        bool,
+        Option("--auto-resume", help="Continue --out if it has a checkpoint, or else start it."),
+    ] = False,
 ) -> None:
     """Run one experiment and record it."""
-    with Terminal(console) as watcher:
-        result = _run(words or [], out, resume, watcher)
+    with Interruptible(Terminal(console)) as watcher:
+        result = _run(words or [], out, resume, auto_resume, watcher)
         console.print(_summary_table(result.summary))
         print_line(console, f"written to {result.directory}")
         if result.summary["status"] == "stopped":
@@ -55,7 +60,9 @@ def run(
             raise typer.Exit(130)
 
 
-def _run(words: list[str], out: Path | None, resume: Path | None, watcher: Terminal) -> "Result":
+def _run(
+    words: list[str], out: Path | None, resume: Path | None, auto_resume: bool, watcher: Watcher
+) -> "Result":
     """Start or resume a run for the command `decentral run`, and return its result.
 
     `words` holds the config path and KEY=VALUE overrides. `out` is the directory of a new run, and
@@ -64,13 +71,15 @@ def _run(words: list[str], out: Path | None, resume: Path | None, watcher: Termi
     from decentral.config.reading import load
 
     config, changes = parse(words)
+    if auto_resume and out is None:
+        raise UserError("requires the run's directory; add --out DIR", "--auto-resume")
     if resume is not None:
         if config is not None or out is not None:
             raise UserError("already identifies the run; remove CONFIG and --out", "--resume")
         with without_garbage_collection():
-            from decentral.runner import resume as continue_run
+            from decentral.runner import continue_run
 
-        return continue_run(resume, watcher=watcher, **changes)
+        return continue_run(resume, changes, watcher)
     if config is None:
         raise UserError("name a config, for example: decentral run configs/quickstart.yaml")
     checked = load(config, changes)
@@ -82,7 +91,7 @@ def _run(words: list[str], out: Path | None, resume: Path | None, watcher: Termi
         from decentral.runner import execute
 
     out = out or Path("runs") / f"{checked.name}-{datetime.now():%Y%m%d-%H%M%S-%f}"
-    return execute(checked, out, watcher)
+    return execute(checked, out, watcher, auto_resume=auto_resume)
 
 
 def _summary_table(summary: dict[str, Any]) -> Table:

@@ -101,6 +101,18 @@ def changed(
     return [each for each in functions if used([each], before) != used([each], now)]
 
 
+def differing_files(functions: Sequence[str], texts: Mapping[str, str]) -> list[str]:
+    """Return the files of `texts` that this process imports with other code for `functions`.
+
+    `texts` is the result of `read` in another process. A script itself travels by value.
+    """
+    modules = [f"{_module(path)}:*" for path in texts if _module(path) != MAIN]
+    if any(function.startswith(f"{MAIN}:") for function in functions):
+        functions = modules  # an object of the script may use any part of them
+    here = read(modules)
+    return [path for path in here if changed(functions, texts, {**texts, path: here[path]})]
+
+
 def used(functions: Sequence[str], texts: Mapping[str, str]) -> list[tuple[str, str]]:
     """Return the top-level statements that `functions` depend on, as sorted (module, AST dump).
 

@@ -49,19 +49,19 @@ class ControlChannel:
 
     def __init__(self, store: dist.Store, name: str):
         self._store = store
-        self._name = name
+        self.name = name
         self._sent = self._answers = 0
 
     def send(self, **message: Any) -> None:
         """Send a message to the driver without waiting for an answer."""
-        self._store.set(f"{self._name}/sent/{self._sent}", json.dumps(message))
+        self._store.set(f"{self.name}/sent/{self._sent}", json.dumps(message))
         self._sent += 1
         self._store.add("bell", 1)
 
     def ask(self, **message: Any) -> Any:
         """Send a message, and wait for the answer."""
         self.send(**message)
-        key = f"{self._name}/answer/{self._answers}"
+        key = f"{self.name}/answer/{self._answers}"
         self._answers += 1
         self._store.wait([key], PATIENCE)
         return json.loads(self._store.get(key))

@@ -267,6 +267,8 @@ class RendezvousClient:
                 connections.close()
                 while nccl_groups:
                     nccl_groups.pop().abort()
+                if self.number == number:
+                    self._alerts.set(leaving_key(number, self._channel.name), "")
 
         threading.Thread(target=wait, name="decentral-alerts", daemon=True).start()
 
@@ -279,3 +281,8 @@ def ending_key(number: int) -> str:
 def failure_key(number: int) -> str:
     """Return the store key that the driver sets if a member of rendezvous `number` has failed."""
     return f"rendezvous/{number}/failed"
+
+
+def leaving_key(number: int, process: str) -> str:
+    """Return the store key that a process sets when it no longer watches rendezvous `number`."""
+    return f"rendezvous/{number}/left/{process}"

@@ -7,11 +7,12 @@ from typing import Any, Generic, NamedTuple, TypeVar
 import torch.distributed as dist
 
 from decentral.elastic.control_channel import Inbox
-from decentral.elastic.rendezvous import Assignment, ending_key, failure_key
+from decentral.elastic.rendezvous import Assignment, ending_key, failure_key, leaving_key
 from decentral.errors import WorkerError
 from decentral.network.agreement import differing
 from decentral.network.wall_clock import REAL_TIME, WallClock
 
+LEAVING_S = 5.0  # timeout for finished workers to stop using the store
 OVERDUE_S = 10.0  # minimum time that a worker gets to join a rendezvous
 
 
@@ -257,8 +258,20 @@ class RendezvousServer(Generic[G]):
         description = f"and node {other} cannot connect to each other: {reason}"
         return {participant.worker: description for participant in on_node(known[culprit].node)}
 
+    def dismiss(self) -> None:
+        """Disconnect the workers. If all are idle, wait until none of them uses the store."""
+        members = [self.participants[w] for w in self._result.members if w in self.participants]
+        members = [member for member in members if member.has_state]
+        self.disconnect()
+        if members and all(member.is_idle or member.has_finished for member in members):
+            names = [f"{each.incarnation}/{i}" for each in members for i in range(each.processes)]
+            keys = [leaving_key(self._generation, name) for name in names]
+            deadline = REAL_TIME.now() + LEAVING_S
+            while not self._store.check(keys) and REAL_TIME.now() < deadline:
+                REAL_TIME.sleep(0.005)
+
     def close(self) -> None:
-        """Close the store. Call `disconnect` first, or workers that wait on it print an error."""
+        """Close the store. Call `dismiss` first, or workers that wait on it print an error."""
         del self._store, self._inbox
 
     def _answer(self, participant: G, assignment: Assignment) -> None:
@@ -286,8 +299,8 @@ class RendezvousServer(Generic[G]):
 
         This releases workers that are blocked on a failed peer.
         """
+        self._store.set(failure_key(self._generation), "")  # first, so that no worker polls for it
         self.request_rendezvous()
-        self._store.set(failure_key(self._generation), "")
 
     def overdue(self) -> list[tuple[G, float]]:
         """Return (worker, seconds its peers have waited) for each worker late for a rendezvous."""

@@ -22,6 +22,7 @@ from decentral.launcher.driver import Driver
 from decentral.launcher.request import Request, as_config
 from decentral.records.progress import SafeConsole, Terminal
 from decentral.records.run_directory import locked
+from decentral.records.signals import Interruptible
 from decentral.records.storage import Storage
 
 if TYPE_CHECKING:
@@ -122,5 +123,5 @@ def launch(
         if folder is not None:
             stack.enter_context(locked(folder))
             request = request._replace(probe=stack.enter_context(Storage(folder, "out").probe()))
-        terminal = stack.enter_context(Terminal(SafeConsole()))
+        terminal = stack.enter_context(Interruptible(Terminal(SafeConsole())))
         return stack.enter_context(Driver(train, request, terminal)).run()

@@ -91,6 +91,7 @@ class Driver:
             members = [
                 handle.incarnation for handle in worker_group.workers.values() if handle.has_state
             ]
+            self._records.save_failures(worker_group.failures)
             self._records.write(members, worker_group.absent)
         if server.has_stopped:
             raise KeyboardInterrupt(f"stopped after step {server.step}")

@@ -84,6 +84,10 @@ class Records:
         complete = [step for step, by_worker in self._logged.items() if {*members} <= {*by_worker}]
         self._write(min(max(complete, default=0), self.config.steps - 1), absent)
 
+    def save_failures(self, failures: Sequence[dict[str, Any]]) -> None:
+        """Keep the worker failures so far, in case the driver is killed."""
+        self._writer.save_incidents(failures)
+
     def close(
         self,
         status: str,

@@ -1,6 +1,8 @@
 """Learning-rate schedules by name: those of torch, and a linear one that ends at zero."""
 
+import copy
 import inspect
+import warnings
 from collections.abc import Callable
 from typing import Annotated, Any
 
@@ -39,7 +41,9 @@ class LinearToZero(lr_scheduler.LambdaLR):
 
         Call this after loading the optimizer, whose saved rate may be that of a shorter run.
         """
-        self.last_epoch = state_dict["last_epoch"]
+        step = state_dict["last_epoch"]
+        # Without the count, torch warns if a worker skips its first step after loading.
+        super().load_state_dict({"last_epoch": step, "_step_count": step + 1, "lr_lambdas": []})
         for group, lr in zip(self.optimizer.param_groups, self.base_lrs, strict=True):
             group["lr"] = lr * self._factor(self.last_epoch)
 
@@ -73,6 +77,14 @@ STEP_OPTIONS = (
 )
 # Rounding the period of these schedules would change their number of cycles, and their final rate.
 PERIODIC = ("every", "cosine_warm_restarts", "cyclic")
+
+
+def length_option(name: str, options: dict[str, Any]) -> str | None:
+    """Return the option in `options` that says when the schedule has decayed, or None."""
+    option = {"cosine": "T_max", "one_cycle": "total_steps", "polynomial": "total_iters"}.get(name)
+    if name == "linear" and options.get("end_factor", 1) < options.get("start_factor", 1 / 3):
+        option = "total_iters"
+    return option if option in options and "stretched_from" not in options else None
 
 
 def stretch_options(
@@ -140,6 +152,30 @@ class Stretched:
         self._schedule.load_state_dict(state_dict["schedule"])
 
 
+class Extensible:
+    """Lets `schedule` load the state of a shorter schedule, whose `length_option` is `option`."""
+
+    def __init__(self, schedule: lr_scheduler.LRScheduler, option: str):
+        self._schedule = schedule
+        self._option = option
+        self._initial = copy.deepcopy(schedule.state_dict())
+        self._lrs = schedule.get_last_lr()
+        self.step, self.state_dict = schedule.step, schedule.state_dict
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Restore the state, or replay the steps so far. Call this after loading the optimizer."""
+        if state_dict[self._option] == self._initial[self._option]:
+            self._schedule.load_state_dict(state_dict)
+            return
+        self._schedule.load_state_dict(self._initial)
+        for group, lr in zip(self._schedule.optimizer.param_groups, self._lrs, strict=True):
+            group["lr"] = lr
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")  # that the optimizer has not stepped
+            for _ in range(state_dict["last_epoch"]):
+                self.step()
+
+
 class WarmUp:
     """A linear warm-up, lr (k+1)/steps at steps k = 0 .. steps-1, followed by `schedule`.
 
@@ -150,7 +186,7 @@ class WarmUp:
 
     def __init__(
         self,
-        schedule: lr_scheduler.LRScheduler | Stretched,
+        schedule: lr_scheduler.LRScheduler | Stretched | Extensible,
         optimizer: torch.optim.Optimizer,
         steps: int,
     ):
@@ -186,7 +222,7 @@ class WarmUp:
             group["lr"] = lr * factor
 
 
-Scheduler = lr_scheduler.LRScheduler | Stretched | WarmUp
+Scheduler = lr_scheduler.LRScheduler | Stretched | Extensible | WarmUp
 MakeScheduler = Callable[[torch.optim.Optimizer], Scheduler]
 
 
@@ -222,6 +258,8 @@ def lr_schedule(name: str, options: dict[str, Any], steps: int) -> MakeScheduler
         schedule = kind(optimizer, **bound)
         if original is not None:
             schedule = Stretched(schedule, original, steps - warmup)
+        elif (option := length_option(name, bound)) is not None:
+            schedule = Extensible(schedule, option)
         return WarmUp(schedule, optimizer, warmup) if warmup else schedule
 
     return make

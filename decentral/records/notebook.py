@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from decentral.records.progress import Watcher, record_line
+from decentral.records.progress import Messages, SafeConsole, Terminal, Watcher, record_line
+from decentral.records.signals import is_main_thread
 
 if TYPE_CHECKING:
     from decentral.records.run_directory import Record
@@ -29,8 +30,11 @@ def is_notebook() -> bool:
 
 
 def default_watcher() -> Watcher:
-    """Return the progress display for runs started from Python; it is silent outside notebooks."""
-    return Notebook() if is_notebook() else Watcher()
+    """Return the display for runs started from Python. It leaves a script's stdout alone."""
+    if is_notebook():
+        return Notebook()
+    console = SafeConsole(stderr=True)
+    return Terminal(console) if console.is_terminal and is_main_thread() else Messages(console)
 
 
 class Notebook(Watcher):

@@ -1,19 +1,11 @@
 """Display the progress of a run: as a progress bar on a terminal, and as plain lines elsewhere.
 
-A run reports its progress to a `Watcher`, and asks the watcher whether to stop. This module also
-handles signals such as Ctrl-C.
+A run reports its progress to a `Watcher`, and asks the watcher whether to stop.
 """
 
-import os
-import signal
-import sys
-import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, suppress
-from functools import partial
+from collections.abc import Iterator, Mapping
 from threading import Timer
-from types import FrameType
-from typing import TYPE_CHECKING, Any, TextIO
+from typing import TYPE_CHECKING, Any
 
 from rich.console import Console, ConsoleOptions, RenderableType
 from rich.markup import escape
@@ -30,8 +22,6 @@ from rich.segment import Segment
 if TYPE_CHECKING:
     from decentral.records.run_directory import Record
 
-# Sent by Ctrl-C, by schedulers, and when a terminal is closed.
-STOPPING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 LONG_S = 5.0  # without a progress bar, print a line if an evaluation takes longer than this
 PLAIN_LINES = 20  # approximate number of progress lines per run if the output is not a terminal
 METRIC_FORMATS = {
@@ -106,6 +96,7 @@ class Bars(Progress):
             TimeRemainingColumn(),
             console=console,
             disable=not console.is_terminal,
+            redirect_stdout=not console.stderr or Console().is_terminal,  # never that of a pipe
         )
 
     def stop(self) -> None:
@@ -175,114 +166,20 @@ class RunDisplay(Watcher):
 
 
 class Terminal(RunDisplay):
-    """Shows a run on the console and, as a context manager, turns signals into a graceful stop.
-
-    A signal in STOPPING requests a stop with a checkpoint. Before the first step, it raises
-    KeyboardInterrupt instead, as does a second Ctrl-C.
-    """
+    """Shows a single run on `console`."""
 
     def __init__(self, console: Console):
         super().__init__(Bars(console))
-        self._stop = False
-
-    def __enter__(self) -> "Terminal":
-        """Install the signal handlers that request a graceful stop."""
-        # Under nohup, keep ignoring SIGHUP, so that the run continues when the terminal closes.
-        is_nohup = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
-        numbers = [n for n in STOPPING if not (is_nohup and n == signal.SIGHUP)]
-        self._signals = handling(numbers, self._handle)
-        self._signals.__enter__()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        """Restore the previous signal handlers."""
-        self._signals.__exit__(None, None, None)
-
-    def end(self) -> None:
-        """Stop the progress bar. From now on, SIGTERM and SIGHUP are ignored, and Ctrl-C raises."""
-        super().end()
-        self._stop = True  # from now on, only Ctrl-C interrupts writing the results
-
-    def wants_stop(self) -> bool:
-        """Return whether a signal has requested a stop, or training has already ended."""
-        return self._stop
-
-    def _handle(self, number: int, frame: FrameType | None) -> None:
-        """Handle the signal `number` by requesting a graceful stop.
-
-        Raise KeyboardInterrupt instead before training begins, or on Ctrl-C while already stopping.
-        """
-        if self._bar is None or (self._stop and number == signal.SIGINT):
-            raise KeyboardInterrupt
-        if not self._stop:  # closing a terminal sends several signals
-            self._stop = True
-            with suppress(RuntimeError):  # the signal came while another line was being written
-                self.say("stopping soon; Ctrl-C again stops at once")
 
 
-@contextmanager
-def handling(numbers: Iterable[signal.Signals], handler: Any) -> Iterator[None]:
-    """Install `handler` for the signals `numbers` within the context, if on the main thread."""
-    if threading.current_thread() is not threading.main_thread():
-        yield
-        return
-    before = {number: signal.signal(number, handler) for number in numbers}
-    try:
-        yield
-    finally:
-        for number, old in before.items():
-            signal.signal(number, old)
+class Messages(Watcher):
+    """Prints a run's messages and warnings on `console`, but not its progress."""
 
+    def __init__(self, console: Console):
+        self._console = console
 
-@contextmanager
-def delayed_signals() -> Iterator[None]:
-    """Defer the Python handlers of SIGINT, SIGTERM and SIGHUP until the context exits."""
-    received: list[int] = []
-    numbers = [number for number in STOPPING if callable(signal.getsignal(number))]
-    try:
-        with handling(numbers, lambda number, _: received.append(number)):
-            yield
-    finally:
-        for number in received[:1]:
-            signal.raise_signal(number)
-
-
-def ignoring_interrupts() -> AbstractContextManager[None]:
-    """Ignore Ctrl-C within the context, so that child processes started there ignore it too."""
-    return handling([signal.SIGINT], signal.SIG_IGN)
-
-
-@contextmanager
-def ignoring_closed_output() -> Iterator[None]:
-    """Suppress errors from writing to a closed stdout or stderr within the context."""
-    before = sys.stdout, sys.stderr
-    sys.stdout, sys.stderr = (stream and _NeverFailing(stream) for stream in before)
-    try:
-        yield
-    finally:
-        sys.stdout, sys.stderr = before
-
-
-class _NeverFailing:
-    """A text stream wrapper that discards output once the underlying stream is closed."""
-
-    def __init__(self, stream: TextIO):
-        self._stream = stream
-
-    def __getattr__(self, name: str) -> Any:
-        """Delegate to the wrapped stream, and suppress OSError in `write` and `flush`."""
-        method = getattr(self._stream, name)
-        return partial(self._call, method) if name in ("write", "flush") else method
-
-    def _call(self, method: Callable[..., Any], *arguments: str) -> Any:
-        """Call the stream's `method`. If it raises OSError, redirect the stream to /dev/null."""
-        try:
-            return method(*arguments)
-        except OSError:
-            # Redirect the file descriptor, because Python flushes its buffer again at exit.
-            nowhere = os.open(os.devnull, os.O_WRONLY)
-            os.dup2(nowhere, self._stream.fileno())
-            os.close(nowhere)
+    def say(self, line: str) -> None:
+        print_line(self._console, line)
 
 
 def print_line(console: Console, line: str) -> None:
@@ -346,6 +243,7 @@ def summary_rows(summary: Mapping[str, Any]) -> list[tuple[str, str]]:
         "accuracy, workers' own": (final.get("eval_accuracy_workers"), "{:.4f}"),
         **{title: (final[name], "{:.4f}") for name, title in custom_metrics(final).items()},
         "sent by all workers": (final.get("bytes_sent", 0) / 1e6, "{:.1f} MB"),
+        "worker failures": (len(summary.get("failures", ())) or None, "{}"),
         "simulated time": (final.get("sim_time_s"), "{:.2f} s"),
         "real time": (summary["seconds"], "{:.1f} s"),
         **{f"  {part}": (value, "{:.1f} s") for part, value in summary.get("time", {}).items()},

@@ -61,6 +61,7 @@ INITIAL = "initial.json"
 FORMAT = 1
 LOCK = ".lock"
 CODE = "code"
+OUTDATED = ".outdated"  # the folder in which a sweep keeps the runs that it has repeated
 MAX_FILES = 1000  # files of user code that are read
 DISK_FULL = (errno.ENOSPC, errno.EDQUOT)
 MAX_BYTES = 2**24  # for small files, such as summary.json

@@ -2,7 +2,7 @@
 
 import json
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -10,8 +10,9 @@ from typing import Any
 from decentral.config.schema import Config
 from decentral.errors import RunError
 from decentral.records.loggers import Loggers, build
-from decentral.records.run_directory import Record, RunDirectory, open_file
+from decentral.records.run_directory import Record, RunDirectory, open_file, write_atomically
 
+INCIDENTS = "incidents.json"
 MIN_SECRET_LENGTH = 8  # a shorter value, such as "1", occurs in messages by chance
 
 
@@ -23,11 +24,14 @@ class RecordWriter:
     Attributes:
         directory: The writer of the run directory, or None if `path` is None.
         records: All records so far, including those from before the run was resumed.
+        warnings: All warnings so far. `start` adds those from before the run was resumed.
     """
 
     def __init__(self, path: Path | None, notify: Callable[[str], None]):
         self.directory = None if path is None else RunDirectory(path, notify)
         self.records: list[Record] = []
+        self.warnings: list[str] = []
+        self._saved = 0, 0  # the numbers of failures and warnings in INCIDENTS
         self._failures: list[Any] = []  # from before the run was resumed
         self._lost = 0  # workers lost before the run was resumed
         self._path = path
@@ -46,10 +50,15 @@ class RecordWriter:
         """
         self._variables = config.ray.env or []
         if self.directory is not None:
-            self._failures = _failures_until(self.directory.path, step)
+            self._failures, warnings = _incidents_until(self.directory.path, step)
+            self.warnings[:] = dict.fromkeys([*warnings, *self.warnings])
             self.records += self.directory.start(config, step, *details)
+            self._saved = 0, len(self.warnings) - len(warnings)  # each start repeats its warnings
+            (self.directory.path / INCIDENTS).unlink(missing_ok=True)
+            self.save_incidents([])
         recorded = self.records[-1].get("workers_lost") if self.records else None
-        self._lost = recorded if isinstance(recorded, int) else 0
+        listed = sum(len(failure["lost"]) for failure in self._failures)
+        self._lost = max(listed, recorded if isinstance(recorded, int) else 0)
         self._loggers.start(step)
 
     def add(self, record: Record, worker_metrics: dict[str, Any] | None = None) -> None:
@@ -65,14 +74,26 @@ class RecordWriter:
         """Close the loggers with the final status: `done`, `stopped` or `failed`."""
         self._loggers.close(status)
 
-    def finish(self, summary: Mapping[str, Any]) -> None:
-        """Write summary.json. If the run has already failed, ignore errors while writing."""
-        if self.directory is None or not self.directory.started:
-            return
+    def save_incidents(self, failures: Sequence[Any]) -> None:
+        """Write new worker `failures` and warnings, because a killed run writes no summary."""
+        failures = [*self._failures, *failures]
+        counts = len(failures), len(self.warnings)
+        if counts != self._saved and self.directory is not None and self.directory.started:
+            content = self._without_secrets({"failures": failures, "warnings": self.warnings})
+            with suppress(OSError):  # writing a record or a checkpoint will report the disk error
+                write_atomically(self.directory.path / INCIDENTS, json.dumps(content).encode())
+                self._saved = counts
+
+    def finish(self, summary: Mapping[str, Any]) -> dict[str, Any]:
+        """Add the warnings and earlier failures to `summary`, write summary.json, and return it."""
         summary = {**summary, "failures": [*self._failures, *summary["failures"]]}
-        # Do not mask the error that ended the run, which the caller raises.
-        with suppress(*[RunError] if "error" in summary else []):
-            self.directory.finish(self._without_secrets(summary))
+        summary |= {"warnings": [*self.warnings]} if self.warnings else {}
+        if self.directory is not None and self.directory.started:
+            # Do not mask the error that ended the run, which the caller raises.
+            with suppress(*[RunError] if "error" in summary else []):
+                self.directory.finish(self._without_secrets(summary))
+                (self.directory.path / INCIDENTS).unlink(missing_ok=True)
+        return summary
 
     def _without_secrets(self, value: Any) -> Any:
         """Replace the values of `ray.env` by their names, in case an error has quoted them."""
@@ -86,13 +107,16 @@ class RecordWriter:
         return value
 
 
-def _failures_until(path: Path, step: int) -> list[Any]:
-    """Read the worker failures up to `step` from summary.json in the run directory `path`."""
-    try:
-        with open_file(path / "summary.json") as file:
-            return [each for each in json.loads(file.read())["failures"] if each["step"] <= step]
-    except (OSError, ValueError, KeyError, TypeError, RecursionError):
-        return []
+def _incidents_until(path: Path, step: int) -> tuple[list[Any], list[str]]:
+    """Read the worker failures up to `step`, and the warnings, of the run in `path`."""
+    errors = OSError, ValueError, KeyError, TypeError, RecursionError
+    for name in ("summary.json", INCIDENTS) if step else ():
+        with suppress(*errors), open_file(path / name) as file:
+            stored = json.loads(file.read())
+            failures = [each | {"lost": [*each["lost"]]} for each in stored["failures"]]
+            warnings = [*map(str, stored.get("warnings", ()))]
+            return [each for each in failures if each["step"] <= step], warnings
+    return [], []
 
 
 def bytes_of_absent(recorded: int, of_present: int) -> int:

@@ -131,8 +131,8 @@ def coordinator_state(content: State, latest: int) -> State:
         content = content | {"format": 5, "rounds": [-1, -1]}
     if content["format"] == 5:  # 9772ad1, the last release whose exchanges waited for each other
         content = content | {"format": 6, "serial_exchanges": True}
-    if content["format"] == 6:  # d52c387, which wrote each record before its checkpoint
-        return content | {"format": latest, "unwritten": []}
+    if content["format"] == 6:  # d52c387, whose simulated sites did not close their last round
+        return content | {"format": latest, "unwritten": [], "links": [], "last_round": False}
     return content
 
 

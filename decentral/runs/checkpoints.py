@@ -171,6 +171,16 @@ class Checkpoints:
             with suppress(StorageError):  # make room for the next one
                 self.storage.remove(unfinished.folder)
 
+    def has_any(self) -> bool:
+        """Return whether any checkpoint was completed, even if it has been damaged since."""
+        return any(map(self._is_complete, self._listed()))
+
+    def remove_incomplete(self) -> None:
+        """Remove the checkpoints that a killed run was still writing."""
+        for folder in self._listed():
+            if not self._is_complete(folder):
+                self.storage.remove(folder)
+
     def newest(self) -> Checkpoint:
         """Return the newest complete checkpoint, without reading the workers' files.
 
@@ -350,7 +360,13 @@ def _is_valid_state(state: dict[str, Any], coordinator: Coordinator) -> bool:
     """
     template = coordinator.state()
     queue = coordinator.queue
-    per_worker = {"members": [], "away": [], "clock": [], "pace": template["pace"] and []}
+    per_worker = {
+        "members": [],
+        "away": [],
+        "clock": [],
+        "links": [],
+        "pace": template["pace"] and [],
+    }
     if not _same_structure(state, template | per_worker):
         return False
     workers = range(len(state["clock"]))

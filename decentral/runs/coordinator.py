@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import asdict, replace
+from itertools import chain
 from typing import Any, TypeVar
 
 import numpy as np
@@ -39,7 +40,7 @@ from decentral.training.asynchronous import AsynchronousRule
 from decentral.training.measurements import consensus_distance, deviation_of, mean_of_finite
 from decentral.training.module_copies import cast_module, copy_module
 from decentral.training.pace import pace_of
-from decentral.training.segment import Report, Segment
+from decentral.training.segment import AsyncEvent, Report, Segment
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -105,6 +106,7 @@ class Coordinator:
         # 0.3.
         self._rounds = 0 if self._queue is None else UNKNOWN_ROUNDS
         self._last_exchange = -1
+        self._has_last_round = True  # False in a run that an earlier release has begun
         self._sent = 0  # bytes sent by all workers so far
         self._sent_by_absent = 0  # the part of `_sent` from workers that are absent after a resume
 
@@ -179,6 +181,8 @@ class Coordinator:
         """
         if self._queue is not None:
             async_events = self._queue.run(segment.stop, together=segment.global_average)
+            if isinstance(self._queue, SiteQueue) and segment.stop == self.config.steps:
+                async_events = chain(async_events, self._last_round(self._queue))
             segment = replace(segment, async_events=async_events)
         with self._counting_recoveries():
             report = self._engine.run(segment, tuple(self._segments))
@@ -186,6 +190,16 @@ class Coordinator:
         self.times.reassign(busy_s, "computing")
         self._apply_report(segment.start, report)
         return segment, report
+
+    def _last_round(self, queue: SiteQueue) -> Iterator[AsyncEvent]:
+        """Yield the events that end a run with a bucket, and warn of steps that it has lost."""
+        if self._has_last_round:
+            yield from queue.last_round()
+        if queue.open_steps:
+            self._notify(
+                f"warning: the last round has not closed, so the model lacks {queue.open_steps} of"
+                f" the workers' {self.config.workers * self.config.steps} steps"
+            )
 
     @contextmanager
     def _counting_recoveries(self) -> Iterator[None]:
@@ -352,6 +366,7 @@ class Coordinator:
             "bytes_sent": self._sent,
             "rounds": [self._rounds, self._last_exchange],
             "serial_exchanges": self._clock.serial_exchanges,
+            "last_round": self._has_last_round,
             "unwritten": [[*item] for item in (self.unwritten or {}).items()],
         }
 
@@ -365,7 +380,9 @@ class Coordinator:
         if state["pace"] is not None and len(state["pace"]) == self.config.workers:
             self._set_pace(tuple(state["pace"]))
         self.step = state["step"]
-        self.unwritten = dict(state["unwritten"]) or None
+        self._has_last_round = state["last_round"]
+        if state["unwritten"]:
+            self.unwritten = dict(state["unwritten"]) | self._engine.absent
         self._seconds_before = state["seconds"]
         self._loss = MeanLoss(**state["recorded"])
         self._rounds, self._last_exchange = state["rounds"]

@@ -6,6 +6,7 @@ from typing import Any
 from decentral.clock.clock import Clock
 from decentral.errors import UserError, WorkerError
 from decentral.experiment import Experiment
+from decentral.records.storage import StorageError
 from decentral.runs.engine import Engine
 
 
@@ -89,6 +90,7 @@ class Membership:
             "members": list(self._engine.members),
             "away": sorted(self._away),
             "clock": self._clock.now.tolist(),
+            "links": self._clock.link_state(),
         }
 
     def restore(self, state: dict[str, Any], load: Callable[[], None]) -> None:
@@ -109,6 +111,11 @@ class Membership:
         self._sync_clock()
         if before != workers or len(members) < len(state["members"]):
             self._notify(f"{len(members)} of {len(state['members'])} workers continue")
+        elif state["links"]:
+            try:
+                self._clock.restore_links(state["links"])
+            except (TypeError, ValueError, OverflowError):
+                raise StorageError("the state of the simulated clock is invalid") from None
         if before < workers:
             self._regroup([*members, *range(before, workers)], range(before, workers))
             self._notify(f"{workers - before} new workers start from their mean")

@@ -9,6 +9,7 @@ from torch import Tensor
 
 from decentral.clock.timeline import Timeline
 from decentral.config.schema import Config
+from decentral.errors import UserError
 from decentral.experiment import Experiment
 from decentral.records import data_files, run_directory
 from decentral.records.run_directory import Record
@@ -27,10 +28,14 @@ class Output:
     """
 
     def __init__(self, config: Config, notify: Callable[[str], None], path: Path | None = None):
-        self.resumes = False
+        self.is_resumable = False  # whether the user relies on checkpoints
         self.worker_rows: list[dict[str, Any]] = []  # one row per evaluation, see `read_workers`
         self.writer = RecordWriter(path, notify)
         self.writer.open_loggers(config)
+        keys = [f"checkpoint.{key}" for key in config.checkpoint.model_dump(exclude_defaults=True)]
+        keys += ["record.timeline"] if config.record.timeline else []
+        if keys and path is None:
+            notify(f"warning: nothing is written, despite {' and '.join(keys)}; pass out=DIR")
 
     def start(self, experiment: Experiment, coordinator: Coordinator, engine: Engine) -> None:
         """Prepare the output before the first step. A resumed run loads its checkpoint here."""
@@ -69,10 +74,19 @@ class WrittenOutput(Output):
             existing run.
     """
 
-    def __init__(self, config: Config, notify: Callable[[str], None], path: Path, resumes: bool):
+    def __init__(
+        self,
+        config: Config,
+        notify: Callable[[str], None],
+        path: Path,
+        resumes: bool,
+        auto_resume: bool,
+    ):
         super().__init__(config, notify, path)
         self._checkpoints = Checkpoints.of(config.checkpoint, path, notify)
         self.resumes = resumes
+        self.is_resumable = resumes or auto_resume or config.checkpoint.every is not None
+        self._is_shared = True  # whether all workers see the storage of the checkpoints
         self._notify = notify
         if not resumes:
             run_directory.check(path)
@@ -87,7 +101,13 @@ class WrittenOutput(Output):
 
     def start(self, experiment: Experiment, coordinator: Coordinator, engine: Engine) -> None:
         """Prepare the run directory before the first step. A resumed run loads its checkpoint."""
-        engine.check_storage(self._checkpoints.storage)
+        try:
+            engine.check_storage(self._checkpoints.storage)
+        except UserError as error:
+            if self.is_resumable or experiment.config.checkpoint.path is not None:
+                raise
+            self._is_shared = False
+            self._notify(f"warning: a stop will save the model, but no checkpoint: {error.message}")
         if self.resumes:
             self._checkpoints.restore(coordinator, engine)
         # Keep the earlier hashes, because a checkpoint may refer to a moved file by its old path.
@@ -113,6 +133,10 @@ class WrittenOutput(Output):
 
     def save_checkpoint(self, coordinator: Coordinator, engine: Engine) -> None:
         """Start writing a checkpoint of the current step in the background."""
+        if not self._is_shared:
+            self._checkpoints.failure = "no checkpoint without a shared folder, only model.pt"
+            return
+        self.writer.save_incidents(coordinator.failures)
         self._untrack_written_files()
         if self._task is not None:
             with suppress(OSError):  # writing the checkpoint will report the disk error

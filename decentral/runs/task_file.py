@@ -4,12 +4,13 @@ A built-in task follows from its config and its files, which a resumed run compa
 """
 
 import json
+from collections.abc import Callable
 from pathlib import Path
 
 from decentral.errors import UserError
 from decentral.experiment import Experiment
 from decentral.records.run_directory import open_file
-from decentral.tasks.fingerprint import CAUSES, INITIAL, differences
+from decentral.tasks.fingerprint import CAUSES, INITIAL, differences, gaps
 
 NAME = "task.json"
 
@@ -25,7 +26,13 @@ def content(experiment: Experiment) -> bytes | None:
     return json.dumps({"workers": config.workers, "model": model, "data": data}).encode()
 
 
-def check_unchanged(directory: Path, experiment: Experiment) -> None:
+def unchecked(experiment: Experiment) -> str:
+    """Return what the fingerprint of a user's task cannot cover, or "" if it covers everything."""
+    is_own = ":" in experiment.config.task.name
+    return "; ".join(gaps(experiment.fingerprints["data"])) if is_own else ""
+
+
+def check_unchanged(directory: Path, experiment: Experiment, notify: Callable[[str], None]) -> None:
     """Raise UserError if the run in `directory` has trained on another task."""
     try:
         with open_file(directory / NAME) as file:
@@ -34,7 +41,14 @@ def check_unchanged(directory: Path, experiment: Experiment) -> None:
         data = stored["data"] if stored["workers"] == experiment.config.workers else {}
         found = experiment.fingerprints
         names = differences(stored["model"] | data, found["model"] | found["data"])
+        if not data and (other := differences(stored["data"], found["data"])):
+            notify(
+                f"warning: the task has changed in {other:.300}, which is right only if its data"
+                " depend on the number of workers"
+            )
     except FileNotFoundError:
+        if ":" in experiment.config.task.name:
+            notify(f"cannot verify that the task is unchanged, because the run has no {NAME}")
         return
     except (OSError, ValueError, RecursionError, KeyError, TypeError, ZeroDivisionError):
         raise UserError(f"{directory / NAME} is damaged; delete it", "--resume") from None

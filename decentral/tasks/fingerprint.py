@@ -2,12 +2,14 @@
 
 Integers are compared by a hash. Floats are compared by random projections, which tolerate the
 rounding of another processor. Checkpoints store fingerprints, so an entry that is computed in a new
-way needs a new name. Entries that only one side has are not compared.
+way needs a new name. Entries that only one side has, or that are None, are not compared.
 """
 
 import math
+import time
 import zlib
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from functools import lru_cache
 from typing import Any
 
@@ -27,9 +29,13 @@ MAX_DATA_VALUES = 2**24  # of a tensor; in a larger one, evenly spaced rows are 
 MAX_MODEL_VALUES = 2**12
 MAX_COLUMN_VALUES = 10_000
 SAMPLES = 16  # that are read from a Dataset
+# Of a Dataset with several integer targets per sample, most of which may be the same tag.
+MAX_TAGGED_SAMPLES, MAX_TAGGED_S = 512, 0.25
+MORE = ", in more samples"
 ROUNDING = 1e-4  # relative to the norm
 PIXEL_ROUNDING = 0.02  # decoding or resizing an image elsewhere changes some pixels by one level
 INITIAL = "the initial value of "
+FROZEN = "the frozen parameter "
 CAUSES = (
     "The usual causes are iterating over a set, listing files without sorted(), a random generator"
     " without a seed, and a file or a package that differs. If the data differ on purpose, pass"
@@ -43,18 +49,22 @@ def model_fingerprint(task: Task) -> Fingerprint:
     layout = [(name, [*t.shape], t.requires_grad) for name, t in tensors.items()]
     entries: Fingerprint = {"the list of the model's tensors": _hash(repr(layout).encode())}
     for name, parameter in task.model.named_parameters():
-        prefix = INITIAL if parameter.requires_grad else "the frozen parameter "
+        prefix = INITIAL if parameter.requires_grad else FROZEN
         entries[prefix + name] = _summary(parameter, MAX_MODEL_VALUES)
+    for name, buffer in task.model.named_buffers():
+        entries[INITIAL + name] = _summary(buffer, MAX_MODEL_VALUES)
     return entries
 
 
 def data_fingerprint(task: Task) -> Fingerprint:
-    """Summarize the task's data and shards, except for a stream."""
+    """Summarize the task's data and shards. What cannot be compared has the value None."""
     entries: Fingerprint = {}
     if task.check_data is False:
         return entries
     for name, data in {"train": task.train, "test": task.test}.items():
-        if data is not None and not isinstance(data, Stream):
+        if isinstance(data, Stream):
+            entries[f"{name} is a stream"] = None
+        elif data is not None:
             entries |= dict(_data_entries(data, name))
     if task.shards is not None:
         entries["the list of shards"] = _summary(torch.cat([*task.shards]), MAX_DATA_VALUES)
@@ -66,8 +76,9 @@ def differences(expected: Mapping[str, Any], found: Mapping[str, Any]) -> str | 
     names = [
         f"{name} ({found[name]:,} instead of {value:,})" if isinstance(value, int) else name
         for name, value in expected.items()
-        if name in found and not _agree(value, found[name])
+        if value is not None and found.get(name) is not None and not _agree(value, found[name])
     ]
+    names = [*dict.fromkeys(name.removesuffix(MORE) for name in names)]
     more = f" and {len(names) - 3} more" if len(names) > 3 else ""
     return ", ".join(names[:3]) + more or None
 
@@ -87,10 +98,33 @@ def _data_entries(data: Data, name: str) -> Iterator[tuple[str, Any]]:
         # An element that changes when it is read again has a random generator of its own.
         pairs = zip(_read_samples(data), _read_samples(data), strict=False)
         parts = [first if first == second else None for first, second in pairs]
+        if not parts:
+            yield f"some samples of {name} cannot be read", None
+        elif isinstance(parts[-1], list) and isinstance(parts[-1][0], str):
+            first, second = sorted((_read_tags(data), _read_tags(data)), key=len)
+            if second.startswith(first):
+                yield f"the targets of {name}{MORE}", first
     for index, part in enumerate(parts, 1):
-        if part is not None:
-            element = "the targets" if index == len(parts) > 1 else f"input {index}"
-            yield f"{element} of {name}", part
+        element = "the targets" if index == len(parts) > 1 else f"input {index}"
+        yield f"{'each read changes ' if part is None else ''}{element} of {name}", part
+
+
+def gaps(fingerprint: Mapping[str, Any]) -> list[str]:
+    """Return the reasons for which parts of a task cannot be compared."""
+    return [name for name, value in fingerprint.items() if value is None]
+
+
+def _read_tags(data: Data) -> str:
+    """Return the concatenated hashes of the targets of as many samples as time allows."""
+    hashes, deadline = [], time.monotonic() + MAX_TAGGED_S
+    indices = np.random.RandomState(0).randint(length(data), size=(MAX_TAGGED_SAMPLES, 1))
+    with forked_generators(), suppress(Exception):  # as in `_read_samples`
+        seed_generators(0)
+        for index in indices:
+            hashes.append(_summary(fetch(data, torch.tensor(index))[-1], MAX_DATA_VALUES))
+            if len(hashes) >= SAMPLES and time.monotonic() > deadline:
+                break
+    return "".join(hashes)
 
 
 def _read_samples(data: Data) -> list[Any]:
@@ -153,4 +187,6 @@ def _agree(a: Any, b: Any) -> bool:
         # The root mean square of the projected differences estimates the norm of the difference.
         distance = math.dist(a["projections"], b["projections"]) / len(a["projections"]) ** 0.5
         return not distance > a["tolerance"]
+    if isinstance(a, str) and isinstance(b, str):  # one side may have read more tags
+        return a.startswith(b) or b.startswith(a)
     return a == b

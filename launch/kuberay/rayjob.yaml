@@ -6,6 +6,7 @@ spec:
   # Knob: the run.
   entrypoint: >-
     decentral run /decentral/configs/quickstart.yaml ray.address=auto --out /shared/runs/first
+    --auto-resume
   shutdownAfterJobFinishes: true
   ttlSecondsAfterFinished: 3600 # time to fetch the results
   rayClusterSpec:

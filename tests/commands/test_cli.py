@@ -26,6 +26,7 @@ from decentral import Bucket, WorkerError, wrap
 from decentral.cli import app
 from decentral.records import progress
 from decentral.records.progress import Terminal
+from decentral.records.signals import Interruptible
 from decentral.tools.connectivity import connectivity
 from decentral.tools.figure import figure
 from decentral.tools.plan.options import PlanOptions
@@ -354,7 +355,7 @@ def test_a_signal_while_a_line_is_written_asks_for_a_stop():
         while os.read(reader, size):
             pass
 
-    with open(writer, "w") as file, Terminal(Console(file=file)) as terminal:
+    with open(writer, "w") as file, Interruptible(Terminal(Console(file=file))) as terminal:
         terminal.begin(9, 0)
         other = threading.Thread(target=interrupt)
         other.start()

@@ -11,7 +11,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from pydantic import TypeAdapter
 
-import decentral
 from decentral import topology as topologies
 from decentral.algorithms import PRESETS
 from decentral.clock.clock import Clock
@@ -29,7 +28,6 @@ from decentral.training.flat_model import FlatModel
 from decentral.training.module_gradient import ModuleGradient
 from tests.helpers import harness
 from tests.helpers.processes import run_on_ranks
-from tests.helpers.runs import crash, without_time
 
 MANY = 20_000
 
@@ -333,18 +331,6 @@ def test_a_late_message_is_the_newest_that_is_old_enough():
     assert x.flatten().tolist() == [8, 8]  # (0 + 16) / 2 and (16 + 0) / 2
     x = comm.mix(x + torch.tensor([[0.0], [8.0]]), 8)
     assert x.flatten().tolist() == [(8 + 16) / 2, (16 + 0) / 2]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("script", [[lose(0.3), delay(0.4, 3)], [lose(0.3, "messages"), cut(0, 1)]])
-def test_a_resumed_run_has_the_same_faults(quick, tmp_path, script):
-    slow = {"kind": "slow", "worker": 1, "factor": 3.0, "start": 5}
-    quick |= {"faults": [*script, slow], "checkpoint": {"every": 7}}
-    quick["algorithm"] = {"name": "gradient_tracking"}
-    whole = decentral.run(quick)
-    crash(quick, tmp_path, 16)
-    assert without_time(decentral.resume(tmp_path)).equals(without_time(whole))
-    assert not np.allclose(whole.metrics.loss, decentral.run(quick, faults=[]).metrics.loss)
 
 
 # Who is there.

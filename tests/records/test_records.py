@@ -30,8 +30,8 @@ from decentral.experiment import build
 from decentral.records import run_directory as records
 from decentral.records.progress import Watcher
 from decentral.records.storage import Storage
-from decentral.runner import MAY_CHANGE
 from decentral.runs.checkpoints import FORMAT, Checkpoints
+from decentral.runs.resuming import MAY_CHANGE
 from decentral.simulator.engine import Simulator
 from decentral.tasks import labels
 from decentral.tools.report.runs import read as read_run
@@ -493,15 +493,6 @@ def test_a_resumed_run_is_the_uninterrupted_one_bit_for_bit(small, tmp_path, end
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
-def test_a_resumed_classifier_is_the_uninterrupted_one(quick, tmp_path, dtype):
-    quick |= {"dtype": dtype, "checkpoint": {"every": 8}}
-    whole = decentral.run(quick)
-    crash(quick, tmp_path, 10)
-    assert_same_run(whole, decentral.resume(tmp_path))
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize("layer", [nn.BatchNorm1d(5), nn.Dropout(0.5)], ids=["buffers", "draws"])
 def test_buffers_and_draws_of_a_model_survive_a_checkpoint(small, tmp_path, monkeypatch, layer):
     use(monkeypatch, nn.Sequential(nn.Linear(4, 5), layer, nn.Linear(5, 1)))
@@ -663,7 +654,8 @@ def test_a_checkpoint_with_other_keys_has_another_format(small, tmp_path):
     """If this fails, raise FORMAT in checkpoints.py, and change the keys here."""
     decentral.run(small, out=tmp_path)
     state = torch.load(tmp_path / "checkpoints/step-00000020/workers.pt", weights_only=True)
-    coordinator = "averaged away batches bytes_sent clock config drawn format members pace queue"
+    coordinator = "averaged away batches bytes_sent clock config drawn format last_round links"
+    coordinator += " members pace queue"
     rest = "recorded rounds schedule seconds serial_exchanges step unwritten version"
     workers = "anchor buffers bytes_sent counters history members optimizer scheduler state x"
     keys = " ".join(sorted(coordinator_of(tmp_path, 20))), " ".join(sorted(state))

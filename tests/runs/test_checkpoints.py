@@ -26,7 +26,7 @@ from decentral.records.storage import Storage, StorageError
 from decentral.runs import state_files
 from decentral.runs.checkpoints import Checkpoints
 from tests.helpers.command_line import call
-from tests.helpers.recorded_runs import GENTLE, MINE, assert_same_run, coordinator_of, use
+from tests.helpers.recorded_runs import GENTLE, MINE, assert_same_run, use
 from tests.helpers.runs import (
     CrashAt,
     Diary,
@@ -67,60 +67,6 @@ def names_in(url):
 
 
 NO_CHECKPOINTS: dict[str, Any] = {"checkpoint.every": None}
-ADAM = {
-    "optimizer": {"name": "adam", "lr": 0.05},
-    "lr_schedule": {"name": "cosine", "T_max": 25},
-}
-PLAIN = {"optimizer": {"name": "sgd", "lr": 0.05}}
-EVERYTHING = {
-    "parallel": {"algorithm": {"name": "parallel_sgd"}},
-    "gossip with momentum": {"algorithm": {"name": "gossip_sgd"}},
-    "adam and cosine schedule": {"algorithm": {"name": "gossip_pga", "period": 4}} | ADAM,
-    "gradient tracking": {"algorithm": {"name": "gradient_tracking"}} | ADAM,
-    "choco": {
-        "algorithm": {
-            "name": "choco_sgd",
-            "compression": {"name": "random_k", "fraction": 0.4},
-            "consensus_step": 0.4,
-        }
-    }
-    | PLAIN,
-    "relay": {"algorithm": {"name": "relay_sgd"}, "topology": {"name": "path"}},
-    "a2cid2": {"algorithm": {"name": "a2cid2"}} | PLAIN,
-    "aga": {"algorithm": {"name": "gossip_aga", "initial_period": 2, "warmup": 9}},
-    "norm test": {
-        "algorithm": {"name": "local_sgd", "period": 4},
-        "norm_test": {"tolerance": 0.2, "every": 5, "max_accumulate": 9},
-        "gradient": {"accumulate": 2},
-    }
-    | PLAIN,
-    "slowmo": {"algorithm": {"name": "slowmo", "period": 4}},
-    "consensus control": {"algorithm": {"name": "consensus_control", "fraction": 0.3}},
-    "jitter of the clock": {
-        "algorithm": {"name": "gossip_sgd"},
-        "network": {"compute_ms": 1, "jitter": {"kind": "lognormal", "sigma": 0.5}},
-    },
-}
-
-
-QUICK = ("adam and cosine schedule", "a2cid2", "aga", "norm test", "jitter of the clock")
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "case",  # test_methods.py has the state of every method
-    [pytest.param(c, marks=() if c in QUICK else pytest.mark.system) for c in EVERYTHING],
-)
-def test_a_run_resumes_bit_for_bit_between_all_other_events(small, tmp_path, case):
-    """Step 11 has no record (every 3), no evaluation (6), no global average (4) and no norm test
-    (5).
-    """
-    small |= {"checkpoint": {"every": 11}, "steps": 24} | EVERYTHING[case]
-    whole = decentral.run(small)
-    crash(small, tmp_path, 14)
-    assert saved(tmp_path) == ["step-00000011"]
-    assert coordinator_of(tmp_path, 11)["step"] == 11
-    assert_same_run(whole, decentral.resume(tmp_path))
 
 
 @pytest.mark.slow

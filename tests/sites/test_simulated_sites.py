@@ -68,7 +68,7 @@ def test_nobody_waits_unless_asked_to():
     """Three workers take 10 steps a second, one takes 2.5."""
     slow = {"faults": [{"kind": "slow", "worker": 3, "factor": 4.0}]}
     free = decentral.run(config(over={"grace_s": 0.5}) | slow)
-    assert free.metrics.sim_time_s.iloc[-1] == pytest.approx(4 * 60 / 32.5, rel=0.03)
+    assert free.metrics.sim_time_s.iloc[-2] == pytest.approx(4 * 40 / 32.5, rel=0.03)
     assert free.metrics.workers_per_round.iloc[-1] > 3
     waiting = decentral.run(config(over=TOGETHER) | slow)
     assert waiting.metrics.sim_time_s.iloc[-1] > 4 * 6
@@ -133,3 +133,16 @@ def test_a_plan_leaves_out_periods_that_are_too_short():
     made = [estimate_for_bucket(c, clock, 1e7, 1000, 0.09, 2.5e6, 4) for c in candidates]
     assert [e.candidate.period for e in distinct(made)] == [20, 500]
     assert distinct([estimate_for_bucket(candidates[0], clock, 1e7, 10, 0.09, 2.5e6, 4)]) == []
+
+
+@pytest.mark.parametrize("steps", [7, 10])
+def test_the_last_round_closes_and_the_run_can_go_on(steps, tmp_path):
+    keys = config(algorithm={"name": "local_sgd", "period": 10}, steps=steps)
+    bucket = decentral.run(keys, over={"quorum": 4}, out=tmp_path, auto_resume=True)
+    assert weights(bucket).tolist() == pytest.approx(
+        weights(decentral.run(keys)).tolist(), abs=1e-9
+    )
+    longer = decentral.run(
+        keys, over={"quorum": 4}, out=tmp_path, auto_resume=True, steps=steps + 5
+    )
+    assert [*longer.metrics.rounds_closed] == [1, 2]

@@ -10,6 +10,10 @@ from torch.nn.functional import cross_entropy
 
 import decentral
 from decentral import Task, UserError, WorkerError
+from decentral.cluster.worker_start import build_again, parts_of
+from decentral.config.reading import load
+from decentral.errors import NodeError
+from decentral.experiment import build
 from decentral.tasks.fingerprint import data_fingerprint, differences, model_fingerprint
 
 X = torch.randn(10_000, 7, generator=torch.Generator().manual_seed(0))
@@ -85,3 +89,57 @@ def test_a_worker_with_other_labels_stops_the_run_unless_it_has_its_own_shard():
         decentral.run(CONFIG, engine="ray", task=chosen)
     result = decentral.run(CONFIG, engine="ray", task=chosen | {"has_shards": True})
     assert result.summary["status"] == "done"
+
+
+def test_renumbered_tags_are_found_although_most_samples_have_none(monkeypatch):
+    monkeypatch.setattr("decentral.tasks.fingerprint.MAX_TAGGED_S", 3600)
+    tags = (X > 2.5).long()
+    assert compared(task(Lazy(X, tags)), task(Lazy(X, tags))) is None
+    assert compared(task(Lazy(X, tags)), task(Lazy(X, 2 * tags))) == "the targets of train"
+
+
+def test_a_resume_says_what_it_cannot_compare(tmp_path, capsys):
+    generator = np.random.default_rng(0)
+    random = task(Lazy(X, Y, lambda x: x + generator.random()))
+    for steps in (2, 4):
+        decentral.run(CONFIG, task=random, steps=steps, out=tmp_path, auto_resume=True)
+    assert "same data: each read changes input 1 of train" in capsys.readouterr().err
+
+
+def unseeded(workers, seed):
+    made = task(seed=os.getpid())
+    made.model.bias.requires_grad_(False)
+    return made
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("cluster")
+def test_workers_with_other_weights_get_those_of_the_driver(tmp_path, capsys):
+    for steps in (2, 4):
+        config = CONFIG | {"task": unseeded, "steps": steps}
+        result = decentral.run(config, engine="ray", out=tmp_path, auto_resume=True)
+        torch.testing.assert_close(
+            result.model.state_dict(), decentral.run(config).model.state_dict()
+        )
+    assert "other initial weights" in capsys.readouterr().err
+    decentral.run(CONFIG, engine="ray", task=task())
+    assert "other initial weights" not in capsys.readouterr().err
+
+
+EDITED = """
+import torch, decentral
+def loss(output, target):
+    return 1.0 * output.square().mean()
+def task(workers, seed):
+    return decentral.Task(torch.nn.Linear(1, 1), loss, (torch.ones(8, 1),) * 2)
+"""
+
+
+def test_a_worker_refuses_code_that_has_changed_since_the_start(write_module, tmp_path):
+    write_module("edited", EDITED)
+    parts = parts_of(build(load(CONFIG, {"task": "edited:task"})))
+    (tmp_path / "edited.py").write_text(EDITED + "def unused(): ...  # and a comment")
+    assert build_again(parts).other_weights == []
+    (tmp_path / "edited.py").write_text(EDITED.replace("1.0", "2.0"))
+    with pytest.raises(NodeError, match=r"edited\.py has changed"):
+        build_again(parts)

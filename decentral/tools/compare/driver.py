@@ -22,6 +22,7 @@ from decentral.records import data_files
 from decentral.records.notebook import is_notebook
 from decentral.records.run_directory import (
     GAP,
+    OUTDATED,
     TRAIN_LOSS,
     Record,
     locked,
@@ -35,10 +36,16 @@ from decentral.tasks import Stream, length
 from decentral.tasks.build import build_task
 from decentral.tasks.generators import forked_generators
 from decentral.tools.compare.comparison import Comparison
-from decentral.tools.compare.job import Job, run_jobs, summary_of
+from decentral.tools.compare.job import Job, run_jobs
 from decentral.tools.compare.observer import Observer
 from decentral.tools.compare.pick import never_averaged, pick, results
-from decentral.tools.compare.places import find, remove_outdated, update
+from decentral.tools.compare.places import (
+    differences,
+    find,
+    is_finished,
+    set_aside,
+    update,
+)
 from decentral.tools.compare.processes import Processes
 from decentral.tools.compare.show_sweep import Notebook
 from decentral.tools.compare.spec import PickConfig, Point, Sweep, read_sweep
@@ -85,7 +92,7 @@ def compare(
 
 def conduct(sweep: Sweep, directory: Path, observer: Observer) -> Comparison:
     """Validate and execute the unfinished runs of a sweep, and write the results to `directory`."""
-    run_dirs, outdated = find(sweep, directory)
+    run_dirs, outdated, earlier = find(sweep, directory)
     jobs = [Job(point, run_dirs[point.identity]) for point in sweep.points]
 
     unfinished = [job.point for job in _unfinished(jobs)]
@@ -102,14 +109,27 @@ def conduct(sweep: Sweep, directory: Path, observer: Observer) -> Comparison:
         write_atomically(directory / "compare.yaml", sweep.dump().encode())
         for warning in config_warnings(sweep):
             notify(f"warning: {warning}")
-        update(sweep.points, run_dirs, notify)
+        kept = {job.point.identity for job in earlier}
+        update([point for point in sweep.points if point.identity not in kept], run_dirs, notify)
+        for job in earlier[:1]:
+            changes = "; ".join([job.directory.name, *differences(job.directory, [job.point])[:3]])
+            notify(
+                f"warning: {len(earlier)} finished runs are kept, although an earlier release"
+                f" derived other settings for them, such as {changes}. To run them again, delete"
+                " their folders in points/"
+            )
         jobs = [Job(point, run_dirs[point.identity]) for point in sweep.points]
         if outdated:
             paths = [path for job in outdated for path in data_files.paths(job.point.config)]
-            files = " or ".join(sorted({Path(path).name for path in paths})) or "a topology file"
-            log.warning("%s has changed: %d runs start again", files, len(outdated))
+            files = " or ".join(sorted({Path(path).name for path in paths})) or "an input"
+            message = "%s has changed: %d runs start again, and %s keeps their old results"
+            log.warning(message, files, len(outdated), directory / OUTDATED)
         # Another process may have finished some in the meantime.
         if jobs := _unfinished(jobs, notify):
+            for job in jobs:
+                set_aside(job.directory)
+                run_dirs[job.point.identity] = job.directory.with_name(job.point.name)
+            jobs = [Job(job.point, run_dirs[job.point.identity]) for job in jobs]
             observer.begin(len(sweep.points), len(sweep.points) - len(jobs))
             runner = _runner(sweep)
             try:
@@ -123,7 +143,9 @@ def conduct(sweep: Sweep, directory: Path, observer: Observer) -> Comparison:
                     "warning: a file of this sweep has changed while it ran; the same command runs"
                     " the points with that file again"
                 )
-        remove_outdated(outdated, run_dirs)
+        for job in outdated:
+            if is_finished(run_dirs[job.point.identity]):
+                set_aside(job.directory)
         table = results(sweep.points, list(sweep.compare.grid), run_dirs)
         picked = pick(sweep.points, sweep.compare, table)
         comparison = Comparison(sweep, directory, table, picked)
@@ -183,7 +205,7 @@ def _unfinished(
     num_changed = num_without_code = 0
     names: dict[str, None] = {}
     for job in jobs:
-        if summary_of(job.directory).get("status") != "done":
+        if not is_finished(job.directory):
             waiting.append(job)
         elif functions := tuple(own_code.functions(job.point.config)):
             before, now = read_code(job.directory), read(functions)

@@ -59,7 +59,7 @@ class Runner(Protocol):
 
 def run(job: Job, threads: int) -> str | None:
     """Run a job in this process. Return its error message, or None if it succeeds."""
-    from decentral.runner import execute, resume
+    from decentral.runner import continue_run, execute
     from decentral.tools.compare.budget import run_within
 
     torch.set_num_threads(threads)
@@ -67,7 +67,7 @@ def run(job: Job, threads: int) -> str | None:
     started = time.perf_counter()
     try:
         if job.resumes:
-            resume(directory, watcher=job.watcher)
+            continue_run(directory, {}, job.watcher)
         elif job.point.budget is not None:
             remove(directory)
             run_within(job.point.config, job.point.budget, directory, job.watcher)

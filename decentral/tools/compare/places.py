@@ -7,18 +7,22 @@ the files that the point uses; an earlier release hashed their paths instead.
 import os
 from collections import defaultdict
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import cache
+from itertools import count
 from pathlib import Path
 from typing import Any
 
+import yaml
+
 from decentral.clock.options import describes_network
 from decentral.config.keys import changed_keys
-from decentral.config.reading import dump, load
+from decentral.config.reading import dump, load, open_config
 from decentral.config.schema import Config
 from decentral.errors import UserError
 from decentral.records import data_files
 from decentral.records.budget import Budget, read_budget
-from decentral.records.run_directory import open_file, remove, write_atomically
+from decentral.records.run_directory import OUTDATED, open_file, remove, write_atomically
 from decentral.tools.compare import one_machine
 from decentral.tools.compare.job import Job, summary_of
 from decentral.tools.compare.length import with_steps
@@ -32,12 +36,13 @@ from decentral.tools.compare.spec import (
 )
 
 
-def find(sweep: Sweep, directory: Path) -> tuple[dict[str, Path], list[Job]]:
+def find(sweep: Sweep, directory: Path) -> tuple[dict[str, Path], list[Job], list[Job]]:
     """Assign a directory to each run of a sweep, reusing the existing ones in `directory`.
 
     Returns:
-        The run directories by `Point.identity` (the hash of a run's config), and the existing runs
-        that are outdated because the content of an input file has changed.
+        The run directories by `Point.identity` (the hash of a run's config); the existing runs
+        that are outdated, for example because an input file has changed; and the finished runs for
+        which an earlier release derived another config from the same sweep.
 
     Raises:
         UserError: If `directory` cannot be used for this sweep, for example because it holds runs
@@ -64,21 +69,48 @@ def find(sweep: Sweep, directory: Path) -> tuple[dict[str, Path], list[Job]]:
             matched[point.identity] = unmatched.pop(by_paths)
     outdated = _match_changed_files(sweep.points, unmatched, matched)
     outdated += _match_unused_topology(sweep.points, unmatched, matched)
-    for identity, path in list(unmatched.items()):
-        point, differing = _most_similar(path, sweep.points)
-        # Until version 0.5, a step of several batches took the time of one.
-        is_corrected = [*differing] == ["network.compute_ms"] and has_old_clock(path)
-        if point is not None and is_corrected and point.config.gradient.accumulate > 1:
-            outdated.append(Job(point, unmatched.pop(identity)))
-            continue
-        changes = [f"{k} is {a!r:.40} there and {b!r:.40} now" for k, (a, b) in differing.items()]
+    earlier = []
+    for job in _match_as_written(sweep, directory, unmatched):
+        is_kept = is_finished(job.directory) and job.point.identity not in matched
+        (earlier if is_kept else outdated).append(job)
+        matched |= {job.point.identity: job.directory} if is_kept else {}
+    for path in unmatched.values():
+        changes = differences(path, sweep.points)
         raise UserError(
             f"{directory} holds {len(unmatched)} runs that are not part of this sweep, such as"
             f" {'; '.join([path.name, *changes[:3]])}. A sweep may grow, but a different sweep"
             " needs another directory",
             "--out",
         )
-    return {p.identity: matched.get(p.identity, folder / p.name) for p in sweep.points}, outdated
+    places = {p.identity: matched.get(p.identity, folder / p.name) for p in sweep.points}
+    return places, outdated, earlier
+
+
+def _match_as_written(sweep: Sweep, directory: Path, unmatched: dict[str, Path]) -> list[Job]:
+    """Pop the `unmatched` runs that the user has described as now, according to compare.yaml."""
+
+    def settings(raw: Any, method: str) -> Any:
+        base = {key: raw[key] for key in raw.keys() - NOT_IN_IDENTITY - {"compare"}}
+        return base, raw["compare"].get("budget"), raw["compare"].get("methods", {}).get(method)
+
+    if not unmatched:
+        return []
+    jobs, now = [], yaml.safe_load(sweep.dump())
+    for identity, path in list(unmatched.items()):
+        with suppress(UserError, LookupError, TypeError, AttributeError):  # a file is damaged
+            before, _ = open_config(directory / "compare.yaml")
+            config, rest = _read_stored_point(path, sweep.points)
+            if data_files.paths(config) and identity != identify(config, data_files.content, *rest):
+                continue
+            grid = {*sweep.compare.grid, *before["compare"].get("grid", ())}
+            points = [point for point in sweep.points if point.is_written_as(config, grid)]
+            if points and settings(before, config.name) == settings(now, config.name):
+                jobs.append(Job(points[0], unmatched.pop(identity)))
+    return jobs
+
+
+def is_finished(path: Path) -> bool:
+    return summary_of(path).get("status") == "done"
 
 
 def has_old_clock(path: Path) -> bool:
@@ -90,10 +122,8 @@ def has_old_clock(path: Path) -> bool:
         return False
 
 
-def _most_similar(
-    path: Path, points: Sequence[Point]
-) -> tuple[Point | None, dict[str, tuple[Any, Any]]]:
-    """Return the point that is most like the run in `path`, and the keys in which they differ."""
+def differences(path: Path, points: Sequence[Point]) -> list[str]:
+    """Describe the keys in which the run in `path` differs from the most similar of `points`."""
 
     def keys(config: Config, budget: Budget | None) -> dict[str, Any]:
         known = config.model_dump(mode="json", exclude=NOT_IN_IDENTITY)
@@ -102,11 +132,12 @@ def _most_similar(
     try:
         config, (budget, _) = _read_stored_point(path, points)
     except UserError:
-        return None, {}
+        return []
     stored = keys(config, budget)
     same_method = [point for point in points if point.method == config.name]
-    compared = [(p, changed_keys(stored, keys(p.config, p.budget))) for p in same_method or points]
-    return min(compared, key=lambda pair: len(pair[1]))
+    compared = [changed_keys(stored, keys(p.config, p.budget)) for p in same_method or points]
+    differing = min(compared, key=len)
+    return [f"{k} is {a!r:.40} there and {b!r:.40} now" for k, (a, b) in differing.items()]
 
 
 def _match_changed_files(
@@ -134,7 +165,7 @@ def _match_changed_files(
         try:
             config, rest = _read_stored_point(path, points)
         except UserError:
-            if summary_of(path).get("status") != "done":
+            if not is_finished(path):
                 del unmatched[identity]  # the run was interrupted before it wrote its config
             continue
         by_paths = identify(config, str, *rest)
@@ -274,11 +305,14 @@ def update(points: Sequence[Point], places: dict[str, Path], notify: Callable[[s
         )
 
 
-def remove_outdated(outdated: Sequence[Job], places: dict[str, Path]) -> None:
-    """Delete the directory of each outdated run whose replacement has finished.
-
-    `places` maps `Point.identity` to the directory of the replacement.
-    """
-    for job in outdated:
-        if summary_of(places[job.point.identity]).get("status") == "done":
-            remove(job.directory)
+def set_aside(path: Path) -> None:
+    """Move a finished run from points/ to the sweep's folder OUTDATED. Remove an unfinished run."""
+    if not is_finished(path):
+        remove(path)
+        return
+    folder = path.parent.with_name(OUTDATED)
+    if folder.is_symlink():  # in an untrusted directory, it may lead anywhere
+        folder.unlink()
+    folder.mkdir(exist_ok=True)
+    names = (folder / f"{path.name}.{number}" for number in count(1))
+    path.rename(next(name for name in names if not os.path.lexists(name)))

@@ -13,7 +13,7 @@ import threading
 import time
 from multiprocessing.connection import Connection
 
-from decentral.records.progress import ignoring_interrupts
+from decentral.records.signals import ignoring_interrupts
 from decentral.tools.compare.job import Job, Outcome, record_failure, run
 
 

@@ -8,8 +8,8 @@ once, even if the sweep is extended later or files are moved.
 import hashlib
 import json
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from functools import cache
 from itertools import product
 from pathlib import Path
@@ -104,6 +104,7 @@ class Point:
         length: For a run of `compare.one_machine`, its length as a multiple of the budget or steps.
         reference: A key that a run shares with the one-machine runs that it is compared with.
         repeat: The number of earlier methods that have a run with the same settings.
+        cell: The grid values as the user wrote them. `values` may be derived from these.
     """
 
     config: Config
@@ -114,10 +115,20 @@ class Point:
     length: float | None = None
     reference: str = ""
     repeat: int = 0
+    cell: Mapping[str, Any] = field(default_factory=dict)
 
     def identify(self, of_file: Callable[[str], str]) -> str:
         """Hash this run's config, with each file path replaced by `of_file(path)`."""
         return identify(self.config, of_file, self.budget, self.length, self.repeat)
+
+    def is_written_as(self, config: Config, grid: Iterable[str]) -> bool:
+        """Return whether `config` has this run's method, seed and values of the `grid` keys."""
+        if (config.name, config.seed) != (self.method, self.config.seed):
+            return False
+        stored, own = config.model_dump(), self.config.model_dump()
+        return all(
+            _lookup(stored, key) in (_lookup(own, key), self.cell.get(key, ...)) for key in grid
+        )
 
     @property
     def name(self) -> str:
@@ -296,6 +307,7 @@ def _expand(raw: Mapping[str, Any], compare: CompareConfig) -> list[Point]:
                 compare,
                 *of_file,
             )
+            point = replace(point, cell=changes)
             _check_point_budget(point)
             # Every method needs its whole grid, even where another method has the same settings.
             repeats = methods_with.setdefault(point.identity, {})
@@ -459,7 +471,7 @@ def _one_machine_points(
             budget = Budget(seconds=length * budget.amount)
         longer = longer.model_copy(update={"name": name})
         identity = identify(longer, content, budget, length)
-        points.append(Point(longer, name, used, identity, budget, length, reference))
+        points.append(Point(longer, name, used, identity, budget, length, reference, cell=cell))
         _check_point_budget(points[-1])
     return points
 

@@ -101,7 +101,7 @@ def find(directories: Sequence[Path]) -> list[Path]:
             raise UserError(f"{directory} is not a directory; name one with runs", "DIR")
         before = len(paths)
         for folder, subfolders, _ in os.walk(directory):
-            subfolders.sort()
+            subfolders[:] = sorted({*subfolders} - {records.OUTDATED})
             if records.is_run(Path(folder)):
                 subfolders.clear()  # do not look inside a run
                 paths.setdefault(Path(folder).resolve(), Path(folder))

@@ -1,0 +1,138 @@
+"""Decides from which checkpoint, and with which config, a run continues."""
+
+import os
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from decentral.config.keys import changed_keys
+from decentral.config.reading import load
+from decentral.config.schema import Config
+from decentral.errors import UserError
+from decentral.experiment import Experiment
+from decentral.optim.lr_schedules import check_schedule, length_option
+from decentral.records import data_files, run_directory
+from decentral.released import data
+from decentral.runs import task_file
+from decentral.runs.checkpoints import Checkpoint, Checkpoints
+
+# The config keys that may change when a run is resumed.
+MAY_CHANGE = (
+    "workers",
+    "min_workers",
+    "on_worker_failure",
+    "on_not_finite",
+    "steps",
+    "record",
+    "checkpoint",
+    "network",
+    "sim",
+    "ray",
+    "loggers",
+    "name",
+)
+
+
+class Resumed(NamedTuple):
+    """A run that continues from `checkpoint` in `directory`, with `config` instead of `before`."""
+
+    directory: Path
+    checkpoint: Checkpoint
+    before: Config
+    config: Config
+
+    def adopt(self, experiment: Experiment, notify: Callable[[str], None]) -> None:
+        """Verify the rebuilt `experiment`, and tell the user what the resume changes."""
+        task_file.check_unchanged(self.directory, experiment, notify)
+        if kept := data.kept_extras(experiment, self.checkpoint.version):
+            experiment.config = load(self.config, kept)
+        steps, schedule = self.config.steps, self.config.lr_schedule
+        if schedule is None or experiment.make_scheduler is None or steps <= self.before.steps:
+            return
+        if schedule != self.before.lr_schedule:
+            notify(f"the learning rate now follows a schedule that ends at step {steps}")
+        rates = check_schedule(experiment.make_scheduler, experiment.make_optimizer, steps)
+        if rates[-1] == 0 or "stretched_from" in schedule.options:
+            notify(
+                "warning: lr_schedule cannot follow the longer run, so added steps may have the"
+                f" learning rate {rates[-1]:.3g}; start a new run, with a longer schedule"
+            )
+
+
+def resumed_run(directory: Path, config: Config) -> Resumed:
+    """Find the newest checkpoint in `directory`. Raise UserError if `config` cannot continue it."""
+    files = run_directory.check_format(directory)
+    newest = Checkpoints.of(config.checkpoint, directory).newest()
+    stored = newest.config
+    before = load(stored or directory / "config.yaml")
+    changes = data.kept_rounds(stored) if stored else data.kept_split(config.task.partition)
+    changes = {**changes, **data.kept_reading(config.task, newest.version)}
+    changes |= _longer_schedule(before, config)
+    if changes:
+        config = load(config, changes)
+    _check_unchanged(load(before, changes), config, data_files.check_unchanged(files, config))
+    if config.steps < newest.step:
+        message = f"a resumed run needs at least the {newest.step} steps that it has taken"
+        raise UserError(f"{message}; got {config.steps}", "steps")
+    return Resumed(directory, newest, before, config)
+
+
+def resumed_or_cleared(directory: Path, config: Config) -> Resumed | None:
+    """Return `resumed_run` if there is a checkpoint. Otherwise let the run start from step 0.
+
+    Raises:
+        UserError: If `directory` holds a different run, or a model but no checkpoint.
+    """
+    if not os.path.isfile(directory / "config.yaml"):
+        return None
+    checkpoints = Checkpoints.of(config.checkpoint, directory)
+    if checkpoints.has_any():
+        return resumed_run(directory, config)
+    before = load(directory / "config.yaml")
+    _check_unchanged(before, config, {})
+    if (directory / "model.pt").exists() or before.checkpoint.path != config.checkpoint.path:
+        raise UserError(
+            f"{directory} holds the results of a run, but {checkpoints.storage.url} has no"
+            " checkpoint; use another folder",
+            "--out",
+        )
+    checkpoints.remove_incomplete()
+    for name in ("metrics.jsonl", "config.yaml"):
+        (directory / name).unlink(missing_ok=True)
+    return None
+
+
+def _longer_schedule(before: Config, config: Config) -> dict[str, Any]:
+    """Return the override with which a decay that ended with the run still does so."""
+    old, new = before.lr_schedule, config.lr_schedule
+    if old is None or new is None or (option := length_option(old.name, old.options)) is None:
+        return {}
+    warmup, given = old.options.get("warmup", 0), new.options.get(option)
+    ended_with_run = old.options[option] + warmup == before.steps <= config.steps
+    if ended_with_run and isinstance(given, int) and given + warmup <= config.steps:
+        return {f"lr_schedule.{option}": config.steps - warmup}
+    return {}
+
+
+def _check_unchanged(before: Config, now: Config, same_files: Mapping[str, str]) -> None:
+    """Raise UserError if the configs differ in a key that a resumed run must keep.
+
+    `same_files` maps each data file's path to the original path with the same content, so that a
+    moved file does not count as a change.
+    """
+    old, new = (
+        data_files.replace(
+            config.model_dump(mode="json", exclude={*MAY_CHANGE}),
+            lambda path: same_files.get(path, path),
+        )
+        # Each process has saved its own shard of the model.
+        | {"ray.processes_per_worker": config.ray.processes_per_worker}
+        for config in (before, now)
+    )
+    for key, (kept, given) in changed_keys(old, new).items():
+        raise UserError(
+            f"a resumed run keeps its {key}, which is {kept!r:.80}; got {given!r:.80}. Only these"
+            f" may change: {', '.join(MAY_CHANGE)}, and the path of a file whose content is the"
+            " same",
+            key,
+        )
