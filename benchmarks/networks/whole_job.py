@@ -43,7 +43,7 @@ METHODS = {
 BATCH = 32  # of one machine
 RATE_FACTOR = 1.5
 MAX_RATES = 8
-LENGTHS = (1, 1.1, 1.25, 1.5, 2, 3)  # in samples, relative to one machine
+LENGTHS = (0.8, 1, 1.25, 1.5, 2, 2.25, 2.5, 3)  # in samples, relative to one machine
 FEW_STEPS = 5  # of EXACT, whose whole job would take many times as long as that of one machine
 CURVE_POINTS = 10
 
@@ -61,7 +61,7 @@ class Job(NamedTuple):
 
 FINE_TUNING = Job(hosts=2, mbit=100, batch_size=16, steps=100, lr=2e-4)
 # A step sleeps for 0.2 s, and sending the model takes 16 steps.
-PADDED = Job(hosts=8, mbit=2.67, batch_size=32, steps=3120, lr=1e-3, sample_s=0.2 / BATCH)
+PADDED = Job(hosts=8, mbit=2.67, batch_size=32, steps=1560, lr=1e-3, sample_s=0.2 / BATCH)
 
 
 def prepare_books(file: Path, folder: Path, samples: int) -> None:
@@ -176,8 +176,13 @@ def race(runs: Runs, job: Job, methods: list[str]) -> list[dict[str, Any]]:
         if name == EXACT:
             chosen.append((name, FEW_STEPS, lr))
         elif name != ONE:
-            rate = best_rate(partial(runs.loss, name, lengths[0]), lr, target)
-            steps = next((n for n in lengths if runs.loss(name, n, rate) <= target), lengths[-1])
+            rate = lr
+            if runs.loss(name, lengths[0], lr) > target:
+                rate = best_rate(partial(runs.loss, name, lengths[1]), lr, target)
+            steps = next(
+                (n for n in lengths[rate != lr :] if runs.loss(name, n, rate) <= target),
+                lengths[-1],
+            )
             chosen.append((name, steps, rate))
     return [runs.result(*each) for each in chosen]
 

@@ -31,7 +31,7 @@ from decentral.config.schema import RayConfig
 from decentral.errors import RunError, UserError, WorkerError, require_attribute, set_existing
 from decentral.network.tcp.sockets import GIVE_ADDRESS, unreachable
 from decentral.network.wall_clock import REAL_TIME, WallClock
-from decentral.records.signals import delayed_signals
+from decentral.records.signals import delayed_signals, handling
 
 log = logging.getLogger(__name__)
 
@@ -77,6 +77,8 @@ def connect(
     if config.env:
         notify(f"workers get the environment variables {', '.join(config.env)}")
     with ExitStack() as cluster, _keeping_signal_handlers():
+        if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:  # Ray never removes its handler
+            cluster.enter_context(handling([signal.SIGTERM], signal.SIG_DFL))
         if ray.is_initialized():
             pass
         elif config.address is not None:

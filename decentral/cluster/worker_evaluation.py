@@ -70,8 +70,8 @@ class WorkerEvaluation:
     def private_state(self) -> dict[str, Any]:
         """Summarize what affects an evaluation but is not averaged, by name, for comparison."""
         frozen = [local(p) for p in self._model.module.parameters() if not p.requires_grad]
-        frozen = [p.flatten()[:: 1 + p.numel() // BLOCK_SIZE] for p in frozen]  # a sample of each
-        state: dict[str, Any] = {"the frozen parameters": hash(tuple(map(_digest, frozen)))}
+        samples = tuple(_digest(p, every=1 + p.numel() // BLOCK_SIZE) for p in frozen)
+        state: dict[str, Any] = {"the frozen parameters": hash(samples)}
         state |= {name: _digest(counter) for name, counter in self._model.counters().items()}
         if not self._experiment.has_common_data:
             state["the data"] = self._number
@@ -110,7 +110,9 @@ class WorkerEvaluation:
         return Share(scores, own)
 
 
-def _digest(tensor: Tensor) -> int:
-    """Return a checksum of a tensor of any dtype."""
-    values = tensor.detach().to_dense().contiguous().view(-1)
+def _digest(tensor: Tensor, every: int = 1) -> int:
+    """Return a checksum of evenly spaced values of a tensor of any dtype and layout."""
+    if tensor.layout is not torch.strided:
+        tensor = tensor.to_sparse().coalesce().values()
+    values = tensor.flatten()[::every]
     return int(checksum(torch.view_as_real(values).flatten() if values.is_complex() else values))

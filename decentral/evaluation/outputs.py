@@ -42,8 +42,15 @@ def small_leaves(output: Any, batch_size: int, samples: int) -> tuple[bool, ...]
     )
 
 
-def prediction_of(output: Any, target: Tensor, kept: Sequence[bool], weight: float) -> Prediction:
-    """Copy `target` and the `kept` leaves of `output` to the CPU. Other leaves become None."""
+def prediction_of(
+    output: Any, target: Tensor, kept: Sequence[bool], weight: float, is_loss: bool
+) -> Prediction:
+    """Copy `target` and the `kept` leaves of `output` to the CPU. Other leaves become None.
+
+    `is_loss` says whether a scalar output is the model's own loss.
+    """
+    if isinstance(output, Tensor) and len(target) == 1 and not is_loss:
+        output = torch.atleast_1d(output)  # the model may have squeezed its batch axis
     leaves, structure = tree_flatten(output)
     leaves = [
         leaf.detach().to("cpu", copy=True) if keep else None
@@ -99,7 +106,7 @@ def _joined(parts: Sequence[Any], weights: Tensor) -> Tensor | None:
     """Concatenate one leaf of all batches. A scalar, such as `output.loss`, is averaged."""
     if parts[0] is None:
         return None
-    if any(part.ndim for part in parts):  # `squeeze` makes a scalar of a batch with one sample
+    if any(part.ndim for part in parts):
         return torch.cat([torch.atleast_1d(part) for part in parts])
     return torch.where(weights > 0, torch.stack([*parts]) * weights, 0).sum() / weights.sum()
 

@@ -19,7 +19,7 @@ from decentral.experiment import Experiment
 from decentral.tasks import Data, Task, fetch, length
 from decentral.tasks.collation import Collated
 from decentral.tasks.generators import forked_generators, seed_generators
-from decentral.tasks.task import NoAccuracy, is_stateful, scores_of, top1
+from decentral.tasks.task import NoAccuracy, is_stateful, model_loss, scores_of, top1
 from decentral.training.flat_model import FlatModel
 from decentral.training.module_copies import copy_module
 from decentral.training.snapshot import restoring
@@ -71,8 +71,7 @@ def _probe(experiment: Experiment, model: FlatModel) -> EvaluationPlan:
     """Try the loss and each metric, and choose the batch size."""
     config, task = experiment.config, experiment.task
     size = config.record.batch_size or config.task.batch_size
-    # Two samples tell the batch axis from other axes, also in a model that squeezes its output.
-    data, samples = _spread_samples(experiment, size if experiment.is_large else max(2, size))
+    data, samples = _spread_samples(experiment, size)
     if not len(samples):  # a stream without a test set
         return EvaluationPlan(size)
     with _blaming(f"{config.task.name} fails on a batch of its evaluation"):
@@ -89,11 +88,11 @@ def _probe(experiment: Experiment, model: FlatModel) -> EvaluationPlan:
     if not (config.record.batch_size or experiment.is_large):
         larger = _batch_size(size, largest.nbytes // len(samples), data)
         try:
-            with _blaming(f"{config.task.name} fails on {larger} samples (record.batch_size)"):
+            with _blaming(f"{config.task.name} fails on {larger} samples of its evaluation"):
                 try_batch(experiment, replace(plan, batch_size=larger), model)
             plan = replace(plan, batch_size=larger, limits_memory=False)
-        except UserError as error:
-            if not isinstance(error.__cause__, torch.OutOfMemoryError | MemoryError):
+        except UserError as error:  # keep the training batch, unless a sample is unreadable
+            if isinstance(error.__cause__, OSError):
                 raise
     messages = [
         f"the metric {name} is averaged over batches of {plan.batch_size} samples"
@@ -192,9 +191,9 @@ class _Trial:
         target = self.batch[-1]
         _scalar(self._task.score(name, self._output, target))
         try:
-            metric_of_all(
-                self._task, name, [prediction_of(self._output, target, self._kept, 1)] * 2
-            )
+            is_loss = self._task.loss is model_loss
+            prediction = prediction_of(self._output, target, self._kept, 1, is_loss)
+            metric_of_all(self._task, name, [prediction] * 2)
         except Exception:  # the user's function needs a leaf that is not kept
             return False
         return True

@@ -19,7 +19,7 @@ from decentral.errors import first_line
 from decentral.evaluation.outputs import Prediction, metric_of_all, prediction_of
 from decentral.tasks import Data, Task, fetch
 from decentral.tasks.generators import seed_generators
-from decentral.tasks.task import is_collated, is_stateful, scores_of
+from decentral.tasks.task import is_collated, is_stateful, model_loss, scores_of
 from decentral.training.flat_model import FlatModel
 
 log = logging.getLogger(__name__)
@@ -131,7 +131,8 @@ class Scoring:
                 for state in states.values():
                     state.update(scores_of(output), target)
             if self._gathered:
-                predictions.append(prediction_of(output, target, self._plan.kept, float(weight)))
+                kept, is_loss = self._plan.kept, self._task.loss is model_loss
+                predictions.append(prediction_of(output, target, kept, float(weight), is_loss))
 
         evaluate = partial(
             self._task.evaluate,

@@ -52,6 +52,7 @@ class Interruptible(Watcher):
             for number, handler in self._before.items()
             if handler is not None and not (handler is signal.SIG_IGN and number in may_ignore)
         ]
+        self._process = os.getpid()
         self._installed = ExitStack()
         if is_main_thread():
             self._installed.enter_context(handling(numbers, self._handle))
@@ -102,6 +103,10 @@ class Interruptible(Watcher):
         return stops
 
     def _handle(self, number: int, frame: FrameType | None) -> None:
+        if os.getpid() != self._process:  # a fork, such as a worker of a pool, must still end
+            self._installed.close()
+            signal.raise_signal(number)
+            return
         if self._in_script and self._exception is None:
             self._pass_on(signal.Signals(number), frame)
         if not self._has_begun or (self._stop and number == signal.SIGINT):

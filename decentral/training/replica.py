@@ -411,6 +411,9 @@ class Replica:
                 measured.moved = squared_distance(self.x[counted], before[counted])
             if everyone and (outer := self._options.outer) is not None:
                 new = outer.apply(self.x, self.state, self.common_lr, self.outer_threads)
+                if self.quantizes and new.dim() > 1:
+                    # Rounding can depend on the position in a stack, but anchors must be equal.
+                    new = new[:1].clone()
                 if new is not self.x:
                     self.x.copy_(new)
 

@@ -449,7 +449,7 @@ def test_json_stays_json_beside_a_picture(capsys, place):
 
 
 def test_a_failed_worker_exits_with_1(capsys, place, monkeypatch):
-    def fail(*_):
+    def fail(*_, **__):
         raise WorkerError("worker 2 [on node a] died at step 7")
 
     monkeypatch.setattr("decentral.runner.execute", fail)

@@ -318,3 +318,20 @@ def test_the_parts_of_the_time_add_up(engine, tmp_path):
     assert sum(parts.values()) == pytest.approx(result.summary["seconds"])
     assert len(parts) == 7
     assert all(seconds > 0 and f"{name}: " in repr(result) for name, seconds in parts.items())
+
+
+class OneAtATime(nn.Linear):
+    def forward(self, x):
+        return super().forward(x.view(5))[0]
+
+
+def test_a_model_for_single_samples_is_evaluated_on_single_samples():
+    metrics = {"spread": lambda output, target: output.max() - output.min()}
+    task = task_of(
+        OneAtATime, lambda output, target: (output - target).abs().mean(), metrics=metrics
+    )
+    result = decentral.run(config_of(task, record={}), **{"task.batch_size": 1})
+    outputs = torch.stack([*map(result.model, X)])
+    assert result.summary["final"]["eval_spread"] == pytest.approx(
+        metrics["spread"](outputs, Y).item()
+    )

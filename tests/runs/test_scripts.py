@@ -5,6 +5,7 @@ import shutil
 import signal
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from multiprocessing import get_context
 
 import pytest
 import torch
@@ -52,6 +53,19 @@ def test_a_script_that_stops_the_run_from_its_own_handler_gets_the_result(small,
         assert (
             decentral.run(small, out=tmp_path, callbacks=callbacks).summary["status"] == "stopped"
         )
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_a_process_that_a_callback_forks_still_ends_at_sigterm(small, tmp_path):
+    def fork(progress):
+        child = get_context("fork").Process(target=signal.raise_signal, args=[signal.SIGTERM])
+        child.start()
+        child.join()
+        return {"code": child.exitcode}
+
+    with handling([signal.SIGTERM], signal.SIG_DFL):
+        result = decentral.run(small, steps=3, out=tmp_path, callbacks=[fork])
+    assert [*result.metrics.code] == [-signal.SIGTERM]
 
 
 def test_a_run_works_in_a_thread(small, tmp_path):
@@ -153,11 +167,12 @@ def test_a_stop_without_a_shared_folder_keeps_the_model(cluster, small, tmp_path
             "algorithm": {"name": "diloco", "period": 2, "bits": 2},
             "faults": [{"kind": "kill", "worker": 3, "step": 3}],
         },
+        {"algorithm": {"name": "isoloco", "period": 2, "bits": 4}, "dtype": "bfloat16"},
     ],
-    ids=["in flight", "after a replacement"],
+    ids=["in flight", "after a replacement", "rounded outer steps"],
 )
 def test_a_resume_changes_neither_the_model_nor_the_clock(quick, tmp_path, changes):
-    quick |= changes | {"dtype": "float32", "network": {"compute_ms": 10, "bandwidth_gbps": 1e-4}}
+    quick |= {"dtype": "float32", "network": {"compute_ms": 10, "bandwidth_gbps": 1e-4}} | changes
     decentral.run(quick, out=tmp_path, watcher=Diary(stop_at=9))
     resumed, whole = decentral.resume(tmp_path), decentral.run(quick)
     assert same_model(resumed, whole)

@@ -502,7 +502,7 @@ class TestFiles:
         assert len(began) == len(first) + 1
         assert f"{Path(file).name} has changed: 1 runs start again" in caplog.text
         assert {path.name for path in Path("out/points").iterdir()} == {Path(d).name for d in again}
-        assert len([*Path("out/.outdated").glob("*/model.pt")]) == 1
+        assert len([*Path("out/.outdated").glob("*/summary.json")]) == 1
         (here / file).write_text(old)
         assert list(decentral.compare(sweep, out="out").table.directory) == list(first)
 
