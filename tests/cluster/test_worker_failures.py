@@ -449,7 +449,8 @@ def test_a_run_stops_below_the_minimum_of_workers(cluster, quick, monkeypatch, t
     assert "stopped after 8 steps" in summary["error"]
     (failure,) = summary["failures"]
     assert list(failure) == ["step", "lost", "what", "left", "recovery_s"]
-    assert (failure["step"], failure["lost"], failure["left"]) == (4, [2], 2)
+    assert (failure["lost"], failure["left"]) == ([2], 2)
+    assert failure["step"] in (4, 5)  # 5 if the checkpoint was written, so only a step can notice
     assert re.match(r"worker 2 \(process \d+ on node \S+\) died", failure["what"])
 
 
