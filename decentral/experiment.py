@@ -4,7 +4,7 @@ The driver builds and validates them before anything starts. On Ray, each worker
 copy.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
@@ -21,7 +21,9 @@ from decentral.algorithms.selection import (
     topology_of_members,
 )
 from decentral.clock.options import clock_options
+from decentral.config.epochs import lacks_epoch, with_samples
 from decentral.config.schema import Config
+from decentral.errors import UserError
 from decentral.network.comm import Comm, accumulation_dtype
 from decentral.network.faults import Faults
 from decentral.network.matchings import Matchings
@@ -46,13 +48,16 @@ from decentral.tasks import (
 from decentral.tasks.build import build_task, split_data
 from decentral.tasks.fingerprint import Fingerprint, data_fingerprint, model_fingerprint
 from decentral.tasks.own_test import extra_samples, select_worker_test_samples
+from decentral.tasks.snapshot import DataSnapshot
 from decentral.topology import Topology
 from decentral.training.asynchronous import AsynchronousRule
 from decentral.training.clipping import Clipping
-from decentral.training.flat_model import Layout, trained_parts
+from decentral.training.flat_model import FlatModel, Layout, trained_parts
 from decentral.training.interfaces import Gradient
 from decentral.training.keys import Keys
 from decentral.training.local_optimizer import LocalOptimizer
+from decentral.training.loss_parameters import with_trained_loss
+from decentral.training.module_copies import cast_module, copy_module, frozen_base
 from decentral.training.recovery import Repair
 from decentral.training.synchronous import Periods, SynchronousReplica
 from decentral.training.weighting import Weighting
@@ -60,6 +65,7 @@ from decentral.validation import (
     check_learning_rates,
     check_may_skip,
     config_errors,
+    counts_in_groups,
     engine_errors,
     method_errors,
     refuse,
@@ -86,6 +92,7 @@ class Experiment:
         shards: Each worker's samples, as indices into `task.train`.
         validation: The indices of the samples that are held out of the shards.
         clock: The keyword arguments of the run's `Clock`. Empty on workers.
+        unread_data: The state of the data sets before any trial read. Training starts from it.
         batch_s: Seconds that the forward and backward pass of the first batch took on this machine.
         evaluation: How the task is evaluated; see `plan_of` in evaluation/probe.py.
         has_common_data: Whether an index names the same sample here and in the driver.
@@ -103,6 +110,7 @@ class Experiment:
     make_optimizer: MakeOptimizer
     make_scheduler: MakeScheduler | None
     clock: dict[str, Any]
+    unread_data: DataSnapshot
     batch_s: float = 0.0
     evaluation: "EvaluationPlan | None" = None
 
@@ -114,6 +122,19 @@ class Experiment:
     @property
     def dtype(self) -> torch.dtype:
         return DTYPES[self.config.dtype]
+
+    def flat_model(self, device: str = "cpu") -> FlatModel:
+        """Return a copy of the task's model, in the run's precision."""
+        return FlatModel(
+            copy_module(self.task.model), self.dtype, device, self.config.gradient.autocast
+        )
+
+    def module_with(self, state: Mapping[str, Any]) -> torch.nn.Module:
+        """Return a copy of the task's model for the user, with the values of `state`."""
+        model = copy_module(self.task.model)
+        base = frozen_base(model, self.config.gradient.autocast, with_norms=True)
+        cast_module(model, self.dtype, base).load_state_dict(state)
+        return model
 
     @property
     def plan(self) -> Plan:
@@ -200,7 +221,8 @@ class Experiment:
     @cached_property
     def fingerprints(self) -> dict[str, Fingerprint]:
         """Summaries of the task's `model` and `data`. Read this before the model is trained."""
-        return {"model": model_fingerprint(self.task), "data": data_fingerprint(self.task)}
+        data = data_fingerprint(self.task, self.config.task.batch_size)
+        return {"model": model_fingerprint(self.task), "data": data}
 
     @property
     def knows_optimum(self) -> bool:
@@ -340,6 +362,13 @@ class Experiment:
         )
 
 
+def split_task(config: Config) -> tuple[Task, list[Tensor], Tensor | None]:
+    """Build the task, and return it with the workers' shards and the validation samples."""
+    task = build_task(config.task, config.workers, config.seed)
+    task = narrowed(task, accumulation_dtype(DTYPES[config.dtype]))
+    return task, *split_data(task, config.task, config.workers, config.seed)
+
+
 def build(config: Config, topology: Topology | None = None, *, check: bool = True) -> Experiment:
     """Build the components of the run that `config` describes.
 
@@ -365,6 +394,10 @@ def build(config: Config, topology: Topology | None = None, *, check: bool = Tru
     faults = Faults(config.faults, config.seed, config.workers)
     chosen = config.optimizer.each
     optimizers = [optimizer(each.name, each.options, key) for key, each in chosen.items()]
+    split = None  # it may take long, so all checks that can come first do
+    if lacks_epoch(config):
+        split = split_task(config)
+        config = with_samples(config, sum(map(len, split[1])))
     make_scheduler = None
     if config.lr_schedule is not None:
         schedule = config.lr_schedule
@@ -375,13 +408,17 @@ def build(config: Config, topology: Topology | None = None, *, check: bool = Tru
         if config.pace == "by_speed" or config.participation < 1:
             for make in optimizers:
                 check_may_skip(make, from_first_step=config.participation < 1)
+        if algorithm.rule.asynchronous and any(map(counts_in_groups, optimizers)):
+            message = "asynchronous workers need an optimizer that keeps its counters in `state`"
+            raise UserError(f"{message}; use another, such as adamw", "optimizer.name")
         clock = clock_options(config, topology, algorithm)
         if make_scheduler is not None:
             check_learning_rates(make_scheduler, optimizers[0], config.steps, algorithm)
 
-    task = build_task(config.task, config.workers, config.seed)
-    task = narrowed(task, accumulation_dtype(DTYPES[config.dtype]))
-    shards, validation = split_data(task, config.task, config.workers, config.seed)
+    task, shards, validation = split or split_task(config)
+    unread_data = task.data_snapshot()
+    if config.optimizer.train_loss_module is not False:
+        task = with_trained_loss(task, shards[0], config)
     if check:
         refuse(task_errors(config, task))
     make_optimizer = for_model(optimizers, config.optimizer, task.model)
@@ -403,4 +440,5 @@ def build(config: Config, topology: Topology | None = None, *, check: bool = Tru
         make_optimizer,
         make_scheduler,
         clock,
+        unread_data,
     )

@@ -13,6 +13,7 @@ import torch
 from decentral.algorithms import PRESETS
 from decentral.algorithms.outer_advice import against_defaults, discarded_steps
 from decentral.callbacks import Callback, check_callbacks
+from decentral.config.epochs import steps_for_samples
 from decentral.config.reading import Source, check_cluster, load
 from decentral.config.schema import Config
 from decentral.errors import UserError
@@ -35,6 +36,7 @@ from decentral.runs.preflight import try_task
 from decentral.runs.resuming import Resumed, resumed_or_cleared, resumed_run
 from decentral.simulator.engine import Simulator
 from decentral.tasks.generators import forked_generators
+from decentral.tasks.task import model_and_loss
 from decentral.training_loop import TrainingLoop
 from decentral.validation import engine_errors, refuse
 
@@ -51,10 +53,12 @@ class Result:
     Attributes:
         config: The config of the run.
         metrics: One row per record, with the columns of metrics.jsonl.
-        model: The averaged model.
+        model: The averaged model after the last step. Call `eval()` on it before you predict.
         summary: The content of summary.json.
         directory: The run directory, or None if nothing was written.
         workers: One row per worker and evaluation, with the metrics of that worker's local model.
+        best_model: The best averaged model by `record.metric_for_best_model`, or None.
+        loss_module: The task's loss after the last step if it has trained parameters, or None.
     """
 
     config: Config
@@ -63,6 +67,8 @@ class Result:
     summary: dict[str, Any]
     directory: Path | None
     workers: "pandas.DataFrame"
+    best_model: torch.nn.Module | None = None
+    loss_module: torch.nn.Module | None = None
 
     def __repr__(self) -> str:
         rows = [f"  {name}: {value}" for name, value in summary_rows(self.summary)]
@@ -197,6 +203,17 @@ def _announce(experiment: Experiment, notify: Callable[[str], None]) -> None:
         notify(experiment.task.description)
     for warning in experiment.task.warnings:
         notify(f"warning: {warning}")
+    if (loss := model_and_loss(experiment.task.model)[1]) is not None:
+        count = sum(p.numel() for p in loss.parameters() if p.requires_grad)
+        notify(f"the loss has {count:,} parameters, which are trained with the model")
+    if config.steps_per_epoch is not None:
+        notify(f"an epoch has {config.steps_per_epoch} steps, and the run has {config.steps}")
+        needed = steps_for_samples(config, sum(map(len, experiment.shards)))
+        if needed not in (None, config.steps_per_epoch):
+            notify(
+                f"warning: steps_per_epoch is {config.steps_per_epoch}, but a pass over the data"
+                f" takes {needed} steps"
+            )
     steps = config.algorithm.options.get("steps") if config.algorithm.name in PRESETS else None
     if steps not in (None, config.steps):
         notify(
@@ -234,8 +251,8 @@ def _execute(
     warnings: list[str] = []
     notify = _recording_warnings(watcher.say, warnings)
     if resumed is not None:
-        resumed.adopt(experiment, notify)
-        config = experiment.config
+        experiment = resumed.adopt(experiment, notify)
+    config = experiment.config
     _announce(experiment, notify)
     advice = against_defaults(config.algorithm.model_dump(), config.steps, config.workers)
     if advice and resumes:  # a resumed run cannot change these keys, so warn only in the summary
@@ -259,6 +276,7 @@ def _execute(
             watcher.begin(programs.steps_of(experiment), coordinator.step)
             if coordinator.step == 0:
                 output.add_initial(coordinator)
+            experiment.unread_data.restore()
             status, model = TrainingLoop(coordinator, engine, output, watcher, callbacks).run()
         except BaseException as error:
             summary = _summary(experiment, coordinator, output, "failed")
@@ -272,6 +290,7 @@ def _execute(
 
     frames = [pandas.DataFrame(row) for row in output.worker_rows]  # one row per worker in each
     workers = pandas.concat(frames, ignore_index=True) if frames else pandas.DataFrame()
+    model, loss_module = model_and_loss(model)
     return Result(
         experiment.config,
         pandas.DataFrame(output.writer.records),
@@ -279,6 +298,8 @@ def _execute(
         summary,
         out,
         workers.rename(columns={"workers": "worker"}),
+        model_and_loss(output.best.module)[0],
+        loss_module,
     )
 
 
@@ -326,6 +347,8 @@ def _summary(
     )
     if experiment.task.description is not None:
         summary["data"] = experiment.task.description
+    if output.best.info is not None:
+        summary["best"] = output.best.info
     if coordinator.not_finite is not None:
         summary["not_finite"] = coordinator.not_finite
     if coordinator.evaluation_error is not None:

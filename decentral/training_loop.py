@@ -14,6 +14,7 @@ from decentral.records.run_directory import Record
 from decentral.runs.coordinator import Coordinator
 from decentral.runs.engine import Engine
 from decentral.runs.output import Output
+from decentral.tasks.task import model_and_loss
 
 
 class TrainingLoop:
@@ -84,11 +85,14 @@ class TrainingLoop:
         if self._callbacks:
             model = self._final_model if has_failed else coordinator.average_model
             with coordinator.evaluation():
-                stops = call_callbacks(self._callbacks, record, model)
+                stops = call_callbacks(self._callbacks, record, lambda: model_and_loss(model())[0])
         if stops and not coordinator.evaluates:
             self._save_checkpoint()
             self._complete_checkpoint()
             coordinator.evaluate(record)
+        if self._config.record.metric_for_best_model is not None:
+            with coordinator.outside_training("checkpoints"):
+                self._output.best.consider(record, coordinator.average_model)
         self._output.add(record, coordinator.worker_metrics)
         coordinator.worker_metrics = coordinator.unwritten = None
         return stops
@@ -123,7 +127,7 @@ class TrainingLoop:
         if self._model is None:
             with self._times.counting("end"):
                 self._model = self._coordinator.average_model()
-                self._output.save(self._model.state_dict(), self._coordinator.timeline)
+                self._output.save(self._model, self._coordinator.timeline)
         return self._model
 
     def _save_checkpoint(self) -> None:

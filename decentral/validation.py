@@ -32,6 +32,7 @@ from decentral.errors import UserError
 from decentral.optim.lr_schedules import MakeScheduler, check_schedule
 from decentral.optim.optimizers import MakeOptimizer, excluded
 from decentral.tasks import Stream, Task
+from decentral.tasks.task import WithLoss
 from decentral.topology import Topology
 
 
@@ -115,7 +116,7 @@ def method_errors(
         )
 
     optimizer = config.optimizer
-    if optimizer.name is None and algorithm.needs_one_lr:
+    if not optimizer.has_one_lr and algorithm.needs_one_lr:
         yield (
             f"optimizer: {name} needs one learning rate for all parameters; set one optimizer, such"
             " as optimizer={name: sgd, lr: 0.1}"
@@ -270,6 +271,7 @@ def config_errors(config: Config, algorithm: Algorithm, topology: Topology | Non
             (config.dtype == "bfloat16", "dtype: bfloat16"),
             (excluded(optimizer.options) != "none", "weight_decay_exclude"),
             (config.optimizer.name is None, "parts of the parameters"),
+            (config.optimizer.param_groups, "param_groups"),
         ):
             if is_chosen and optimizer.options.get("fused"):
                 yield (
@@ -277,11 +279,20 @@ def config_errors(config: Config, algorithm: Algorithm, topology: Topology | Non
                     " the option"
                 )
     lr_schedule = config.lr_schedule and config.lr_schedule.name
-    if config.optimizer.name is None and lr_schedule in ("cyclic", "one_cycle"):
+    if not config.optimizer.has_one_lr and lr_schedule in ("cyclic", "one_cycle"):
         yield (
-            f"lr_schedule.name: {lr_schedule} would give both optimizers the same learning rate;"
+            f"lr_schedule.name: {lr_schedule} would give all parameters the same learning rate;"
             " use another schedule, such as cosine"
         )
+
+    record = config.record
+    if record.metric_for_best_model is not None and record.evaluate_every is None:
+        yield (
+            "record.metric_for_best_model: needs evaluations to choose from; set"
+            " record.evaluate_every=epoch, or a number of steps"
+        )
+    if record.greater_is_better is not None and record.metric_for_best_model is None:
+        yield "record.greater_is_better: needs record.metric_for_best_model; set that, or remove it"
 
     if diagnostics is not None and not (diagnostics.of_the_model or diagnostics.drift):
         yield (
@@ -334,6 +345,11 @@ def _processes_errors(config: Config, algorithm: Algorithm) -> Iterator[str]:
                 f"{key}.weight_decay_exclude: needs whole parameters, and each process has a shard"
                 " of them; remove it"
             )
+    if config.optimizer.param_groups:
+        yield (
+            "optimizer.param_groups: need whole parameters, and each process has a shard of them;"
+            " remove them"
+        )
     if config.diagnostics is not None and config.diagnostics.of_the_model:
         yield "diagnostics: need a whole model in each process; remove them, except drift"
     if config.buffers == "recalibrate":
@@ -456,6 +472,11 @@ def task_errors(config: Config, task: Task) -> Iterator[str]:
                 "task: its loss or a metric takes the model itself, which works only if a process"
                 " has all of the model; let it take the model's output, or set"
                 " ray.processes_per_worker=1"
+            )
+        if isinstance(task.model, WithLoss):
+            yield (
+                "task: the parameters of its loss cannot be sharded; make the loss a part of the"
+                " model, or set ray.processes_per_worker=1"
             )
         for name, layer in task.model.named_modules():
             if isinstance(layer, _NormBase) and layer.track_running_stats:
@@ -629,8 +650,19 @@ def check_may_skip(
     optimizer.step()
     entries = [item for state in optimizer.state.values() for item in state.items()]
     other = [name for name, value in entries if torch.is_tensor(value) and not value.dim()]
+    other += [f"the number {name}" for name, value in entries if not torch.is_tensor(value)]
     if from_first_step:
         other += [name for name, value in entries if torch.is_tensor(value) and value.any()]
-    if set(other) - {"step"}:
+    if set(other) - {"step"} or counts_in_groups(make_optimizer):
         who = "workers that may be idle" if from_first_step else "workers of unequal pace"
         raise UserError(f"{who} need another optimizer, such as adamw", "optimizer.name")
+
+
+def counts_in_groups(make_optimizer: Callable[[list[Any]], torch.optim.Optimizer]) -> bool:
+    """Return whether a step changes the optimizer's options, which simulated workers share."""
+    x = torch.zeros(1)
+    x.grad = torch.zeros(1)
+    optimizer = make_optimizer([{"params": [x], "shape": (1, 1)}])
+    before = repr(optimizer.state_dict()["param_groups"])
+    optimizer.step()
+    return repr(optimizer.state_dict()["param_groups"]) != before

@@ -22,7 +22,7 @@ from decentral.algorithms.compression import COMPRESSORS, WIRE
 from decentral.clock.jitter import JITTERS
 from decentral.config.faults import Fault
 from decentral.config.keys import section_of
-from decentral.config.schema import Config
+from decentral.config.schema import Config, OptimizerPart
 from decentral.config.types import Component
 from decentral.optim.lr_schedules import LR_SCHEDULES
 from decentral.tasks import MODELS, PARTITIONS, TASKS
@@ -124,7 +124,7 @@ def _key_rows(section: type[BaseModel], prefix: str) -> list[str]:
     for name, field in section.model_fields.items():
         rows.append(_key_row(prefix + name, field))
         inner = section_of(field.annotation)
-        if inner is not None and inner is not Component:
+        if inner is not None and inner not in (Component, OptimizerPart):
             rows += _key_rows(inner, f"{prefix}{name}.")
     return rows
 
@@ -144,7 +144,7 @@ def _key_row(key: str, field: FieldInfo) -> str:
     default = field.get_default()
     if field.is_required():
         shown = "required"
-    elif default is None or isinstance(default, BaseModel):
+    elif default is None or key == "steps" or isinstance(default, BaseModel):
         shown = ""
     else:
         shown = f"`{_yaml(default)}`"
@@ -162,7 +162,7 @@ def _kind(annotation: Any) -> str:
     if origin in (Union, UnionType):
         return " or ".join(_kind(kind) for kind in arguments if kind is not type(None))
     if section_of(annotation) is not None:
-        return "name, options" if annotation is Component else "section"
+        return "name, options" if annotation in (Component, OptimizerPart) else "section"
     names = {int: "integer", float: "number", str: "text", bool: "`true`, `false`", dict: "section"}
     return names.get(origin or annotation, "list")
 

@@ -70,6 +70,12 @@ FULL = {"task.sampling": "full", "task.batch_size": None}
 STREAM = task(train=decentral.Stream(lambda *_: [(torch.ones(2), torch.tensor(0))] * 8))
 
 REFUSED = {
+    "record.metric_for_best_model: needs evaluations": {
+        "record": {"metric_for_best_model": "loss"}
+    },
+    "record.greater_is_better: needs": {"record.greater_is_better": True},
+    "optimizer.param_groups: need whole": SHARED | {"optimizer.param_groups": [{"params": "*"}]},
+    "task: the parameters of its loss": SHARED | task(loss=nn.Bilinear(2, 2, 1)),
     # The parts of a method, and what it needs.
     "algorithm.gossip_period: noloco exchanges every": gossip("noloco", gossip_period=1),
     "algorithm.gossip_period: local_sgd must": method("local_sgd", period=4, gossip_period=2),
@@ -137,7 +143,7 @@ REFUSED = {
     "optimizer.fused: .* dtype: bfloat16": {"optimizer.fused": True, "dtype": "bfloat16"},
     "optimizer.fused: .* weight_decay_exclude": EXCLUDE | {"optimizer.fused": True},
     "optimizer.others.fused: .* parts": TWO | {"optimizer.others.fused": True},
-    "lr_schedule.name: one_cycle would give both": TWO | {"lr_schedule": ONE_CYCLE},
+    "lr_schedule.name: one_cycle would give all": TWO | {"lr_schedule": ONE_CYCLE},
     # The gradient.
     "task.batch_size: with task.sampling=full": FULL | {"task.batch_size": 32},
     "norm_test: with task.sampling=full": FULL | NORM_TEST,

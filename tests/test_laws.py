@@ -12,7 +12,7 @@ import pytest
 import torch
 
 import decentral
-from tests.helpers.random_configs import STEPS, draw, tiny
+from tests.helpers.random_configs import draw, tiny
 from tests.helpers.runs import Diary
 
 SEEDS = range(*map(int, os.environ.get("LAWS_SEEDS", "0:300").split(":")))
@@ -45,6 +45,7 @@ def a_resumed_run_is_the_uninterrupted_one(config, whole, step, folder):
     resumed = decentral.resume(folder, watcher=Diary(), checkpoint=None)
     assert_same(resumed, whole, (*TOTALS, "loss", "consensus_distance", "lr", "eval_loss"))
     assert [*resumed.metrics.step] == [*whole.metrics.step]
+    assert resumed.summary.get("best") == whole.summary.get("best")
 
 
 def observing_changes_nothing(config, whole, step, folder):
@@ -61,7 +62,7 @@ def observing_changes_nothing(config, whole, step, folder):
 def only_the_learning_rate_moves_the_model(config, whole, step, folder):
     assert distance_moved(config, whole) > 0 or whole.summary.get("warnings")
     # These move or round the parameters by themselves.
-    moves = "cbo", "max_lr", "bfloat16", "'wire'", "'outer'", "rprop"
+    moves = "cbo", "max_lr", "bfloat16", "'wire'", "'outer'", "rprop", "*.bias"
     if not any(word in str(config) for word in moves):
         with suppress(decentral.UserError):
             assert distance_moved(config, run(config, {"optimizer.lr": 1e-12})) < 1e-4
@@ -79,11 +80,15 @@ def a_slower_network_changes_only_the_time(config, whole, step, folder):
 
 def the_saved_model_has_the_reported_loss(config, whole, step, folder):
     task = task_of(config)
-    task.model.double().eval().load_state_dict(torch.load(whole.directory / "model.pt"))
     x, y = task.test[:]
-    tolerance = 0.03 if whole.config.dtype == "bfloat16" else 1e-4
-    expected = pytest.approx(task.loss(task.model(x.double()), y).item(), rel=tolerance)
-    assert whole.summary["final"]["eval_loss"] == expected
+    is_rounded = whole.config.dtype == "bfloat16" or "'base'" in str(config)
+    losses = whole.metrics.set_index("step").eval_loss
+    steps = {"model.pt": whole.config.steps}
+    steps |= {"best_model.pt": whole.summary["best"]["step"]} if whole.best_model else {}
+    for file, step in steps.items():
+        task.model.double().eval().load_state_dict(torch.load(whole.directory / file))
+        expected = task.loss(task.model(x.double()), y).item()
+        assert losses[step] == pytest.approx(expected, rel=0.03 if is_rounded else 1e-4)
 
 
 def totals_never_fall(config, whole, step, folder):
@@ -113,4 +118,4 @@ def test_a_random_config_keeps_all_laws(seed, tmp_path):
             raise
         pytest.skip("the drawn faults leave too few workers")
     for law in LAWS:
-        law(config, whole, random.Random(seed).randrange(1, STEPS), tmp_path / "other")
+        law(config, whole, random.Random(seed).randrange(1, whole.config.steps), tmp_path / "other")

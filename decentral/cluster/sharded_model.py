@@ -12,7 +12,7 @@ from torch.distributed.tensor import DTensor
 
 from decentral.states import copy_to_host
 from decentral.training.flat_model import FlatModel, copy_tensors
-from decentral.training.module_copies import cast_module
+from decentral.training.module_copies import cast_module, frozen_base
 
 T = TypeVar("T")
 
@@ -23,8 +23,14 @@ class ShardedModel(FlatModel):
     All processes must call the methods in the same order.
     """
 
-    def __init__(self, module: nn.Module, dtype: torch.dtype, device: str = "cpu"):
-        cast_module(module, dtype).to(device)
+    def __init__(
+        self,
+        module: nn.Module,
+        dtype: torch.dtype,
+        device: str = "cpu",
+        autocast: str | None = None,
+    ):
+        cast_module(module, dtype, frozen_base(module, autocast)).to(device)
         mesh = init_device_mesh(device, (dist.get_world_size(),))
         # Shard the blocks of a deep model separately, so that only one is gathered at a time.
         for part in reversed([*module.modules()]):
@@ -33,7 +39,7 @@ class ShardedModel(FlatModel):
                     if _can_shard_separately(block, module):
                         fully_shard(block, mesh=mesh)
         self._root = fully_shard(module, mesh=mesh)
-        super().__init__(module, dtype, device)
+        super().__init__(module, dtype, device, autocast)
         self.takes_vmap = False
 
     def __call__(

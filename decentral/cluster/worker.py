@@ -33,11 +33,11 @@ from decentral.records.storage import Storage, StorageError, Written
 from decentral.runs.state_files import Writing
 from decentral.states import pickled_as_arrays
 from decentral.tasks import Sampler
+from decentral.tasks.snapshot import Snapshot
 from decentral.training.flat_model import FlatModel
 from decentral.training.module_pass import ModulePass
 from decentral.training.recovery import blank_state, change_workers, with_zeros
 from decentral.training.segment import Batches, Report, Segment, combine_reports
-from decentral.training.snapshot import Snapshot
 from decentral.training.synchronous import SynchronousReplica
 
 # Flags of a `Segment` that request work at its end.
@@ -82,7 +82,11 @@ class ClusterWorker:
             from decentral.cluster.sharded_model import ShardedModel  # slow to import
 
             model_class = ShardedModel
-        self._model = model_class(experiment.task.model, experiment.dtype, device)
+        self._model = model_class(
+            experiment.task.model, experiment.dtype, device, experiment.config.gradient.autocast
+        )
+        if isinstance(experiment.task.loss, torch.nn.Module):  # it may hold class weights
+            experiment.task.loss.to(device)
         self._parts = WorkerParts(experiment, number, self._model, local_rank)
         # A worker that rejoins by a scripted event reuses its process, but must start afresh.
         averaged = ModulePass(self._model, experiment.task).tensors
@@ -190,6 +194,8 @@ class ClusterWorker:
         Returns:
             One report per finished range, and the error that ended the run or None.
         """
+        if not self._plan:
+            self._experiment.unread_data.restore()
         self._plan = plan
         self._evaluation.hold(None)
         self.steps = plan[0].start

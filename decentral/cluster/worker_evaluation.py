@@ -13,8 +13,8 @@ from decentral.evaluation.probe import plan_of, try_batch
 from decentral.evaluation.scoring import Scores
 from decentral.experiment import Experiment
 from decentral.network.checksums import BLOCK_SIZE, checksum
+from decentral.tasks.snapshot import Snapshot
 from decentral.training.flat_model import FlatModel, local
-from decentral.training.snapshot import Snapshot
 
 CLAIMS_PER_WORKER = 8  # of each set. More balance the load better, but each costs a round trip.
 

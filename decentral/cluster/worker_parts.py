@@ -8,15 +8,16 @@ import torch
 import torch.distributed as dist
 
 from decentral.cluster.asynchronous_peer import PeerReplica
+from decentral.cluster.reader_data import picklable_data
 from decentral.experiment import Experiment
 from decentral.network.peer import PeerComm
 from decentral.runs.timing import step_seconds
 from decentral.tasks import Sampler
+from decentral.tasks.snapshot import restoring
 from decentral.training.asynchronous import AsynchronousRule
 from decentral.training.flat_model import FlatModel, copy_tensors
 from decentral.training.module_gradient import ModuleGradient
 from decentral.training.segment import Batches
-from decentral.training.snapshot import restoring
 from decentral.training.synchronous import SynchronousReplica
 
 
@@ -50,6 +51,7 @@ class WorkerParts:
             **config.gradient.model_dump(),
             compiled=config.ray.compile,
             readers=config.ray.readers if readers is None else readers,
+            picklable=lambda: picklable_data(self.experiment),
         )
 
     def replica(

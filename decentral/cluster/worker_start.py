@@ -7,6 +7,7 @@ import ray
 from torch import Tensor
 
 from decentral.cluster.actor import Process, missing_module
+from decentral.cluster.reader_data import picklable_data
 from decentral.cluster.shipping import Shipped
 from decentral.cluster.worker import ClusterWorker
 from decentral.config import own_code
@@ -40,7 +41,11 @@ def parts_of(experiment: Experiment) -> Parts:
     network = config.network.model_copy(update={"file": None})
     config = config.model_copy(update={"network": network})
     code = own_code.read(own_code.functions(config), as_imported=True)
-    return Parts(config, experiment.topology, experiment.fingerprints, code)
+    parts = Parts(config, experiment.topology, experiment.fingerprints, code)
+    experiment.unread_data.restore()  # the config may hold the Task itself
+    if config.ray.readers:
+        picklable_data(experiment)
+    return parts
 
 
 class Loaded(NamedTuple):

@@ -131,9 +131,11 @@ def choose(table: Mapping[str, T], name: str, key: str, kind: str) -> T:
     return table[name]
 
 
-def validation_error(error: ValidationError, prefix: str = "") -> UserError:
-    """Convert a pydantic error to a UserError with one line for each invalid key."""
-    faults: dict[str, None] = {}
+def validation_error(
+    error: ValidationError, prefix: str = "", missing: Collection[str] = ()
+) -> UserError:
+    """Convert a pydantic error to a UserError with one line for each invalid or `missing` key."""
+    faults = dict.fromkeys(f"{key}: is required; set it" for key in missing)
     path = rule = ""
     for fault in error.errors():
         path = ".".join(str(part) for part in (prefix, *fault["loc"]) if part != "")

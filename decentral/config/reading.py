@@ -14,6 +14,7 @@ import yaml
 from pydantic import BaseModel
 
 from decentral.config.decoding import decode
+from decentral.config.epochs import in_steps
 from decentral.config.objects import is_object, name_of
 from decentral.config.scaling import scale_learning_rate
 from decentral.config.schema import Config
@@ -65,7 +66,7 @@ def load(source: Source, overrides: Mapping[str, Any] | None = None) -> Config:
         raise UserError("makes this a sweep; run it with decentral compare", "compare")
     find_files(raw, folder)
     _make_checkpoint_path_absolute(raw)
-    config = Config(**raw)
+    config = in_steps(Config(**raw))
     return config if config.scale_lr is None else scale_learning_rate(config)
 
 
@@ -94,11 +95,16 @@ def parse_overrides(words: list[str]) -> dict[str, Any]:
 def override(raw: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:
     """Return a copy of `raw` with the dotted keys in `overrides` set, creating missing sections.
 
+    `steps` and `epochs` replace each other.
+
     Raises:
         UserError: if the path of a key passes through a value that is not a section.
     """
     _check_size(raw)
     changed = _copy(raw)
+    for key, other in ("steps", "epochs"), ("epochs", "steps"):
+        if overrides.get(key) is not None:
+            changed.pop(other, None)
     for key, value in overrides.items():
         _check_size(value, key)
         *parents, last = key.split(".")

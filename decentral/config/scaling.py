@@ -6,7 +6,7 @@ from typing import Annotated
 from pydantic import BaseModel, ConfigDict, Strict, ValidationError
 
 from decentral.config.options import validation_error
-from decentral.config.schema import Config, OptimizerConfig
+from decentral.config.schema import Config
 from decentral.config.types import NonNegative
 from decentral.errors import UserError
 
@@ -66,7 +66,13 @@ def scale_learning_rate(config: Config) -> Config:
         raise validation_error(error, "optimizer") from None
     batch = config.workers * config.task.batch_size * config.gradient.accumulate
     kappa = batch / scale.reference_batch
-    options["lr"] = old.lr * (kappa if scale.rule == "linear" else math.sqrt(kappa))
+    factor = kappa if scale.rule == "linear" else math.sqrt(kappa)
+    options["lr"] = old.lr * factor
+    if groups := config.optimizer.param_groups:
+        options["param_groups"] = {
+            label: group.model_copy(update={"lr": group.lr and group.lr * factor})
+            for label, group in groups.items()
+        }
     if scale.rule == "sqrt" and name in ("adam", "adamw", "nadam", "radam", "rmsprop"):
         beta2 = old.alpha if name == "rmsprop" else old.betas[1]
         new = 1 - kappa * (1 - beta2)
@@ -79,5 +85,5 @@ def scale_learning_rate(config: Config) -> Config:
             )
         options["eps"] = old.eps / math.sqrt(kappa)
         options |= {"alpha": new} if name == "rmsprop" else {"betas": [old.betas[0], new]}
-    optimizer = OptimizerConfig(name=name, **options)
+    optimizer = config.optimizer.model_copy(update=options)
     return config.model_copy(update={"optimizer": optimizer, "scale_lr": None})

@@ -9,6 +9,8 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from pydantic import (
+    AfterValidator,
+    BeforeValidator,
     Field,
     SerializerFunctionWrapHandler,
     ValidationError,
@@ -23,6 +25,7 @@ from decentral.config.types import (
     Choice,
     Component,
     Count,
+    Interval,
     Keys,
     Name,
     Named,
@@ -49,15 +52,55 @@ MAX_READERS = 256  # per worker
 Seed = Annotated[int, Field(ge=0, lt=2**63)]
 
 
+def _builtin_name(name: str) -> str:
+    """Return the short name of one of torch's optimizer classes. `muon` is not torch's."""
+    match = re.fullmatch(r"torch\.optim(?:\.\w+)?:(?!Muon)(\w+)", name)
+    return name if match is None else match[1].lower()
+
+
+def _numbered(groups: Any) -> Any:
+    """Convert a list of groups, as torch takes them, to a mapping."""
+    return {str(i): group for i, group in enumerate(groups)} if isinstance(groups, list) else groups
+
+
+OptimizerName = Annotated[Name, AfterValidator(_builtin_name)]
+
+
+class OptimizerPart(Component):
+    """The optimizer of a part of the parameters."""
+
+    name: OptimizerName
+    """As `optimizer.name`."""
+
+
+class ParamGroup(Keys):
+    """Parameters with their own learning rate or weight decay."""
+
+    params: Annotated[
+        list[str], BeforeValidator(lambda v: [v] if isinstance(v, str) else v), Field(min_length=1)
+    ]
+    """Names of parameters or modules, which may contain `*`."""
+    lr: NonNegative | None = None
+    """Their learning rate."""
+    weight_decay: NonNegative | None = None
+    """Their weight decay."""
+
+
 class OptimizerConfig(Choice):
     """The local optimizer. Set either `name`, or both `matrices` and `others`."""
 
-    name: str | None = None
-    """One optimizer for all parameters. Its arguments, such as `lr`, go in the same section."""
-    matrices: Component | None = None
+    name: OptimizerName | None = None
+    """One optimizer for all parameters: a built-in one, or your own as `module:Class`. Its
+    arguments, such as `lr`, go in the same section."""
+    matrices: OptimizerPart | None = None
     """The optimizer of the matrices in hidden layers, such as `{name: muon, lr: 0.02}`."""
-    others: Component | None = None
+    others: OptimizerPart | None = None
     """The optimizer of all other parameters, such as `{name: adamw, lr: 3.0e-4}`."""
+    param_groups: Annotated[dict[str, ParamGroup], BeforeValidator(_numbered)] | None = None
+    """Parameters with their own `lr` or `weight_decay`, such as `{head: {params: classifier, lr:
+    1.0e-3}}`; see docs/own_task.md."""
+    train_loss_module: bool | None = None
+    """False keeps the parameters of a loss module fixed."""
 
     @model_validator(mode="after")
     def _one_or_two(self) -> "OptimizerConfig":
@@ -73,11 +116,17 @@ class OptimizerConfig(Choice):
         return self
 
     @property
-    def each(self) -> dict[str, Component]:
+    def has_one_lr(self) -> bool:
+        """Whether all parameters have the same learning rate."""
+        groups = (self.param_groups or {}).values()
+        return self.name is not None and all(group.lr is None for group in groups)
+
+    @property
+    def each(self) -> dict[str, OptimizerPart]:
         """The one or two configured optimizers, by their config key."""
         if self.matrices is None or self.others is None:
             assert self.name is not None, "checked above"
-            return {"optimizer": Component(name=self.name, **self.options)}
+            return {"optimizer": OptimizerPart(name=self.name, **self.options)}
         return {"optimizer.matrices": self.matrices, "optimizer.others": self.others}
 
 
@@ -247,8 +296,13 @@ class RecordConfig(Keys):
 
     every: PositiveInt = 10
     """Steps between records."""
-    evaluate_every: PositiveInt | None = None
-    """Steps between evaluations; by default only the last step is evaluated."""
+    evaluate_every: Interval | None = None
+    """Steps between evaluations, or `epoch`; by default only the last step is evaluated."""
+    metric_for_best_model: str | None = None
+    """`loss`, `accuracy` or one of the task's metrics. The run also keeps the model with the best
+    value on the validation set, or else on the test set."""
+    greater_is_better: bool | None = None
+    """Whether that metric should be high; by default the metric object or its name says so."""
     batch_size: PositiveInt | None = None
     """Samples in one batch of an evaluation; by default `task.batch_size`, or more if the model is
     small."""
@@ -315,9 +369,9 @@ class DiagnosticsConfig(Keys):
 class CheckpointConfig(Keys):
     """When and where the run saves checkpoints; see docs/run_directory.md."""
 
-    every: PositiveInt | None = None
-    """Steps between checkpoints; the last step has one too. By default, a checkpoint is saved only
-    when you stop the run."""
+    every: Interval | None = None
+    """Steps between checkpoints, or `epoch`; the last step has one too. By default, a checkpoint is
+    saved only when you stop the run."""
     keep: PositiveInt = 2
     """The number of most recent checkpoints to keep."""
     path: Annotated[str, Field(min_length=1)] | None = None
@@ -411,8 +465,12 @@ class Config(Keys):
     """What to do when a worker fails: start a replacement, continue without it, or stop the run."""
     on_not_finite: Literal["warn", "stop"] = "warn"
     """What to do when a loss or model becomes infinite or NaN: warn and continue, or stop."""
-    steps: PositiveInt
-    """The number of steps that each worker takes."""
+    steps: PositiveInt = 0  # until epochs.py has set it
+    """The number of steps that each worker takes. Set this or `epochs`."""
+    epochs: Annotated[float, Field(gt=0, le=1e9)] | None = None
+    """How often all workers together go through the training data."""
+    steps_per_epoch: PositiveInt | None = None
+    """The length of an epoch; by default the samples divided by the global batch, rounded up."""
     pace: Literal["equal", "by_speed"] = "equal"
     """`by_speed` lets slow workers skip steps between two exchanges, so that no worker waits."""
     weighting: Literal["equal", "samples"] = "equal"
@@ -424,7 +482,7 @@ class Config(Keys):
     appears only in the config that `decentral launch` writes."""
     task: Section[TaskConfig, "str | Task | Callable[..., Task]"]
     """What to train: a model, a loss and data."""
-    optimizer: Section[OptimizerConfig, str]
+    optimizer: Section[OptimizerConfig, "str | type"]
     """The local optimizer, or one optimizer for matrices and one for the other parameters."""
     lr_schedule: Section[Component | None, str] = default(None)
     """The `name` of a learning-rate schedule, with its arguments; by default a constant rate."""
@@ -471,10 +529,13 @@ class Config(Keys):
         def __init__(self, /, **keys):
             keys = written_out(keys, Config)
             check_keys(keys, Config)
+            missing = [] if {"steps", "epochs"} & {*keys} else ["steps"]
             try:
                 super().__init__(**keys)
             except ValidationError as error:
-                raise validation_error(error) from None
+                raise validation_error(error, missing=missing) from None
+            if missing:
+                raise UserError("is required; set it, or epochs", "steps")
             _check_workers(self)
 
     def known(self, exclude: Collection[str] = ()) -> dict[str, Any]:
@@ -483,8 +544,9 @@ class Config(Keys):
         For a run of `decentral launch`, only the keys that were set explicitly are included,
         because the user's training loop determines the rest.
         """
+        exclude = {*exclude} if self.steps else {*exclude, "steps"}
         return self.model_dump(
-            exclude_none=True, exclude_unset=self.engine == "launch", exclude={*exclude}
+            exclude_none=True, exclude_unset=self.engine == "launch", exclude=exclude
         )
 
 

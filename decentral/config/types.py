@@ -18,6 +18,13 @@ Share = Annotated[float, Field(gt=0, le=1)]
 Chance = Annotated[float, Field(ge=1e-4, le=1)]  # the probability of an event that must recur
 # A name, or a Python object that replaces it.
 Name = Annotated[str, WrapValidator(validate_name), PlainSerializer(str, return_type=str)]
+EPOCH = "epoch"
+# A number of steps. It may be given as EPOCH, which epochs.py replaces before a run starts.
+Interval = Annotated[
+    PositiveInt,
+    WrapValidator(lambda value, validate: value if value == EPOCH else validate(value)),
+    PlainSerializer(lambda value: value),
+]
 
 Held = TypeVar("Held")
 Other = TypeVar("Other")

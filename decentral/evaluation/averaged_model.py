@@ -71,9 +71,12 @@ def scorings_of(experiment: Experiment) -> dict[str, Scoring]:
     if task.test is not None:
         scorings["eval"] = Scoring(task, plan, task.test, torch.arange(length(task.test)))
     if experiment.validation is not None:
-        scorings["validation"] = Scoring(task, plan, task.train, experiment.validation)
-    if len(samples := experiment.train_samples):
-        scorings["train"] = Scoring(task, plan, task.train, samples, with_metrics=False)
+        scorings["validation"] = Scoring(task, plan, task.evaluated_train, experiment.validation)
+    samples = experiment.train_samples
+    if plan.drops_last:
+        samples = samples[: len(samples) - len(samples) % plan.batch_size]
+    if len(samples):
+        scorings["train"] = Scoring(task, plan, task.evaluated_train, samples, with_metrics=False)
     return scorings
 
 
@@ -153,7 +156,8 @@ def recalibrated(
             yield partial(torch.enable_grad()(task.compute), batch=batch)  # a loss may need it
 
     tensors = model.parameters.views(x), views | counters
-    model(*tensors, lambda module: update_bn(losses(), model.caller))
+    with model.precision():
+        model(*tensors, lambda module: update_bn(losses(), model.caller))
     for name in names:
         result_views[name].copy_(views[name])
     return result

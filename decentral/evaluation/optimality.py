@@ -10,7 +10,7 @@ from decentral.evaluation.scoring import Scoring
 from decentral.experiment import Experiment
 from decentral.records.run_directory import DISTANCE, GAP, TRAIN_LOSS
 from decentral.tasks import fetch, length
-from decentral.tasks.task import tensors_of
+from decentral.tasks.data import tensors_of
 from decentral.training.flat_model import FlatModel, trained_parts
 from decentral.training.module_copies import copy_module
 

@@ -29,7 +29,7 @@ class Prediction(NamedTuple):
     """The output and the target of a batch on the CPU, and the weight of its loss."""
 
     output: Any
-    target: Tensor
+    target: Any
     weight: float
 
 
@@ -43,20 +43,34 @@ def small_leaves(output: Any, batch_size: int, samples: int) -> tuple[bool, ...]
 
 
 def prediction_of(
-    output: Any, target: Tensor, kept: Sequence[bool], weight: float, is_loss: bool
+    output: Any, target: Any, kept: Sequence[bool], weight: float, is_loss: bool
 ) -> Prediction:
     """Copy `target` and the `kept` leaves of `output` to the CPU. Other leaves become None.
 
     `is_loss` says whether a scalar output is the model's own loss.
     """
-    if isinstance(output, Tensor) and len(target) == 1 and not is_loss:
+    if isinstance(output, Tensor) and _size(target) == 1 and not is_loss:
         output = torch.atleast_1d(output)  # the model may have squeezed its batch axis
     leaves, structure = tree_flatten(output)
     leaves = [
         leaf.detach().to("cpu", copy=True) if keep else None
         for leaf, keep in zip(leaves, kept, strict=True)
     ]
-    return Prediction(tree_unflatten(leaves, structure), target.to("cpu", copy=True), weight)
+    target = tree_map(lambda leaf: leaf.to("cpu", copy=True), target)
+    return Prediction(tree_unflatten(leaves, structure), target, weight)
+
+
+def can_join(output: Any, target: Any, size: int) -> bool:
+    """Return whether batches like this one, of `size` samples, can be joined tensor by tensor."""
+    if isinstance(output, list) and len(output) == size:  # an entry per sample, as from a detector
+        return False
+    if isinstance(target, list | tuple) and len(target) == size:
+        return False
+    return all(isinstance(t, Tensor) and t.shape[:1] == (size,) for t in tree_leaves(target))
+
+
+def _size(target: Any) -> int:
+    return len(tree_leaves(target)[0])
 
 
 def metric_of_all(task: Task, name: str, predictions: Sequence[Prediction]) -> float:
@@ -72,8 +86,10 @@ def metric_of_all(task: Task, name: str, predictions: Sequence[Prediction]) -> f
         weights = torch.tensor([each.weight for each in predictions], dtype=torch.float64)
         return float(task.score(name, *tree_map(lambda *parts: _joined(parts, weights), *padded)))
     _warn_of_shapes(name)
-    total = sum(float(task.score(name, output, target)) * len(target) for output, target in batches)
-    return total / sum(len(target) for _, target in batches)
+    total = sum(
+        float(task.score(name, output, target)) * _size(target) for output, target in batches
+    )
+    return total / sum(_size(target) for _, target in batches)
 
 
 def _largest(*leaves: Tensor | None) -> Tensor | None:

@@ -13,16 +13,23 @@ from torch.overrides import TorchFunctionMode
 
 from decentral.config.user_code import error_with_line
 from decentral.errors import UserError
-from decentral.evaluation.outputs import REMEDY, metric_of_all, prediction_of, small_leaves
+from decentral.evaluation.collate_checks import augmentation_warnings, drops_last
+from decentral.evaluation.outputs import (
+    REMEDY,
+    can_join,
+    metric_of_all,
+    prediction_of,
+    small_leaves,
+)
 from decentral.evaluation.scoring import MAX_PASS_SIZE, EvaluationPlan, Scoring, fresh
 from decentral.experiment import Experiment
 from decentral.tasks import Data, Task, fetch, length
-from decentral.tasks.collation import Collated
+from decentral.tasks.collation import Batch, Collated, require_target, size_of
 from decentral.tasks.generators import forked_generators, seed_generators
-from decentral.tasks.task import NoAccuracy, is_stateful, model_loss, scores_of, top1
+from decentral.tasks.nests import tensors_in
+from decentral.tasks.snapshot import restoring
+from decentral.tasks.task import NoAccuracy, WithLoss, is_stateful, model_loss, scores_of, top1
 from decentral.training.flat_model import FlatModel
-from decentral.training.module_copies import copy_module
-from decentral.training.snapshot import restoring
 
 # A small model gets batches of up to BATCH samples while no activation exceeds MAX_TENSOR_BYTES,
 # and still larger batches while none exceeds TINY_TENSOR_BYTES.
@@ -44,10 +51,11 @@ def plan_of(experiment: Experiment, model: FlatModel | None = None) -> Evaluatio
     """
     if experiment.evaluation is None:
         task = experiment.task
-        model = model or FlatModel(copy_module(task.model), experiment.dtype)
+        model = model or experiment.flat_model()
         with forked_generators(), restoring(loss=task.loss), warnings.catch_warnings():
             warnings.simplefilter("ignore")  # such as a class that is missing from this batch
-            experiment.evaluation = _probe(experiment, model)
+            with model.precision():
+                experiment.evaluation = _probe(experiment, model)
     return experiment.evaluation
 
 
@@ -62,7 +70,7 @@ def _spread_samples(experiment: Experiment, count: int) -> tuple[Data, Tensor]:
     """Return up to `count` evenly spaced samples to evaluate: a set may be sorted by class."""
     task = experiment.task
     # Without a test set, this machine may have only the training data of the first worker.
-    data = task.train if task.test is None else task.test
+    data = task.evaluated_train if task.test is None else task.test
     samples = experiment.shards[0] if task.test is None else torch.arange(length(data))
     return data, samples[:: max(1, len(samples) // count)][:count]
 
@@ -78,11 +86,11 @@ def _probe(experiment: Experiment, model: FlatModel) -> EvaluationPlan:
         seed_generators(0)
         trial = _Trial(task, model, model.cast(fetch(data, samples)))
         with _LargestTensor(model, trial.batch) as largest:
-            trial.attempt(lambda: task.compute(model.module, trial.batch))
+            trial.try_loss(may_train=not (config.diagnostics and config.diagnostics.of_the_model))
     held_out = () if experiment.validation is None else experiment.validation
     count = max(len(held_out), 0 if task.test is None else length(task.test))
     for name in task.all_metrics if count else ():
-        with _blaming(f"the metric {name} of {config.task.name} fails"):
+        with _blaming(f"the metric {name} of {config.task.name} fails"), _RefusingOriginals(task):
             trial.try_metric(name, count)
     plan = trial.plan(size)
     if not (config.record.batch_size or experiment.is_large):
@@ -100,6 +108,13 @@ def _probe(experiment: Experiment, model: FlatModel) -> EvaluationPlan:
         for name, reason in trial.averaged.items()
         if count > plan.batch_size
     ]
+    if plan.loss_trains:
+        messages.append(
+            "the loss fails in evaluation mode, so it is evaluated in training mode, except for"
+            " layers such as dropout and norms"
+        )
+    messages += augmentation_warnings(task, data, samples) if count else ()
+    plan = replace(plan, drops_last=drops_last(experiment, plan.batch_size))
     return replace(plan, warnings=tuple(messages))
 
 
@@ -128,12 +143,13 @@ class _Trial:
         averaged: Maps each metric that can only be averaged over batches to the reason.
     """
 
-    def __init__(self, task: Task, model: FlatModel, batch: tuple[Tensor, ...]):
+    def __init__(self, task: Task, model: FlatModel, batch: Batch):
         self._task = task
-        self._module = model.module.eval()
+        self._module = model.module
+        self._module.eval()
         self.batch = batch
         self.averaged: dict[str, str] = {}
-        self._needs_grad = False
+        self._needs_grad = self._loss_trains = False
         self._metrics: list[str] = []
         self._gathered: list[str] = []
         self._unmergeable: list[str] = []
@@ -146,6 +162,7 @@ class _Trial:
             batch_size,
             limits_memory=True,
             needs_grad=self._needs_grad,
+            loss_trains=self._loss_trains,
             metrics=tuple(self._metrics),
             gathered=tuple(self._gathered),
             kept=self._kept,
@@ -162,12 +179,31 @@ class _Trial:
         with torch.enable_grad():
             return function()
 
+    def try_loss(self, may_train: bool) -> None:
+        """Try the loss in evaluation mode, and if that fails and `may_train`, in training mode."""
+        try:
+            self._evaluate(["loss"])
+        except (TypeError, AttributeError, LookupError, ValueError) as error:  # another output
+            self._loss_trains = may_train
+            try:
+                self._evaluate(["loss"])
+            except Exception:
+                raise error from None
+
+    def _evaluate(self, names: list[str]) -> None:
+        arguments = self._module, self.batch, names
+        self.attempt(lambda: self._task.evaluate(*arguments, loss_trains=self._loss_trains))
+
+    @property
+    def _target(self) -> Any:
+        return require_target(self._task.unpacked(self.batch))
+
     def try_metric(self, name: str, samples: int) -> None:
         """Try the metric `name`, which will be computed on sets of up to `samples` samples."""
         task, metric = self._task, self._task.all_metrics[name]
         if name == "accuracy" and metric is top1:
             try:
-                self.attempt(lambda: task.evaluate(self._module, self.batch, ["loss", name]))
+                self._evaluate(["loss", name])
             except NoAccuracy:
                 return
         elif name in task.take_model:
@@ -176,7 +212,7 @@ class _Trial:
         else:
             if self._output is None:
                 self._output = self.attempt(lambda: task.forward(self._module, self.batch))
-                self._kept = small_leaves(self._output, len(self.batch[-1]), samples)
+                self._kept = small_leaves(self._output, size_of(self.batch), samples)
             with torch.no_grad():
                 if is_stateful(metric):
                     self._unmergeable += [] if self._can_merge(metric) else [name]
@@ -188,7 +224,7 @@ class _Trial:
 
     def _can_gather(self, name: str) -> bool:
         """Return whether the metric function `name` works on the gathered part of the output."""
-        target = self.batch[-1]
+        target = self._target
         _scalar(self._task.score(name, self._output, target))
         try:
             is_loss = self._task.loss is model_loss
@@ -196,14 +232,18 @@ class _Trial:
             metric_of_all(self._task, name, [prediction] * 2)
         except Exception:  # the user's function needs a leaf that is not kept
             return False
-        return True
+        return can_join(self._output, target, size_of(self.batch))
 
     def _can_merge(self, metric: Any) -> bool:
         """Return whether merged copies of a metric object give the result of a single one."""
         single, *copies = (fresh(metric) for _ in range(4))
+        if not isinstance(self._target, Tensor):  # no other batches can be made from it
+            single.update(scores_of(self._output), self._target)
+            _scalar(single.compute())
+            return False
         for shift, copied in enumerate(copies):
             for state in single, copied:
-                state.update(scores_of(self._output), self.batch[-1].roll(shift, 0))
+                state.update(scores_of(self._output), self._target.roll(shift, 0))
         expected = _scalar(single.compute())
         try:
             for copied in copies[1:]:
@@ -223,9 +263,9 @@ def _scalar(value: Any) -> float:
 class _LargestTensor(TorchFunctionMode):
     """Measures `nbytes`, the size of the largest input or activation of a pass of `model`."""
 
-    def __init__(self, model: FlatModel, batch: Sequence[Tensor]):
+    def __init__(self, model: FlatModel, batch: Batch):
         super().__init__()
-        self.nbytes = max(part.nbytes for part in batch)
+        self.nbytes = max((t.numel() * t.element_size() for t in tensors_in(batch)), default=0)
         # A view of a weight, such as its transpose, does not grow with the batch.
         tensors = *model.module.parameters(), *model.module.buffers()
         self._weights = {tensor.data_ptr() for tensor in tensors if tensor.layout is torch.strided}
@@ -243,3 +283,24 @@ class _LargestTensor(TorchFunctionMode):
                 if isinstance(value, Tensor) and value.data_ptr() not in self._weights:
                     self.nbytes = max(self.nbytes, value.nbytes)
         return result
+
+
+class _RefusingOriginals(TorchFunctionMode):
+    """Raises UserError if a metric uses a parameter of the loss, of which the run trains a copy."""
+
+    def __init__(self, task: Task):
+        super().__init__()
+        self._names: dict[Tensor, str] = {}
+        if isinstance(task.model, WithLoss) and isinstance(task.loss, torch.nn.Module):
+            trained = task.model.loss.get_parameter
+            self._names = {
+                p: n for n, p in task.loss.named_parameters() if trained(n).requires_grad
+            }
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        for tensor in self._names.keys() & tensors_in((args, kwargs)) if self._names else ():
+            raise UserError(
+                f"it uses the loss's {self._names[tensor]}, but the run trains a copy of that. Make"
+                " the loss a part of the model, and write both as functions of (model, batch)"
+            )
+        return func(*args, **(kwargs or {}))

@@ -18,8 +18,9 @@ from torch.func import vmap
 from decentral.errors import first_line
 from decentral.evaluation.outputs import Prediction, metric_of_all, prediction_of
 from decentral.tasks import Data, Task, fetch
+from decentral.tasks.data import is_collated
 from decentral.tasks.generators import seed_generators
-from decentral.tasks.task import is_collated, is_stateful, model_loss, scores_of
+from decentral.tasks.task import is_stateful, model_loss, scores_of
 from decentral.training.flat_model import FlatModel
 
 log = logging.getLogger(__name__)
@@ -38,16 +39,20 @@ class EvaluationPlan:
         batch_size: The number of samples in a batch.
         limits_memory: Whether a larger batch may not fit into memory.
         needs_grad: Whether the loss or a metric uses autograd.
+        loss_trains: Whether the loss needs the outputs of the model's training mode.
+        drops_last: Whether to leave out an incomplete last batch of the training samples.
         metrics: The names of the metrics that are defined for the model's output.
         gathered: The metrics that are computed once, on the outputs of all batches.
         kept: Which leaves of the model's output are gathered.
         unmergeable: The metric objects that must see all batches in one process.
-        warnings: Messages about metrics that can only be averaged over batches.
+        warnings: Messages about results that may not be what the user expects.
     """
 
     batch_size: int
     limits_memory: bool = False
     needs_grad: bool = False
+    loss_trains: bool = False
+    drops_last: bool = False
     metrics: tuple[str, ...] = ()
     gathered: tuple[str, ...] = ()
     kept: tuple[bool, ...] = ()
@@ -126,7 +131,7 @@ class Scoring:
         states = {name: fresh(self._task.all_metrics[name], model.device) for name in self._objects}
         predictions: list[Prediction] = []
 
-        def collect(output: Any, target: Tensor, weight: Tensor) -> None:
+        def collect(output: Any, target: Any, weight: Tensor) -> None:
             with torch.no_grad():
                 for state in states.values():
                     state.update(scores_of(output), target)
@@ -138,6 +143,7 @@ class Scoring:
             self._task.evaluate,
             names=self._averaged,
             on_output=None if self._averaged == self.names else collect,
+            loss_trains=self._plan.loss_trains,
         )
         size, is_shared = self._plan.batch_size, samples.dim() == 1
         capacity = min(MAX_PASS_SIZE, PASS_BYTES // (model.sample_bytes or PASS_BYTES))
@@ -186,7 +192,7 @@ class Scoring:
             views = model.buffers.views(buffers.clone())
             return model(parameters, views, partial(evaluate, batch=batch)).detach()
 
-        with torch.set_grad_enabled(needs_grad):
+        with torch.set_grad_enabled(needs_grad), model.precision():
             if model.takes_vmap and model.evaluates_stacked and len(x) > 1 and not needs_grad:
                 try:
                     in_dims = 0, 0, None if is_shared else 0

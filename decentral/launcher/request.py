@@ -10,6 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from decentral.config.epochs import lacks_epoch
 from decentral.config.objects import name_of
 from decentral.config.reading import override
 from decentral.config.schema import Config, as_name
@@ -98,7 +99,10 @@ def as_config(train: Callable[..., Any], arguments: Mapping[str, Any]) -> Config
     raw = {"name": name, "engine": "launch", "task": task, **placeholders}
     keys = {key: arguments[name] for key, name in ARGUMENTS.items() if arguments[name] is not None}
     with naming_arguments():
-        return Config(**override(raw, keys))
+        config = Config(**override(raw, keys))
+        if lacks_epoch(config):
+            raise UserError("must be a number of steps; got 'epoch'", "checkpoint.every")
+    return config
 
 
 def loop_of(folder: Path) -> tuple[str, dict[str, Any], dict[str, Any]]:

@@ -2,6 +2,7 @@
 
 import copy
 import inspect
+import math
 import warnings
 from collections.abc import Callable
 from typing import Annotated, Any
@@ -79,12 +80,23 @@ STEP_OPTIONS = (
 PERIODIC = ("every", "cosine_warm_restarts", "cyclic")
 
 
+LENGTHS = {"cosine": "T_max", "one_cycle": "total_steps", "polynomial": "total_iters"}
+AUTO = "auto"  # as a number of steps: all steps after the warm-up
+
+
 def length_option(name: str, options: dict[str, Any]) -> str | None:
     """Return the option in `options` that says when the schedule has decayed, or None."""
-    option = {"cosine": "T_max", "one_cycle": "total_steps", "polynomial": "total_iters"}.get(name)
+    option = LENGTHS.get(name)
     if name == "linear" and options.get("end_factor", 1) < options.get("start_factor", 1 / 3):
         option = "total_iters"
-    return option if option in options and "stretched_from" not in options else None
+    is_number = options.get(option or "", AUTO) != AUTO
+    return option if is_number and "stretched_from" not in options else None
+
+
+def warmup_steps(options: dict[str, Any], steps: int) -> int:
+    """Return the length of the warm-up in a run of `steps` steps."""
+    share = math.ceil(round(options.get("warmup_ratio", 0) * steps, 6))
+    return options.get("warmup", min(share, steps - 1))
 
 
 def stretch_options(
@@ -104,8 +116,9 @@ def stretch_options(
             "cannot be stretched to another length; set total_steps instead",
             "lr_schedule.steps_per_epoch",
         )
-    warmup = options.get("warmup", 0)
+    warmup = warmup_steps(options, steps)
     new_warmup = warmup * new_steps // steps  # rounded down, because it must end before the run
+    new_warmup = warmup_steps(options, new_steps) if "warmup_ratio" in options else new_warmup
     ratio = (new_steps - new_warmup) / (steps - warmup)
 
     def stretch(count: float) -> int:
@@ -114,7 +127,7 @@ def stretch_options(
             stretched = min(stretched, new_steps - new_warmup - 1)
         return max(1, stretched) if count else 0
 
-    stretched: dict[str, Any] = {"warmup": new_warmup} if warmup else {}
+    stretched: dict[str, Any] = {"warmup": new_warmup} if options.get("warmup") else {}
     has_default_length = (
         name in ("constant", "linear", "polynomial") and "total_iters" not in options
     )
@@ -122,7 +135,7 @@ def stretch_options(
         original = steps - warmup if new_steps != steps else None
         return stretched | {"stretched_from": options.get("stretched_from", original)}
     for option in STEP_OPTIONS:
-        if (value := options.get(option)) is not None:
+        if (value := options.get(option)) not in (None, AUTO):
             stretched[option] = [*map(stretch, value)] if option == "milestones" else stretch(value)
     if "gamma" in options and name == "exponential":  # a factor for each step
         stretched["gamma"] = options["gamma"] ** (1 / ratio)
@@ -232,20 +245,26 @@ def lr_schedule(name: str, options: dict[str, Any], steps: int) -> MakeScheduler
     Args:
         name: a key of `LR_SCHEDULES`.
         options: the scheduler's arguments, which count steps rather than epochs. Every schedule
-            also accepts `warmup`, the number of linear warm-up steps before it starts, and
-            `stretched_from`, the number of its own steps that fill the rest of the run.
+            also accepts `warmup`, the number of linear warm-up steps before it starts, or
+            `warmup_ratio`, and `stretched_from`, the number of its own steps that fill the rest of
+            the run. A length of "auto" follows the run; that is the default where torch has none.
         steps: the length of the run, including the warm-up.
 
     Raises:
         UserError: if the name or an option is invalid, or the warm-up does not end before the run.
     """
     kind = choose(LR_SCHEDULES, name, "lr_schedule.name", "learning-rate schedule")
-    common = "warmup", "stretched_from"
-    scheduler_options = {key: value for key, value in options.items() if key not in common}
-    bound = bind(kind, scheduler_options, "lr_schedule", ("optimizer", "steps"), name, common)
+    common = "warmup", "warmup_ratio", "stretched_from"
     bind(_common_schema, {key: options[key] for key in common if key in options}, "lr_schedule")
+    if "warmup" in options and "warmup_ratio" in options:
+        raise UserError("cannot be combined with warmup; remove one", "lr_schedule.warmup_ratio")
     original = options.get("stretched_from")
-    warmup = options.get("warmup", 0)
+    warmup = warmup_steps(options, steps)
+    own = {key: value for key, value in options.items() if key not in common}
+    if name in ("cosine", "one_cycle") and not {"epochs", "steps_per_epoch"} & {*own}:
+        own.setdefault(LENGTHS[name], AUTO)
+    own |= {key: original or steps - warmup for key in LENGTHS.values() if own.get(key) == AUTO}
+    bound = bind(kind, own, "lr_schedule", ("optimizer", "steps"), name, common)
     if warmup >= steps:
         raise UserError(
             f"must be below steps, which is {steps}: the schedule follows it; got {warmup}",
@@ -267,6 +286,7 @@ def lr_schedule(name: str, options: dict[str, Any], steps: int) -> MakeScheduler
 
 def _common_schema(
     warmup: Annotated[int, Field(ge=0)] = 0,
+    warmup_ratio: Annotated[float, Field(ge=0, lt=1)] = 0.0,
     stretched_from: Annotated[int, Field(ge=1, le=10**7)] = 1,
 ) -> None:
     """Declare the types of the options of all schedules, so that `bind` can validate them."""

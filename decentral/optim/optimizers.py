@@ -16,6 +16,7 @@ from decentral.config.options import bind, choose, keep_results
 from decentral.errors import UserError
 from decentral.optim.lion import Lion
 from decentral.optim.muon import Muon
+from decentral.optim.own_optimizer import own_class, own_factory
 from decentral.optim.without_compiler import without_compiler
 
 OPTIMIZERS: dict[str, type[torch.optim.Optimizer]] = {
@@ -35,7 +36,7 @@ def optimizer(name: str, options: dict[str, Any], key: str = "optimizer") -> Mak
     """Validate an optimizer's options, and return a function that creates it for parameters.
 
     Args:
-        name: a key of `OPTIMIZERS`.
+        name: a key of `OPTIMIZERS`, or a user's `module:Class`.
         options: the optimizer's arguments, of which `lr` is required. An optimizer with
             `weight_decay` also accepts `weight_decay_exclude`, which `parameter_groups.for_model`
             applies because it requires the shapes of the parameters.
@@ -44,22 +45,31 @@ def optimizer(name: str, options: dict[str, Any], key: str = "optimizer") -> Mak
     Raises:
         UserError: if torch rejects an option, or the optimizer is not element-wise.
     """
-    kind = choose(OPTIMIZERS, name, f"{key}.name", "optimizer")
+    if is_own := ":" in name:
+        kind = own_class(name, f"{key}.name")
+    else:
+        kind = choose(OPTIMIZERS, name, f"{key}.name", "optimizer")
     if kind is Muon and key != "optimizer.matrices":
         raise UserError(
             "muon is for matrices only; set optimizer={matrices: {name: muon, lr: 0.02}, others:"
             " {name: adamw, lr: 3.0e-4}}",
             f"{key}.name",
         )
-    optimizer_options = {option: value for option, value in options.items() if option != EXCLUDE}
-    bound = bind(kind, optimizer_options, key, given=("params",), name=name, beside=(EXCLUDE,))
+    bound = {option: value for option, value in options.items() if option != EXCLUDE}
+    if not is_own:  # the annotations of other libraries are not reliable enough to be a schema
+        bound = bind(kind, bound, key, given=("params",), name=name, beside=(EXCLUDE,))
     bind(_exclude_schema, {EXCLUDE: excluded(options)}, key)
-    if excluded(options) != "none" and "weight_decay" not in inspect.signature(kind).parameters:
+    if excluded(options) != "none" and "weight_decay" not in (
+        *bound,
+        *inspect.signature(kind).parameters,
+    ):
         raise UserError(f"{name} has no weight_decay; remove this key", f"{key}.{EXCLUDE}")
     if "lr" not in bound:
         raise UserError(f"is required; set it, for example {key}.lr=0.1", f"{key}.lr")
-    if not bound["lr"] >= 0:
+    if not (isinstance(bound["lr"], int | float) and bound["lr"] >= 0):
         raise UserError(f"must be at least 0; got {bound['lr']!r}", f"{key}.lr")
+    if is_own:
+        return own_factory(kind, bound, key)
 
     # Lists, such as betas from YAML, are unhashable and would prevent caching of the check.
     hashable = tuple((o, tuple(v) if isinstance(v, list) else v) for o, v in bound.items())
@@ -67,13 +77,15 @@ def optimizer(name: str, options: dict[str, Any], key: str = "optimizer") -> Mak
         element_wise = kind is Muon or _is_element_wise(kind, hashable)
     except Exception as error:  # torch validates only some options; others fail in any way
         raise UserError(
-            f"{name} refuses its options, or to step on one flat vector of parameters: {error}",
+            f"{name} refuses its options, or to step on one flat vector of parameters: {error}."
+            " Your own training loop, with decentral launch, keeps the parameters apart",
             key,
         ) from None
     if not element_wise:
         raise UserError(
             f"{name} is not element-wise (an element's update depends on others), but all"
-            " parameters of a worker are one flat vector; use sgd or adamw, for example",
+            " parameters of a worker are one flat vector; use sgd or adamw, for example, or your"
+            " own training loop with decentral launch",
             f"{key}.name",
         )
     return _factory(kind, bound)

@@ -1,10 +1,12 @@
 """Applies different optimizers or options to different parameters of a model.
 
 A replica's optimizer gets one flat tensor, [D] or [n, D]. This module splits it into groups of
-views [..., d]: parameters with and without weight decay, or hidden matrices and the rest.
+views [..., d]: by name, by their weight decay, or into hidden matrices and the rest.
 """
 
+import difflib
 from collections.abc import Iterator, Mapping, Sequence
+from fnmatch import fnmatchcase
 from typing import Any
 
 import torch
@@ -14,6 +16,7 @@ from decentral.config.schema import OptimizerConfig
 from decentral.errors import UserError
 from decentral.optim.optimizers import MakeOptimizer, excluded
 from decentral.optim.without_compiler import without_compiler
+from decentral.tasks.task import WithLoss, model_and_loss
 
 Group = tuple[int, tuple[tuple[str, Any], ...]]
 """The index of an optimizer, and the options of one of its parameter groups."""
@@ -30,11 +33,13 @@ def for_model(
         model: the model, whose parameter shapes determine the groups.
 
     Raises:
-        UserError: if `chosen` has an optimizer for matrices, but the model has no hidden matrix.
+        UserError: if `chosen` has an optimizer for matrices, but the model has no hidden matrix,
+            or if its `param_groups` do not fit the model.
     """
     parts = list(chosen.each.values())
-    if len(parts) == 1 and excluded(parts[0].options) == "none":
+    if len(parts) == 1 and excluded(parts[0].options) == "none" and not chosen.param_groups:
         return makes[0]
+    named = _options_by_name(chosen, model)
     hidden = hidden_matrices(model)
     if len(parts) == 2 and not hidden:
         raise UserError(
@@ -45,10 +50,12 @@ def for_model(
 
     def group_of(parameter: Tensor) -> Group:
         number = 1 if len(parts) == 2 and id(parameter) not in hidden else 0
+        options = named.get(parameter, {})
         if parts[number].name == "muon":
-            return number, (("shape", tuple(parameter.shape)),)
-        decays = excluded(parts[number].options) == "none" or parameter.dim() > 1
-        return number, () if decays else (("weight_decay", 0.0),)
+            options["shape"] = tuple(parameter.shape)
+        elif excluded(parts[number].options) != "none" and parameter.dim() <= 1:
+            options["weight_decay"] = 0.0
+        return number, tuple(sorted(options.items()))
 
     places: dict[Group, list[slice]] = {}
     for parameter, place in _in_flat_tensor(model):
@@ -57,7 +64,47 @@ def for_model(
             slices[-1] = slice(slices[-1].start, place.stop)
         else:
             slices.append(place)
-    return _on_views(makes, places)
+    for number in {number for number, options in places if dict(options).get("weight_decay")}:
+        group: Any = {"params": [torch.zeros(1)], "shape": (1, 1)}  # Muon needs a shape
+        if "weight_decay" not in makes[number]([group]).defaults:
+            message = f"{parts[number].name} has no weight_decay; remove it"
+            raise UserError(message, "optimizer.param_groups")
+    # Records and methods read the rate of the first group, which should be `optimizer.lr`.
+    order = sorted(places, key=lambda group: -dict(group[1]).get("lr", float("inf")))
+    return _on_views(makes, {group: places[group] for group in order})
+
+
+def _options_by_name(chosen: OptimizerConfig, model: nn.Module) -> dict[Tensor, dict[str, Any]]:
+    """Return the options that `param_groups` gives to each parameter that it names."""
+    prefix = "model." if isinstance(model, WithLoss) else ""
+    trained = {
+        name.removeprefix(prefix): parameter
+        for name, parameter in model.named_parameters(remove_duplicate=False)
+        if parameter.requires_grad
+    }
+    result: dict[Tensor, dict[str, Any]] = {}
+    for label, group in (chosen.param_groups or {}).items():
+        key = f"optimizer.param_groups.{label}"
+        options = group.model_dump(exclude={"params"}, exclude_none=True)
+        for pattern in group.params:
+            names = [
+                n for n in trained if fnmatchcase(n, pattern) or fnmatchcase(n, f"{pattern}.*")
+            ]
+            if not names:
+                close = [name for name in trained if pattern.strip("*") in name][:3]
+                close = close or difflib.get_close_matches(pattern, trained, cutoff=0)
+                raise UserError(
+                    f"{pattern!r} matches no trainable parameter; use the name of a module or a"
+                    f" parameter, with * for any text. The model has {', '.join(close)}",
+                    f"{key}.params",
+                )
+            for name in names:
+                earlier = result.setdefault(trained[name], {})
+                for option, value in options.items():
+                    if earlier.setdefault(option, value) != value:
+                        message = f"another group already sets it for {name}; narrow a pattern"
+                        raise UserError(message, f"{key}.{option}")
+    return result
 
 
 def _in_flat_tensor(model: nn.Module) -> Iterator[tuple[Tensor, slice]]:
@@ -74,6 +121,7 @@ def hidden_matrices(model: nn.Module) -> set[int]:
 
     The last layer is the last module that directly owns parameters.
     """
+    model = model_and_loss(model)[0]
     layers = [layer for layer in model.modules() if list(layer.parameters(recurse=False))]
     ends = [layer for layer in layers if isinstance(layer, nn.Embedding)] + layers[-1:]
     at_ends = {id(parameter) for layer in ends for parameter in layer.parameters(recurse=False)}

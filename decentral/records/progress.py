@@ -242,6 +242,7 @@ def summary_rows(summary: Mapping[str, Any]) -> list[tuple[str, str]]:
         "accuracy, averaged model": (final.get("eval_accuracy"), "{:.4f}"),
         "accuracy, workers' own": (final.get("eval_accuracy_workers"), "{:.4f}"),
         **{title: (final[name], "{:.4f}") for name, title in custom_metrics(final).items()},
+        "best model": (summary.get("best"), "{0[metric]} {0[value]:.4f} at step {0[step]}"),
         "sent by all workers": (final.get("bytes_sent", 0) / 1e6, "{:.1f} MB"),
         "worker failures": (len(summary.get("failures", ())) or None, "{}"),
         "simulated time": (final.get("sim_time_s"), "{:.2f} s"),

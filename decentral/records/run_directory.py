@@ -10,6 +10,7 @@
 | `initial.json` | step 0, which metrics.jsonl and workers.jsonl omit | at the start |
 | `workers.jsonl` | per-worker metrics, one line per evaluation | during the run |
 | `model.pt` | state_dict of the averaged model | at the end |
+| `best_model.pt`, `best.json` | see runs/best_model.py | at evaluations |
 | `timeline.json` | each worker's activity over time, if configured | at the end |
 | `summary.json` | status, last record, failures, versions | at the end, even after an error |
 | `checkpoints/` | see runs/checkpoints.py | during the run |
@@ -398,13 +399,13 @@ class RunDirectory:
                         " are written when there is room"
                     )
 
-    def save_model(self, model: "Mapping[str, Tensor]") -> None:
-        """Write any buffered records, then model.pt."""
+    def save_model(self, model: "Mapping[str, Tensor]", name: str = "model.pt") -> None:
+        """Write any buffered records, then the state_dict `model`."""
         import torch  # slow to import, and only needed here
 
         with self._writing():
             self._write_lines()
-            with atomic(self.path / "model.pt") as file:
+            with atomic(self.path / name) as file:
                 torch.save(dict(model), file)
 
     def finish(self, summary: Mapping[str, Any]) -> None:
@@ -520,7 +521,8 @@ def _is_workers_row(row: Any) -> bool:
 
 def higher_is_better(column: str) -> bool:
     """Return whether the metric named `column` is an accuracy or a score, judging by its name."""
-    return "accuracy" in column or "score" in column
+    scores = r"accuracy|score|(^|_)(f1|auc|auroc|precision|recall)($|_(?!loss|error))"
+    return re.search(scores, column) is not None
 
 
 def parse(file: IO[bytes]) -> Iterator[dict[str, Any]]:

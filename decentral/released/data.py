@@ -58,14 +58,26 @@ def kept_rounds(stored: Mapping[str, Any]) -> dict[str, int]:
 
 
 def kept_reading(task: Any, version: str) -> dict[str, int]:
-    """Return config overrides that keep the table parsing of 0.3.0 for a run of that release.
+    """Return config overrides that keep the table parsing of the release that began a run.
 
     Args:
         task: The `task` section of the run's config.
         version: The version that wrote the checkpoint.
     """
     has_file = task.name == "table" and task.options.get("file") is not None
-    return {"task.reading": 1} if has_file and version == "0.3.0" else {}
+    if not (has_file and is_before_0_6(version)):
+        return {}
+    return {"task.reading": 1 if version == "0.3.0" else task.options.get("reading", 2)}
+
+
+def is_before_0_6(version: str) -> bool:
+    """Return whether the `version` of a checkpoint is 0.5 or earlier. The first ones have none."""
+    return re.match(r"0\.([6-9]|\d\d)|[1-9]", version) is None
+
+
+def is_same_task_name(stored: str, given: str) -> bool:
+    """Compare the names of Task objects. Up to 0.5, fewer of them had a default accuracy."""
+    return stored == given.replace(" accuracy=top1", "")
 
 
 def kept_extras(experiment: Any, version: str) -> dict[str, int]:
@@ -75,7 +87,7 @@ def kept_extras(experiment: Any, version: str) -> dict[str, int]:
         experiment: The experiment that is resumed.
         version: The version that wrote the checkpoint.
     """
-    if not (experiment.is_large and re.match(r"0\.[1-5]\.", version)):
+    if not (experiment.is_large and is_before_0_6(version)):
         return {}
     train, own = experiment.extra_samples(is_large=False)
     task = experiment.task

@@ -31,14 +31,13 @@ from decentral.evaluation.optimality import optimality_of
 from decentral.experiment import Experiment
 from decentral.network.wall_clock import REAL_TIME
 from decentral.records.run_directory import OF_TRAINING, ROUNDS, TRAIN_LOSS, Record
-from decentral.records.time_split import TimeSplit
+from decentral.records.time_split import Part, TimeSplit
 from decentral.records.writer import bytes_of_absent
 from decentral.runs.engine import Engine
 from decentral.runs.membership import Membership
 from decentral.runs.planner import MeanLoss, Planner
 from decentral.training.asynchronous import AsynchronousRule
 from decentral.training.measurements import consensus_distance, deviation_of, mean_of_finite
-from decentral.training.module_copies import cast_module, copy_module
 from decentral.training.pace import pace_of
 from decentral.training.segment import AsyncEvent, Report, Segment
 
@@ -167,10 +166,7 @@ class Coordinator:
 
     def average_model(self) -> nn.Module:
         """Return a new module that holds the mean of the workers' models."""
-        state = self._engine.average_model()
-        model = cast_module(copy_module(self._experiment.task.model), self._experiment.dtype)
-        model.load_state_dict(state)
-        return model
+        return self._experiment.module_with(self._engine.average_model())
 
     def _run_segment(self, segment: Segment) -> tuple[Segment, Report]:
         """Run the step range `segment` on the engine, and advance the step count and clock.
@@ -336,10 +332,16 @@ class Coordinator:
     @contextmanager
     def evaluation(self) -> Iterator[None]:
         """Count the time within the context as evaluation time rather than training time."""
+        with self.outside_training("evaluation"):
+            self._on_evaluation()
+            yield
+
+    @contextmanager
+    def outside_training(self, part: Part) -> Iterator[None]:
+        """Count the time within the context as `part`, and leave it out of `time_s`."""
         began = self._now()
-        self._on_evaluation()
         try:
-            with self.times.counting("evaluation"), self._counting_recoveries():
+            with self.times.counting(part), self._counting_recoveries():
                 yield
         finally:
             self._started += self._now() - began

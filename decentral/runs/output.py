@@ -1,11 +1,11 @@
 """Manage the output of a run: its records, checkpoints, and run directory."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from torch import Tensor
+from torch import nn
 
 from decentral.clock.timeline import Timeline
 from decentral.config.schema import Config
@@ -15,9 +15,11 @@ from decentral.records import data_files, run_directory
 from decentral.records.run_directory import Record
 from decentral.records.writer import RecordWriter
 from decentral.runs import task_file
+from decentral.runs.best_model import BestModel
 from decentral.runs.checkpoints import Checkpoints
 from decentral.runs.coordinator import Coordinator
 from decentral.runs.engine import Engine
+from decentral.runs.model_files import modules_by_file
 
 
 class Output:
@@ -31,6 +33,7 @@ class Output:
         self.is_resumable = False  # whether the user relies on checkpoints
         self.worker_rows: list[dict[str, Any]] = []  # one row per evaluation, see `read_workers`
         self.writer = RecordWriter(path, notify)
+        self.best = BestModel(path, notify)
         self.writer.open_loggers(config)
         keys = [f"checkpoint.{key}" for key in config.checkpoint.model_dump(exclude_defaults=True)]
         keys += ["record.timeline"] if config.record.timeline else []
@@ -39,6 +42,7 @@ class Output:
 
     def start(self, experiment: Experiment, coordinator: Coordinator, engine: Engine) -> None:
         """Prepare the output before the first step. A resumed run loads its checkpoint here."""
+        self.best.start(experiment, coordinator.step)
 
     def add_initial(self, coordinator: Coordinator) -> None:
         """Create and store the record of step 0. Without a run directory, do nothing."""
@@ -62,7 +66,7 @@ class Output:
         """Return a message with the location of the newest checkpoint, or why there is none."""
         return "no checkpoint, because the run has no directory"
 
-    def save(self, model: Mapping[str, Tensor], timeline: Timeline | None) -> None:
+    def save(self, model: nn.Module, timeline: Timeline | None) -> None:
         """Write the averaged model, and the timeline if one was recorded."""
 
 
@@ -110,6 +114,7 @@ class WrittenOutput(Output):
             self._notify(f"warning: a stop will save the model, but no checkpoint: {error.message}")
         if self.resumes:
             self._checkpoints.restore(coordinator, engine)
+        super().start(experiment, coordinator, engine)
         # Keep the earlier hashes, because a checkpoint may refer to a moved file by its old path.
         earlier = run_directory.check_format(self._directory.path) if self.resumes else {}
         self._files = earlier | data_files.contents(experiment.config)
@@ -166,8 +171,9 @@ class WrittenOutput(Output):
         """Return a message with the location of the newest checkpoint, or why it failed."""
         return self._checkpoints.failure or f"checkpoint in {self._checkpoints.last}"
 
-    def save(self, model: Mapping[str, Tensor], timeline: Timeline | None) -> None:
-        """Write the state_dict `model`, and the `timeline` if given, to the run directory."""
+    def save(self, model: nn.Module, timeline: Timeline | None) -> None:
+        """Write the trained `model`, and the `timeline` if given, to the run directory."""
         if timeline is not None:
             timeline.write(self._directory.path / "timeline.json")
-        self._directory.save_model(model)
+        for name, part in modules_by_file(model).items():
+            self._directory.save_model(part.state_dict(), name)

@@ -5,23 +5,27 @@ import time
 import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 
 import psutil
 import torch
 
 from decentral.config.schema import Config
 from decentral.config.user_code import error_with_line
-from decentral.errors import UserError
+from decentral.errors import UserError, first_line
 from decentral.evaluation.objective import Objective, split
 from decentral.evaluation.probe import plan_of
 from decentral.experiment import DTYPES, Experiment, build
 from decentral.network.comm import accumulation_dtype
+from decentral.runs.best_model import criterion_of
+from decentral.tasks import Reader
 from decentral.tasks.generators import forked_generators
-from decentral.tasks.task import first_sample
+from decentral.tasks.nests import tensors_in
+from decentral.tasks.snapshot import restoring
 from decentral.training.flat_model import FlatModel
+from decentral.training.loss_parameters import parameters_behind
 from decentral.training.module_copies import copy_module
-from decentral.training.module_gradient import ModuleGradient
-from decentral.training.snapshot import restoring
+from decentral.training.module_pass import ModulePass
 
 
 def prepare(config: Config) -> Experiment:
@@ -39,11 +43,13 @@ def prepare(config: Config) -> Experiment:
 def try_task(experiment: Experiment) -> None:
     """Run one batch of the training and of the evaluation. Raise UserError if either fails."""
     config = experiment.config
-    _check_memory(experiment)
     with forked_generators(), restoring(loss=experiment.task.loss):
+        _check_memory(experiment)
         _try_first_batch(experiment)
         if config.diagnostics is not None and config.diagnostics.curvature:
             _try_curvature(experiment)
+    experiment.unread_data.restore()
+    criterion_of(experiment)
 
 
 def _check_memory(experiment: Experiment) -> None:
@@ -51,8 +57,8 @@ def _check_memory(experiment: Experiment) -> None:
     config = experiment.config
     task = experiment.task
     replicas = config.workers if config.engine == "sim" else 1
-    parameters = sum(p.numel() for p in task.model.parameters())
-    sample = sum(torch.as_tensor(part).nbytes for part in first_sample(task.train))
+    parameters = experiment.parameters
+    sample = sum(part.numel() * part.element_size() for part in tensors_in(task.train[0]))
     itemsize = DTYPES[config.dtype].itemsize
     needs = {
         "workers": replicas * 2 * parameters * itemsize,
@@ -73,15 +79,21 @@ def _check_memory(experiment: Experiment) -> None:
 def _try_first_batch(experiment: Experiment) -> None:
     """Compute one gradient and the metrics, and raise UserError if the task misbehaves."""
     name = experiment.config.task.name
-    model = FlatModel(copy_module(experiment.task.model), experiment.dtype)
-    autocast = experiment.config.gradient.autocast
-    gradient = ModuleGradient(model, experiment.task, experiment.sampler([0]), autocast=autocast)
+    model = experiment.flat_model()
+    module = ModulePass(model, experiment.task, experiment.config.gradient.autocast)
+    sampler = experiment.sampler([0])
     started = time.perf_counter()
     try:
         with warnings.catch_warnings(), _tracking_gradients(experiment.task.model) as reached:
             # mse_loss and similar losses only warn when they broadcast outputs against targets.
             warnings.filterwarnings("error", "Using a target size")
-            loss = gradient(0)
+            batch = model.cast(Reader(experiment.task.train, sampler)(0))
+            with torch.enable_grad():
+                loss = module.loss([part[0] for part in batch], sampler.seed(0))
+                outside = parameters_behind(loss) - {*module.parameters}
+                gradients = {parameter: parameter.grad for parameter in outside}
+                loss.backward()
+            module.store(())
     except Exception as error:
         raise UserError(
             f"{name} fails on its first batch: {error_with_line(error)}", "task.name"
@@ -99,7 +111,37 @@ def _try_first_batch(experiment: Experiment) -> None:
     if not math.isfinite(loss.item()):
         raise UserError(f"the loss of {name} is {loss.item()} at the start", "task.name")
     experiment.batch_s = time.perf_counter() - started
-    plan_of(experiment, model)
+    model.module.zero_grad()
+    _check_state_dict(model)
+    plan = plan_of(experiment, model)
+    for parameter, gradient in gradients.items():
+        parameter.grad = gradient
+    if untrained := outside - {*experiment.task.model.parameters()}:
+        warning = (
+            f"the loss uses {sum(p.numel() for p in untrained):,} parameters that are not trained."
+            " Freeze them, or put them into the model or a loss module in training mode"
+        )
+        experiment.evaluation = replace(plan, warnings=(*plan.warnings, warning))
+
+
+def _check_state_dict(model: FlatModel) -> None:
+    """Raise UserError unless `state_dict` and `load_state_dict` can carry the trained model."""
+    try:
+        state = model.module.state_dict(keep_vars=True)
+        model.module.load_state_dict(state)
+    except Exception as error:
+        reason = first_line(error)
+    else:
+        listed = {*map(id, state.values())}
+        trained = ((name, model.module.get_parameter(name)) for name in model.parameters.shapes)
+        missing = [name for name, p in trained if name not in state and id(p) not in listed]
+        reason = missing and f"it lacks {missing[0]}"
+    if reason:
+        raise UserError(
+            f"a run returns the model through its state_dict, which does not work ({reason}); do"
+            " not replace that method, and save what you need from result.model",
+            "task.name",
+        )
 
 
 @contextmanager

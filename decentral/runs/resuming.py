@@ -5,16 +5,18 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from decentral.config.epochs import lacks_epoch, with_samples
 from decentral.config.keys import changed_keys
 from decentral.config.reading import load
 from decentral.config.schema import Config
 from decentral.errors import UserError
-from decentral.experiment import Experiment
-from decentral.optim.lr_schedules import check_schedule, length_option
+from decentral.experiment import Experiment, build, split_task
+from decentral.optim.lr_schedules import check_schedule, length_option, warmup_steps
 from decentral.records import data_files, run_directory
 from decentral.released import data
 from decentral.runs import task_file
 from decentral.runs.checkpoints import Checkpoint, Checkpoints
+from decentral.tasks.task import WithLoss
 
 # The config keys that may change when a run is resumed.
 MAY_CHANGE = (
@@ -23,6 +25,8 @@ MAY_CHANGE = (
     "on_worker_failure",
     "on_not_finite",
     "steps",
+    "epochs",
+    "steps_per_epoch",
     "record",
     "checkpoint",
     "network",
@@ -41,11 +45,20 @@ class Resumed(NamedTuple):
     before: Config
     config: Config
 
-    def adopt(self, experiment: Experiment, notify: Callable[[str], None]) -> None:
-        """Verify the rebuilt `experiment`, and tell the user what the resume changes."""
+    def adopt(self, experiment: Experiment, notify: Callable[[str], None]) -> Experiment:
+        """Verify the rebuilt `experiment`, and return it with the rules that the run began with."""
+        if isinstance(experiment.task.model, WithLoss) and data.is_before_0_6(
+            self.checkpoint.version
+        ):
+            experiment = build(load(self.config, {"optimizer.train_loss_module": False}))
         task_file.check_unchanged(self.directory, experiment, notify)
         if kept := data.kept_extras(experiment, self.checkpoint.version):
-            experiment.config = load(self.config, kept)
+            experiment.config = load(experiment.config, kept)
+        self._announce_schedule(experiment, notify)
+        return experiment
+
+    def _announce_schedule(self, experiment: Experiment, notify: Callable[[str], None]) -> None:
+        """Tell the user what added steps mean for the learning rate."""
         steps, schedule = self.config.steps, self.config.lr_schedule
         if schedule is None or experiment.make_scheduler is None or steps <= self.before.steps:
             return
@@ -65,9 +78,10 @@ def resumed_run(directory: Path, config: Config) -> Resumed:
     newest = Checkpoints.of(config.checkpoint, directory).newest()
     stored = newest.config
     before = load(stored or directory / "config.yaml")
+    config = _with_stored_keys(before, config)
     changes = data.kept_rounds(stored) if stored else data.kept_split(config.task.partition)
     changes = {**changes, **data.kept_reading(config.task, newest.version)}
-    changes |= _longer_schedule(before, config)
+    changes |= _kept_warmup(before, config) | _longer_schedule(before, config)
     if changes:
         config = load(config, changes)
     _check_unchanged(load(before, changes), config, data_files.check_unchanged(files, config))
@@ -102,12 +116,37 @@ def resumed_or_cleared(directory: Path, config: Config) -> Resumed | None:
     return None
 
 
+def _with_stored_keys(before: Config, config: Config) -> Config:
+    """Add the keys that decentral has set in `before`, which a restarted script does not have."""
+    stored = {"steps_per_epoch": config.steps_per_epoch or before.steps_per_epoch}
+    if config.optimizer.train_loss_module is None:
+        stored["optimizer.train_loss_module"] = before.optimizer.train_loss_module
+    if config.task.name == "table" and "reading" not in config.task.options:
+        stored["task.reading"] = before.task.options.get("reading")
+    config = load(config, stored)
+    if lacks_epoch(config):
+        config = with_samples(config, sum(map(len, split_task(config)[1])))
+    return config
+
+
+def _kept_warmup(before: Config, config: Config) -> dict[str, Any]:
+    """Return the overrides with which a run of another length keeps the steps of its warm-up."""
+    old, new = before.lr_schedule, config.lr_schedule
+    if old is None or new is None or (ratio := new.options.get("warmup_ratio")) is None:
+        return {}
+    is_resized = old.options.get("warmup_ratio") == ratio and before.steps != config.steps
+    if not (is_resized or "warmup" in old.options):
+        return {}
+    steps = warmup_steps(old.options, before.steps)
+    return {"lr_schedule.warmup": steps, "lr_schedule.warmup_ratio": None}
+
+
 def _longer_schedule(before: Config, config: Config) -> dict[str, Any]:
     """Return the override with which a decay that ended with the run still does so."""
     old, new = before.lr_schedule, config.lr_schedule
     if old is None or new is None or (option := length_option(old.name, old.options)) is None:
         return {}
-    warmup, given = old.options.get("warmup", 0), new.options.get(option)
+    warmup, given = warmup_steps(old.options, before.steps), new.options.get(option)
     ended_with_run = old.options[option] + warmup == before.steps <= config.steps
     if ended_with_run and isinstance(given, int) and given + warmup <= config.steps:
         return {f"lr_schedule.{option}": config.steps - warmup}
@@ -130,6 +169,8 @@ def _check_unchanged(before: Config, now: Config, same_files: Mapping[str, str])
         for config in (before, now)
     )
     for key, (kept, given) in changed_keys(old, new).items():
+        if key == "task.name" and data.is_same_task_name(kept, given):
+            continue
         raise UserError(
             f"a resumed run keeps its {key}, which is {kept!r:.80}; got {given!r:.80}. Only these"
             f" may change: {', '.join(MAY_CHANGE)}, and the path of a file whose content is the"

@@ -10,7 +10,14 @@ from pathlib import Path
 from decentral.errors import UserError
 from decentral.experiment import Experiment
 from decentral.records.run_directory import open_file
-from decentral.tasks.fingerprint import CAUSES, INITIAL, differences, gaps
+from decentral.tasks.fingerprint import (
+    CAUSES,
+    IN_BATCHES,
+    INITIAL,
+    data_fingerprint,
+    differences,
+    gaps,
+)
 
 NAME = "task.json"
 
@@ -40,6 +47,8 @@ def check_unchanged(directory: Path, experiment: Experiment, notify: Callable[[s
         # A task may generate its data for the number of workers.
         data = stored["data"] if stored["workers"] == experiment.config.workers else {}
         found = experiment.fingerprints
+        if IN_BATCHES in "".join(found["data"]) and IN_BATCHES not in "".join(stored["data"]):
+            found = found | {"data": data_fingerprint(experiment.task)}  # as version 0.5 read them
         names = differences(stored["model"] | data, found["model"] | found["data"])
         if not data and (other := differences(stored["data"], found["data"])):
             notify(

@@ -24,14 +24,12 @@ from decentral.simulator.stacked_gradient import StackedGradient
 from decentral.simulator.worker_modules import WorkerModules
 from decentral.sites.format_1.stacked import SiteReplicas1
 from decentral.sites.stacked import SiteReplicas
+from decentral.tasks.snapshot import restoring
 from decentral.training.asynchronous import AsynchronousRule, StackedReplicas
-from decentral.training.flat_model import FlatModel
 from decentral.training.freed_memory import keep_freed_memory
-from decentral.training.module_copies import copy_module
 from decentral.training.module_gradient import ModuleGradient
 from decentral.training.recovery import change_workers, rows_of
 from decentral.training.segment import Report, Segment
-from decentral.training.snapshot import restoring
 from decentral.training.synchronous import SynchronousReplica
 
 log = logging.getLogger(__name__)
@@ -45,9 +43,7 @@ class Simulator(Engine):
     def __init__(self, experiment: Experiment):
         keep_freed_memory()
         self._experiment = experiment
-        self._model = FlatModel(
-            copy_module(experiment.task.model), experiment.dtype, experiment.config.sim.device
-        )
+        self._model = experiment.flat_model(experiment.config.sim.device)
         self._diagnostics = diagnostics_of(experiment, experiment.config.sim.device)
         self._writing: Writing | None = None
         self._members = tuple(range(experiment.config.workers))
@@ -124,7 +120,7 @@ class Simulator(Engine):
     def step_seconds(self) -> np.ndarray:
         """Time one worker's local step, and return that number of seconds for each worker."""
         experiment, device = self._experiment, self._experiment.config.sim.device
-        model = FlatModel(copy_module(experiment.task.model), experiment.dtype, device)
+        model = experiment.flat_model(device)
         options = experiment.config.gradient.model_dump()
         gradient = ModuleGradient(model, experiment.task, experiment.sampler([0]), **options)
         with self._using_threads(), restoring(loss=experiment.task.loss):

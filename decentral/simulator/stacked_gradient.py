@@ -23,13 +23,13 @@ from decentral.simulator.stacked_pass import StackedPass
 from decentral.simulator.stacking_check import Obstacle, Watch, find_obstacle, obstacle_from_error
 from decentral.simulator.worker_modules import WorkerModules
 from decentral.tasks import FullSampler, Sampler, Task, fetch, read
+from decentral.tasks.data import in_memory, is_collated, least_target, targets
 from decentral.tasks.generators import seed_torch
-from decentral.tasks.task import in_memory, is_collated, least_target, targets
+from decentral.tasks.snapshot import Snapshot
 from decentral.training.flat_model import FlatModel, Tensors, copy_tensors
 from decentral.training.gradients import average_and_clip, gradient_variance
 from decentral.training.measurements import squared_norm
 from decentral.training.segment import Batches
-from decentral.training.snapshot import Snapshot
 
 log = logging.getLogger(__name__)
 
@@ -119,7 +119,9 @@ class StackedGradient:
         self._is_collated = is_collated(task.train)
         if model.takes_vmap is None and self._is_collated:
             # Without a trial pass, assume that the model has state.
-            self._use_modules(Obstacle("`collate` may give their batches different shapes", True))
+            self._use_modules(
+                Obstacle("`collate` or nested samples may give batches any shape", True)
+            )
         if model.takes_vmap is None:
             first = tuple(tensor[:2] for tensor in self._samples(self._batch(0)))
             model.takes_vmap = True

@@ -18,10 +18,10 @@ from decentral.errors import first_line
 from decentral.simulator.stacked_pass import StackedPass
 from decentral.tasks import Task
 from decentral.tasks.generators import drawn_since, generator_states, seed_generators
+from decentral.tasks.snapshot import Snapshot, restoring
 from decentral.training.flat_model import FlatModel, Tensors
 from decentral.training.module_copies import copy_module, hooks_of
 from decentral.training.module_pass import ModulePass
-from decentral.training.snapshot import Snapshot, restoring
 
 SEED = 0
 # Scale of the noise added to the workers' parameters. Without noise both workers would be equal,
@@ -116,6 +116,8 @@ def _compare(
     """
     if hooked := [name for name, p in model.module.named_parameters() if any(hooks_of(p))]:
         return Obstacle(f"the parameter {hooked[0]} has a hook")
+    if model.base_dtype is not None:
+        return Obstacle(f"the frozen parameters are {model.base_dtype}")
     tolerance = TOLERANCE_FLOAT64 if model.dtype == torch.float64 else TOLERANCE
     try:
         trial.measure(model)

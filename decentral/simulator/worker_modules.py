@@ -3,9 +3,9 @@
 from collections.abc import Sequence
 
 from decentral.tasks import Task
+from decentral.tasks.snapshot import Snapshot
 from decentral.training.flat_model import FlatModel, Tensors
 from decentral.training.module_pass import ModulePass
-from decentral.training.snapshot import Snapshot
 
 
 class WorkerModules:

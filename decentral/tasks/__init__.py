@@ -5,6 +5,7 @@ A task is a function `(workers, seed, *, options) -> Task`. `TASKS` has the buil
 
 from collections.abc import Callable
 
+from decentral.tasks.data import Data, fetch, known_labels, labels, length
 from decentral.tasks.digits import digits
 from decentral.tasks.images import images
 from decentral.tasks.logistic import logistic
@@ -14,15 +15,7 @@ from decentral.tasks.quadratic import quadratic
 from decentral.tasks.sampler import FullSampler, Reader, Sampler, StreamSampler, read
 from decentral.tasks.stream import Stream
 from decentral.tasks.table import table
-from decentral.tasks.task import (
-    Data,
-    Task,
-    fetch,
-    known_labels,
-    labels,
-    length,
-    narrowed,
-)
+from decentral.tasks.task import Task, narrowed
 from decentral.tasks.text import text
 
 TASKS: dict[str, Callable[..., Task]] = {

@@ -11,10 +11,11 @@ from decentral.config.user_code import call_named, import_function
 from decentral.errors import UserError
 from decentral.released import data
 from decentral.tasks import PARTITIONS, TASKS
+from decentral.tasks.data import labels, length, scalar_targets
 from decentral.tasks.generators import forked_generators, seed_generators
 from decentral.tasks.partition import hold_out, hold_out_of_each
 from decentral.tasks.stream import Stream
-from decentral.tasks.task import Task, labels, length, scalar_targets
+from decentral.tasks.task import Task
 
 
 def build_task(chosen: TaskConfig, workers: int, seed: int) -> Task:

@@ -1,79 +1,121 @@
-"""Batches of samples that are dicts, or that a user's collator combines, for example by padding.
+"""Turns samples into batches, and batches into the arguments of a model.
 
-Engines handle a batch as a tuple of tensors with the target last. A `Collator` converts to that
-form, and remembers the names of the tensors.
+Engines handle a batch as a tuple. If samples are flat tuples or dicts, it has one tensor for each
+element, with the target last, and the simulator can stack the batches of its workers. Any other
+batch is a tuple of one `Nested`.
 """
 
+import inspect
+import logging
 from collections.abc import Callable, Mapping, Sequence
-from functools import cached_property
-from typing import Any
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import cache
+from typing import Any, TypeAlias
 
+import numpy as np
 import torch
 from torch import Tensor
 from torch.utils.data import Dataset
 
 from decentral.errors import UserError
-from decentral.tasks.generators import forked_generators
+from decentral.tasks.generators import generator_states, set_generator_states
+from decentral.tasks.nests import is_flat, is_numeric, nodes, pinned, stack, stack_nests
 
+log = logging.getLogger(__name__)
+
+Batch: TypeAlias = tuple[Any, ...]
+Collate: TypeAlias = Callable[[list[Any]], Any]
 TARGET_KEYS = ("labels", "label", "targets", "target", "y")  # the first one present is the target
 
 
+@dataclass(frozen=True)
+class Nested:
+    """A batch in the user's own form, `value`, that was made from `size` samples."""
+
+    value: Any
+    size: int
+
+    def pin_memory(self) -> "Nested":
+        """Return the batch in pinned memory. A DataLoader calls this."""
+        return pinned(self)
+
+
 class Collator:
-    """Combines samples into a tuple of tensors.
+    """Combines samples into a batch.
 
     Args:
-        collate: The user's function from a list of samples to a batch. None stacks the samples.
-        sample: Any sample, from which the layout of a batch is found.
-
-    Attributes:
-        keys: The names of a batch's tensors, or None if the batch is not a dict.
-        target: The name of the target, if the batch is a dict that has one.
+        collate: A function from a list of samples to a nest. None stacks the entries `keys`.
+        keys: The entries of a sample to use, if it is a dict. By default, the first batch shows
+            whether `collate` accepts all entries or only the numeric ones.
     """
 
-    def __init__(self, collate: Callable[[list[Any]], Any] | None, sample: Any):
+    def __init__(self, collate: Collate | None, keys: Sequence[str] | None = None):
         self.collate = collate
-        self._columns: list[str] | None = None  # of a sample; None passes it unchanged
-        with forked_generators():
+        self.keys = keys
+        self._is_tried = keys is not None
+
+    @classmethod
+    def for_samples(cls, sample: Any, names: Sequence[str], is_open: bool) -> "Collator | None":
+        """Return a collator that stacks samples like `sample`, or None if they are flat tuples.
+
+        Of a dict, it keeps all tensors and numbers, and the entries `names`. `is_open` says that
+        the loss takes the whole batch, and may therefore use any part of it.
+        """
+        if not isinstance(sample, Mapping):
+            is_flat_tuple = isinstance(sample, tuple | list) and all(map(is_flat, sample))
+            has_names = is_open and hasattr(sample, "_fields")
+            return None if is_flat_tuple and not has_names else cls(stack_nests)
+
+        def is_used(key: str, value: Any) -> bool:
+            if isinstance(value, Mapping) and (is_open or key in TARGET_KEYS):
+                return holds_tensors(value) or all(map(is_flat, value.values()))
+            is_named = key in names and key not in TARGET_KEYS and value is not None
+            return is_numeric(value) or holds_tensors(value) or is_named
+
+        keys = ordered_keys({key: value for key, value in sample.items() if is_used(key, value)})
+        if not {*keys} - {target_key(sample)}:
+            raise UserError(
+                f"a batch needs inputs that are numbers, but among {[*sample]} only {keys} are;"
+                " tokenize the texts or convert the images, or pass a `collate` function that does"
+                " so"
+            )
+        return cls(None if all(is_flat(sample[key]) for key in keys) else stack_nests, keys)
+
+    def __call__(self, samples: Sequence[Any]) -> Batch:
+        if self.collate is None:
+            return tuple(stack([sample[key] for sample in samples]) for key in self.keys or ())
+        if self._is_tried or not isinstance(samples[0], Mapping):
+            return self._collated(samples, self.keys)
+        states = generator_states()
+        try:
+            batch = self._collated(samples, None)
+        except Exception as error:
+            # A tokenized data set still has its texts, which a padding collator rejects.
+            keys = [
+                k for k, value in samples[0].items() if is_numeric(value) or holds_tensors(value)
+            ]
+            set_generator_states(states)
             try:
-                batch = self._combine([sample])
-            except Exception:
-                if not isinstance(sample, Mapping):
-                    raise
-                # A tokenized data set still has its texts, which a padding collator rejects.
-                self._columns = _numeric_keys(sample)
-                batch = self._combine([sample])
-        self.keys: tuple[str, ...] | None = None
-        self.target: str | None = None
-        if isinstance(batch, Mapping):
-            keys = _numeric_keys(batch)
-            self.target = next((key for key in TARGET_KEYS if key in keys), None)
-            self.keys = tuple(sorted(keys, key=lambda key: (key == self.target, key)))
-            if not {*keys} - {self.target}:
-                present = [*(sample if isinstance(sample, Mapping) else batch)]
-                raise UserError(
-                    f"a batch needs inputs that are numbers, but among {present} only"
-                    f" {keys} are; tokenize the texts or convert the images, or pass a `collate`"
-                    " function that does so"
-                )
-        elif not isinstance(batch, tuple | list):
-            raise UserError(f"`collate` must return a dict or a tuple; got {batch!r:.80}")
+                batch = self._collated(samples, keys)
+            except KeyError:
+                raise error from None
+            self.keys = keys
+        self._is_tried = True
+        return batch
 
-    def __call__(self, samples: Sequence[Any]) -> tuple[Tensor, ...]:
-        batch = self._combine(samples)
-        if self.keys is not None:
-            if (found := sorted(_numeric_keys(batch))) != sorted(self.keys):
-                raise UserError(f"all batches must have the keys {sorted(self.keys)}; got {found}")
-            batch = [batch[key] for key in self.keys]
-        return tuple(torch.as_tensor(part) for part in batch)
-
-    def _combine(self, samples: Sequence[Any]) -> Any:
-        """Return the batch as the user's function does. It gets copies, which it may change."""
+    def _collated(self, samples: Sequence[Any], keys: Sequence[str] | None) -> Batch:
+        """Call the function. It gets copies of dicts, which it may change."""
+        assert self.collate is not None
         if isinstance(samples[0], Mapping):
-            columns = samples[0] if self._columns is None else self._columns
-            samples = [{key: sample[key] for key in columns} for sample in samples]
-        if self.collate is not None:
-            return self.collate([*samples])
-        return {key: stack([sample[key] for sample in samples]) for key in samples[0]}
+            samples = [{key: sample[key] for key in keys or sample} for sample in samples]
+        batch = self.collate([*samples])
+        if isinstance(batch, Mapping):
+            converted = {key: _as_tensor(value) for key, value in batch.items()}
+            batch = batch if all(converted[key] is batch[key] for key in batch) else converted
+        elif type(batch) in (tuple, list):
+            batch = tuple(map(_as_tensor, batch))
+        return (Nested(batch, len(samples)),)
 
 
 class Collated(Dataset[Any]):
@@ -89,47 +131,118 @@ class Collated(Dataset[Any]):
     def __getitem__(self, index: int) -> Any:
         return self.dataset[index]
 
-    @cached_property
-    def targets(self) -> Any:
-        """The target of each sample, if it is one number that is known without reading samples."""
-        return self.some_targets(1)
 
-    def some_targets(self, every: int) -> Any:
-        """Return `targets[::every]`. A shuffled `datasets.Dataset` needs 10 µs for each."""
-        rows = self.dataset
-        if hasattr(rows, "with_format"):  # a datasets.Dataset; this removes its transform
-            rows = rows.with_format("numpy")
-        elif not isinstance(rows, list):
-            stored = getattr(rows, "targets", None)
-            return None if stored is None else stored[::every]
-        first = rows[0]
-        numeric = _numeric_keys(first) if isinstance(first, Mapping) else []
-        key = next((key for key in TARGET_KEYS if key in numeric), None)
-        if key is None or torch.as_tensor(first[key]).ndim:
-            return None
-        if isinstance(rows, list):
-            return torch.tensor([row[key] for row in rows[::every]])
-        return torch.tensor(rows.select_columns(key)[::every][key])
+def _as_tensor(part: Any) -> Any:
+    """Convert an array, or lists of numbers, to a tensor. Return anything else unchanged."""
+    is_array = isinstance(part, np.ndarray | list | tuple) and is_flat(part)
+    return torch.as_tensor(part) if is_array else part
 
 
-def stack(values: Sequence[Any]) -> Tensor:
-    """Stack one element of several samples. Raise UserError if their shapes differ."""
-    tensors = [torch.as_tensor(value) for value in values]
-    if other := [each.shape for each in tensors if each.shape != tensors[0].shape]:
+def holds_tensors(value: Any) -> bool:
+    """Return whether a nest has a tensor, an array of numbers, or an object that wraps tensors."""
+    return any(
+        hasattr(node, "to") or (isinstance(node, np.ndarray) and is_numeric(node))
+        for node in nodes(value)
+    )
+
+
+def target_key(batch: Mapping[str, Any]) -> str | None:
+    """Return the key of the target in a dict, or None."""
+    keys = (key for key in TARGET_KEYS if key in batch)
+    return next((key for key in keys if _is_input(batch[key])), None)
+
+
+def ordered_keys(batch: Mapping[str, Any]) -> list[str]:
+    """Return the keys of a dict in sorted order, but with the target last."""
+    target = target_key(batch)
+    return sorted(batch, key=lambda key: (key == target, key))
+
+
+def target_of(batch: Any) -> Any:
+    """Return the target of a batch or a sample in the user's form, or None if it has none."""
+    if isinstance(batch, Mapping):
+        return None if (key := target_key(batch)) is None else batch[key]
+    return batch[-1] if isinstance(batch, tuple | list) and len(batch) > 1 else None
+
+
+def require_target(batch: Any) -> Any:
+    """Return `target_of(batch)`. Raise UserError if there is none."""
+    if (target := target_of(batch)) is not None:
+        return target
+    if isinstance(batch, Mapping):
         raise UserError(
-            f"the samples of a batch must have one shape; got {[*tensors[0].shape]} and"
-            f" {[*other[0]]}. Give the Task a `collate` function that pads them"
+            f"a sample needs a target under one of the keys {', '.join(TARGET_KEYS)}; got"
+            f" {[*batch]}. Rename it, or write the loss as a function loss(model, batch)"
         )
-    return torch.stack(tensors)
+    got = f"a tuple of {len(batch)}" if isinstance(batch, tuple | list) else f"{batch!r:.80}"
+    raise UserError(
+        f"a sample must be a tuple (input, ..., target) or a dict; got {got}. If the loss needs no"
+        " target, write it as a function loss(model, batch)"
+    )
 
 
-def is_numeric(value: Any) -> bool:
-    """Return whether `value` is a number, an array of numbers or nested lists of them."""
-    while isinstance(value, list | tuple) and value:
-        value = value[0]
-    kind = getattr(getattr(value, "dtype", None), "kind", "O")
-    return isinstance(value, int | float | Tensor | list | tuple) or kind in "biufc"
+def size_of(batch: Batch) -> int:
+    """Return the number of samples in a batch. A user's `collate` may merge or drop some."""
+    if not isinstance(batch[0], Nested):
+        return len(batch[-1])
+    target = target_of(batch[0].value)
+    return len(target) if isinstance(target, Tensor) and target.ndim else batch[0].size
 
 
-def _numeric_keys(sample: Mapping[str, Any]) -> list[str]:
-    return [key for key in sample if is_numeric(sample[key])]
+def _is_input(value: Any) -> bool:
+    """Return whether an entry of a dict is meant for computation, unlike a text or a path."""
+    return is_numeric(value) or holds_tensors(value)
+
+
+def call_with_dict(
+    model: Callable[..., Any],
+    forward: Callable[..., Any],
+    batch: Mapping[str, Any],
+    needs_target: bool,
+) -> Any:
+    """Call `model`, whose signature is that of `forward`, with the entries of `batch`."""
+    accepted = inspect.signature(forward).parameters
+    inputs = {key: value for key, value in batch.items() if _is_input(value) or key in accepted}
+    target = {}
+    if (key := target_key(batch)) is not None:
+        name, value = key if key in accepted else "labels", inputs.pop(key)
+        target = {name: value} if name in accepted or needs_target else {}
+    if not any(each.kind is each.VAR_KEYWORD for each in accepted.values()):
+        unused = [key for key in inputs if key not in accepted and not is_numeric(inputs[key])]
+        for key in unused if len(unused) < len(inputs) else ():
+            _warn_of_unused(key)
+            del inputs[key]
+        if len(inputs) == 1 and not inputs.keys() & accepted:
+            return model(*inputs.values(), **target)
+    return model(**inputs, **target)
+
+
+@cache
+def _warn_of_unused(key: str) -> None:
+    log.warning("The model does not get the batch's %r, because it has no such parameter.", key)
+
+
+def for_loss(batch: Any, forward: Callable[..., Any]) -> Any:
+    """Return `batch` for a loss that takes the model, so that `model(**batch)` passes no texts."""
+    if not isinstance(batch, Mapping) or all(map(_is_input, batch.values())):
+        return batch
+    accepted = inspect.signature(forward).parameters
+    shown = _WithTexts(
+        {k: value for k, value in batch.items() if _is_input(value) or k in accepted}
+    )
+    shown.whole = batch
+    return shown
+
+
+class _WithTexts(dict[str, Any]):
+    """A dict in which all entries of `whole` can be looked up, although it lists only some."""
+
+    whole: Mapping[str, Any]
+
+    def __missing__(self, key: str) -> Any:
+        return self.whole[key]
+
+    def get(self, key: str, default: Any = None) -> Any:
+        with suppress(KeyError):
+            return self[key]
+        return default

@@ -17,10 +17,20 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from decentral.tasks.collation import Collated, is_numeric
+from decentral.tasks.collation import Collated, Nested, ordered_keys
+from decentral.tasks.data import (
+    Data,
+    fetch,
+    is_collated,
+    known_labels,
+    length,
+    stored_targets,
+    tensors_of,
+)
 from decentral.tasks.generators import forked_generators, seed_generators
+from decentral.tasks.nests import is_flat, tensors_in
 from decentral.tasks.stream import Stream
-from decentral.tasks.task import Data, Task, fetch, known_labels, length, tensors_of
+from decentral.tasks.task import Task
 
 # Maps a description to a count, a hash, projections (see `_summary`) or a list of such values.
 Fingerprint = dict[str, Any]
@@ -32,6 +42,7 @@ SAMPLES = 16  # that are read from a Dataset
 # Of a Dataset with several integer targets per sample, most of which may be the same tag.
 MAX_TAGGED_SAMPLES, MAX_TAGGED_S = 512, 0.25
 MORE = ", in more samples"
+IN_BATCHES = " in batches"
 ROUNDING = 1e-4  # relative to the norm
 PIXEL_ROUNDING = 0.02  # decoding or resizing an image elsewhere changes some pixels by one level
 INITIAL = "the initial value of "
@@ -56,8 +67,11 @@ def model_fingerprint(task: Task) -> Fingerprint:
     return entries
 
 
-def data_fingerprint(task: Task) -> Fingerprint:
-    """Summarize the task's data and shards. What cannot be compared has the value None."""
+def data_fingerprint(task: Task, batch_size: int = 1) -> Fingerprint:
+    """Summarize the task's data and shards. What cannot be compared has the value None.
+
+    A user's `collate` gets `batch_size` samples at a time.
+    """
     entries: Fingerprint = {}
     if task.check_data is False:
         return entries
@@ -65,7 +79,7 @@ def data_fingerprint(task: Task) -> Fingerprint:
         if isinstance(data, Stream):
             entries[f"{name} is a stream"] = None
         elif data is not None:
-            entries |= dict(_data_entries(data, name))
+            entries |= dict(_data_entries(data, name, batch_size if is_collated(data) else 1))
     if task.shards is not None:
         entries["the list of shards"] = _summary(torch.cat([*task.shards]), MAX_DATA_VALUES)
     return entries
@@ -78,30 +92,31 @@ def differences(expected: Mapping[str, Any], found: Mapping[str, Any]) -> str | 
         for name, value in expected.items()
         if value is not None and found.get(name) is not None and not _agree(value, found[name])
     ]
-    names = [*dict.fromkeys(name.removesuffix(MORE) for name in names)]
+    names = [*dict.fromkeys(name.removesuffix(MORE).removesuffix(IN_BATCHES) for name in names)]
     more = f" and {len(names) - 3} more" if len(names) > 3 else ""
     return ", ".join(names[:3]) + more or None
 
 
-def _data_entries(data: Data, name: str) -> Iterator[tuple[str, Any]]:
-    """Yield the entries for `data`, the Task's argument `name`."""
+def _data_entries(data: Data, name: str, size: int) -> Iterator[tuple[str, Any]]:
+    """Yield the entries for `data`, the Task's argument `name`, read in batches of `size`."""
     yield f"the number of samples in {name}", length(data)
     if (tensors := tensors_of(data)) is not None:
         parts = [_summary(tensor, MAX_DATA_VALUES) for tensor in tensors]
     else:
         if isinstance(data, Collated):
-            classes = data.some_targets(math.ceil(len(data) / MAX_COLUMN_VALUES))
+            classes = stored_targets(data, math.ceil(len(data) / MAX_COLUMN_VALUES))
         else:
             classes = known_labels(data)
-        if classes is not None and is_numeric(classes):
-            yield f"the classes of {name}", _summary(torch.as_tensor(classes), MAX_DATA_VALUES)
+        if classes is not None:
+            yield f"the classes of {name}", _summary(classes, MAX_DATA_VALUES)
+        name += IN_BATCHES if size > 1 else ""
         # An element that changes when it is read again has a random generator of its own.
-        pairs = zip(_read_samples(data), _read_samples(data), strict=False)
+        pairs = zip(_read_samples(data, size), _read_samples(data, size), strict=False)
         parts = [first if first == second else None for first, second in pairs]
         if not parts:
             yield f"some samples of {name} cannot be read", None
         elif isinstance(parts[-1], list) and isinstance(parts[-1][0], str):
-            first, second = sorted((_read_tags(data), _read_tags(data)), key=len)
+            first, second = sorted((_read_tags(data, size), _read_tags(data, size)), key=len)
             if second.startswith(first):
                 yield f"the targets of {name}{MORE}", first
     for index, part in enumerate(parts, 1):
@@ -114,34 +129,51 @@ def gaps(fingerprint: Mapping[str, Any]) -> list[str]:
     return [name for name, value in fingerprint.items() if value is None]
 
 
-def _read_tags(data: Data) -> str:
+def _read_tags(data: Data, size: int) -> str:
     """Return the concatenated hashes of the targets of as many samples as time allows."""
     hashes, deadline = [], time.monotonic() + MAX_TAGGED_S
-    indices = np.random.RandomState(0).randint(length(data), size=(MAX_TAGGED_SAMPLES, 1))
+    indices = np.random.RandomState(0).randint(
+        length(data), size=(-(-MAX_TAGGED_SAMPLES // size), size)
+    )
     with forked_generators(), suppress(Exception):  # as in `_read_samples`
         seed_generators(0)
         for index in indices:
-            hashes.append(_summary(fetch(data, torch.tensor(index))[-1], MAX_DATA_VALUES))
-            if len(hashes) >= SAMPLES and time.monotonic() > deadline:
+            hashes.append(_summary(_elements(data, index)[-1], MAX_DATA_VALUES))
+            if len(hashes) * size >= SAMPLES and time.monotonic() > deadline:
                 break
     return "".join(hashes)
 
 
-def _read_samples(data: Data) -> list[Any]:
+def _read_samples(data: Data, size: int) -> list[Any]:
     """Summarize each element of some samples. Return nothing if this process cannot read them."""
-    indices = np.random.RandomState(0).randint(length(data), size=(SAMPLES, 1))
+    indices = np.random.RandomState(0).randint(length(data), size=(-(-SAMPLES // size), size))
     with forked_generators():
         seed_generators(0)
         try:
-            samples = [fetch(data, torch.tensor(index)) for index in indices]
+            samples = [_elements(data, index) for index in indices]
         except Exception:  # they may belong to another worker; if not, training reports the error
             return []
     return [
         _summary(torch.stack(element), MAX_DATA_VALUES)
         if all(value.numel() == 1 for value in element)
         else [_summary(value, MAX_DATA_VALUES, PIXEL_ROUNDING) for value in element]
-        for element in zip(*samples, strict=True)
+        for element in zip(*samples, strict=False)
     ]
+
+
+def _elements(data: Data, indices: np.ndarray) -> list[Tensor]:
+    """Read a batch as tensors, with the target last. A nested element gives its floats and ints."""
+    batch = fetch(data, torch.tensor(indices))
+    if not isinstance(batch[0], Nested):
+        return [*batch]
+    value = batch[0].value
+    if isinstance(value, Mapping):
+        value = [value[key] for key in ordered_keys(value)]
+    parts = value if isinstance(value, tuple | list) else [value]
+    flat = [torch.as_tensor(part) for part in parts if is_flat(part)]
+    inner = [t.flatten() for t in tensors_in([part for part in parts if not is_flat(part)])]
+    kinds = [[t for t in inner if t.is_floating_point() is is_float] for is_float in (True, False)]
+    return [*flat[:-1], *(torch.cat(kind) for kind in kinds if kind), *flat[-1:]]
 
 
 def _summary(tensor: Tensor, max_values: int, rounding: float = ROUNDING) -> Any:

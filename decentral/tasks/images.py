@@ -13,9 +13,10 @@ from torch.utils.data import Dataset
 
 from decentral.config.options import call_chosen
 from decentral.errors import UserError
+from decentral.tasks.data import Data
 from decentral.tasks.image_data import IMAGES, Channels, Images, read_file
 from decentral.tasks.models import build_model
-from decentral.tasks.task import Data, Task
+from decentral.tasks.task import Task
 
 
 def images(

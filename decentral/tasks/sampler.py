@@ -17,9 +17,11 @@ from torch.utils.data import DataLoader, Dataset
 
 from decentral.counter_random import SHUFFLE_BLOCK, hash64, shuffled, uniform_index
 from decentral.errors import UserError
+from decentral.tasks.collation import Batch
+from decentral.tasks.data import Data, fetch, in_memory, is_collated
 from decentral.tasks.generators import seed_generators
+from decentral.tasks.nests import pinned, stack
 from decentral.tasks.stream import MAX_SAMPLES
-from decentral.tasks.task import Data, fetch, in_memory
 
 # These keep draws independent of other uses of the same seed.
 _STREAM = int.from_bytes(b"batches", "little")
@@ -221,7 +223,7 @@ class _Group:
         return self._samples.expand(steps, -1, -1).gather(2, uniform_index(bits, self._size))
 
 
-def read(data: Data, indices: Tensor, seeds: Callable[[], Tensor]) -> tuple[Tensor, ...]:
+def read(data: Data, indices: Tensor, seeds: Callable[[], Tensor]) -> Batch:
     """Read one batch for each worker.
 
     Args:
@@ -231,7 +233,8 @@ def read(data: Data, indices: Tensor, seeds: Callable[[], Tensor]) -> tuple[Tens
             Dataset that is not in memory.
 
     Returns:
-        One tensor [workers, batch, ...] for each element of a sample.
+        One tensor [workers, batch, ...] for each element of a sample. For data that `is_collated`,
+        the only element is a list of the workers' batches.
     """
     if in_memory(data):
         return fetch(data, indices)
@@ -239,7 +242,7 @@ def read(data: Data, indices: Tensor, seeds: Callable[[], Tensor]) -> tuple[Tens
     for worker_indices, seed in zip(indices, seeds().tolist(), strict=True):
         seed_generators(seed)
         batches.append(fetch(data, worker_indices))
-    return tuple(torch.stack(part) for part in zip(*batches, strict=True))
+    return tuple(map(list if is_collated(data) else stack, zip(*batches, strict=True)))
 
 
 class Reader:
@@ -250,16 +253,25 @@ class Reader:
         sampler: provides the indices and seeds of each step.
         processes: the number of processes that prefetch batches; 0 disables prefetching.
         pin: whether to read into pinned host memory, from which a GPU copies while it computes.
+        picklable: returns `data` in the form that is sent to the processes.
     """
 
-    def __init__(self, data: Data, sampler: Sampler, processes: int = 0, pin: bool = False):
+    def __init__(
+        self,
+        data: Data,
+        sampler: Sampler,
+        processes: int = 0,
+        pin: bool = False,
+        picklable: Callable[[], Any] | None = None,
+    ):
         self._batches = _Batches(data, sampler)
         self._processes = processes
+        self._for_processes = lambda: _Batches(picklable() if picklable else data, sampler)
         self._pin = pin
-        self._prefetched: Iterator[tuple[Tensor, ...]] | None = None
+        self._prefetched: Iterator[Batch] | None = None
         self._next = 0  # the step whose batch the prefetching iterator yields next
 
-    def __call__(self, step: int) -> tuple[Tensor, ...]:
+    def __call__(self, step: int) -> Batch:
         """Return the workers' batches for `step`, as tensors [workers, batch, ...]."""
         if self._processes and (self._prefetched is None or step >= self._next):
             if self._prefetched is None or step > self._next:
@@ -267,16 +279,14 @@ class Reader:
             self._next = step + 1
             return next(self._prefetched)
         batch = self._batches[step]
-        if not self._pin:
-            return batch
-        return tuple(part.pin_memory() if part.device.type == "cpu" else part for part in batch)
+        return pinned(batch) if self._pin else batch
 
-    def _prefetch_from(self, step: int) -> Iterator[tuple[Tensor, ...]]:
+    def _prefetch_from(self, step: int) -> Iterator[Batch]:
         """Start background processes that read the batches from `step` on; return an iterator."""
         steps: Any = itertools.count(step)
         return iter(
             DataLoader(
-                self._batches,
+                self._for_processes(),
                 batch_size=None,  # a step is a batch
                 sampler=steps,
                 num_workers=self._processes,
@@ -297,13 +307,13 @@ def _skip_finalization(_index: int) -> None:
     atexit.register(os._exit, 0)
 
 
-class _Batches(Dataset[tuple[Tensor, ...]]):
+class _Batches(Dataset[Batch]):
     """A Dataset whose item `step` is the batch of that step, for use with a DataLoader."""
 
     def __init__(self, data: Data, sampler: Sampler):
         self._data = data
         self._sampler = sampler
 
-    def __getitem__(self, step: int) -> tuple[Tensor, ...]:
+    def __getitem__(self, step: int) -> Batch:
         sampler = self._sampler
         return read(self._data, sampler.indices(step), lambda: sampler.sample_seeds(step))

@@ -9,13 +9,14 @@ from torch.utils.data import Dataset
 
 from decentral.counter_random import hash64
 from decentral.errors import UserError
-from decentral.tasks.collation import Collator, is_numeric
+from decentral.tasks.collation import Collator
 from decentral.tasks.generators import (
     States,
     generator_states,
     seed_generators,
     set_generator_states,
 )
+from decentral.tasks.nests import is_numeric
 
 MAX_SAMPLES = 2**40  # per worker; sample k of worker i has the index i * MAX_SAMPLES + k
 _EPOCHS = int.from_bytes(b"streams", "little")  # separates this from other uses of the same seed

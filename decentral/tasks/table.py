@@ -85,7 +85,7 @@ def table(
     row_names: bool | None = None,
     classes: PositiveInt | None = None,
     rows: PositiveInt | None = None,
-    reading: Literal[1, 2] = 2,
+    reading: Literal[1, 2, 3] = 3,
     test_fraction: Annotated[float, Field(gt=0, lt=1)] | None = None,
 ) -> Task:
     """Learn from a LIBSVM, CSV or Parquet `file`, or from a `sklearn` table; see docs/tables.md.
@@ -110,7 +110,7 @@ def table(
         row_names: whether the first column of a CSV file names the rows; None detects it.
         classes: the expected number of classes, which confirms labels that look doubtful.
         rows: the size of a random subset of the rows to use, the same for every seed.
-        reading: 2 raises an error if a file is ambiguous; 1 guesses, as version 0.3 did.
+        reading: 1 reads a file as version 0.3 did, and 2 as versions 0.4 and 0.5 did.
         test_fraction: without a `test_file`, the fraction of the rows to use as the test set, the
             same rows for every seed.
 
@@ -131,7 +131,7 @@ def table(
             "cannot be combined with task.test_file, which has the test rows; remove one",
             "task.test_fraction",
         )
-    hints = Hints(header, row_names, guesses=reading == 1)
+    hints = Hints(header, row_names, guesses=reading == 1, skips_broken=reading < 3)
     train, test = read_samples(file, test_file, sklearn, Choice(label, worker, ignore, keep, hints))
     all_rows = len(train.features)
     warnings = []

@@ -23,11 +23,13 @@ class Hints(NamedTuple):
         header: whether a line names the columns; None to detect it.
         row_names: whether the first column names the rows; None to detect it.
         guesses: whether to resolve ambiguities as version 0.3 did, instead of raising an error.
+        skips_broken: whether a first row with few numbers counts as a header, as up to version 0.5.
     """
 
     header: bool | None = None
     row_names: bool | None = None
     guesses: bool = False
+    skips_broken: bool = False
 
 
 class Layout(NamedTuple):
@@ -85,6 +87,12 @@ def layout_of(sample: str, hints: Hints) -> Layout:
         return is_full or bool(begins_like_data and len(row) >= width)
 
     first = next(place for place, row in enumerate(rows) if has_numbers[place] and is_data(row))
+    for place in () if hints.skips_broken else range(first - 1, -1, -1):
+        if any(rows[place]) and not COMMENT.match(lines[place]):
+            is_below_header = header is False or _header_above(rows[:place], width) is not None
+            if not _is_broken_data(rows[place], data, width, is_below_header):
+                break
+            first = place
     if header or (header is None and _names_columns(rows[first], later)):
         first += not _header_above(rows[:first], width)
     above = None if header is False else _header_above(rows[:first], width)
@@ -114,6 +122,24 @@ def layout_of(sample: str, hints: Hints) -> Layout:
 def label_text(label: str | float) -> str:
     """Return a label as it is shown in messages."""
     return label if isinstance(label, str) else f"{label:.15g}"
+
+
+def _is_broken_data(
+    row: Sequence[str], data: Sequence[Sequence[str]], width: int, is_below_header: bool
+) -> bool:
+    """Return whether a `row` above the `data` belongs to them, although it lacks some numbers."""
+    has_error = any(field.startswith("#") and not COMMENT.match(field) for field in row)
+    if len(row) < width or not (has_error or is_below_header):
+        return False
+
+    def fits(place: int, field: str) -> bool:
+        column = [other[place] for other in data if other is not row and place < len(other)]
+        if 2 * _count_numbers(column) > len(column):
+            return bool(NUMBER.fullmatch(field)) or field.lower() in MISSING
+        return field in column
+
+    fitting = [fits(place, field) for place, field in enumerate(row[:width]) if field]
+    return has_error or 2 * sum(fitting) >= max(1, len(fitting))
 
 
 def _check_first_row(row: Sequence[str], data: Sequence[Sequence[str]]) -> None:

@@ -1,27 +1,41 @@
-"""The `Task` class, and functions that read its data from tensors in memory or from a Dataset."""
+"""The `Task` class: a model, a loss and data, and how they are called on a batch."""
 
-import copy
 import inspect
-import math
 import re
-from collections.abc import Callable, Mapping, Sequence, Sized
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
-from typing import Any, TypeAlias, cast
+from typing import Any, TypeAlias
 
 import torch
 from torch import Tensor, nn
-from torch.utils.data import Dataset, TensorDataset
 
 from decentral.errors import UserError
-from decentral.tasks.collation import TARGET_KEYS, Collated, Collator, stack
+from decentral.tasks.collation import (
+    Collate,
+    Collated,
+    Collator,
+    Nested,
+    call_with_dict,
+    for_loss,
+    require_target,
+    size_of,
+    target_of,
+)
+from decentral.tasks.data import (
+    Data,
+    as_dataset,
+    is_collated,
+    is_integer,
+    keys_of,
+    tensors_of,
+    with_collator,
+)
 from decentral.tasks.generators import forked_generators
+from decentral.tasks.nests import is_flat, map_leaves
+from decentral.tasks.snapshot import DataSnapshot
 from decentral.tasks.stream import Stream
 from decentral.tasks.weights import WeightedMeans
-
-Data: TypeAlias = Dataset[Any] | tuple[Tensor, ...]
-"""A map-style Dataset of tuples or dicts, or a tuple of tensors with a sample in each row.
-The last element of a sample is the target, and the elements before it are the model's inputs. A
-loss that takes the model itself may interpret the elements differently."""
 
 Metric: TypeAlias = Callable[..., Tensor]
 """A loss or metric that returns the mean over a batch as a scalar. Its signature is
@@ -44,6 +58,28 @@ def model_loss(output: Any, target: Tensor) -> Tensor:
     return loss
 
 
+class WithLoss(nn.Module):
+    """A task's `model` together with its `loss` module, whose parameters are trained too."""
+
+    def __init__(self, model: Any, loss: nn.Module):
+        super().__init__()
+        self.model, self.loss = model, loss
+        of_model = {*model.modules()}
+        self._fixed = [n for n, m in loss.named_modules() if not m.training and m not in of_model]
+
+    def train(self, mode: bool = True) -> "WithLoss":
+        """Set the mode, except in the parts of the loss that began in evaluation mode."""
+        super().train(mode)
+        for name in self._fixed:
+            self.loss.get_submodule(name).training = False
+        return self
+
+
+def model_and_loss(module: Any) -> tuple[Any, nn.Module | None]:
+    """Split a trained module into the user's model and, if it is trained too, the loss."""
+    return (module.model, module.loss) if isinstance(module, WithLoss) else (module, None)
+
+
 @dataclass
 class Task:
     """A training problem: a model, a loss and data.
@@ -52,10 +88,10 @@ class Task:
         model: the model in float32, with the initial parameters that all workers start from.
         loss: a function `loss(output, target)` that returns the mean over the batch as a scalar,
             where `output = model(*inputs)`. A loss that calls the model itself is written
-            `loss(model, batch)`, with exactly these names. A batch is a tuple with one tensor for
-            each element of a sample, or a dict if samples are dicts. By default, the model gets the
-            target as `labels`, and the loss is `output.loss`. torch's losses get `output.logits`,
-            if there are any.
+            `loss(model, batch)`, with exactly these names. A batch has the form of a sample, or the
+            form that `collate` returns. By default, the model gets the target as `labels`, and the
+            loss is `output.loss`. torch's losses get `output.logits`, if there are any. If the loss
+            is a module, its parameters are trained too.
         train: the training data: a map-style Dataset of tuples or dicts, such as a
             `datasets.Dataset`; a tuple of tensors whose first axis indexes the samples; or a
             `Stream` for data that do not fit into memory. The target is the last element of a
@@ -81,9 +117,11 @@ class Task:
             element of a sample.
         description: one line about the data, which a run prints and records in summary.json.
         warnings: warnings about the data, which a run prints and records, and reports show.
-        collate: a function that combines a list of samples into a dict or tuple of tensors, as for
-            a DataLoader. By default, samples are stacked.
+        collate: a function that combines a list of samples into any nest of tensors, as for a
+            DataLoader. By default, samples are stacked.
         check_data: False allows the data to differ between workers, and after a resume.
+        test_collate: the function that evaluations use in place of `collate`, for example without
+            Mixup. It gets samples of both `test` and `train`.
 
     Raises:
         UserError: if the data or the metrics do not have the form described above.
@@ -101,31 +139,15 @@ class Task:
     solve: Callable[..., Tensor | None] | None = None
     description: str | None = None
     warnings: Sequence[str] = ()
-    collate: Callable[[list[Any]], Any] | None = None
+    collate: Collate | None = None
     check_data: bool | None = None  # not True: stored runs name a Task by what is not None
+    test_collate: Collate | None = None
     take_model: frozenset[str] = field(init=False, repr=False)
     """The names of the metrics, including `loss` and `accuracy`, that take the model itself."""
 
     def __post_init__(self):
         """Validate the data and metrics, and default to top-1 accuracy for integer targets."""
         self.loss = model_loss if self.loss is None else self.loss
-        self.train = _as_dataset(self.train, "train", self.collate)
-        if self.test is not None:
-            self.test = _as_dataset(self.test, "test", self.collate)
-            if _keys(self.test) != _keys(self.train):
-                raise UserError(
-                    f"`test` must have the keys of `train`, {_keys(self.train)}; got"
-                    f" {_keys(self.test)}"
-                )
-        keys = _keys(self.train)
-        has_target = keys is None or keys[-1] in TARGET_KEYS
-        if (
-            self.accuracy is None
-            and has_target
-            and not _takes_model(self.loss)
-            and _is_integer(torch.as_tensor(first_sample(self.train)[-1]))
-        ):
-            self.accuracy = top1
         if not isinstance(self.metrics, Mapping):
             raise UserError(f"`metrics` must be {{name: function}}; got {self.metrics!r:.80}")
         for name in self.metrics:
@@ -138,18 +160,57 @@ class Task:
                 )
         metrics = {"loss": self.loss, **self.all_metrics}
         self.take_model = frozenset(name for name in metrics if _takes_model(metrics[name]))
+        self.train = as_dataset(self.train, "train")
+        self.test = None if self.test is None else as_dataset(self.test, "test")
+        before = self.data_snapshot()
+        with forked_generators():
+            self.train, sample = self._with_collator(self.train, self.collate)
+            if self.test is not None:
+                self.test, _ = self._with_collator(self.test, self.test_collate or self.collate)
+        before.restore()
+        keys = keys_of(self.train)
+        if self.test is not None and not is_collated(self.test) and keys_of(self.test) != keys:
+            raise UserError(
+                f"`test` must have the keys of `train`, {keys}; got {keys_of(self.test)}"
+            )
+        target = target_of(sample)
+        has_classes = is_flat(target) and is_integer(torch.as_tensor(target))
+        # With a collator, only the first batch of the evaluation shows whether there are classes.
+        if (has_classes or self.collate or self.test_collate) and "loss" not in self.take_model:
+            self.accuracy = top1 if self.accuracy is None else self.accuracy
+
+    def _with_collator(self, data: Any, collate: Collate | None) -> tuple[Data, Any]:
+        """Return `data` with its collator, and its first sample unless there is a `collate`."""
+        if collate is not None:
+            return with_collator(data, Collator(collate)), None
+        sample = data[0]
+        names = (
+            [*inspect.signature(self._signature).parameters] if isinstance(sample, Mapping) else []
+        )
+        collator = Collator.for_samples(sample, names, bool(self.take_model))
+        data = with_collator(data, collator)
+        metrics = {"loss": self.loss, **self.all_metrics}
         if any(f is not model_loss for name, f in metrics.items() if name not in self.take_model):
-            if not has_target:
-                raise UserError(
-                    f"a sample needs a target under one of the keys {', '.join(TARGET_KEYS)}; got"
-                    f" {keys}. Rename it, or write the loss as a function loss(model, batch)"
-                )
-            for data in (self.train, self.test):
-                if data is not None and len(first_sample(data)) < 2:
-                    raise UserError(
-                        "a sample must be a tuple (input, ..., target); got a tuple of 1. If the"
-                        " loss needs no target, write it as a function loss(model, batch)"
-                    )
+            require_target(collator([sample])[0].value if collator and collator.collate else sample)
+        return data, sample
+
+    def data_snapshot(self) -> DataSnapshot:
+        """Save the state of the data sets and collators, in order to undo a trial read."""
+        sets = [d.dataset if isinstance(d, Collated) else d for d in (self.train, self.test)]
+        sets = [data for data in sets if not isinstance(data, Stream | list)]
+        return DataSnapshot(*sets, self.collate, self.test_collate)
+
+    @property
+    def evaluated_train(self) -> Data:
+        """The training data, in batches as evaluations make them."""
+        if self.test_collate is None:
+            return self.train
+        return with_collator(self.train, Collator(self.test_collate))
+
+    @property
+    def _signature(self) -> Callable[..., Any]:
+        """The function whose parameters name the model's inputs."""
+        return model_and_loss(self.model)[0].forward
 
     @property
     def all_metrics(self) -> dict[str, Metric]:
@@ -160,7 +221,7 @@ class Task:
     def compute(
         self,
         model: Callable[..., Any],
-        batch: Sequence[Tensor],
+        batch: Sequence[Any],
         names: Sequence[str] = ("loss",),
         overrides: Mapping[str, Metric] | None = None,
     ) -> list[Tensor]:
@@ -170,7 +231,7 @@ class Task:
 
         Args:
             model: the model to evaluate.
-            batch: one tensor for each element of a sample.
+            batch: a batch, as `fetch` returns it.
             names: the metrics to compute: "loss", or keys of `all_metrics`.
             overrides: functions that replace some of `all_metrics`, by name.
 
@@ -182,52 +243,57 @@ class Task:
     def _compute(
         self,
         model: Callable[..., Any],
-        batch: Sequence[Tensor],
+        batch: Sequence[Any],
         names: Sequence[str],
         overrides: Mapping[str, Metric],
     ) -> tuple[list[Tensor], Any]:
         """Return the result of `compute`, and the model's output or None if nothing needed it."""
-        keys = _keys(self.train)
         output = None
         values = []
         for name in names:
-            metric = self.loss if name == "loss" else {**self.all_metrics, **overrides}[name]
+            if name != "loss":
+                metric = {**self.all_metrics, **overrides}[name]
+            else:
+                metric = model.loss if isinstance(model, WithLoss) else self.loss
             if name in self.take_model:
-                named = None if keys is None else dict(zip(keys, batch, strict=True))
-                values.append(metric(model, named or tuple(batch)))
+                given = for_loss(self.unpacked(batch), self._signature)
+                values.append(metric(model_and_loss(model)[0], given))
                 continue
+            needs_target = metric is not model_loss and name not in overrides
+            target = require_target(self.unpacked(batch)) if needs_target else None
             output = self.forward(model, batch) if output is None else output
-            values.append(_apply(metric, output, batch[-1]))
+            values.append(_apply(metric, output, target))
         return values, output
 
-    def score(self, name: str, output: Any, target: Tensor) -> Tensor:
+    def unpacked(self, batch: Sequence[Any]) -> Any:
+        """Return a batch of the engines in the user's form, as a DataLoader would give it."""
+        if isinstance(batch[0], Nested):
+            return map_leaves(lambda leaf: leaf, batch[0].value)  # a loss may pop its entries
+        keys = keys_of(self.train)
+        return tuple(batch) if keys is None else dict(zip(keys, batch, strict=True))
+
+    def score(self, name: str, output: Any, target: Any) -> Tensor:
         """Compute the metric function `name` from the model's output."""
         return _apply(self.all_metrics[name], output, target)
 
-    def forward(self, model: Callable[..., Any], batch: Sequence[Tensor]) -> Any:
+    def forward(self, model: Callable[..., Any], batch: Sequence[Any]) -> Any:
         """Return the output of `model` on a batch."""
-        keys = _keys(self.train)
-        if keys is None:
-            if self.loss is model_loss:
-                return model(*batch[:-1], labels=batch[-1])
-            return model(*batch[:-1])
-        accepted = inspect.signature(self.model.forward).parameters
-        inputs, target = dict(zip(keys, batch, strict=True)), {}
-        if keys[-1] in TARGET_KEYS:
-            del inputs[keys[-1]]
-            name = keys[-1] if keys[-1] in accepted else "labels"
-            target = {name: batch[-1]} if name in accepted or self.loss is model_loss else {}
-        is_open = any(each.kind is each.VAR_KEYWORD for each in accepted.values())
-        if len(inputs) == 1 and keys[0] not in accepted and not is_open:
-            return model(batch[0], **target)
-        return model(**inputs, **target)
+        model, given = model_and_loss(model)[0], self.unpacked(batch)
+        if isinstance(given, Mapping):
+            return call_with_dict(model, self._signature, given, self.loss is model_loss)
+        if target_of(given) is None:
+            return model(*given) if isinstance(given, tuple) else model(given)
+        if self.loss is model_loss:
+            return model(*given[:-1], labels=given[-1])
+        return model(*given[:-1])
 
     def evaluate(
         self,
         model: Callable[..., Any],
-        batch: Sequence[Tensor],
+        batch: Sequence[Any],
         names: Sequence[str],
-        on_output: Callable[[Any, Tensor, Tensor], None] | None = None,
+        on_output: Callable[[Any, Any, Tensor], None] | None = None,
+        loss_trains: bool = False,
     ) -> Tensor:
         """Compute metrics on a batch, with the weights needed to average them over batches.
 
@@ -236,19 +302,22 @@ class Task:
 
         Args:
             model: the model to evaluate.
-            batch: one tensor for each element of a sample.
+            batch: a batch, as `fetch` returns it.
             names: the metrics to compute. "loss" must come first, because the default accuracy
                 skips the targets that the loss ignores.
             on_output: called with the model's output, the target and the weight of the loss.
+            loss_trains: whether the loss needs the outputs of the training mode.
 
         Returns:
             The values in row 0 and their weights in row 1, float64 [2, names].
         """
         means = WeightedMeans()
-        target = batch[-1]
+        target = given_target = target_of(self.unpacked(batch))
 
         def accuracy(output: Any, _: Tensor) -> Tensor:
             nonlocal target
+            if not (isinstance(target, Tensor) and is_integer(target)):
+                raise NoAccuracy("top-1 accuracy needs classes as targets")
             if target.ndim > 1 and not isinstance(output, Tensor):
                 # A language model may shift its targets, so use what its loss has compared.
                 if means.compared is None:
@@ -258,8 +327,13 @@ class Task:
 
         overrides = {"accuracy": accuracy} if self.accuracy is top1 else {}
         with means:
-            values, output = self._compute(model, batch, names, overrides)
-        samples = torch.tensor(len(batch[-1]), device=target.device)
+            first = []
+            if loss_trains:
+                with _training_outputs(model):
+                    first = self.compute(model, batch)
+            values, output = self._compute(model, batch, names[len(first) :], overrides)
+        values = [*first, *values]
+        samples = torch.tensor(size_of(tuple(batch)), device=values[0].device)
         pairs = []
         for name, value in zip(names, values, strict=True):
             weight = means.weight_of(value)
@@ -272,8 +346,25 @@ class Task:
             )
         if on_output is not None:
             output = self.forward(model, batch) if output is None else output
-            on_output(output, batch[-1], pairs[0][1].detach())
+            on_output(output, given_target, pairs[0][1].detach())
         return torch.stack(pairs, dim=1)
+
+
+@contextmanager
+def _training_outputs(model: Any) -> Iterator[None]:
+    """Set the training flag of a model's containers. Layers such as dropout and norms keep theirs.
+
+    The detectors of torchvision, for example, return their losses only with that flag.
+    """
+    containers = [module for module in model.modules() if module is model or [*module.children()]]
+    containers = [module for module in containers if not hasattr(module, "running_mean")]
+    for module in containers:
+        module.training = True
+    try:
+        yield
+    finally:
+        for module in containers:
+            module.training = False
 
 
 def is_stateful(metric: Any) -> bool:
@@ -281,7 +372,7 @@ def is_stateful(metric: Any) -> bool:
     return all(callable(getattr(metric, name, None)) for name in ("update", "compute", "reset"))
 
 
-def _apply(metric: Metric, output: Any, target: Tensor) -> Tensor:
+def _apply(metric: Metric, output: Any, target: Any) -> Tensor:
     """Call `metric` on a model's output. torch's own functions get only the logits."""
     is_from_torch = str(getattr(metric, "__module__", "")).startswith("torch.")
     return metric(scores_of(output) if is_from_torch else output, target)
@@ -289,6 +380,7 @@ def _apply(metric: Metric, output: Any, target: Tensor) -> Tensor:
 
 def _takes_model(metric: Metric) -> bool:
     """Return whether `metric` has the signature (model, batch) rather than (output, target)."""
+    metric = metric.forward if isinstance(metric, nn.Module) else metric
     try:
         return next(iter(inspect.signature(metric).parameters), None) == "model"
     except (TypeError, ValueError):  # some functions written in C have no signature
@@ -329,55 +421,6 @@ def _is_labelled(target: Tensor, ignore_index: int) -> Tensor:
     return (target >= 0) & (target != ignore_index)
 
 
-def fetch(data: Data, indices: Tensor) -> tuple[Tensor, ...]:
-    """Read the samples at `indices`, which may have any shape S.
-
-    Returns:
-        One tensor of shape [S, ...] for each element of a sample. For data that `is_collated`, S
-        must hold a single batch, such as [1, batch].
-    """
-    flat = indices.reshape(-1)
-    tensors = tensors_of(data)
-    if tensors is not None:
-        parts = [t.index_select(0, flat.to(t.device)) for t in tensors]
-    else:
-        positions = flat.tolist()
-        samples = (
-            data.samples(positions) if isinstance(data, Stream) else [data[i] for i in positions]
-        )
-        if (collator := _collator(data)) is None:
-            parts = [stack(part) for part in zip(*map(_validated_sample, samples), strict=True)]
-        else:
-            parts = collator(samples)
-        if is_collated(data):  # the user's function may also merge or drop samples
-            return tuple(part.reshape((*indices.shape[:-1], *part.shape)) for part in parts)
-    return tuple(part.reshape((*indices.shape, *part.shape[1:])) for part in parts)
-
-
-def first_sample(data: Any) -> Sequence[Any]:
-    """Return the elements of the first sample. With a collator, they are a batch of one."""
-    if (collator := _collator(data)) is None:
-        return _validated_sample(data[0])
-    with forked_generators():
-        return collator([data[0]])
-
-
-def is_collated(data: Data) -> bool:
-    """Return whether a user's function makes the batches, whose shapes may then vary."""
-    collator = _collator(data)
-    return collator is not None and collator.collate is not None
-
-
-def _collator(data: Data) -> Collator | None:
-    return data.collator if isinstance(data, Collated | Stream) else None
-
-
-def _keys(data: Data) -> tuple[str, ...] | None:
-    """Return the names of a batch's tensors, or None if batches are not dicts."""
-    collator = _collator(data)
-    return None if collator is None else collator.keys
-
-
 def narrowed(task: Task, dtype: torch.dtype) -> Task:
     """Return a copy of `task` with its in-memory floating-point data downcast to `dtype`.
 
@@ -397,145 +440,3 @@ def narrowed(task: Task, dtype: torch.dtype) -> Task:
     train = narrow(task.train)
     assert train is not None, "a task has training data"
     return replace(task, train=train, test=narrow(task.test))
-
-
-def in_memory(data: Data) -> bool:
-    """Return whether the data are plain tensors, rather than a Dataset that computes samples."""
-    return tensors_of(data) is not None
-
-
-def targets(data: Data) -> Tensor | None:
-    """Return the targets of in-memory data if they are class indices (int64), otherwise None."""
-    tensors = tensors_of(data)
-    return tensors[-1] if tensors and tensors[-1].dtype == torch.int64 else None
-
-
-def least_target(data: Data) -> float:
-    """Return the smallest target, or -inf unless the targets are an int64 tensor in memory."""
-    classes = targets(data)
-    return -math.inf if classes is None else int(classes.min())
-
-
-def length(data: Data) -> int:
-    """Return the number of samples."""
-    tensors = tensors_of(data)
-    return len(tensors[0]) if tensors is not None else len(cast(Sized, data))
-
-
-def labels(data: Data) -> Tensor:
-    """Return the class of each sample, int64 [samples]. Raise UserError if they are unknown."""
-    classes = known_labels(data)
-    if classes is not None:
-        return classes
-    raise UserError(
-        "a split by class needs one integer class per sample: an integer target of tensors in"
-        f" memory, or an attribute `targets` of the Dataset; {type(data).__name__} has neither."
-        " Use kind: iid, or by_target for regression",
-        "task.partition.kind",
-    )
-
-
-def scalar_targets(data: Data) -> Tensor:
-    """Return the target of each sample, [samples]. Raise UserError unless it is a single number."""
-    stored = _stored_targets(data)
-    if stored is None or stored.numel() != length(data):
-        raise UserError(
-            "by_target requires one number as the target of each sample, in tensors in memory or in"
-            " an attribute `targets` of the Dataset; use kind: iid",
-            "task.partition.kind",
-        )
-    return stored.flatten().cpu()
-
-
-def _stored_targets(data: Data) -> Tensor | None:
-    """Return the targets of all samples, if they are known without reading the samples."""
-    tensors = tensors_of(data)
-    stored = tensors[-1] if tensors is not None else getattr(data, "targets", None)
-    try:
-        return None if stored is None else torch.as_tensor(stored)
-    except (TypeError, ValueError, RuntimeError):  # such as names, or boxes of different lengths
-        return None
-
-
-def known_labels(data: Data) -> Tensor | None:
-    """Return the class of each sample, int64 [samples], or None if the classes are unknown.
-
-    The classes are the integer targets of in-memory data, or the Dataset's attribute `targets`.
-    """
-    stored = _stored_targets(data)
-    if stored is None:
-        return None
-    return stored.to("cpu", torch.int64) if stored.ndim == 1 and _is_integer(stored) else None
-
-
-def _as_dataset(data: Data, name: str, collate: Callable[..., Any] | None) -> Dataset[Any]:
-    """Validate the Task's argument `name`, and wrap a tuple of tensors in a TensorDataset."""
-    if isinstance(data, Collated):
-        data = data.dataset
-    if isinstance(data, Mapping) and 0 not in data:
-        raise UserError(
-            f"`{name}` must be one data set; got a {type(data).__name__} of {[*data][:4]}. Select a"
-            " split, or convert columns with datasets.Dataset.from_dict"
-        )
-    if isinstance(data, tuple):
-        if not data:
-            raise UserError(f"a Task requires `{name}`: a Dataset or a tuple of tensors")
-        if not all(isinstance(part, Tensor) for part in data):
-            types = ", ".join(type(part).__name__ for part in data[:3])
-            raise UserError(
-                f"`{name}` must be a tuple of tensors, or a Dataset; got a tuple of {types}."
-                " torch.as_tensor turns arrays into tensors"
-            )
-        lengths = [len(t) for t in data]
-        if len(set(lengths)) > 1:
-            raise UserError(
-                f"the tensors of `{name}` need one length, the number of samples; got {lengths}"
-            )
-        data = TensorDataset(*data)
-    if isinstance(data, Stream) and name == "train":
-        if (collator := _new_collator(data[0], collate)) is not None:
-            data = copy.copy(data)
-            data.collator = collator
-        return data
-    if not hasattr(data, "__len__"):
-        hint = "Wrap a function that reads samples in order in a decentral.Stream"
-        if name == "test":
-            hint = "A stream cannot be the test set: read some of its samples into tensors"
-        raise UserError(
-            f"`{name}` needs a map-style Dataset (with __len__ and __getitem__);"
-            f" got {type(data).__name__}. {hint}"
-        )
-    if length(data) == 0:
-        raise UserError(f"`{name}` needs at least one sample; got none")
-    collator = _new_collator(data[0], collate)
-    return data if collator is None else Collated(data, collator)
-
-
-def _new_collator(sample: Any, collate: Callable[..., Any] | None) -> Collator | None:
-    """Return a collator for samples like `sample`, or None if they are tuples to be stacked."""
-    if collate is not None or isinstance(sample, Mapping):
-        return Collator(collate, sample)
-    _validated_sample(sample)
-    return None
-
-
-def tensors_of(data: Data) -> tuple[Tensor, ...] | None:
-    """Return the tensors of in-memory data, or None for any other Dataset."""
-    if isinstance(data, tuple):
-        return data
-    # A subclass may transform its samples.
-    return data.tensors if type(data) is TensorDataset else None
-
-
-def _validated_sample(sample: Any) -> Sequence[Any]:
-    """Return `sample`. Raise UserError unless it is a non-empty tuple or list."""
-    if not isinstance(sample, tuple | list) or not sample:
-        raise UserError(
-            "a sample must be a tuple (input, ..., target) of tensors or numbers, or a dict;"
-            f" got {sample!r:.80}"
-        )
-    return sample
-
-
-def _is_integer(tensor: Tensor) -> bool:
-    return not (tensor.is_floating_point() or tensor.is_complex() or tensor.dtype == torch.bool)

@@ -6,7 +6,6 @@ so that the two are as close as possible.
 """
 
 import re
-import sys
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
@@ -18,15 +17,14 @@ from rich.table import Table
 from torch import Tensor
 
 from decentral.config.reading import load
-from decentral.config.schema import Config, SimConfig
+from decentral.config.schema import Config
 from decentral.errors import UserError
 from decentral.evaluation.averaged_model import recalibrated, recalibration_batches, scorings_of
-from decentral.records.run_directory import open_file
 from decentral.records.storage import StorageError
 from decentral.runs.checkpoints import Checkpoints
+from decentral.runs.model_files import read_state
 from decentral.runs.preflight import prepare
 from decentral.simulator.engine import FILE
-from decentral.states import load_safely
 from decentral.tasks.generators import forked_generators
 from decentral.tools.matching import chain_of
 from decentral.training.flat_model import FlatModel
@@ -107,7 +105,12 @@ def connectivity(
     if points < 2:
         raise UserError(f"must be at least 2, for the two ends; got {points}", "--points")
     configs = [load(directory / "config.yaml") for directory in directories]
-    experiment = prepare(configs[0].model_copy(update={"engine": "sim", "sim": SimConfig()}))
+    unused: dict[str, Any] = {"engine": "sim", "sim": None}
+    for key, part in configs[0].optimizer.each.items():
+        if ":" in part.name:  # nothing is trained, so do not import it
+            kept = configs[0].optimizer.train_loss_module if key == "optimizer" else None
+            unused[key] = {"name": "sgd", "lr": 0.1, "train_loss_module": kept}
+    experiment = prepare(load(configs[0], unused))
     task = experiment.task
     data = data or ("train" if task.test is None else "test")
     if data == "train":
@@ -116,7 +119,7 @@ def connectivity(
     if task.test is None:
         raise UserError("the task has no test data; use --data train", "--data")
     scoring = scorings_of(experiment)["eval"]
-    model = FlatModel(task.model, experiment.dtype)
+    model = experiment.flat_model()
     if len(directories) == 2:
         tasks = [{"name": config.task.name, **config.task.options} for config in configs]
         if tasks[0] != tasks[1]:
@@ -155,8 +158,7 @@ def _averaged(directory: Path, model: FlatModel) -> End:
     """Load the averaged model of the finished run in `directory`."""
     path = directory / "model.pt"
     try:
-        with open_file(path, sys.maxsize) as file:
-            state = load_safely(file)
+        state = read_state(directory, model.module)
     except FileNotFoundError:
         raise UserError(f"{directory} has no model.pt: its run has not finished", "DIR") from None
     except Exception as error:  # torch does not document what other files raise

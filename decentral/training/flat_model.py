@@ -3,7 +3,8 @@
 import copy
 import itertools
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any, TypeAlias, TypeVar
 
 import torch
@@ -11,7 +12,10 @@ from torch import Tensor, nn
 from torch.func import functional_call
 
 from decentral.states import copy_to_host
-from decentral.training.module_copies import cast_module, copy_module
+from decentral.tasks.collation import Batch
+from decentral.tasks.nests import map_leaves, moved
+from decentral.tasks.task import model_and_loss
+from decentral.training.module_copies import cast_module, copy_module, frozen_base
 
 T = TypeVar("T")
 Tensors: TypeAlias = tuple[Tensor, ...]
@@ -64,10 +68,20 @@ class FlatModel:
             frozen parameters are omitted.
         buffers: The layout of the float buffers.
         caller: A wrapper module through which `functional_call` runs any function of the module.
+        base_dtype: The dtype of a frozen base that stays in the precision of `autocast`, or None.
     """
 
-    def __init__(self, module: nn.Module, dtype: torch.dtype, device: str = "cpu"):
-        self.module = cast_module(module, dtype).to(device).train()
+    def __init__(
+        self,
+        module: nn.Module,
+        dtype: torch.dtype,
+        device: str = "cpu",
+        autocast: str | None = None,
+    ):
+        base = frozen_base(module, autocast)
+        self.base_dtype = base[0].dtype if base else None
+        self.module = cast_module(module, dtype, base).to(device)
+        self.module.train()  # an override may return None
         self.caller = _Caller(self.module)
         self._slots = _slots(self.module)
         self.reshaped: set[str] = set()  # caches that the module has replaced by larger ones
@@ -82,6 +96,7 @@ class FlatModel:
         floating = {name: b for name, b in module.named_buffers() if b.is_floating_point()}
         self.parameters = Layout(trainable)
         self.buffers = Layout(floating)
+        self._base_buffers = {name for name, b in floating.items() if b.dtype == self.base_dtype}
         self.x = self.parameters.flatten(trainable, dtype).to(device)  # [D], as initialised
         self.b = self.buffers.flatten(floating, dtype).to(device)  # [B]
 
@@ -93,20 +108,32 @@ class FlatModel:
     ) -> T:
         """Return `function(module)`, with the module's tensors replaced by the given ones."""
         given = parameters | {name: b for name, b in buffers.items() if name not in self.reshaped}
+        given |= {name: given[name].to(self.base_dtype) for name in self._base_buffers & {*given}}
         tensors = {slot: given[name] for slot, name in self._slots.items() if name in given}
         # With tie_weights, torch swaps a shared layer's tensors twice, and loses the originals.
         return functional_call(self.caller, tensors, (function,), tie_weights=False)
 
-    def cast(self, batch: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
+    @contextmanager
+    def precision(self) -> Iterator[None]:
+        """Let a model with a `base_dtype` be evaluated: under autocast, with outputs in `dtype`."""
+        if self.base_dtype is None:
+            yield
+            return
+
+        def widen(leaf: Any) -> Any:
+            is_low = isinstance(leaf, Tensor) and leaf.dtype == self.base_dtype
+            return leaf.to(self.dtype) if is_low else leaf
+
+        model = model_and_loss(self.module)[0]
+        with (
+            torch.autocast(self.device, self.base_dtype, cache_enabled=False),
+            model.register_forward_hook(lambda _, inputs, output: map_leaves(widen, output)),
+        ):
+            yield
+
+    def cast(self, batch: Batch) -> Batch:
         """Move a batch to the model's device, and its floating-point tensors to its dtype."""
-        return tuple(
-            tensor.to(
-                self.device,
-                self.dtype if tensor.is_floating_point() else None,
-                non_blocking=True,  # has an effect only where the batch is in pinned memory
-            )
-            for tensor in batch
-        )
+        return tuple(moved(part, self.device, self.dtype) for part in batch)
 
     def counters(self) -> dict[str, Tensor]:
         """Return the module's integer buffers by name."""

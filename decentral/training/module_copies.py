@@ -7,7 +7,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from decentral.training.snapshot import Snapshot
+from decentral.tasks.snapshot import Snapshot
 
 
 def copy_module(module: nn.Module, shared: Iterable[Tensor] = ()) -> nn.Module:
@@ -38,11 +38,37 @@ def hooks_of(parameter: Tensor) -> tuple[list[Any], list[Any]]:
     return [*(before or {}).values()], [*(after or {}).values()]
 
 
-def cast_module(module: nn.Module, dtype: torch.dtype) -> nn.Module:
-    """Cast a module's real float tensors in place. `module.to` would make complex buffers real."""
+def cast_module(module: nn.Module, dtype: torch.dtype, kept: Iterable[Tensor] = ()) -> nn.Module:
+    """Cast a module's real float tensors in place, except `kept`.
+
+    `module.to` would make complex buffers real.
+    """
+    if kept := {*kept}:
+        for tensor in {*module.parameters(), *module.buffers()} - kept:
+            if tensor.is_floating_point():
+                tensor.data = tensor.data.to(dtype)
+        return module
     casts = {
         torch.float64: module.double,
         torch.float32: module.float,
         torch.bfloat16: module.bfloat16,
     }
     return casts[dtype]()
+
+
+def frozen_base(module: nn.Module, autocast: str | None, with_norms: bool = False) -> list[Tensor]:
+    """Return the frozen parameters that already have the dtype of `autocast`, and such buffers.
+
+    torch's norms are left out by default. In float32 they compute the same, and they also accept a
+    float32 input on the CPU.
+    """
+    dtype = autocast and getattr(torch, autocast)
+    if not any(p.dtype == dtype and not p.requires_grad for p in module.parameters()):
+        return []
+    kept = []
+    for layer in module.modules():
+        parameters = [*layer.parameters(recurse=False)]
+        is_norm = isinstance(layer, nn.LayerNorm | nn.GroupNorm) or hasattr(layer, "running_mean")
+        if not is_norm or (with_norms and not any(p.requires_grad for p in parameters)):
+            kept += [*parameters, *layer.buffers(recurse=False)]
+    return [tensor for tensor in kept if tensor.dtype == dtype and not tensor.requires_grad]

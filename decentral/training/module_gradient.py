@@ -3,12 +3,14 @@
 import contextlib
 import time
 from collections.abc import Callable, Iterator
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from decentral.network.stopwatch import Stopwatch
 from decentral.tasks import Reader, Sampler, Task
+from decentral.tasks.task import WithLoss, model_and_loss
 from decentral.training.flat_model import FlatModel, copy_gradients
 from decentral.training.gradients import average_and_clip, gradient_variance
 from decentral.training.measurements import squared_norm
@@ -33,6 +35,7 @@ class ModuleGradient:
         autocast: The autocast dtype, or None.
         compiled: Whether to compile the module with torch.compile.
         readers: The number of processes that prefetch batches.
+        picklable: Returns the training data in the form that is sent to these processes.
     """
 
     def __init__(
@@ -45,12 +48,18 @@ class ModuleGradient:
         autocast: str | None = None,
         compiled: bool = False,
         readers: int = 0,
+        picklable: Callable[[], Any] | None = None,
     ):
         self._model = model
         self._task = task
         self._readers = readers
+        self._picklable = picklable
         self.sampler = sampler
-        forward = torch.compile(model.module) if compiled else None
+        forward = None
+        if compiled:
+            module, loss = model_and_loss(model.module)
+            forward = torch.compile(module)
+            forward = forward if loss is None else WithLoss(forward, loss)
         self._module = ModulePass(model, task, autocast, forward)
         self._clip_norm = clip_norm
         self.batches = Batches(accumulate)
@@ -76,7 +85,9 @@ class ModuleGradient:
     def sampler(self, sampler: Sampler) -> None:
         """Replace the sampler, and create a new batch reader for it."""
         self._sampler = sampler
-        self._read = Reader(self._task.train, sampler, self._readers, self._model.device != "cpu")
+        self._read = Reader(
+            self._task.train, sampler, self._readers, self._model.device != "cpu", self._picklable
+        )
 
     def __call__(self, step: int) -> Tensor:
         """Compute the gradient for `step` into `value`, time the work, and return the loss."""

@@ -21,7 +21,7 @@ from decentral.averaging.encoded import average_in_stages
 from decentral.config.reading import load
 from decentral.experiment import build
 from decentral.network.stacked import StackedComm
-from decentral.tasks.task import fetch
+from decentral.tasks.data import fetch
 from tests.helpers.processes import run_on_ranks
 
 pytestmark = pytest.mark.slow

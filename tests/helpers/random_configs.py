@@ -26,6 +26,7 @@ from decentral.optim.optimizers import OPTIMIZERS
 from decentral.tasks import PARTITIONS
 from decentral.topology import GENERATORS
 from decentral.topology.weights import WEIGHTS
+from tests.helpers.own_optimizers import OldStyle
 
 STEPS = 24
 METHODS = [*PRESETS, *["gossip_pga"] * 10, *["local_sgd"] * 6, *["diloco"] * 3]
@@ -37,14 +38,14 @@ TABLES = {
     "wire": COMPRESSORS,
     "compression": COMPRESSORS,
     "topology": GENERATORS,
-    "optimizer": OPTIMIZERS,
+    "optimizer": OPTIMIZERS | {f"{OldStyle.__module__}:OldStyle": OldStyle},
     "lr_schedule": LR_SCHEDULES,
     "partition": PARTITIONS,
     "jitter": JITTERS,
     "faults": FAULTS,
 }
 VALUES = {
-    **dict.fromkeys(["period", "every", "evaluate_every", "T_0", "step_size"], (1, 2, 4, 6, 7)),
+    **dict.fromkeys(["period", "every", "T_0", "step_size"], (1, 2, 4, 6, 7)),
     **dict.fromkeys(["group_period", "groups", "base_period", "fragments", "delay"], (1, 2, 3)),
     **dict.fromkeys(["gossip_period", "accumulate", "workers_per_node", "quorum"], (2, 3)),
     **dict.fromkeys(["steps", "T_max", "total_iters", "total_steps"], (STEPS, 3)),
@@ -54,6 +55,10 @@ VALUES = {
     **dict.fromkeys(["factor", "slowdown", "tail", "clip_changes", "codec_ms"], (1.5, 3.0)),
     **dict.fromkeys(["batch_size", "max_accumulate", "step", "start", "warmup"], (5, 9, 14)),
     **dict.fromkeys(["lr", "base_lr", "max_lr", "bandwidth_gbps"], (0.002, 0.01)),
+    "evaluate_every": (1, 4, 7, "epoch"),
+    "epochs": (2, 3.5),
+    "steps_per_epoch": (5,),
+    "metric_for_best_model": ("loss", "accuracy"),
     "seed": (1, 2),
     "worker": (0, 1),
     "link": ([0, 1],),
@@ -62,12 +67,19 @@ VALUES = {
     "reference_batch": (100,),
     "weights": (*WEIGHTS,),
 }
+# Keys that are valid only together, or that no signature shows.
+TOGETHER = (
+    ("record", {"evaluate_every": "epoch", "metric_for_best_model": "loss"}),
+    ("optimizer.param_groups", [{"params": "*.bias", "lr": 0.003}]),
+    ("optimizer.param_groups", [{"params": "*.weight", "weight_decay": 0.1}]),
+    ("lr_schedule", {"name": "cosine", "warmup_ratio": 0.2}),
+)
 GIVEN = ("n", "params", "optimizer", "labels", "workers", "seed", "kind")  # not by the user
 NOT_DRAWN = ("steps", "engine", "sim", "ray", "checkpoint", "diagnostics", "format", "maximize")
 NOT_DRAWN += ("differentiable", "capturable", "fused", "last_epoch", "on_not_finite")
 
 
-def tiny(workers, seed, layer: Literal["none", "batch_norm", "dropout", "frozen"] = "none"):
+def tiny(workers, seed, layer: Literal["none", "batch_norm", "dropout", "frozen", "base"] = "none"):
     """Four classes, and an MLP with 844 parameters."""
     torch.manual_seed(seed)
     x = torch.randn(464, 16)
@@ -75,7 +87,8 @@ def tiny(workers, seed, layer: Literal["none", "batch_norm", "dropout", "frozen"
     extra = {"batch_norm": [nn.BatchNorm1d(20)], "dropout": [nn.Dropout(0.2)]}.get(layer, [])
     layers = nn.Linear(16, 20, bias=layer != "batch_norm"), *extra, nn.Tanh(), nn.Linear(20, 20)
     model = nn.Sequential(*layers, nn.Tanh(), nn.Linear(20, 4))
-    model[0].requires_grad_(layer != "frozen")
+    model[0].requires_grad_(layer not in ("frozen", "base"))
+    model[0].to(torch.bfloat16 if layer == "base" else torch.float32)
     return decentral.Task(
         model, nn.functional.cross_entropy, (x[:400], y[:400]), (x[400:], y[400:])
     )
@@ -165,10 +178,11 @@ def draw(seed, workers=(1, 2, 3, 4, 4, 5, 7, 8)):
         ("topology.weights", rng.choice(["metropolis", value(rng, "weights")])),
         *(("faults", [value(rng, "faults") for _ in range(count)]) for count in (1, 1, 2, 2)),
     ]
+    changes += [change for change in TOGETHER if rng.random() < 0.25]
     changes = [(key, drawn) for key, drawn in changes if drawn not in (None, "stop")]
     rng.shuffle(changes)
     for key, drawn in [("workers", rng.choice(workers)), ("topology", None), *changes]:
         with suppress(decentral.UserError):
-            build(load(config, {key: drawn}))
-            config = override(config, {key: drawn})
+            if 4 <= build(load(config, {key: drawn})).config.steps <= 2 * STEPS:
+                config = override(config, {key: drawn})
     return config

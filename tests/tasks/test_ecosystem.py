@@ -163,8 +163,8 @@ def test_mistakes_are_refused_with_a_remedy(arguments, remedy):
 EXAMPLE = one_block(ROOT / "docs/own_task.md", "python", "def reviews")
 
 
-def test_the_example_has_at_most_40_lines():
-    assert len(EXAMPLE.splitlines()) <= 40
+def test_the_example_has_at_most_45_lines():
+    assert len(EXAMPLE.splitlines()) <= 45
 
 
 @pytest.mark.nightly

@@ -19,6 +19,7 @@ from decentral.experiment import build
 from decentral.records.progress import Watcher
 from decentral.tasks import convex, table_files
 from decentral.tasks.table import table
+from decentral.tasks.table_text import Hints, layout_of
 
 FEATURES = [[34, 1250.5, 0], [51, 0, -1.8], [29, 980.25, 1.5], [44, 0.125, 0]]
 CLASSES = [1, 0, 1, 0]
@@ -521,3 +522,14 @@ def test_files_beside_the_config_are_found_from_another_folder(saved):
         "config.yaml",
     )
     assert decentral.run(config).metrics.eval_accuracy.iloc[-1] == 1
+
+
+@pytest.mark.parametrize("row", ["#DIV/0!,0.5,good", "#REF!,#REF!,bad", "-,0.5,good", "x,,bad"])
+def test_a_damaged_first_row_is_read_like_a_damaged_later_row(row):
+    lines = [f"0.{i}1,0.{i}7,{'good' if i % 2 else 'bad'}" for i in range(9)]
+    first, later = (
+        layout_of("\n".join(["ratio,size,label", *lines[:n], row, *lines[n:]]), Hints())
+        for n in (0, 3)
+    )
+    assert first == later
+    assert (first.skipped, first.names) == (1, ["ratio", "size", "label"])

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 
 from decentral.errors import first_line
 from decentral.tasks.generators import drawn_since, generator_states
-from decentral.training.snapshot import Snapshot
+from decentral.tasks.snapshot import Snapshot
 
 log = logging.getLogger(__name__)
 

@@ -14,8 +14,8 @@ from torch import nn
 
 from decentral.errors import first_line
 from decentral.tasks import Task
+from decentral.tasks.snapshot import Snapshot
 from decentral.training.flat_model import Tensors, copy_tensors
-from decentral.training.snapshot import Snapshot
 
 log = logging.getLogger(__name__)
 

@@ -2,9 +2,24 @@
 
 from typing import Any
 
+from decentral.config.epochs import lacks_epoch, with_samples
 from decentral.config.reading import load
 from decentral.config.schema import Config
+from decentral.experiment import split_task
 from decentral.optim.lr_schedules import stretch_options
+
+_samples: dict[str, int] = {}  # by task, because a sweep has many runs of each
+forget_samples = _samples.clear
+
+
+def counted_in_steps(config: Config) -> Config:
+    """Return `config` with its epochs converted to steps. This may build the task."""
+    if not lacks_epoch(config):
+        return config
+    key = repr((config.task, config.workers, config.seed))
+    if key not in _samples:
+        _samples[key] = sum(map(len, split_task(config)[1]))
+    return with_samples(config, _samples[key])
 
 
 def with_steps(config: Config, steps: int) -> Config:

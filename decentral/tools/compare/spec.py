@@ -26,11 +26,11 @@ from decentral.config.options import validation_error
 from decentral.config.schema import Config
 from decentral.config.types import Count, Keys, Positive, PositiveInt
 from decentral.errors import UserError
-from decentral.optim.lr_schedules import STEP_OPTIONS
+from decentral.optim.lr_schedules import AUTO, STEP_OPTIONS
 from decentral.records import data_files
 from decentral.records.budget import Budget, applies_to_one_machine
 from decentral.tools.compare import one_machine
-from decentral.tools.compare.length import length_keys, with_steps
+from decentral.tools.compare.length import counted_in_steps, forget_samples, length_keys, with_steps
 
 MAX_POINTS = 10_000
 COMPUTE = "network.compute_ms"
@@ -158,7 +158,7 @@ class Sweep:
 
 
 def read_sweep(source: configs.Source, overrides: Mapping[str, Any] | None = None) -> Sweep:
-    """Read a sweep's config, apply overrides, and list its runs, without building models or data.
+    """Read a sweep's config, apply overrides, and list its runs. Only epochs require its data.
 
     Args:
         source: A YAML file, a mapping or a Config.
@@ -188,6 +188,7 @@ def read_sweep(source: configs.Source, overrides: Mapping[str, Any] | None = Non
     _check_budget(compare)
     configs.find_files(raw, folder)
     compare = _with_absolute_files(compare, folder)
+    forget_samples()
     points = _expand(raw, compare)
     _check_points(points, compare)
     return Sweep(str(raw.get("name", "compare")), raw, compare, points)
@@ -381,11 +382,16 @@ def _load(raw: Mapping[str, Any], changes: Mapping[str, Any], compare: CompareCo
 
     If the sweep has a budget and `steps` is not set, a placeholder is used for `steps`.
     """
-    if compare.budget is None or "steps" in changes or "steps" in raw:
-        return configs.load(raw, changes)
-    config = configs.load(raw, {**changes, "steps": PLACEHOLDER_STEPS})
+    if compare.budget is None or {"steps", "epochs"} & {*changes, *raw}:
+        config = counted_in_steps(configs.load(raw, changes))
+        return (
+            configs.load(config, {"epochs": None}) if compare.budget and config.epochs else config
+        )
+    config = counted_in_steps(configs.load(raw, {**changes, "steps": PLACEHOLDER_STEPS}))
     options = config.lr_schedule.options if config.lr_schedule else {}
-    counting = [f"lr_schedule.{name}" for name in options if name in STEP_OPTIONS]
+    counting = [
+        f"lr_schedule.{name}" for name in options if name in STEP_OPTIONS and options[name] != AUTO
+    ]
     counting += [
         k for k in length_keys(config, 1) if k not in ("steps", "lr_schedule.stretched_from")
     ]
@@ -435,8 +441,7 @@ def _one_machine_points(
     Args:
         raw: The base config of the sweep.
         cell: The grid values and the seed, by dotted key.
-        compared: The config of the multi-worker run. Only its number of workers is used, to choose
-            the default training lengths.
+        compared: The config of the multi-worker run. It determines the training lengths.
         compare: The sweep's settings.
         content: Returns the content hash of a file.
         describes_network: Returns whether the simulated clock would read a given graph file.
@@ -447,6 +452,8 @@ def _one_machine_points(
             "one machine requires the time of a step; set it outside of compare.methods",
             "network.compute_ms",
         )
+    if keys.get("epochs") is not None:  # lengths are multiples of the workers' steps
+        keys = configs.override(keys, {"steps": compared.steps})
     config = _load(one_machine.without_other_workers(keys), {}, compare)
     if config.task.sampling == "full":
         raise UserError(
@@ -503,8 +510,9 @@ def _point(
             "each run of a sweep has its checkpoints in its own run directory; remove it",
             "checkpoint.path",
         )
-    for key in ("task", "algorithm", "topology"):
-        chosen = getattr(getattr(config, key), "name", None)
+    sections = {key: getattr(config, key) for key in ("task", "algorithm", "topology")}
+    for key, section in (sections | config.optimizer.each).items():
+        chosen = getattr(section, "name", None)
         if isinstance(chosen, ObjectName):
             raise UserError(
                 f"the processes of a sweep cannot import {chosen}; write a function in a file, such"
@@ -578,6 +586,14 @@ def _check_points(points: Sequence[Point], compare: CompareConfig) -> None:
                 "makes no difference: every method sets it, no method uses it, or its files have"
                 " the same content; remove it",
                 f"compare.grid.{key}",
+            )
+    if compare.one_machine and any(point.config.steps_per_epoch for point in compared):
+        lengths = {(point.reference, point.config.steps) for point in compared}
+        if len(lengths) > len(dict(lengths)):
+            raise UserError(
+                "the worth of a method requires the same steps for all, but the epochs of these"
+                " runs differ; set steps, or remove compare.one_machine",
+                "epochs",
             )
     methods = sorted({point.method for point in points})
     if compare.baseline is not None and compare.baseline not in methods:

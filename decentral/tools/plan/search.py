@@ -351,5 +351,11 @@ def config_of(
     """Build the config of a candidate's run, with an evaluation every `every` steps."""
     optimizer = {"name": "sgd", **base.get("optimizer", {}), "lr": lr}
     record = {**base.get("record", {}), "every": every, "evaluate_every": every}
-    overrides = {"steps": steps, "seed": seed, "optimizer": optimizer, "record": record}
+    overrides = {
+        "steps": steps,
+        "epochs": None,
+        "seed": seed,
+        "optimizer": optimizer,
+        "record": record,
+    }
     return load({"name": "plan", **base, **overrides, **candidate.config}, candidate.network)

@@ -20,7 +20,8 @@ from decentral.tools.report.looks import choose as choose_looks
 from decentral.tools.report.runs import Run
 from decentral.tools.units import in_words
 
-IGNORED = ("seed", "name", "checkpoint", "loggers")  # keys that may differ within a group
+# Keys that may differ within a group.
+IGNORED = ("seed", "name", "checkpoint", "loggers", "steps_per_epoch")
 MAX_VALUE_CHARS = 48  # maximum length of a value in a label
 PERIOD = "algorithm.period"
 FIRST = (PERIOD, "topology.name", "optimizer.lr")  # keys that come first in a label

@@ -1,4 +1,4 @@
-"""Detects and undoes the changes that a pass makes to the Python objects of a model or a loss.
+"""Detects and undoes the changes that a pass makes to the Python objects of a task.
 
 Parameters and buffers are stored in flat tensors. This module covers all other state: counters,
 lists, cached tensors, frozen parameters and private random number generators.
@@ -17,6 +17,7 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor, nn
+from torch.utils.data import Dataset
 
 PLAIN = (bool, int, float, complex, str, bytes, type(None))
 GENERATORS = (random.Random, np.random.Generator, np.random.RandomState, torch.Generator)
@@ -95,8 +96,32 @@ class Snapshot:
                 self._contents.append((name, obj, _content(obj)))
             for number, value in enumerate(obj if len(obj) <= MAX_ITEMS else ()):
                 self._visit(value, f"{name}.{number}")
-        elif isinstance(obj, nn.Module) or not _is_library_class(type(obj)):
+        elif self._has_state(obj):
             self._visit(getattr(obj, "__dict__", None), name)
+
+    def _has_state(self, obj: object) -> bool:
+        """Return whether to save the attributes of `obj`."""
+        return isinstance(obj, nn.Module) or not _is_library_class(type(obj))
+
+
+class DataSnapshot(Snapshot):
+    """The state of data sets and collators, such as a file that is not yet open, or a generator."""
+
+    def __init__(self, *roots: object):
+        self._roots = roots
+        super().__init__((), **{str(number): root for number, root in enumerate(roots)})
+        # The position in an open file cannot be restored, and an attribute may keep track of it.
+        kinds = {type(value) for value in self.values()}
+        if any(hasattr(kind, "read") or hasattr(kind, "__next__") for kind in kinds):
+            self._mappings, self._contents = [], []
+
+    def _visit(self, obj: Any, name: str) -> None:
+        if not isinstance(obj, Tensor | np.ndarray):  # the data themselves
+            super()._visit(obj, name)
+
+    def _has_state(self, obj: object) -> bool:
+        is_root = any(obj is root for root in self._roots)
+        return isinstance(obj, Dataset) or (is_root and callable(obj)) or super()._has_state(obj)
 
 
 @contextmanager

@@ -1,0 +1,79 @@
+"""Checks that a `collate` function which was written for training also suits the evaluation."""
+
+import copy
+import math
+from contextlib import suppress
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from decentral.config.user_code import error_with_line
+from decentral.errors import UserError
+from decentral.experiment import Experiment
+from decentral.tasks import Data, Task, fetch, length
+from decentral.tasks.data import collator_of, is_collated, samples_at
+from decentral.tasks.generators import seed_generators
+from decentral.tasks.nests import tensors_in
+
+TRIALS = 4  # an augmentation may apply to only some batches
+
+
+def augmentation_warnings(task: Task, data: Data, indices: Tensor) -> list[str]:
+    """Return a warning if `collate` changes the first sample's floats at random, or mixes them."""
+    collator = collator_of(data)
+    if collator is None or task.collate is None or task.test_collate is not None:
+        return []
+
+    def first_rows(samples: list[Any], seed: int) -> list[Tensor]:
+        seed_generators(seed)
+        tensors = tensors_in(collator([*map(copy.deepcopy, samples)]))
+        return [t[0] for t in tensors if t.is_floating_point() and t.shape[:1] == (len(samples),)]
+
+    with suppress(Exception):  # the function may refuse a repeated sample
+        samples = samples_at(data, indices.tolist())
+        alone = first_rows(samples[:1] * len(samples), 0)
+        for seed in range(TRIALS if alone else 0):
+            pairs = zip(alone, first_rows(samples, seed), strict=True)
+            if any(a.shape == b.shape and not a.allclose(b, 1e-3, 1e-5, True) for a, b in pairs):
+                return [
+                    "`collate` mixes or augments samples, also in evaluations; give the Task a"
+                    " `test_collate`, such as torch.utils.data.default_collate"
+                ]
+    return []
+
+
+def drops_last(experiment: Experiment, size: int) -> bool:
+    """Return whether `collate` refuses the last batch of the training samples to evaluate.
+
+    Raises:
+        UserError: If it refuses the last batch of held-out samples, none of which may be dropped.
+    """
+    task, train, own = experiment.task, experiment.task.evaluated_train, experiment.shards[0]
+    sets = [] if experiment.validation is None else [(train, own, len(experiment.validation))]
+    if task.test is not None and is_collated(task.test):
+        total = length(task.test)
+        share = total / math.ceil(total / experiment.worker_test_size)
+        counts = {total, math.floor(share), math.ceil(share), *map(len, experiment.own_test or ())}
+        sets += [(task.test, torch.arange(total), count) for count in counts]
+    if task.test_collate is not None and len(own):
+        sets.append((train, own, size))
+    for data, samples, count in sets:
+        if error := _error(data, samples, count % size or size):
+            raise UserError(
+                f"an evaluation has a batch of {count % size or size} samples, on which the"
+                f" collator fails: {error}. Give the Task a `test_collate` for any number of test"
+                " and training samples",
+                "task.name",
+            )
+    return _error(train, own, len(experiment.train_samples) % size) is not None
+
+
+def _error(data: Data, samples: Tensor, count: int) -> str | None:
+    """Collate `count` of the `samples`, and return the error, if any."""
+    try:
+        if count and is_collated(data):
+            fetch(data, samples[torch.arange(count) % len(samples)])
+    except Exception as error:
+        return error_with_line(error)
+    return None

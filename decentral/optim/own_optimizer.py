@@ -1,0 +1,141 @@
+"""Runs a user's optimizer class on flat parameters, after verifying that this is equivalent.
+
+A plain loop gives the optimizer each parameter in its own shape. Here it gets one flat tensor that
+holds a model, or the models of all simulated workers, and averages change that between two steps.
+"""
+
+import io
+import math
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from decentral.config.objects import ObjectName
+from decentral.config.options import keep_results
+from decentral.config.user_code import error_with_line, import_function
+from decentral.errors import UserError
+from decentral.states import load_safely
+from decentral.tasks.generators import forked_generators
+
+SHAPES = ((130, 130), (3, 2, 2, 2), (5,))  # some optimizers treat only large matrices differently
+SIZES = [math.prod(shape) for shape in SHAPES]
+STEPS = 12  # some change their rule after a few steps
+SHIFT = 1000.0
+
+
+def own_class(name: str, key: str) -> type[Optimizer]:
+    """Return the class that `name` stands for. Nothing is called unless it is an optimizer."""
+    kind = name.object if isinstance(name, ObjectName) else import_function(name, key)
+    if not (isinstance(kind, type) and issubclass(kind, Optimizer)):
+        raise UserError(
+            f"must be a subclass of torch.optim.Optimizer, and not an instance; got {name}", key
+        )
+    return kind
+
+
+class OwnOptimizer(Optimizer):
+    """Steps `inner`, which may overwrite its gradients, or assign a new `p.data`."""
+
+    def __init__(self, inner: Optimizer):
+        super().__init__(inner.param_groups, inner.defaults)
+        self.state = inner.state
+        self._inner = inner
+
+    def step(self) -> None:  # type: ignore[override]
+        """Update the parameters in place, and leave their gradients unchanged."""
+        held = [(p, p.data, p.grad) for group in self.param_groups for p in group["params"]]
+        if all(gradient is None for _, _, gradient in held):
+            return
+        for p, _, gradient in held:
+            p.grad = None if gradient is None else gradient.clone()
+            p.data = p.data.contiguous()
+        # Set at each step, because load_state_dict replaces the groups and the state.
+        self._inner.param_groups, self._inner.state = self.param_groups, self.state
+        self._inner.step()
+        for p, data, gradient in held:
+            p.data, p.grad = data.copy_(p.data), gradient
+
+
+def own_factory(
+    kind: type[Optimizer], options: dict[str, Any], key: str
+) -> Callable[[list[Any]], Optimizer]:
+    """Return a function that creates `kind`. Raise UserError unless it works on flat tensors."""
+    options = {
+        o: tuple(value) if isinstance(value, list) else value for o, value in options.items()
+    }
+    try:
+        kind([nn.Parameter(torch.zeros(2, 2))], **options)
+    except Exception as error:
+        raise UserError(f"{kind.__name__} refuses its options: {error}", key) from None
+    try:
+        with forked_generators():
+            obstacle = _obstacle(kind, tuple(options.items()))
+    except Exception as error:
+        obstacle = f"fails on one flat vector of parameters: {error_with_line(error)}"
+    if obstacle is not None:
+        raise UserError(
+            f"{kind.__name__} {obstacle}. Use it in your own training loop, with decentral launch",
+            f"{key}.name",
+        )
+    return lambda parameters: OwnOptimizer(kind(parameters, **options))
+
+
+@keep_results
+def _obstacle(kind: Any, options: tuple[tuple[str, Any], ...]) -> str | None:
+    """Return why `kind` cannot be used, from a few steps in each of the ways that a run takes."""
+    generator = torch.Generator().manual_seed(0)
+    start = torch.randn(2, sum(SIZES), generator=generator)
+    gradients = torch.randn(STEPS, *start.shape, generator=generator) + 0.5
+    gradients[:, 1] *= 100
+    # AdamP, for example, changes its rule if the gradient is orthogonal to the weights.
+    start[:, ::2] = gradients[0, :, 1::2] = 0
+
+    def make(parameter: Tensor) -> Optimizer:
+        # Rounding would hide the steps of a tiny rate.
+        optimizer = kind([parameter], **dict(options) | {"lr": 0.01})
+        if optimizer.defaults.get("weight_decay") == 0:  # a parameter group may turn it on
+            optimizer.param_groups[0]["weight_decay"] = 0.01
+        return optimizer
+
+    def steps(optimizer: Optimizer, path: Sequence[Tensor] | Tensor) -> Tensor:
+        x = optimizer.param_groups[0]["params"][0]
+        for gradient in path:
+            x.grad = gradient.reshape(x.shape).clone()
+            optimizer.step()
+        return x.detach().flatten()[: sum(SIZES)]  # the first worker
+
+    parts = zip(SHAPES, start[0].split(SIZES), gradients[:, 0].split(SIZES, 1), strict=True)
+    plain = torch.cat([steps(make(nn.Parameter(x.reshape(s).clone())), g) for s, x, g in parts])
+
+    def is_plain(x: Tensor) -> bool:
+        pairs = zip((x - plain).split(SIZES), (plain - start[0]).split(SIZES), strict=True)
+        return all(error.norm() <= 1e-3 * change.norm() for error, change in pairs)
+
+    for x, path in (start[0], gradients[:, 0]), (start, gradients):
+        if not is_plain(steps(OwnOptimizer(make(x.clone())), path)):
+            return "is not element-wise, but all parameters of a worker are one flat vector"
+    first = OwnOptimizer(make(start[0].clone()))
+    x = steps(first, gradients[:2, 0])
+    torch.save(first.state_dict(), file := io.BytesIO())
+    resumed = OwnOptimizer(make(x.clone()))
+    resumed.load_state_dict(load_safely(io.BytesIO(file.getvalue())))
+    is_usual = all(
+        isinstance(p, Tensor) and all(_is_usual(value, p) for value in state.values())
+        for p, state in first.state.items()
+    )
+    if not (is_usual and is_plain(steps(resumed, gradients[2:, 0]))):
+        return "has other state than numbers and tensors like the parameter in `self.state`"
+    x += SHIFT
+    if (steps(first, gradients[2:, 0]) - plain).mean() < 0.6 * SHIFT:
+        return "keeps its own copy of the parameters, which would undo the workers' averages"
+    return None
+
+
+def _is_usual(value: Any, parameter: Tensor) -> bool:
+    """Return whether an entry of the state can be averaged, and split among workers."""
+    if isinstance(value, Tensor):
+        return value.shape in ((), parameter.shape)
+    return isinstance(value, int | float | None)

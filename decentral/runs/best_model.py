@@ -1,0 +1,143 @@
+"""Keeps the averaged model of the best evaluation, for `record.metric_for_best_model`.
+
+New files are written under temporary names. Writing best.json then commits them, so that a killed
+run never pairs a model with the value of another.
+"""
+
+import json
+import math
+import re
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import torch
+from torch import nn
+
+from decentral.config.options import allowed
+from decentral.errors import UserError
+from decentral.evaluation.probe import plan_of
+from decentral.experiment import Experiment
+from decentral.records import run_directory
+from decentral.records.run_directory import Record, higher_is_better
+from decentral.runs.model_files import modules_by_file, read_state
+
+KEY = "record.metric_for_best_model"
+INFO, PREFIX = "best.json", "best_"
+ERRORS = re.compile(r"(^|_)(loss|error|r?mse|mae|perplexity|[wc]er)($|_)")
+
+
+class Criterion(NamedTuple):
+    """The column that determines the best model, and its direction."""
+
+    metric: str
+    greater_is_better: bool
+
+
+def criterion_of(experiment: Experiment) -> Criterion | None:
+    """Return the run's criterion. Raise UserError if its metric or its direction is unknown."""
+    record, task = experiment.config.record, experiment.task
+    if (given := record.metric_for_best_model) is None:
+        return None
+    sets = ["validation"] * (experiment.validation is not None) + ["eval"] * (task.test is not None)
+    if not sets:
+        raise UserError("needs held-out samples; give the Task `test`, or set task.validation", KEY)
+    names = "loss", *plan_of(experiment).metrics
+    columns = {f"{prefix}_{name}": name for prefix in sets for name in names}
+    column = f"{sets[0]}_{given}" if given in names else given
+    if column not in columns:
+        raise UserError(f"the task has no metric {given!r}; {allowed(given, names)}", KEY)
+    name, greater = columns[column], record.greater_is_better
+    if greater is None:
+        greater = getattr(task.all_metrics.get(name), "higher_is_better", None)
+    if greater is None and higher_is_better(name) == bool(ERRORS.search(name)):
+        message = f"the name {name} does not say which direction is better; set true or false"
+        raise UserError(message, "record.greater_is_better")
+    return Criterion(column, higher_is_better(name) if greater is None else greater)
+
+
+class BestModel:
+    """The best model so far, in memory and in the run's `directory`, if there is one.
+
+    Attributes:
+        module: The model, or None.
+        info: Its `metric`, `greater_is_better`, `step` and `value`, or None.
+    """
+
+    def __init__(self, directory: Path | None, notify: Callable[[str], None]):
+        self.module: nn.Module | None = None
+        self.info: dict[str, Any] | None = None
+        self._directory = directory
+        self._notify = notify
+        self._criterion: Criterion | None = None
+        self._is_saved = True
+
+    def start(self, experiment: Experiment, step: int) -> None:
+        """Load the best model of a run that has finished `step` steps.
+
+        It may be from after `step`, if the run was killed between two checkpoints.
+        """
+        self._criterion, directory = criterion_of(experiment), self._directory
+        if self._criterion is None or directory is None:
+            return
+        if step == 0:
+            (directory / INFO).unlink(missing_ok=True)
+        elif not (directory / INFO).exists():
+            self._notify(f"the best model is chosen among the evaluations from step {step} on")
+        else:
+            self._load(experiment, directory)
+
+    def consider(self, record: Record, average_model: Callable[[], nn.Module]) -> None:
+        """Keep the averaged model if `record` has the best evaluation so far."""
+        criterion = self._criterion
+        if criterion is None or (value := record.get(criterion.metric)) is None:
+            return
+        sign = 1 if criterion.greater_is_better else -1
+        if math.isfinite(value) and (self.info is None or sign * value > sign * self.info["value"]):
+            self.module = average_model()
+            self.info = {"metric": criterion.metric, "greater_is_better": sign > 0}
+            self.info |= {"step": record["step"], "value": value}
+            self._is_saved = False
+        if not self._is_saved and self._directory is not None:
+            try:
+                self._save(self._directory)
+            except (OSError, RuntimeError) as error:  # the next evaluation tries again
+                self._notify(f"warning: cannot write the best model: {error}")
+
+    def _save(self, directory: Path) -> None:
+        assert self.module is not None
+        assert self.info is not None
+        for name, part in modules_by_file(self.module, PREFIX).items():
+            with run_directory.atomic(directory / f".{name}.{self.info['step']}") as file:
+                torch.save(dict(part.state_dict()), file)
+        run_directory.write_atomically(directory / INFO, json.dumps(self.info).encode())
+        _rename_committed(directory, self.info["step"])
+        self._is_saved = True
+
+    def _load(self, experiment: Experiment, directory: Path) -> None:
+        remedy = f"to choose among the later evaluations only, delete {directory / INFO}"
+        try:
+            with run_directory.open_file(directory / INFO) as file:
+                info = json.loads(file.read())
+            self.info = info | {"step": int(info["step"]), "value": float(info["value"])}
+            stored = Criterion(info["metric"], info["greater_is_better"])
+            _rename_committed(directory, int(info["step"]))
+            self.module = experiment.module_with(
+                read_state(directory, experiment.task.model, PREFIX)
+            )
+        except Exception as error:  # torch does not document what damaged files raise
+            raise UserError(f"cannot read the best model: {error}; {remedy}", "--resume") from None
+        if stored != self._criterion:
+            extreme = "highest" if stored.greater_is_better else "lowest"
+            raise UserError(f"the run has kept the {extreme} {stored.metric}; {remedy}", KEY)
+
+
+def _rename_committed(directory: Path, step: int) -> None:
+    """Give the files of `step` their final names, and remove those of other steps."""
+    for path in [*directory.glob(f".{PREFIX}*.pt.*")]:
+        if path.suffix == f".{step}":
+            path.replace(directory / path.stem[1:])
+        else:
+            with suppress(OSError):
+                path.unlink()

@@ -1,0 +1,233 @@
+"""Reads a task's samples and targets, from tensors in memory, a Dataset or a Stream."""
+
+import copy
+import math
+from collections.abc import Mapping, Sequence, Sized
+from typing import Any, TypeAlias, cast
+
+import torch
+from torch import Tensor
+from torch.utils.data import ConcatDataset, Dataset, Subset, TensorDataset
+
+from decentral.errors import UserError
+from decentral.tasks.collation import Batch, Collated, Collator, target_key, target_of
+from decentral.tasks.nests import stack
+from decentral.tasks.stream import Stream
+
+Data: TypeAlias = Dataset[Any] | tuple[Tensor, ...]
+"""A map-style Dataset of tuples or dicts, or a tuple of tensors with a sample in each row.
+The last element of a sample is the target, and the elements before it are the model's inputs. A
+loss that takes the model itself may interpret the elements differently."""
+
+
+def fetch(data: Data, indices: Tensor) -> Batch:
+    """Read the samples at `indices`, which may have any shape S.
+
+    Returns:
+        One tensor of shape [S, ...] for each element of a sample. For data that `is_collated`, all
+        samples form a single batch.
+    """
+    flat = indices.reshape(-1)
+    tensors = tensors_of(data)
+    if tensors is not None:
+        parts = [t.index_select(0, flat.to(t.device)) for t in tensors]
+    elif (collator := collator_of(data)) is None:
+        samples = map(_validated_sample, samples_at(data, flat.tolist()))
+        parts = [stack(part) for part in zip(*samples, strict=True)]
+    else:
+        parts = collator(samples_at(data, flat.tolist()))
+        if is_collated(data):
+            return parts
+    return tuple(part.reshape((*indices.shape, *part.shape[1:])) for part in parts)
+
+
+def samples_at(data: Any, positions: list[int]) -> list[Any]:
+    """Read some samples, in a single call if the data set offers that to a DataLoader."""
+    if isinstance(data, Stream):
+        return data.samples(positions)
+    data = data.dataset if isinstance(data, Collated) else data
+    for kind in type(data).__mro__:  # an inherited __getitems__ would bypass a new __getitem__
+        if vars(kind).get("__getitems__") and isinstance(
+            read := data.__getitems__(positions), list
+        ):
+            return read
+        if "__getitem__" in vars(kind):
+            break
+    return [data[position] for position in positions]
+
+
+def is_collated(data: Data) -> bool:
+    """Return whether batches are `Nested`, so that their shapes and structure may vary."""
+    collator = collator_of(data)
+    return collator is not None and collator.collate is not None
+
+
+def collator_of(data: Data) -> Collator | None:
+    """Return the collator of `data`, or None if its samples are flat tuples."""
+    return data.collator if isinstance(data, Collated | Stream) else None
+
+
+def keys_of(data: Data) -> Sequence[str] | None:
+    """Return the names of a batch's tensors if samples are flat dicts, and otherwise None."""
+    collator = collator_of(data)
+    return None if collator is None or is_collated(data) else collator.keys
+
+
+def with_collator(data: Any, collator: Collator | None) -> Dataset[Any]:
+    """Return a data set with the samples of `data`, whose batches `collator` makes."""
+    if isinstance(data, Stream):
+        if collator is not data.collator:
+            data = copy.copy(data)
+            data.collator = collator
+        return data
+    data = data.dataset if isinstance(data, Collated) else data
+    return data if collator is None else Collated(data, collator)
+
+
+def in_memory(data: Data) -> bool:
+    """Return whether the data are plain tensors, rather than a Dataset that computes samples."""
+    return tensors_of(data) is not None
+
+
+def targets(data: Data) -> Tensor | None:
+    """Return the targets of in-memory data if they are class indices (int64), otherwise None."""
+    tensors = tensors_of(data)
+    return tensors[-1] if tensors and tensors[-1].dtype == torch.int64 else None
+
+
+def least_target(data: Data) -> float:
+    """Return the smallest target, or -inf unless the targets are an int64 tensor in memory."""
+    classes = targets(data)
+    return -math.inf if classes is None else int(classes.min())
+
+
+def length(data: Data) -> int:
+    """Return the number of samples."""
+    tensors = tensors_of(data)
+    return len(tensors[0]) if tensors is not None else len(cast(Sized, data))
+
+
+def labels(data: Data) -> Tensor:
+    """Return the class of each sample, int64 [samples]. Raise UserError if they are unknown."""
+    classes = known_labels(data)
+    if classes is not None:
+        return classes
+    raise UserError(
+        "a split by class needs one integer class per sample: an integer target of tensors in"
+        f" memory, or an attribute `targets` of the Dataset; {type(data).__name__} has neither."
+        " Use kind: iid, or by_target for regression",
+        "task.partition.kind",
+    )
+
+
+def scalar_targets(data: Data) -> Tensor:
+    """Return the target of each sample, [samples]. Raise UserError unless it is a single number."""
+    stored = stored_targets(data)
+    if stored is None or stored.numel() != length(data):
+        raise UserError(
+            "by_target requires one number as the target of each sample, in tensors in memory or in"
+            " an attribute `targets` of the Dataset; use kind: iid",
+            "task.partition.kind",
+        )
+    return stored.flatten().cpu()
+
+
+def stored_targets(data: Any, every: int = 1) -> Tensor | None:
+    """Return `targets[::every]`, if the targets are known without reading the samples."""
+    data = data.dataset if isinstance(data, Collated) else data
+    try:
+        if hasattr(data, "with_format"):  # a datasets.Dataset; a shuffled one needs 10 µs a row
+            rows = data.with_format("numpy")  # this removes its transform
+            key = target_key(rows[0])
+            if key is None or torch.as_tensor(rows[0][key]).ndim:
+                return None
+            return torch.tensor(rows.select_columns(key)[::every][key])
+        if isinstance(data, list):
+            if torch.as_tensor(target_of(data[0])).ndim:
+                return None
+            return torch.tensor([target_of(row) for row in data[::every]])
+        tensors = tensors_of(data)
+        stored: Any = tensors[-1] if tensors is not None else getattr(data, "targets", None)
+        if stored is None and isinstance(data, Subset):
+            stored = cast(Tensor, stored_targets(data.dataset))[torch.as_tensor(data.indices)]
+        elif stored is None and isinstance(data, ConcatDataset):
+            stored = torch.cat([cast(Tensor, stored_targets(part)) for part in data.datasets])
+        return torch.as_tensor(stored)[::every]
+    except (TypeError, ValueError, RuntimeError, IndexError):  # none, names, or ragged boxes
+        return None
+
+
+def known_labels(data: Data) -> Tensor | None:
+    """Return the class of each sample, int64 [samples], or None if the classes are unknown.
+
+    The classes are the integer targets of in-memory data, or the Dataset's attribute `targets`.
+    """
+    stored = stored_targets(data)
+    if stored is None:
+        return None
+    return stored.to("cpu", torch.int64) if stored.ndim == 1 and is_integer(stored) else None
+
+
+def as_dataset(data: Data, name: str) -> Dataset[Any]:
+    """Validate the Task's argument `name`, and wrap a tuple of tensors in a TensorDataset."""
+    if isinstance(data, Collated):
+        data = data.dataset
+    if isinstance(data, Mapping) and 0 not in data:
+        raise UserError(
+            f"`{name}` must be one data set; got a {type(data).__name__} of {[*data][:4]}. Select a"
+            " split, or convert columns with datasets.Dataset.from_dict"
+        )
+    if isinstance(data, tuple):
+        if not data:
+            raise UserError(f"a Task requires `{name}`: a Dataset or a tuple of tensors")
+        if not all(isinstance(part, Tensor) for part in data):
+            types = ", ".join(type(part).__name__ for part in data[:3])
+            raise UserError(
+                f"`{name}` must be a tuple of tensors, or a Dataset; got a tuple of {types}."
+                " torch.as_tensor turns arrays into tensors"
+            )
+        lengths = [len(t) for t in data]
+        if len(set(lengths)) > 1:
+            raise UserError(
+                f"the tensors of `{name}` need one length, the number of samples; got {lengths}"
+            )
+        data = TensorDataset(*data)
+    if isinstance(data, Stream) and name == "train":
+        return data
+    is_indexed = getattr(type(data), "__getitem__", Dataset.__getitem__) is not Dataset.__getitem__
+    if not (is_indexed and hasattr(data, "__len__")):
+        hint = "Wrap a function that reads samples in order in a decentral.Stream"
+        if name == "test":
+            hint = "A stream cannot be the test set: read some of its samples into tensors"
+        if hasattr(data, "collate_fn"):
+            hint = "Pass the loader's `dataset`, and its `collate_fn` as `collate`"
+        raise UserError(
+            f"`{name}` needs a map-style Dataset (with __len__ and __getitem__);"
+            f" got {type(data).__name__}. {hint}"
+        )
+    if length(data) == 0:
+        raise UserError(f"`{name}` needs at least one sample; got none")
+    return data
+
+
+def tensors_of(data: Data) -> tuple[Tensor, ...] | None:
+    """Return the tensors of in-memory data, or None for any other Dataset."""
+    if isinstance(data, tuple):
+        return data
+    # A subclass may transform its samples.
+    return data.tensors if type(data) is TensorDataset else None
+
+
+def _validated_sample(sample: Any) -> Sequence[Any]:
+    """Return `sample`. Raise UserError unless it is a non-empty tuple or list."""
+    if not isinstance(sample, tuple | list) or not sample:
+        raise UserError(
+            "a sample must be a tuple (input, ..., target) of tensors or numbers, or a dict;"
+            f" got {sample!r:.80}"
+        )
+    return sample
+
+
+def is_integer(tensor: Tensor) -> bool:
+    """Return whether `tensor` holds integers other than booleans."""
+    return not (tensor.is_floating_point() or tensor.is_complex() or tensor.dtype == torch.bool)

@@ -1,0 +1,67 @@
+"""Trains the parameters of a loss module, such as ArcFace's class centers, with the model."""
+
+import copy
+from contextlib import suppress
+
+import torch
+from torch import Tensor, nn
+
+from decentral.config.schema import Config
+from decentral.tasks import Task, fetch
+from decentral.tasks.generators import forked_generators, seed_generators
+from decentral.tasks.task import WithLoss, top1
+from decentral.training.flat_model import FlatModel
+from decentral.training.module_copies import copy_module
+
+
+def with_trained_loss(task: Task, shard: Tensor, config: Config) -> Task:
+    """Return a task whose model also holds the loss, if the loss has parameters to train.
+
+    A loss may also hold a fixed network, such as a teacher. So a parameter is trained only if its
+    module is in training mode, and a batch of the samples in `shard` gives it a gradient.
+    """
+    loss = task.loss
+    if not isinstance(loss, nn.Module) or not any(p.requires_grad for p in loss.parameters()):
+        return task
+    both = WithLoss(task.model, loss)
+    names = {
+        name
+        for name, parameter in loss.named_parameters()
+        if parameter.requires_grad and loss.get_submodule(name.rpartition(".")[0]).training
+    }
+    unused: set[str] = set()
+    with forked_generators(), suppress(Exception):  # the preflight explains a batch that fails
+        seed_generators(0)
+        indices = torch.arange(config.task.batch_size)  # the shard of a stream is empty
+        batch = fetch(task.train, shard[indices % len(shard)] if len(shard) else indices)
+        trial = FlatModel(copy_module(both), torch.float32, autocast=config.gradient.autocast)
+        with torch.enable_grad(), trial.precision():
+            task.compute(trial.module, trial.cast(batch))[0].backward()
+        unused = {name for name in names if trial.module.get_parameter(f"loss.{name}").grad is None}
+    task = copy.copy(task)
+    if unused:
+        task.warnings = [
+            *task.warnings,
+            f"the loss's parameter {min(unused)} gets no gradient from the first batch, so it is"
+            " not trained; freeze it, or make it a part of the model",
+        ]
+    if names := names - unused:
+        of_model = {*task.model.parameters()}
+        task.model = copy_module(both, [*of_model, *task.model.buffers()])
+        for name, parameter in task.model.get_submodule("loss").named_parameters():
+            if parameter not in of_model:
+                parameter.requires_grad_(name in names)
+                if name in names and parameter.ndim > 1 and task.accuracy is top1:
+                    task.accuracy = None  # the loss holds the classifier, so outputs are no scores
+    return task
+
+
+def parameters_behind(loss: Tensor) -> set[Tensor]:
+    """Return the parameters to which `loss.backward()` would give a gradient."""
+    pending, seen = [loss.grad_fn], set()
+    while pending:
+        if (node := pending.pop()) is not None and node not in seen:
+            seen.add(node)
+            pending += [following for following, _ in node.next_functions]
+    leaves = (getattr(node, "variable", None) for node in seen)
+    return {leaf for leaf in leaves if isinstance(leaf, nn.Parameter)}
