@@ -13,6 +13,7 @@ import torch
 from decentral.algorithms import PRESETS
 from decentral.algorithms.outer_advice import against_defaults, discarded_steps
 from decentral.callbacks import Callback, check_callbacks
+from decentral.clock.options import unused_all_reduce
 from decentral.config.epochs import steps_for_samples
 from decentral.config.reading import Source, check_cluster, load
 from decentral.config.schema import Config
@@ -224,6 +225,8 @@ def _announce(experiment: Experiment, notify: Callable[[str], None]) -> None:
         notify(f"warning: {warning}")
     if experiment.algorithm.bits is not None or experiment.algorithm.overlap:
         notify("with bits or overlap, the consensus distance is an estimate")
+    if warning := unused_all_reduce(config, experiment.algorithm):
+        notify(f"warning: {warning}")
     if experiment.topology is not None and not experiment.algorithm.needs_topology:
         notify(
             f"{config.algorithm.name} does not use the topology; {experiment.topology.name} is only"

@@ -138,10 +138,10 @@ def _how_to_compress(algorithm: Algorithm) -> str:
     rule = algorithm.rule
     if rule.averages_gradients or (rule.plain_average and algorithm.schedule.averages):
         return "set bits to 8, 4, 2 or 1 instead"
-    if rule.custom_gossip is not None:
-        return "set its compression instead, such as {name: rotated, bits: 2}"
-    if rule.sends_changes:
-        return "use streaming_diloco with a wire such as {name: rotated, bits: 2}"
+    if rule.custom_gossip is not None or rule.sends_changes:
+        return "use choco_sgd or streaming_diloco with bits"
+    if ":" in algorithm.name and algorithm.schedule.averages:
+        return "if its step is local_step() and average(), set plain_average = True in the rule"
     if algorithm.needs_topology:
         return "use gossip_pga with bits, or choco_sgd"
     return "use local_sgd or diloco with bits"
@@ -177,7 +177,7 @@ def _sending_errors(algorithm: Algorithm) -> Iterator[str]:
         if not rule.plain_average and rule.custom_gossip is None:
             yield (
                 f"algorithm.overlap: {name} needs each average before its next step; use"
-                " gossip_pga, gossip_sgd, local_sgd or choco_sgd"
+                " gossip_pga, gossip_sgd, local_sgd or choco_sgd, or a rule with plain_average"
             )
         if algorithm.clip_changes:
             yield (
@@ -569,8 +569,7 @@ def site_errors(
         )
     if algorithm.bits is not None:
         yield (
-            "algorithm.bits: does not apply to sites with a bucket; use streaming_diloco with a"
-            " wire such as {name: rotated, bits: 2}"
+            "algorithm.bits: does not apply to sites with a bucket; use streaming_diloco with bits"
         )
     if algorithm.overlap:
         yield "algorithm.overlap: sites with a bucket always train while they exchange; remove it"

@@ -18,8 +18,8 @@ from pydantic.fields import FieldInfo
 
 from decentral import topology as topologies
 from decentral.algorithms import OUTER, SCHEDULES
-from decentral.algorithms.compression import COMPRESSORS, WIRE
 from decentral.clock.jitter import JITTERS
+from decentral.codecs.compression import COMPRESSORS, WIRE
 from decentral.config.faults import Fault
 from decentral.config.keys import section_of
 from decentral.config.schema import Config, OptimizerPart
@@ -89,11 +89,16 @@ def choices() -> str:
 
 
 def rule_attributes() -> str:
-    """A table of what a step rule can say about itself, from the source of `Rule`."""
+    """The tables of what a step rule can say about itself and its state."""
+    return f"{_attributes('Rule')}\n\nThe fields of `RuleState`:\n\n{_attributes('RuleState')}"
+
+
+def _attributes(kind: str) -> str:
+    """A table of the attributes of a class in rule.py."""
     (rule,) = (
         node
         for node in ast.parse(inspect.getsource(rules)).body
-        if isinstance(node, ast.ClassDef) and node.name == "Rule"
+        if isinstance(node, ast.ClassDef) and node.name == kind
     )
     rows = ["| attribute | by default | |", "|---|---|---|"]
     for attribute, about in itertools.pairwise(rule.body):

@@ -16,8 +16,8 @@ import decentral
 from decentral import UserError, validation
 from decentral import topology as topologies
 from decentral.algorithms import OUTER, PRESETS, SCHEDULES, typical
-from decentral.algorithms.compression import WIRE
 from decentral.algorithms.selection import choose_algorithm, choose_topology
+from decentral.codecs.compression import WIRE
 from decentral.config.reading import load
 from decentral.training.asynchronous import AsynchronousRule
 from decentral.validation import method_errors, refuse
@@ -110,8 +110,8 @@ REFUSED = {
     "algorithm.wire: diloco .* set bits to": method("diloco", wire=INT8),
     "algorithm.wire: bits already": gossip("gossip_pga", period=4, bits=2, wire=INT8),
     "algorithm.bits: .* use gossip_pga with bits, or choco_sgd": gossip(bits=2),
-    "algorithm.bits: .* set its compression": gossip("choco_sgd", bits=2, **CHOCO),
-    "algorithm.bits: .* streaming_diloco with a wire": method("sparseloco", bits=2),
+    "algorithm.bits: replaces compression": gossip("choco_sgd", bits=2, **CHOCO),
+    "algorithm.bits: .* streaming_diloco with bits": method("sparseloco", bits=2),
     "algorithm.bits: .* use local_sgd or diloco": method("fedprox", period=4, bits=2),
     "algorithm.bits: consensus control": gossip("consensus_control", bits=2),
     "algorithm.bits: requires all workers": HALF | {"algorithm.bits": 2},

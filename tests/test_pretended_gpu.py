@@ -17,9 +17,9 @@ from torch.distributed.fsdp import fully_shard
 import decentral
 from decentral import UserError
 from decentral import topology as topologies
-from decentral.algorithms.chunks import split_into_chunks
 from decentral.algorithms.outer import TorchOptimizer
 from decentral.averaging.encoded import average_in_stages
+from decentral.codecs.chunks import split_into_chunks
 from decentral.comm_hook.exchanges import MachineExchanges
 from decentral.config.reading import load
 from decentral.network.comm import PeerError

@@ -11,7 +11,6 @@ from typing import Any
 
 from decentral.algorithms import with_everyone, with_neighbours
 from decentral.algorithms.algorithm import Algorithm
-from decentral.algorithms.compression import COMPRESSORS
 from decentral.algorithms.outer import OUTER
 from decentral.algorithms.schedules import (
     Adaptive,
@@ -24,9 +23,10 @@ from decentral.algorithms.schedules import (
     QuadraticRule,
     Schedule,
 )
+from decentral.codecs.compression import COMPRESSORS
 from decentral.released.programs import moved_names
 from decentral.training.asynchronous import AsynchronousRule
-from decentral.training.rule import StepRule
+from decentral.training.rule import RuleState, StepRule
 from decentral.training.segment import Averaging
 
 __all__ = [
@@ -37,6 +37,7 @@ __all__ = [
     "Algorithm",
     "AsynchronousRule",
     "Averaging",
+    "RuleState",
     "StepRule",
     "describe",
     "typical",

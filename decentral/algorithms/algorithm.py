@@ -2,23 +2,23 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import partial
 from typing import Any
 
 import torch
 
-from decentral.algorithms.chunks import split_model
-from decentral.algorithms.quantization import Bits, compile_codec, is_worth_compiling
 from decentral.algorithms.rules.adapt_then_combine import AdaptThenCombine
 from decentral.algorithms.rules.parallel import QuantizedParallel
 from decentral.algorithms.schedules import Every, Never, Schedule
 from decentral.averaging.models import Average, Exact, QuantizedGossip, QuantizedMean, WireGossip
+from decentral.codecs.compression import Rotated
+from decentral.codecs.encoding import Compressor
+from decentral.codecs.quantization import Bits, compile_codec, is_worth_compiling
 from decentral.network.faults import Faults
 from decentral.network.mixing import Mixing
 from decentral.released.programs import make_step_rule
 from decentral.topology import Topology
 from decentral.training.asynchronous import AsynchronousRule
-from decentral.training.interfaces import Compressor, Outer
+from decentral.training.interfaces import Outer
 from decentral.training.replica import AveragingOptions
 from decentral.training.rule import StepRule
 from decentral.training.segment import Averaging
@@ -77,9 +77,8 @@ class Algorithm:
             if self.wire is not None:
                 averages[Averaging.NEIGHBOURS] = WireGossip(self.wire)
         if self.bits is not None:
-            split = partial(split_model, self.bits)
-            averages[Averaging.NEIGHBOURS] = QuantizedGossip(split)
-            averages[Averaging.EVERYONE] = QuantizedMean(split, is_late=bool(self.overlap))
+            averages[Averaging.NEIGHBOURS] = QuantizedGossip(self.bits)
+            averages[Averaging.EVERYONE] = QuantizedMean(self.bits, is_late=bool(self.overlap))
         if self.rule.custom_gossip is not None:
             averages[Averaging.NEIGHBOURS] = self.rule.custom_gossip
         return AveragingOptions(
@@ -92,18 +91,21 @@ class Algorithm:
 
     def compiles_codec(self, size: int, steps: int | None = None) -> bool:
         """Return whether `compile_codec` pays for `size` parameters, in `steps` steps if known."""
-        if steps is not None and self.bits is not None and not self.needs_topology:
-            steps //= self.schedule.period or 1
+        if steps is not None and not self.needs_topology:
+            steps //= self.rule.period or self.schedule.period or 1
         return self.quantized_bits is not None and is_worth_compiling(size, steps)
 
     def compile_codec(self, device: torch.device | str) -> None:
         """Compile the codec of `quantized_bits`. Call this while no other worker is waiting."""
         assert self.quantized_bits is not None, "`compiles_codec` comes first"
-        compile_codec(self.quantized_bits, device, contracting=self.bits is not None)
+        compile_codec(self.quantized_bits, device, contracting=not self.rule.averages_gradients)
 
     @property
     def quantized_bits(self) -> Bits | None:
-        """The option `bits`, whether it applies to models or to gradients."""
+        """The option `bits`, whether it applies to models, to their changes or to gradients."""
+        for codec in (getattr(self.rule, name, None) for name in ("wire", "compressor")):
+            if isinstance(codec, Rotated):
+                return codec.quantizer.bits
         return self.rule.bits if isinstance(self.rule, QuantizedParallel) else self.bits
 
     def mixing(

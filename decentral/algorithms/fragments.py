@@ -5,7 +5,7 @@ quantizes or sparsifies the pseudo-gradient (compression.py):
 
     d     <- phi - theta                                  pseudo_gradient
     d     <- d + decay e                                  add_error_
-    e     <- d - Q(d)                                     Encoded
+    e     <- d - Q(d)
     phi   <- outer step along the mean of all Q(d)        outer_step
     theta <- a merge of theta and phi                     blend_, or with_progress
 
@@ -15,12 +15,11 @@ neither way of cutting may change.
 """
 
 from collections.abc import Sequence
-from functools import cached_property
 
 import torch
 from torch import Tensor
 
-from decentral.training.interfaces import Compressor, Outer
+from decentral.training.interfaces import Outer
 
 
 def cut_evenly(size: int, count: int) -> list[slice]:
@@ -52,36 +51,6 @@ def pseudo_gradient(phi: Tensor, theta: Tensor) -> Tensor:
 def add_error_(d: Tensor, error: Tensor, decay: float = 1.0) -> None:
     """Apply error feedback in place: add `decay` times the last compression `error` to `d`."""
     d.add_(error, alpha=decay)
-
-
-def codec_error(d: Tensor, decoded: Tensor, out: Tensor | None = None) -> Tensor:
-    """Return the compression error `d - decoded`, in `out` if given. `d` is the original tensor."""
-    return torch.sub(d, decoded, out=out)
-
-
-class Encoded:
-    """A pseudo-gradient and its encoded form, `message`, which is uint8 [..., B].
-
-    Args:
-        codec: The codec to encode with.
-        d: The pseudo-gradient, [..., M].
-        key: Random bits for the codec, [...].
-    """
-
-    def __init__(self, codec: Compressor, d: Tensor, key: Tensor):
-        self._codec = codec
-        self._d = d
-        self.message = codec.encode(d, key)
-
-    @cached_property
-    def decoded(self) -> Tensor:
-        """The pseudo-gradient after encoding and decoding, as the receivers will see it."""
-        return self._codec.decode(self.message, self._d)
-
-    @property
-    def error(self) -> Tensor:
-        """The compression error: the pseudo-gradient minus its decoded form, as a new tensor."""
-        return codec_error(self._d, self.decoded)
 
 
 def outer_step(outer: Outer, state: dict[str, Tensor], mean: Tensor, lr: float) -> Tensor:

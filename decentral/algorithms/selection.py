@@ -9,12 +9,12 @@ from typing import Any, get_args
 
 from decentral import topology as topologies
 from decentral.algorithms import PRESETS, SCHEDULES, Algorithm, Averaging
-from decentral.algorithms.compression import COMPRESSORS, WIRE
 from decentral.algorithms.other_names import refuse_other_name
 from decentral.algorithms.outer import OUTER, choose_outer
-from decentral.algorithms.quantization import Bits
 from decentral.algorithms.schedules import Never
 from decentral.algorithms.stability import require_stable
+from decentral.codecs.compression import COMPRESSORS, WIRE
+from decentral.codecs.quantization import Bits
 from decentral.config.choices import Choices
 from decentral.config.objects import ObjectName
 from decentral.config.options import UnknownOption, bind, call_chosen
@@ -48,9 +48,17 @@ def choose_algorithm(config: Config | Choices) -> Algorithm:
     accepted = inspect.signature(PRESETS[chosen.name]).parameters if chosen.name in PRESETS else ()
     parts = {part: options.pop(part) for part in PARTS if part in options and part not in accepted}
     shared = {name: options.pop(name) for name in SHARED if name in options}
-    if chosen.name in PRESETS:  # a user's own method may have options of the same names
-        given = [name for name in SENDING if name in options and name not in accepted]
-        shared |= {name: options.pop(name) for name in given}
+    if "bits" in options and (codec := CODEC_OPTIONS.get(chosen.name)):
+        if codec in options:
+            raise UserError(f"replaces {codec}; remove one of the two", "algorithm.bits")
+        options[codec] = {
+            "name": "rotated",
+            **bind(_shared, {"bits": options.pop("bits")}, "algorithm"),
+        }
+    given = [
+        name for name in SENDING if name in options and name not in _options(chosen.name, PRESETS)
+    ]
+    shared |= {name: options.pop(name) for name in given}
     algorithm = _preset(chosen.name, options)
     built = {part: PARTS[part](choice, f"algorithm.{part}") for part, choice in parts.items()}
     algorithm = replace(algorithm, name=chosen.name, **built, **bind(_shared, shared, "algorithm"))
@@ -158,16 +166,18 @@ def _check_unset(
         common_keys: Options that are valid for every factory.
     """
     for option in [option for option, value in options.items() if value is None]:
-        factory = name.object if isinstance(name, ObjectName) else table.get(name)
-        if factory is None and ":" in name:
-            factory = import_function(name, f"{key}.name")
-        known = [
-            *common_keys,
-            *(inspect.signature(factory).parameters if callable(factory) else ()),
-        ]
+        known = [*common_keys, *_options(name, table, key)]
         of_others = (inspect.signature(make).parameters for make in table.values())
         if option not in known and not any(option in names for names in of_others):
             raise UnknownOption(name, option, known, f"{key}.{option}")
+
+
+def _options(name: str, table: Mapping[str, Any], key: str = "algorithm") -> list[str]:
+    """Return the parameters of the function that `name` selects, from `table` or a user's code."""
+    factory = name.object if isinstance(name, ObjectName) else table.get(name)
+    if factory is None and ":" in name:
+        factory = import_function(name, f"{key}.name")
+    return [*inspect.signature(factory).parameters] if callable(factory) else []
 
 
 def _shared(
@@ -179,14 +189,15 @@ def _shared(
     """Do nothing. The signature declares the options that methods share, for validation."""
 
 
-SENDING = "bits", "overlap"  # shared by the built-in methods only
+SENDING = "bits", "overlap"  # shared, unless a method has such an option itself
+CODEC_OPTIONS = {"choco_sgd": "compression", "streaming_diloco": "wire"}  # which `bits` sets
 SHARED = tuple(name for name in inspect.signature(_shared).parameters if name not in SENDING)
 
 
 def _preset(name: str, options: dict[str, Any]) -> Algorithm:
     """Build the method `name` from PRESETS or from user code, and validate its step rule."""
     key = "algorithm.name"
-    common_keys = "name", *SHARED, *PARTS, *(SENDING if name in PRESETS else ())
+    common_keys = "name", *SHARED, *PARTS, *SENDING
     refuse_other_name(name, key)
     # A copy, because schedules have a state, and an object may be used for several runs.
     built = copy.deepcopy(call_named(PRESETS, name, options, "algorithm", common_keys))

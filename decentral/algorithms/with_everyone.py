@@ -7,10 +7,8 @@ with "Take it", which goes into the overview table.
 from typing import Any
 
 from decentral.algorithms.algorithm import Algorithm, local
-from decentral.algorithms.compression import COMPRESSORS, TopKTwoBits
 from decentral.algorithms.outer import IsoLoCo, SlowMo, choose_outer
 from decentral.algorithms.outer import diloco as diloco_step
-from decentral.algorithms.quantization import Bits
 from decentral.algorithms.rules.fedprox import FedProx
 from decentral.algorithms.rules.outer_steps import OuterSteps
 from decentral.algorithms.rules.parallel import Parallel, QuantizedParallel
@@ -24,6 +22,8 @@ from decentral.algorithms.schedules import (
     PostLocal,
     QuadraticRule,
 )
+from decentral.codecs.compression import COMPRESSORS, TopKTwoBits
+from decentral.codecs.quantization import Bits
 from decentral.config.options import call_chosen
 from decentral.config.types import (
     Chance,

@@ -9,7 +9,6 @@ from typing import Annotated, Any
 from pydantic import Field
 
 from decentral.algorithms.algorithm import Algorithm, gossip
-from decentral.algorithms.compression import COMPRESSORS, WIRE
 from decentral.algorithms.outer import GASLoC
 from decentral.algorithms.outer import diloco as diloco_step
 from decentral.algorithms.rules.a2cid2 import A2CiD2
@@ -34,6 +33,7 @@ from decentral.algorithms.rules.quasi_global_momentum import QuasiGlobalMomentum
 from decentral.algorithms.rules.relay import Relay
 from decentral.algorithms.rules.zeroth_order import ZerothOrder
 from decentral.algorithms.schedules import Adaptive, ConsensusControl, Every, Never
+from decentral.codecs.compression import COMPRESSORS, WIRE
 from decentral.config.options import call_chosen
 from decentral.config.types import Count, Fraction, NonNegative, Positive, PositiveInt, Share
 from decentral.training.interfaces import Outer

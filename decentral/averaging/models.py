@@ -14,119 +14,127 @@ in flight can be dropped without losing any.
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
-from decentral.averaging.encoded import Encoding, Part, Whole, encoding_for_mean, finite_mean
+from decentral.averaging.encoded import (
+    NOT_FINITE,
+    Stages,
+    finite_means,
+    has_marker,
+    is_unsound,
+    marked_,
+    mean_stages,
+    weighted_mean,
+)
+from decentral.codecs.chunks import split_model
+from decentral.codecs.encoding import Compressor, Encoding, Whole, encoding_for_mean
+from decentral.codecs.quantization import Bits
 from decentral.network.checksums import is_equal
-from decentral.network.comm import Averaging, Comm, Mix, all_finite, is_finite
+from decentral.network.comm import Averaging, Comm, Mix, Pending, all_finite, is_finite
 
-if TYPE_CHECKING:
-    from decentral.training.interfaces import Compressor
-    from decentral.training.replica import Replica
-
-# Maps the shapes of a model's tensors, and whether the codec is to be unbiased, to quantized parts.
-Split = Callable[[tuple[torch.Size, ...], bool], Sequence[Part]]
-
-MAX_MAGNITUDE = 1e15  # of a parameter; above it, the quantizer's norms may overflow
 MEAN_PARTS = 8  # that `mean_model` sends at a time, to limit its memory
-NAN_BYTE = 255  # a quantized message of these bytes decodes to NaN
+
+
+class Models(NamedTuple):
+    """The tensors that an average reads and writes, and the connection that it uses."""
+
+    x: Tensor  # [..., D]
+    anchor: Tensor  # like x, or empty
+    state: dict[str, Tensor]  # of the step rule
+    shapes: tuple[torch.Size, ...]  # of the tensors in x
+    weights: Tensor | None  # of all workers in a global mean, float32 [n, 1]
+    comm: Comm
+    step: int
+    key: Callable[[], Tensor]  # returns random bits for a codec
+    start_exact: Callable[[Tensor, Averaging, int], Pending]  # an average without a codec
 
 
 class Average(ABC):
-    """One kind of average. It has no state: `messages` holds what each stage has sent so far."""
-
-    def stages(self, replica: "Replica") -> int:
-        """Return the number of consecutive exchanges, 1 or 2."""
-        return 1
+    """One kind of average. It has no state: the `Stages` of its `exchange` hold the messages."""
 
     @abstractmethod
-    def encode(self, replica: "Replica") -> Tensor:
+    def encode(self, models: Models) -> Tensor:
         """Return the message of the first stage, which shares no memory with the model."""
 
-    def start(self, replica: "Replica", messages: list[Tensor], step: int) -> Callable[[], Any]:
-        """Start sending the last of `messages`, by default to the neighbours of `step`."""
-        return replica.comm.start_gossip(messages[-1], step)
-
-    def reduce(self, replica: "Replica", received: Any) -> Tensor:
-        """Return the message of the second stage, given the result of the first."""
-        raise NotImplementedError
+    def exchange(self, models: Models, messages: list[Tensor]) -> Stages:
+        """Return the exchange of `messages`, by default with the neighbours."""
+        return Stages(messages, lambda sent, step: models.comm.start_gossip(sent[-1], step))
 
     @abstractmethod
-    def apply(self, replica: "Replica", sent: Tensor, received: Any) -> None:
+    def apply(self, models: Models, sent: Tensor, received: Any) -> None:
         """Update the model, given the first stage's message and the last stage's result."""
 
-    def run(self, replica: "Replica") -> None:
+    def run(self, models: Models) -> None:
         """Run all stages now. If an exchange fails, the model stays unchanged."""
-        if replica.comm.n == 1 or not replica.x.numel():
-            return
-        messages = [self.encode(replica)]
-        received = self.start(replica, messages, replica.step)()
-        if self.stages(replica) > 1:
-            messages.append(self.reduce(replica, received))
-            received = self.start(replica, messages, replica.step)()
-        if replica.comm.failure is None:
-            self.apply(replica, messages[0], received)
+        if models.comm.n > 1 and models.x.numel():
+            received = self.exchange(models, [sent := self.encode(models)]).run(models.step)
+            if models.comm.failure is None:
+                self.apply(models, sent, received)
 
 
+@dataclass
 class Exact(Average):
     """An average of whole models without a codec."""
 
-    def __init__(self, averaging: Averaging):
-        self._averaging = averaging
+    averaging: Averaging
 
-    def encode(self, replica: "Replica") -> Tensor:
-        return replica.x.clone()
+    def encode(self, models: Models) -> Tensor:
+        return models.x.clone()
 
-    def start(self, replica: "Replica", messages: list[Tensor], step: int) -> Callable[[], Tensor]:
-        return replica.start_exact(messages[0], self._averaging, step)
+    def exchange(self, models: Models, messages: list[Tensor]) -> Stages:
+        return Stages(
+            messages, lambda sent, step: models.start_exact(sent[0], self.averaging, step)
+        )
 
-    def apply(self, replica: "Replica", sent: Tensor, received: Tensor) -> None:
-        replica.x.copy_(_corrected(replica.x, sent, received, lambda: received))
-        if self._averaging is Averaging.EVERYONE and replica.anchor is not None:
-            replica.anchor.copy_(received)
+    def apply(self, models: Models, sent: Tensor, received: Tensor) -> None:
+        _correct_whole(models, sent, received)
+        if self.averaging is Averaging.EVERYONE and models.anchor.numel():
+            models.anchor.copy_(received)
 
 
+@dataclass
 class WireGossip(Average):
     """Gossip of whole models that are encoded with `wire`."""
 
-    def __init__(self, wire: "Compressor"):
-        self._wire = wire
+    wire: Compressor
 
-    def encode(self, replica: "Replica") -> Tensor:
-        return self._wire.encode(replica.x, replica.key()).clone()
+    def encode(self, models: Models) -> Tensor:
+        return Whole(self.wire, models.x, models.key()).encode(models.x).clone()
 
-    def apply(self, replica: "Replica", sent: Tensor, received: Mix) -> None:
-        local, mixed = received(Whole(self._wire, replica.x, replica.key()).decode)
-        replica.x.copy_(_corrected(replica.x, local, mixed, lambda: mixed))
+    def apply(self, models: Models, sent: Tensor, received: Mix) -> None:
+        _correct_whole(models, *received(Whole(self.wire, models.x).decode))
 
 
+@dataclass
 class QuantizedGossip(Average):
     """Gossip of quantized differences from the anchor.
 
     The quantization error stays in the model and is sent later, so the codec must contract.
     """
 
-    def __init__(self, split: Split):
-        self._split = split
+    bits: Bits
 
-    def encode(self, replica: "Replica") -> Tensor:
-        return _encode_difference(replica, Encoding(self._split(replica.shapes, False)))
+    def encode(self, models: Models) -> Tensor:
+        return _encode_difference(models, Encoding(split_model(self.bits, models.shapes, False)))
 
-    def apply(self, replica: "Replica", sent: Tensor, received: Mix) -> None:
-        encoding = Encoding(self._split(replica.shapes, False))
-        x = replica.x
+    def apply(self, models: Models, sent: Tensor, received: Mix) -> None:
+        encoding, x = Encoding(split_model(self.bits, models.shapes, False)), models.x
         dtype = torch.promote_types(x.dtype, torch.float32)
-        averages = encoding.mixed(lambda decode: received(lambda m: decode(m).to(dtype)))
-        for part, (local, mixed) in zip(encoding.parts, averages, strict=True):
-            model = partial(_plus_anchor, replica, encoding, part, mixed)
+        markers = received(lambda m: has_marker(m, NOT_FINITE).unsqueeze(-1).to(dtype), False)
+        masks = bool(torch.cat(markers).any())
+        for part, decode in zip(encoding.parts, encoding.decoders(), strict=True):
+            local, mixed = received(lambda m, decode=decode: decode(m).to(dtype), masks)
+            model = encoding.read(part, models.anchor) + mixed if masks else None
             part.write(_corrected(encoding.read(part, x), local, mixed, model), x)
 
 
+@dataclass
 class QuantizedMean(Average):
     """A global average of quantized differences from the anchor.
 
@@ -134,67 +142,52 @@ class QuantizedMean(Average):
     workers adopt the new anchor, which discards that error, so the codec must be unbiased.
     """
 
-    def __init__(self, split: Split, is_late: bool):
-        self._split = split
-        self._is_late = is_late
+    bits: Bits
+    is_late: bool
 
-    def stages(self, replica: "Replica") -> int:
-        return 1 if self._encoding(replica).pieces is None else 2
+    def encode(self, models: Models) -> Tensor:
+        return _encode_difference(models, self._encoding(models, unbiased=not self.is_late))
 
-    def encode(self, replica: "Replica") -> Tensor:
-        return _encode_difference(replica, self._encoding(replica, unbiased=not self._is_late))
+    def exchange(self, models: Models, messages: list[Tensor]) -> Stages:
+        return mean_stages(
+            self._encoding(models), messages, models.comm, partial(self._reduce, models)
+        )
 
-    def start(self, replica: "Replica", messages: list[Tensor], step: int) -> Callable[[], Tensor]:
-        if len(messages) == 1:
-            return self._encoding(replica).start_mean(replica.comm, messages[0], step)
-        return replica.comm.start_gather(messages[1], step)
+    def _reduce(self, models: Models, received: Tensor) -> Tensor:
+        masks = bool(has_marker(received, NOT_FINITE).any())
+        mean = weighted_mean(models.comm, models.weights, masks)
+        return self._encoding(models).reduce(received, mean)
 
-    def reduce(self, replica: "Replica", received: Tensor) -> Tensor:
-        return self._encoding(replica).reduce(received, partial(self._mean, replica))
-
-    def apply(self, replica: "Replica", sent: Tensor, received: Tensor) -> None:
-        encoding = self._encoding(replica)
-        x, anchor = replica.x, replica.anchor
-        assert anchor is not None, "quantized averages keep an anchor"
-        means = encoding.means(received, partial(self._mean, replica))
+    def apply(self, models: Models, sent: Tensor, received: Tensor) -> None:
+        encoding, x, anchor = self._encoding(models), models.x, models.anchor
+        masks = bool(has_marker(sent if encoding.pieces else received, NOT_FINITE).any())
+        means = encoding.means(received, weighted_mean(models.comm, models.weights, masks))
         local = encoding.decode(sent)
         for part, mean in zip(encoding.parts, means, strict=True):
-            part.write(_plus_anchor(replica, encoding, part, mean), anchor)
-            if self._is_late:
-                model = partial(encoding.read, part, anchor)
+            part.write(encoding.read(part, anchor) + mean, anchor)
+            if self.is_late:
+                model = encoding.read(part, anchor) if masks else None
                 part.write(_corrected(encoding.read(part, x), next(local), mean, model), x)
-        if not self._is_late:
+        if not self.is_late:
             x.copy_(anchor)
 
-    def mean_model(self, replica: "Replica", step: int) -> Tensor:
-        """Return anchor + m as a new tensor, [D] or [1, D], without counting the traffic."""
-        comm, anchor = replica.comm, replica.common_anchor(step)
-        model = (anchor if anchor.dim() == 1 else anchor[:1]).clone()
-        parts, mean = self._split(replica.shapes, True), partial(self._mean, replica)
-        is_sound = _is_sound(replica.x)
-        with comm.uncounted():
-            for first in range(0, len(parts), MEAN_PARTS):
-                encoding = encoding_for_mean(parts[first : first + MEAN_PARTS], comm.n)
-                message = _encode_difference(replica, encoding, is_sound)
-                received = encoding.start_mean(comm, message, step)()
-                if encoding.pieces is not None:
-                    received = comm.start_gather(encoding.reduce(received, mean), step)()
-                for part, m in zip(encoding.parts, encoding.means(received, mean), strict=True):
-                    part.write(encoding.read(part, model) + m, model)
-        return model
+    def _encoding(self, models: Models, unbiased: bool = True) -> Encoding:
+        return encoding_for_mean(split_model(self.bits, models.shapes, unbiased), models.comm.n)
 
-    def _encoding(self, replica: "Replica", unbiased: bool = True) -> Encoding:
-        return encoding_for_mean(self._split(replica.shapes, unbiased), replica.comm.n)
 
-    @staticmethod
-    def _mean(replica: "Replica", values: Tensor) -> Tensor:
-        """Return the weighted mean of the finite ones among all workers' `values`, [..., n, M]."""
-        if replica.weighting is None:
-            return finite_mean(replica.comm, values)
-        weights = values.new_tensor(replica.weighting.member_weights).unsqueeze(-1)
-        mean = finite_mean(replica.comm, values * weights)
-        finite = is_finite(values).unsqueeze(-1)
-        return mean if finite.all() else mean * finite.sum(-2) / (weights * finite).sum(-2)
+def mean_model(models: Models, bits: Bits, step: int) -> Tensor:
+    """Return anchor + m as a new tensor, [D] or [1, D], without counting the traffic."""
+    comm, anchor, unsound = models.comm, models.anchor, is_unsound(models.x)
+    model = (anchor if anchor.dim() == 1 else anchor[:1]).clone()
+    parts = split_model(bits, models.shapes, True)
+    with comm.uncounted():
+        for first in range(0, len(parts), MEAN_PARTS):
+            encoding = encoding_for_mean(parts[first : first + MEAN_PARTS], comm.n)
+            message = _encode_difference(models, encoding, unsound)
+            means = finite_means(encoding, message, comm, step, models.weights)
+            for part, m in zip(encoding.parts, means, strict=True):
+                part.write(encoding.read(part, model) + m, model)
+    return model
 
 
 def make_equal_(v: Tensor, comm: Comm, step: int) -> Tensor:
@@ -207,33 +200,20 @@ def make_equal_(v: Tensor, comm: Comm, step: int) -> Tensor:
     return v
 
 
-def _is_sound(x: Tensor) -> Tensor:
-    """Return whether each worker's model is finite and small enough to quantize, bool [...]."""
-    return torch.maximum(x.amax(dim=-1), -x.amin(dim=-1)).double() < MAX_MAGNITUDE
-
-
-def _encode_difference(
-    replica: "Replica", encoding: Encoding, is_sound: Tensor | None = None
-) -> Tensor:
-    """Encode x - anchor. Unless x `_is_sound`, every piece of the message is NaN."""
-    x, anchor = replica.x, replica.common_anchor()
+def _encode_difference(models: Models, encoding: Encoding, unsound: Tensor | None = None) -> Tensor:
+    """Encode x - anchor, or a marker."""
+    x, anchor = models.x, models.anchor
     differences = (encoding.read(part, x) - encoding.read(part, anchor) for part in encoding.parts)
     message = encoding.encode_parts(differences)
-    is_sound = _is_sound(x) if is_sound is None else is_sound
-    rows = message.view(*x.shape[:-1], -1)
-    rows.bitwise_or_((~is_sound).to(torch.uint8).unsqueeze(-1) * NAN_BYTE)
-    return message
+    return marked_(message, is_unsound(x) if unsound is None else unsound, NOT_FINITE)
 
 
-def _plus_anchor(replica: "Replica", encoding: Encoding, part: Part, values: Tensor) -> Tensor:
-    """Return the model that the decoded difference `values` of `part` stands for."""
-    assert replica.anchor is not None, "quantized averages keep an anchor"
-    return encoding.read(part, replica.anchor) + values
+def _correct_whole(models: Models, sent: Tensor, average: Tensor) -> None:
+    """Add the effect of an average of whole models to x."""
+    models.x.copy_(_corrected(models.x, sent, average, None if all_finite(sent) else average))
 
 
-def _corrected(x: Tensor, sent: Tensor, average: Tensor, model: Callable[[], Tensor]) -> Tensor:
-    """Return x - sent + average, or `model()` for a worker whose message `sent` is not finite."""
+def _corrected(x: Tensor, sent: Tensor, average: Tensor, model: Tensor | None) -> Tensor:
+    """Return x - sent + average, or `model`, if given, where a worker's `sent` is not finite."""
     corrected = (x.to(torch.promote_types(x.dtype, torch.float32)) - sent).add_(average)
-    if all_finite(sent):
-        return corrected
-    return torch.where(is_finite(sent).unsqueeze(-1), corrected, model())
+    return corrected if model is None else torch.where(is_finite(sent)[..., None], corrected, model)

@@ -5,18 +5,16 @@ One average at a time is in flight. It is applied when the next one is due, and 
 the link for one step. This schedule depends on steps alone, never on when a message arrives.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor
 
-from decentral.averaging.models import Average
+from decentral.averaging.buffers import BufferAverages
+from decentral.averaging.encoded import Stages
+from decentral.averaging.models import Average, Models
 from decentral.network.comm import Averaging, Pending
-
-if TYPE_CHECKING:
-    from decentral.training.replica import Replica
 
 MAX_DELAY = 2  # steps; longer delays diverge at lower learning rates: see docs/slow_links.md
 NAMES = "overlap_header", "overlap_buffers", "overlap_first", "overlap_second"  # in checkpoints
@@ -32,29 +30,34 @@ class _Unfinished:
         messages: What each stage so far sends. Empty if this process has no shard of the model.
         buffers: The float buffers that travel beside the messages, [..., B].
         age: The number of local steps since the model was encoded.
-        wait: Waits for the current stage. None until that stage has started.
-        wait_for_buffers: The same for the buffers.
+        stages: The exchange of the messages, once it has started.
+        wait_for_buffers: Waits for the average of the buffers, once it has started.
     """
 
     averaging: Averaging
     messages: list[Tensor]
     buffers: Tensor
     age: int = 0
-    wait: Callable[[], Any] | None = None
+    stages: Stages | None = None
     wait_for_buffers: Pending | None = None
 
 
 class Overlap:
     """The average in flight of one replica. All workers must make the same calls.
 
-    `advance` only prepares a message, and `send` starts the exchange before the next gradient. So
+    `begin` only prepares a message, and `send` starts the exchange before the next gradient. So
     records and barriers between two steps do not wait behind the message.
 
     Args:
         averages: How to average with neighbours, within a group, and with everyone.
+        buffers: The float buffers to average, [..., B].
+        of_buffers: How to average them.
     """
 
-    def __init__(self, averages: Mapping[Averaging, Average]):
+    def __init__(
+        self, averages: Mapping[Averaging, Average], buffers: Tensor, of_buffers: BufferAverages
+    ):
+        self._buffers, self._of_buffers = buffers, of_buffers
         self._averages = averages
         self._unfinished: _Unfinished | None = None
 
@@ -63,41 +66,62 @@ class Overlap:
         """Whether an average has begun and has not been applied yet."""
         return self._unfinished is not None
 
-    def send(self, replica: "Replica", steps: int) -> None:
+    def send(self, models: Models, steps: int) -> None:
         """Start the prepared exchange, if any. `steps` is the number of completed steps."""
-        unfinished = self._unfinished
-        if unfinished is None or unfinished.wait is not None:
+        if (unfinished := self._unfinished) is None:
             return
         step = steps - 1
         if len(unfinished.messages) < 2:
             step -= unfinished.age  # not 0 after a resume
         if unfinished.buffers.numel() and unfinished.wait_for_buffers is None:
-            message = replica.buffer_averages.message(unfinished.buffers)
-            unfinished.wait_for_buffers = replica.start_exact(message, unfinished.averaging, step)
-        unfinished.wait = lambda: None
+            message = self._of_buffers.message(unfinished.buffers)
+            unfinished.wait_for_buffers = models.start_exact(message, unfinished.averaging, step)
         if unfinished.messages:
             average = self._averages[unfinished.averaging]
-            unfinished.wait = average.start(replica, unfinished.messages, step)
+            unfinished.stages = unfinished.stages or average.exchange(models, unfinished.messages)
+            unfinished.stages.send(step)
 
-    def advance(self, replica: "Replica") -> None:
-        """Continue the average in flight after a local step, and begin the one that is due."""
-        due = replica.averaging
-        if (unfinished := self._unfinished) is not None:
-            self._continue(replica, unfinished, due)
-        replica.record(replica.x)
-        if self._unfinished is not None or due is Averaging.NOBODY:
+    def advance(self, models: Models, due: Averaging) -> None:
+        """Continue the average in flight after a local step. Apply it if its time has come."""
+        if (unfinished := self._unfinished) is None:
             return
-        if replica.comm.n > 1:
-            messages = [self._averages[due].encode(replica)] if replica.x.numel() else []
-            self._unfinished = _Unfinished(due, messages, replica.shared_buffers.clone())
-        elif due is Averaging.EVERYONE and replica.anchor is not None:
-            replica.anchor.copy_(replica.x)
+        unfinished.age += 1
+        if unfinished.stages is not None:
+            unfinished.stages.advance()
+        is_global = unfinished.averaging is Averaging.EVERYONE
+        must_yield = due is Averaging.EVERYONE if is_global else due is not Averaging.NOBODY
+        if must_yield or unfinished.age >= MAX_DELAY:
+            self.finish(models)
+
+    def finish(self, models: Models) -> None:
+        """Complete and apply the average in flight, if any. `send` must have started it."""
+        if (unfinished := self._unfinished) is None:
+            return
+        self.clear()
+        if unfinished.stages is not None:
+            received = unfinished.stages.run(models.step)
+            if models.comm.failure is None:
+                self._averages[unfinished.averaging].apply(models, unfinished.messages[0], received)
+        if unfinished.wait_for_buffers is not None:
+            with models.comm.beside():
+                averaged = unfinished.wait_for_buffers()
+            self._of_buffers.apply_late_(self._buffers, unfinished.buffers, averaged, models.comm.n)
+
+    def begin(self, models: Models, due: Averaging) -> None:
+        """Prepare the message of the average that is `due`, while none is in flight."""
+        if models.comm.n > 1:
+            messages = [self._averages[due].encode(models)] if models.x.numel() else []
+            self._unfinished = _Unfinished(due, messages, self._buffers.clone())
+        elif due is Averaging.EVERYONE and models.anchor.numel():
+            models.anchor.copy_(models.x)
 
     def discard(self) -> None:
         """Wait for the exchange in flight, and drop its average."""
         if (unfinished := self._unfinished) is not None:
             self.clear()
-            for wait in filter(None, (unfinished.wait_for_buffers, unfinished.wait)):
+            for wait in filter(
+                None, (unfinished.wait_for_buffers, unfinished.stages and unfinished.stages.wait)
+            ):
                 wait()
 
     def clear(self) -> None:
@@ -126,33 +150,3 @@ class Overlap:
         kind, age = header.flatten()[:2].tolist()
         messages = [message for message in messages if message.numel()]
         self._unfinished = _Unfinished(_KINDS[kind], messages, buffers, age)
-
-    def _continue(self, replica: "Replica", unfinished: _Unfinished, due: Averaging) -> None:
-        """Finish the first of two stages, and apply the average if its time has come."""
-        unfinished.age += 1
-        average, messages = self._averages[unfinished.averaging], unfinished.messages
-        if 0 < len(messages) < average.stages(replica):
-            messages.append(average.reduce(replica, self._receive(unfinished)))
-        if unfinished.averaging is Averaging.EVERYONE:
-            must_yield = due is Averaging.EVERYONE
-        else:
-            must_yield = due is not Averaging.NOBODY
-        if must_yield or unfinished.age >= MAX_DELAY:
-            self.send(replica, replica.step + 1)
-            received = self._receive(unfinished)
-            self.clear()
-            if messages and replica.comm.failure is None:
-                average.apply(replica, messages[0], received)
-            if unfinished.wait_for_buffers is not None:
-                with replica.comm.beside():
-                    averaged = unfinished.wait_for_buffers()
-                replica.buffer_averages.apply_late_(
-                    replica.shared_buffers, unfinished.buffers, averaged, replica.comm.n
-                )
-
-    @staticmethod
-    def _receive(unfinished: _Unfinished) -> Any:
-        """Wait for the current stage and return its result."""
-        wait, unfinished.wait = unfinished.wait, None
-        assert wait is not None, "each step begins with `send`"
-        return wait()

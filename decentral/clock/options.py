@@ -9,11 +9,11 @@ import numpy as np
 from decentral.algorithms import Algorithm
 from decentral.algorithms.rules.outer_steps import OuterSteps
 from decentral.algorithms.selection import participation_of
-from decentral.averaging.encoded import count_pieces
 from decentral.averaging.overlap import MAX_DELAY
 from decentral.clock.clock import BACKWARD
 from decentral.clock.jitter import JITTERS, Variation
 from decentral.clock.links import AllReduce, Nodes, bytes_per_second
+from decentral.codecs.encoding import count_pieces
 from decentral.config.options import call
 from decentral.config.schema import Config
 from decentral.errors import UserError
@@ -64,16 +64,25 @@ def clock_options(
     }
 
 
+def unused_all_reduce(config: Config, algorithm: Algorithm) -> str | None:
+    """Return a warning if `network.all_reduce` cannot apply to the method's global averages."""
+    kind, rule = config.network.all_reduce, algorithm.rule
+    is_encoded = rule.wire if isinstance(rule, OuterSteps) else algorithm.quantized_bits
+    if kind == "ring" or not is_encoded or rule.custom_gossip:
+        return None
+    return f"network.all_reduce={kind} does not apply to encoded averages, which are sent directly"
+
+
 def _codec_s(config: Config, algorithm: Algorithm) -> dict[str, float]:
     """Divide `network.codec_ms` among the encoded exchanges of one average, by their kind."""
     seconds, rule = config.network.codec_ms * 1e-3, algorithm.rule
     if seconds and config.over is not None:
         raise UserError("is not simulated with a bucket (over); remove it", "network.codec_ms")
-    if algorithm.quantized_bits is not None:
-        return {"neighbours": seconds, "direct": seconds / min(2, count_pieces(config.workers))}
     if isinstance(rule, OuterSteps) and rule.wire is not None:
         seconds /= rule.fragments
         return {"neighbours": seconds, "direct": seconds / (1 if rule.wire.sparse else 2)}
+    if algorithm.quantized_bits is not None:
+        return {"neighbours": seconds, "direct": seconds / min(2, count_pieces(config.workers))}
     return {"neighbours": seconds} if algorithm.wire or rule.custom_gossip else {}
 
 

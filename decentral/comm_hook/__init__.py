@@ -8,7 +8,7 @@ from typing import Any
 
 from torch import nn
 
-from decentral.algorithms.quantization import Bits
+from decentral.codecs.quantization import Bits
 from decentral.comm_hook.hook import GradientCompression
 from decentral.errors import UserError
 

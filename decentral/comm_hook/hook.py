@@ -12,8 +12,8 @@ from torch import Tensor, nn
 from torch.futures import Future
 from torch.nn.parallel import DistributedDataParallel
 
-from decentral.algorithms.quantization import BITS, Bits, compile_codec, is_worth_compiling
-from decentral.averaging.encoded import count_pieces
+from decentral.codecs.encoding import count_pieces
+from decentral.codecs.quantization import BITS, Bits, compile_codec, is_worth_compiling
 from decentral.comm_hook.exchanges import MachineExchanges
 from decentral.comm_hook.reducer import Reducer
 from decentral.comm_hook.script_checks import warn_of_pruning

@@ -16,9 +16,9 @@ from torch import Tensor
 from torch.futures import Future
 from torch.nn.parallel import DistributedDataParallel
 
-from decentral.algorithms.chunks import split_into_messages
-from decentral.algorithms.quantization import Bits
 from decentral.averaging.encoded import average_in_stages
+from decentral.codecs.chunks import split_into_messages
+from decentral.codecs.quantization import Bits
 from decentral.comm_hook.exchanges import LocalExchanges, MachineExchanges
 from decentral.comm_hook.script_checks import AccumulationCheck
 

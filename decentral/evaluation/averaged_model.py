@@ -8,8 +8,7 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 from torch.optim.swa_utils import update_bn
 
-from decentral.algorithms.chunks import split_model
-from decentral.averaging.models import QuantizedMean
+from decentral.averaging.models import mean_model
 from decentral.counter_random import hash64, shuffled
 from decentral.errors import UserError
 from decentral.evaluation.probe import plan_of
@@ -57,8 +56,8 @@ def mean_of_workers(
         x = mean(x)
     elif not is_equal(x, comm, step):
         if isinstance(replica, SynchronousReplica) and replica.quantizes:
-            average = QuantizedMean(partial(split_model, MEAN_BITS), is_late=False)
-            x = average.mean_model(replica, step)
+            replica.common_anchor(step)
+            x = mean_model(replica.models(), MEAN_BITS, step)
         else:
             x = mean(x)
     return x, replica.buffer_averages.mean(replica.buffers, mean, comm.n)

@@ -60,13 +60,18 @@ class Event(NamedTuple):
 
 
 Decode = Callable[[Tensor], Tensor]
-# Gossip messages that have arrived. Given a decoder, it returns the decoded local message and the
-# gossip average. It may be called for one part after the other, until the next exchange starts.
-Mix = Callable[[Decode], tuple[Tensor, Tensor]]
 Pending = Callable[[], Tensor]  # an exchange in flight: waits, and returns its result
 # An exchange in flight that averages in place. Call it with the tensor that was sent, or with a
 # modified copy of that tensor. The modification is then added to the average.
 Finish = Callable[[Tensor], None]
+
+
+class Mix(Protocol):
+    """Gossip messages that have arrived. They stay valid until the next exchange starts."""
+
+    def __call__(self, decode: Decode, masks: bool = True, /) -> tuple[Tensor, Tensor]:
+        """Return the decoded local message and the average. Finite messages need no `masks`."""
+        ...
 
 
 class PendingMean(Protocol):

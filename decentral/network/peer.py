@@ -114,13 +114,15 @@ class PeerComm(Comm):
         """Send `message` to the neighbours, and return a function that waits for their messages."""
         self_weight, weights, receive = self._start_messages(message, step)
 
-        def mix(received: list[Tensor] | None, decode: Decode) -> tuple[Tensor, Tensor]:
+        def mix(
+            received: list[Tensor] | None, decode: Decode, masks: bool = True
+        ) -> tuple[Tensor, Tensor]:
             local = decode(message)
             local = local.to(accumulation_dtype(local.dtype))
             if received is None:
                 return local, local.clone()
             terms = [*zip(weights, map(decode, received), strict=True)]
-            return local, self._mixed(local, self_weight, terms)
+            return local, self._mixed(local, self_weight, terms, masks=masks)
 
         def finish() -> Mix:
             received = receive()
@@ -160,17 +162,22 @@ class PeerComm(Comm):
         return finish
 
     def _mixed(
-        self, local: Tensor, self_weight: float, terms: Terms, into: Tensor | None = None
+        self,
+        local: Tensor,
+        self_weight: float,
+        terms: Terms,
+        into: Tensor | None = None,
+        masks: bool = True,
     ) -> Tensor:
         """Return `self_weight * local + sum(weight * message for weight, message in terms)`.
 
         `into` is an optional output buffer. If the mixing has `masks_non_finite`, non-finite values
-        are left out of the average.
+        are left out of the average, unless `masks` is False.
         """
         mixed = torch.mul(local, self_weight, out=into)
         for weight, theirs in terms:
             mixed.add_(theirs.to(local.device, non_blocking=True), alpha=weight)
-        if not self._masks_non_finite or all_finite(mixed):
+        if not (masks and self._masks_non_finite) or all_finite(mixed):
             return mixed
         total, finite_weight = torch.zeros_like(local), torch.zeros_like(local)
         for weight, theirs in ((self_weight, local), *terms):
@@ -448,7 +455,7 @@ class PeerComm(Comm):
         # would be idle until the end, and the exchange would take twice as long.
         others = [(self.rank + shift) % self.n for shift in range(1, self.n)]
         start = self.transport.start_exchange
-        sent = sent[others] if one_each else sent
+        sent = sent.roll(-self.rank, 0)[1:] if one_each else sent
         wait = self._start(
             step, "everyone", start, sent, others, others, one_each=one_each, repeats=True
         )

@@ -103,11 +103,11 @@ class StackedComm(Comm):
     def start_gossip(self, message: Tensor, step: int) -> Callable[[], Mix]:
         """Return a function that delivers the messages, to be multiplied by W(step)."""
 
-        def mix(product: Product, decode: Decode) -> tuple[Tensor, Tensor]:
+        def mix(product: Product, decode: Decode, masks: bool = True) -> tuple[Tensor, Tensor]:
             x = decode(message).to(self._dtype)
             if self._mixing.delays:
                 return x, self._mix_late(x, step)
-            return x, self._masked(product, x) if self._must_mask(x) else product.of(x)
+            return x, self._masked(product, x) if masks and self._must_mask(x) else product.of(x)
 
         return lambda: partial(mix, self._count_messages(message, step))
 

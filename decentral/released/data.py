@@ -75,9 +75,11 @@ def is_before_0_6(version: str) -> bool:
     return re.match(r"0\.([6-9]|\d\d)|[1-9]", version) is None
 
 
-def is_same_task_name(stored: str, given: str) -> bool:
-    """Compare the names of Task objects. Up to 0.5, fewer of them had a default accuracy."""
-    return stored == given.replace(" accuracy=top1", "")
+def is_same_object_name(stored: str, given: str) -> bool:
+    """Compare the names of two objects, without the attributes that have changed since 0.5."""
+    changed = r" (accuracy=top1|(remembers|of_place|common)=\([^)]*\)?|keeps=\S*\.\.\.[^)]*\))"
+    old, new = (re.sub(changed, "", name).removesuffix(">") for name in (stored, given))
+    return old == new or (len(stored) > 300 and new.startswith(old))  # long names are cut
 
 
 def kept_extras(experiment: Any, version: str) -> dict[str, int]:

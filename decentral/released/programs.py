@@ -1,14 +1,17 @@
 """Keeps programs working that were written for an earlier release."""
 
+import copy
 import sys
 from argparse import ArgumentParser
 from collections.abc import Callable, Sequence
+from functools import partial
 from importlib import import_module
 from types import ModuleType
 from typing import Any
 
 # The current module of each documented name that has moved.
 MOVED = {
+    "decentral.algorithms.compression": "decentral.codecs.compression",  # all of its names
     "decentral.algorithms.gossip_pga": "decentral.algorithms.with_neighbours",
     "decentral.algorithms.gossip_sgd": "decentral.algorithms.with_neighbours",
     "decentral.algorithms.local_sgd": "decentral.algorithms.with_everyone",
@@ -21,6 +24,7 @@ MOVED = {
     "decentral.replica.Replica": "decentral.training.replica",
     "decentral.report.write": "decentral.tools.report",
     "decentral.sweep.driver.compare": "decentral.tools.compare.driver",
+    "decentral.training.interfaces.Compressor": "decentral.codecs.encoding",
     "decentral.training.lr_schedules.LR_SCHEDULES": "decentral.optim.lr_schedules",
     "decentral.training.optimizers.OPTIMIZERS": "decentral.optim.optimizers",
     # `torch.save(model)` has pickled these hooks with a wrapped model.
@@ -28,6 +32,7 @@ MOVED = {
     "decentral.wrapper.site_weights.FirstBatch": "decentral.wrapper.site.weights",
 }
 GONE = (
+    "decentral.algorithms.compression",
     "decentral.api",
     "decentral.diagnostics",
     "decentral.diagnostics.connectivity",
@@ -56,7 +61,7 @@ def add_old_modules() -> None:
         vars(module)["__getattr__"] = moved_names(name)
         sys.modules[name] = module
         parent, _, child = name.rpartition(".")
-        if parent != "decentral.wrapper":  # slow to import, and pickle needs only `sys.modules`
+        if parent not in ("decentral.wrapper", "decentral.algorithms"):  # slow to import
             setattr(import_module(parent), child, module)
 
 
@@ -64,8 +69,8 @@ def moved_names(module: str) -> Callable[[str], Any]:
     """Return a `__getattr__` for `module` that imports its moved names from their new modules."""
 
     def find(name: str) -> Any:
-        if f"{module}.{name}" in MOVED:
-            return getattr(import_module(MOVED[f"{module}.{name}"]), name)
+        if (new := MOVED.get(f"{module}.{name}", MOVED.get(module))) and name[:2] != "__":
+            return getattr(import_module(new), name)
         raise AttributeError(f"module {module!r} has no attribute {name!r}")
 
     return find
@@ -91,6 +96,23 @@ def make_step_rule(rule: Any, base: type) -> None:
     if hasattr(rule, "step") and not isinstance(rule, base):
         texts = {name: "" for name in ("equation", "source", "sends") if not hasattr(rule, name)}
         object.__setattr__(rule, "__class__", type(rule_class.__name__, (rule_class, base), texts))
+
+
+def given_replica(average: Any, replica: Any) -> Any:
+    """Let the methods of a user's `custom_gossip` get the replica itself, as in version 0.5."""
+    if type(average).__module__.startswith("decentral."):
+        return average
+
+    def exchange(_: Any, messages: list[Any]) -> Any:
+        stages = average.exchange(replica, messages)
+        for name in {"start", "reduce"} & {*dir(average)}:
+            setattr(stages, name, partial(getattr(average, name), replica))
+        return stages
+
+    bound = copy.copy(average)
+    bound.encode, bound.exchange = lambda _: average.encode(replica), exchange
+    bound.apply = lambda _, *results: average.apply(replica, *results)
+    return bound
 
 
 def steps_of(experiment: Any) -> int:

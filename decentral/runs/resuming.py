@@ -169,7 +169,7 @@ def _check_unchanged(before: Config, now: Config, same_files: Mapping[str, str])
         for config in (before, now)
     )
     for key, (kept, given) in changed_keys(old, new).items():
-        if key == "task.name" and data.is_same_task_name(kept, given):
+        if key in ("task.name", "algorithm.name") and data.is_same_object_name(kept, given):
             continue
         raise UserError(
             f"a resumed run keeps its {key}, which is {kept!r:.80}; got {given!r:.80}. Only these"

@@ -32,13 +32,12 @@ import torch
 from torch import Tensor
 
 from decentral.algorithms.fragments import (
-    Encoded,
     add_error_,
-    codec_error,
     outer_step,
     pseudo_gradient,
     with_progress,
 )
+from decentral.codecs.encoding import Whole
 from decentral.network.comm import accumulation_dtype, all_finite
 from decentral.sites.plan import Plan
 
@@ -171,7 +170,8 @@ class Fragment:
         if self.plan.wire is None:
             return self._gradient(number).view(torch.uint8)
         if number not in self.messages:
-            self.messages[number] = Encoded(self.plan.wire, self._gradient(number), key).message
+            gradient = self._gradient(number)
+            self.messages[number] = Whole(self.plan.wire, gradient, key).encode(gradient)
         return self.messages[number]
 
     def decoded(self, number: int, message: Tensor) -> Tensor | None:
@@ -179,7 +179,7 @@ class Fragment:
         if self.plan.wire is None:
             return message.view(self.dtype)
         try:
-            return self.plan.wire.decode(message, self.phi[self.pieces[number]])
+            return Whole(self.plan.wire, self.phi[self.pieces[number]]).decode(message)
         except (IndexError, RuntimeError):  # the message has an index outside the piece
             return None
 
@@ -265,7 +265,7 @@ class Fragment:
         for number, piece in enumerate(self.pieces):
             decoded = self.decoded(number, self.messages[number])
             assert decoded is not None, "this site's messages are valid"
-            codec_error(self._gradient(number), decoded, out=error[piece])
+            torch.sub(self._gradient(number), decoded, out=error[piece])
         self.error = error
 
     def restart(self, weights: Weights) -> None:

@@ -11,9 +11,10 @@ from decentral.algorithms import Algorithm
 from decentral.algorithms.fragments import cut_between_tensors
 from decentral.algorithms.outer import diloco
 from decentral.algorithms.rules.outer_steps import OuterSteps
+from decentral.codecs.encoding import Compressor
 from decentral.training.clipping import Clipping
 from decentral.training.flat_model import Layout
-from decentral.training.interfaces import Compressor, Outer
+from decentral.training.interfaces import Outer
 
 
 class Plan(NamedTuple):

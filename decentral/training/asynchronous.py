@@ -12,11 +12,11 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from decentral.averaging.buffers import BufferAverages, with_change
 from decentral.network.comm import Comm
 from decentral.network.matchings import Matchings
 from decentral.network.stacked import StackedComm
 from decentral.released import data
-from decentral.training.buffer_averages import BufferAverages, with_change
 from decentral.training.interfaces import Gradient, GradientOfSome
 from decentral.training.measurements import Measurements
 from decentral.training.rule import Rule

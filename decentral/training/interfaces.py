@@ -1,4 +1,4 @@
-"""The interfaces of a replica's components: the gradient, the outer optimizer and the codec."""
+"""The interfaces of a replica's components: the gradient and the outer optimizer."""
 
 from collections.abc import Sequence
 from typing import Protocol
@@ -6,6 +6,7 @@ from typing import Protocol
 import torch
 from torch import Tensor, nn
 
+from decentral.released.programs import moved_names
 from decentral.training.flat_model import Layout
 from decentral.training.host_threads import host_threads
 from decentral.training.segment import Batches
@@ -121,37 +122,4 @@ class Outer:
         return new
 
 
-class Compressor:
-    """A codec for messages: see algorithms/compression.py."""
-
-    sparse = False
-    """Whether only a few elements are sent. Workers then gather whole messages, instead of each
-    reducing one slice."""
-
-    def encode(self, x: Tensor, key: Tensor) -> Tensor:
-        """Encode a tensor as bytes.
-
-        Args:
-            x: The values, [..., D].
-            key: Random bits for stochastic codecs, int64 [...].
-
-        Returns:
-            The message, uint8 [..., M].
-        """
-        raise NotImplementedError
-
-    def decode(self, message: Tensor, like: Tensor) -> Tensor:
-        """Decode a message.
-
-        Args:
-            message: The result of `encode`, uint8 [..., M].
-            like: A tensor with the dtype and the last dimension of the result.
-
-        Returns:
-            The decoded values, [..., D].
-        """
-        raise NotImplementedError
-
-    def size(self, like: Tensor) -> int:
-        """Return the size in bytes of the message for a tensor like `like`, [D]."""
-        return self.encode(like, torch.zeros((), dtype=torch.int64)).numel()
+__getattr__ = moved_names(__name__)

@@ -13,15 +13,17 @@ from functools import partial
 import torch
 from torch import Tensor
 
+from decentral.averaging.buffers import BufferAverages, with_change
 from decentral.averaging.encoded import start_change
-from decentral.averaging.models import Average, make_equal_
+from decentral.averaging.models import Average, Models, make_equal_
 from decentral.averaging.overlap import Overlap
+from decentral.codecs.encoding import Compressor
 from decentral.counter_random import hash64
 from decentral.errors import UserError
 from decentral.network.comm import Comm, Finish, Pending, PendingMean
-from decentral.training.buffer_averages import BufferAverages, with_change
+from decentral.released.programs import given_replica
 from decentral.training.clipping import Clipping
-from decentral.training.interfaces import Compressor, Outer
+from decentral.training.interfaces import Outer
 from decentral.training.keys import Keys
 from decentral.training.local_optimizer import LocalOptimizer
 from decentral.training.measurements import sketch, squared_distance
@@ -106,11 +108,14 @@ class Replica:
         self.anchor = self.x.clone() if needs_anchor else None
         self.anchors_may_differ = True
         self.quantizes = options.quantizes
-        self.overlap = Overlap(options.averages) if options.overlap else None
         self.lr_of_all: float | None = None  # set while workers may have different rates
         self._local_optimizer = optimizer
         self._keys = keys
         self._options = options
+        self._averages = {kind: given_replica(a, self) for kind, a in options.averages.items()}
+        self.overlap = None
+        if options.overlap:
+            self.overlap = Overlap(self._averages, self.shared_buffers, self.buffer_averages)
 
     @property
     def x(self) -> Tensor:
@@ -220,8 +225,24 @@ class Replica:
         """
         if self.overlap is None:
             self._start_average(self.x)()
-        else:
-            self.overlap.advance(self)
+            return
+        self.overlap.advance(self.models(), self.averaging)
+        self.record(self.x)
+        if not self.overlap.is_busy and self.averaging is not Averaging.NOBODY:
+            self.overlap.begin(self.models(self.averaging is not Averaging.GROUP), self.averaging)
+
+    def models(self, encodes: bool = False) -> Models:
+        """Return what an `Average` works on. If it `encodes`, the anchors must be equal."""
+        x, weights = self.x, None
+        if encodes and self.quantizes and self.comm.n > 1 and x.numel():
+            self.common_anchor()
+        if self.quantizes and self.weighting is not None:
+            weights = torch.tensor(self.weighting.member_weights, dtype=torch.float32)
+            weights = weights.to(x.device, non_blocking=True).unsqueeze(-1)
+        tensors = x, x[..., :0] if self.anchor is None else self.anchor, self.state
+        return Models(
+            *tensors, self.shapes, weights, self.comm, self.step, self.key, self.start_exact
+        )
 
     def start_average(self) -> Callable[[], None]:
         """Start averaging the models, and return a function that applies the result.
@@ -229,7 +250,7 @@ class Replica:
         x must not change between the two calls. Changes to the buffers in between are added to the
         buffers' average.
         """
-        return self._start_average(self.x)
+        return self._start_average(self.x) if self.overlap is None else self.average
 
     def mix_(self, v: Tensor) -> None:
         """Average v in place with this step's mixing matrix: v_i <- sum_j W(k)_ij v_j.
@@ -237,6 +258,8 @@ class Replica:
         If neighbours use a codec, the update is v_i <- v_i + sum_j W_ij (Q_j - Q_i), where Q_j is
         v_j after encoding and decoding. This form preserves the mean exactly.
         """
+        if v is self.x and (self.quantizes or self.overlap is not None):
+            raise UserError("bits and overlap need replica.average() for the model", "algorithm")
         self._start_mix(v)(v)
 
     @contextmanager
@@ -393,12 +416,12 @@ class Replica:
         `x` is `self.x` or a copy. After a global average, the function also runs the outer step.
         """
         everyone = self.averaging is Averaging.EVERYONE
-        encoded = self._options.averages.get(self.averaging)
+        encoded = self._averages.get(self.averaging)
         if encoded is not None or not everyone:  # an exact mean gives the distance for free
             self.record(x)
         finish_buffers = self._start_buffers(self.averaging)
         if encoded is not None:
-            encoded.run(self)
+            encoded.run(self.models(encodes=True))
         finish_x = self._start_mix(x) if encoded is None else lambda target: None
 
         def finish() -> None:

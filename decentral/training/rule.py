@@ -5,7 +5,7 @@ of the package reads these properties and never checks a rule's class, so a cust
 everything that a built-in one can.
 """
 
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -24,6 +24,27 @@ Requirement = Literal[
 ]
 
 
+class RuleState(NamedTuple):
+    """The entries of `replica.state`, and what happens to them when workers leave or join."""
+
+    remembers: tuple[str, ...] = ()
+    """Names of the tensors in `replica.state` that have the shape of x."""
+    model_copies: tuple[str, ...] = ()
+    """The names in `remembers` whose tensors start as copies of the model, not as zeros."""
+    holds: str = ""
+    """The number of floats that a worker keeps between steps besides the model and the optimizer's
+    state, as text. Needed only if `remembers` does not cover them."""
+    common: tuple[str, ...] = ()
+    """Names of the tensors in `replica.state` that are equal on all workers. When workers leave or
+    join, these tensors are averaged over the remaining workers."""
+    starts_anew: bool = False
+    """Whether `replica.state` is valid for only one set of workers. It is then cleared when workers
+    leave or join."""
+    of_place: tuple[str, ...] = ()
+    """Names of the entries in `replica.state` that depend on a worker's position among the workers.
+    They are removed when workers leave or join."""
+
+
 class Rule:
     """The properties of synchronous and asynchronous rules. A subclass overrides the defaults."""
 
@@ -35,13 +56,8 @@ class Rule:
     """The paper that the equation is from."""
     sends = ""
     """The number of floats that a worker sends per step, as text; D is the number of parameters."""
-    remembers: tuple[str, ...] = ()
-    """Names of the tensors in `replica.state` that have the shape of x."""
-    model_copies: tuple[str, ...] = ()
-    """The names in `remembers` whose tensors start as copies of the model, not as zeros."""
-    holds = ""
-    """The number of floats that a worker keeps between steps besides the model and the optimizer's
-    state, as text. Needed only if `remembers` does not cover them."""
+    keeps = RuleState()
+    """What the rule keeps in `replica.state` between steps."""
 
     asynchronous = False
     """Whether workers compute at their own pace, without common steps."""
@@ -60,7 +76,7 @@ class Rule:
     """Whether all workers have the same model after every step."""
     plain_average = False
     """Whether a step consists only of a local step followed by an average of the models. Outer
-    optimizers and consensus control require this."""
+    optimizers, consensus control, `bits` and `overlap` require this."""
     takes_weights = False
     """Whether a rule without neighbours stays correct if `average` and `mean_` weight workers by
     their number of samples. A `plain_average` rule does. For other rules, `weighting: samples`
@@ -94,15 +110,6 @@ class Rule:
     """The number of steps between two exchanges of the same parameters, if `has_schedule`."""
     delay = 0
     """The number of steps for which workers may keep training while an exchange is in flight."""
-    common: tuple[str, ...] = ()
-    """Names of the tensors in `replica.state` that are equal on all workers. When workers leave or
-    join, these tensors are averaged over the remaining workers."""
-    starts_anew = False
-    """Whether `replica.state` is valid for only one set of workers. It is then cleared when workers
-    leave or join."""
-    of_place: tuple[str, ...] = ()
-    """Names of the entries in `replica.state` that depend on a worker's position among the workers.
-    They are removed when workers leave or join."""
     remembers_averages = False
     """Whether the state has a momentum that includes the effect of averaging, and that
     `mixing_momentum` does not describe. On some topologies such a momentum makes workers diverge,
@@ -113,6 +120,12 @@ class Rule:
     mixing_momentum: tuple[float, float, float] | None = None
     """(lr, momentum, keep) of a momentum that includes the mixing step. Such a momentum can make
     workers diverge: see `momentum_growth` in topology/theory.py."""
+
+    def __getattr__(self, name: str) -> Any:
+        """Return a field of `keeps`. A rule may also set such a field as its own attribute."""
+        return (
+            getattr(self.keeps, name) if name in RuleState._fields else self.__getattribute__(name)
+        )
 
     def start(self, replica: "Replica") -> None:
         """Initialize `replica.state` before the first training step."""

@@ -142,7 +142,7 @@ class SynchronousReplica(Replica):
         passes.has_loss = False
         address = self.x.data_ptr()
         if self.overlap is not None:
-            self.overlap.send(self, step)
+            self.overlap.send(self.models(), step)
         self.rule.step(self)
         if self.x.data_ptr() != address:
             raise UserError(REBOUND, "algorithm")

@@ -9,7 +9,8 @@ from torch import nn
 
 import decentral
 from decentral.algorithms import PRESETS
-from decentral.algorithms.quantization import Quantizer
+from decentral.averaging.buffers import BufferAverages
+from decentral.codecs.quantization import Quantizer
 from decentral.config.reading import load
 from decentral.counter_random import hash64
 from decentral.experiment import build
@@ -17,7 +18,6 @@ from decentral.network.stacked import StackedComm
 from decentral.runs.coordinator import Coordinator
 from decentral.simulator.engine import Simulator
 from decentral.states import copy_to_host
-from decentral.training.buffer_averages import BufferAverages
 from decentral.training.measurements import sketch
 from tests.helpers.method_cases import CASES
 

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from decentral.algorithms import COMPRESSORS, PRESETS
-from decentral.algorithms.compression import BFloat16, Int8
+from decentral.codecs.compression import BFloat16, Int8
 from decentral.counter_random import hash64
 from decentral.training.segment import Averaging, Segment
 from tests.helpers.harness import N, Quadratic, replica_of, ring, run

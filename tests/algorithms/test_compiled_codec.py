@@ -6,8 +6,9 @@ import shutil
 import pytest
 import torch
 
-from decentral.algorithms import PRESETS, quantization_kernels
-from decentral.algorithms.quantization import BITS, Quantizer, compile_codec
+from decentral.algorithms import PRESETS
+from decentral.codecs import quantization_kernels
+from decentral.codecs.quantization import BITS, Quantizer, compile_codec
 
 pytestmark = pytest.mark.slow
 

@@ -9,9 +9,9 @@ import torch
 
 import decentral
 from decentral.algorithms import COMPRESSORS
-from decentral.algorithms.chunks import encoded_size, split_into_chunks
-from decentral.algorithms.quantization import BITS, Quantizer
 from decentral.averaging.encoded import average_in_stages
+from decentral.codecs.chunks import encoded_size, split_into_chunks
+from decentral.codecs.quantization import BITS, Quantizer
 from decentral.counter_random import hash64, signs
 from decentral.network.stacked import StackedComm
 from tests.helpers.processes import run_on_ranks
@@ -102,7 +102,7 @@ def test_the_mean_does_not_depend_on_which_tensors_are_averaged_together(workers
     sizes = [math.prod(shape) for shape in SHAPES]
     gradients = normal(workers, sum(sizes))
     together, _ = mean_of(gradients, SHAPES, 2)
-    monkeypatch.setattr("decentral.algorithms.chunks.CPU_CHUNK_SIZE", 300)
+    monkeypatch.setattr("decentral.codecs.chunks.CPU_CHUNK_SIZE", 300)
     pairs = zip(gradients.split(sizes, dim=1), SHAPES, strict=True)
     apart = [mean_of(part, (shape,), 2)[0] for part, shape in pairs if part.numel()]
     split_into_chunks.cache_clear()

@@ -16,8 +16,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 import decentral
 from decentral import UserError
-from decentral.algorithms.chunks import split_into_chunks
 from decentral.averaging.encoded import average_in_stages
+from decentral.codecs.chunks import split_into_chunks
 from decentral.config.reading import load
 from decentral.experiment import build
 from decentral.network.stacked import StackedComm

@@ -15,9 +15,9 @@ from torch import nn
 
 import decentral
 from decentral.algorithms import PRESETS, SCHEDULES, selection, typical
-from decentral.algorithms.compression import COMPRESSORS
 from decentral.algorithms.outer import OUTER
 from decentral.clock.jitter import JITTERS
+from decentral.codecs.compression import COMPRESSORS
 from decentral.config.faults import Fault
 from decentral.config.reading import load, override
 from decentral.experiment import build

@@ -5,9 +5,9 @@ import math
 import pytest
 import torch
 
-from decentral.algorithms.compression import Int8, TopK
 from decentral.algorithms.fragments import cut_between_tensors
 from decentral.algorithms.outer import TorchOptimizer, diloco
+from decentral.codecs.compression import Int8, TopK
 from decentral.sites import closing, fragment
 from decentral.sites.files import Damaged, FragmentFiles
 from decentral.sites.fragment import Fragment, weights_of

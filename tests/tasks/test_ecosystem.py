@@ -182,7 +182,7 @@ def test_the_example_saves_a_classifier_that_has_learned(tmp_path):
         for thing in ("film", "meal", "book", "room")
         for count in range(4)
     ]
-    (tmp_path / "reviews.csv").write_text("\n".join(["text,label", *lines]))
+    (tmp_path / "reviews.csv").write_text("\n".join(["text,label", *lines * 8]))
     (tmp_path / "finetune.py").write_text(EXAMPLE)
     subprocess.run([sys.executable, "finetune.py"], cwd=tmp_path, check=True, timeout=900)
     classify = transformers.pipeline("text-classification", str(tmp_path / "classifier"))

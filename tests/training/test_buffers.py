@@ -9,6 +9,7 @@ import torch
 from torch import nn
 
 import decentral
+from decentral.averaging.buffers import BufferAverages
 from decentral.config.reading import load
 from decentral.evaluation import averaged_model as evaluation
 from decentral.evaluation.averaged_model import recalibrated, recalibration_batches
@@ -18,7 +19,6 @@ from decentral.experiment import build
 from decentral.runs.coordinator import Coordinator
 from decentral.simulator.engine import Simulator
 from decentral.tasks import Task, fetch, length
-from decentral.training.buffer_averages import BufferAverages
 from decentral.training.flat_model import FlatModel
 from decentral.training.recovery import blank_state, with_zeros
 from tests.helpers.processes import run_on_ranks

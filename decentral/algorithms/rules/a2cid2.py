@@ -7,6 +7,7 @@ from torch import Tensor
 
 from decentral.network.matchings import Matchings, acceleration
 from decentral.training.asynchronous import AsynchronousRule, OwnModel
+from decentral.training.rule import RuleState
 
 
 class A2CiD2(AsynchronousRule):
@@ -30,7 +31,7 @@ class A2CiD2(AsynchronousRule):
     source = "Nabli et al. 2023, arXiv 2306.08289"
     sends = "D to one neighbour, in each round of exchanges"
     requires = "undirected, static"
-    holds = "2 D + 1"
+    keeps = RuleState(holds="2 D + 1")
 
     def __init__(self, exchanges: float, eta: float | None = None, alpha: float | None = None):
         self.exchanges, self.eta, self.alpha = exchanges, eta, alpha

@@ -3,6 +3,7 @@
 from torch import Tensor
 
 from decentral.training.asynchronous import AsynchronousRule, OwnModel
+from decentral.training.rule import RuleState
 
 
 class ADPSGD(AsynchronousRule):
@@ -22,7 +23,7 @@ class ADPSGD(AsynchronousRule):
     source = "Lian et al. 2018, arXiv 1710.06952"
     sends = "D to one neighbour, in each round of exchanges"
     requires = "undirected, static"
-    holds = "D"
+    keeps = RuleState(holds="D")
 
     def __init__(self, exchanges: float):
         self.exchanges = exchanges

@@ -1,12 +1,14 @@
 """CHOCO-SGD: gossip with compressed messages that still converges to the mean."""
 
+from dataclasses import dataclass
+
 from torch import Tensor
 
-from decentral.averaging.models import Average, make_equal_
+from decentral.averaging.models import Average, Models, make_equal_
+from decentral.codecs.encoding import Compressor, Whole
 from decentral.network.comm import Mix
-from decentral.training.interfaces import Compressor
 from decentral.training.replica import Replica
-from decentral.training.rule import StepRule
+from decentral.training.rule import RuleState, StepRule
 
 
 class Choco(StepRule):
@@ -30,8 +32,9 @@ class Choco(StepRule):
     source = "Koloskova et al. 2019, arXiv 1902.00340"
     sends = "Q(D) to each neighbour"
     requires = "doubly stochastic, static"
-    remembers = model_copies = ("public", "heard")
-    starts_anew = True
+    keeps = RuleState(
+        remembers=("public", "heard"), model_copies=("public", "heard"), starts_anew=True
+    )
     sends_models = False
     survives = frozenset()  # each message depends on all earlier messages
 
@@ -53,19 +56,21 @@ class Choco(StepRule):
         replica.average()
 
 
+@dataclass
 class ChocoGossip(Average):
     """CHOCO's exchange with neighbours. `public` is xhat_i, and `heard` is sum_j W_ij xhat_j."""
 
-    def __init__(self, compressor: Compressor, consensus_step: float):
-        self.compressor = compressor
-        self.consensus_step = consensus_step
+    compressor: Compressor
+    consensus_step: float
 
-    def encode(self, replica: Replica) -> Tensor:
-        return self.compressor.encode(replica.x - replica.state["public"], replica.key())
+    def encode(self, models: Models) -> Tensor:
+        return Whole(self.compressor, models.x, models.key()).encode(
+            models.x - models.state["public"]
+        )
 
-    def apply(self, replica: Replica, sent: Tensor, received: Mix) -> None:
-        x, public, heard = replica.x, replica.state["public"], replica.state["heard"]
-        q, mixed = received(lambda message: self.compressor.decode(message, x))
+    def apply(self, models: Models, sent: Tensor, received: Mix) -> None:
+        x, public, heard = models.x, models.state["public"], models.state["heard"]
+        q, mixed = received(Whole(self.compressor, x).decode)
         public += q
         heard += mixed
         x.add_(heard - public, alpha=self.consensus_step)

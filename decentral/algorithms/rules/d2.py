@@ -1,7 +1,7 @@
 """D2, also Exact Diffusion: gossip with a correction that removes its bias."""
 
 from decentral.training.replica import Replica
-from decentral.training.rule import StepRule
+from decentral.training.rule import RuleState, StepRule
 from decentral.training.segment import Averaging
 
 
@@ -25,8 +25,7 @@ class D2(StepRule):
     source = "Tang et al. 2018, arXiv 1803.07068"
     sends = "D to each neighbour"
     requires = "symmetric, eigenvalues above -1/3"
-    remembers = ("correction",)
-    starts_anew = True
+    keeps = RuleState(remembers=("correction",), starts_anew=True)
 
     def step(self, replica: Replica) -> None:
         """Take a local step, then gossip with a correction for the workers' different data."""

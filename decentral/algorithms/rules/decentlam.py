@@ -3,7 +3,7 @@
 import torch
 
 from decentral.training.replica import Replica
-from decentral.training.rule import StepRule
+from decentral.training.rule import RuleState, StepRule
 
 
 class DecentLaM(StepRule):
@@ -26,7 +26,7 @@ class DecentLaM(StepRule):
     source = "Yuan et al. 2021, arXiv 2104.11981"
     sends = "D to each neighbour"
     requires = "doubly stochastic"
-    remembers = ("momentum",)
+    keeps = RuleState(remembers=("momentum",))
     plain_sgd = True
     every_step = True
 

@@ -3,7 +3,7 @@
 import torch
 
 from decentral.training.replica import Replica
-from decentral.training.rule import StepRule
+from decentral.training.rule import RuleState, StepRule
 from decentral.training.segment import Averaging
 
 
@@ -26,8 +26,8 @@ class Extra(StepRule):
     source = "Shi et al. 2015, arXiv 1404.6264"
     sends = "D to each neighbour"
     requires = "symmetric, eigenvalues above -1"
-    remembers = ("correction",)
-    overlaps = every_step = starts_anew = True
+    keeps = RuleState(remembers=("correction",), starts_anew=True)
+    overlaps = every_step = True
     survives = frozenset()  # the corrections sum to 0 only if every W is the same
 
     def step(self, replica: Replica) -> None:

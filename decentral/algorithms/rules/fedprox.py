@@ -1,7 +1,7 @@
 """FedProx: Local SGD with a proximal term, which holds workers near the last global average."""
 
 from decentral.training.replica import Replica
-from decentral.training.rule import StepRule
+from decentral.training.rule import RuleState, StepRule
 from decentral.training.segment import Averaging
 
 
@@ -20,7 +20,7 @@ class FedProx(StepRule):
     source = "Li et al. 2020, arXiv 1812.06127"
     sends = "D"
     requires = None
-    remembers = common = ("last_average",)
+    keeps = RuleState(remembers=("last_average",), common=("last_average",))
     takes_weights = may_idle = True
 
     def __init__(self, mu: float):

@@ -4,7 +4,7 @@ import torch
 
 from decentral.errors import UserError
 from decentral.training.replica import Replica
-from decentral.training.rule import StepRule
+from decentral.training.rule import RuleState, StepRule
 
 
 class GlobalUpdateTracking(StepRule):
@@ -29,7 +29,7 @@ class GlobalUpdateTracking(StepRule):
     source = "Aketi et al. 2023, arXiv 2305.04792"
     sends = "D to each neighbour"
     requires = "doubly stochastic"
-    remembers = ("correction",)
+    keeps = RuleState(remembers=("correction",))
     plain_sgd = True
     remembers_averages = True
 
@@ -78,7 +78,7 @@ class QuasiGlobalUpdateTracking(StepRule):
     source = "Aketi et al. 2023, arXiv 2305.04792"
     sends = "D to each neighbour"
     requires = "doubly stochastic"
-    remembers = ("correction", "averaging")
+    keeps = RuleState(remembers=("correction", "averaging"))
     plain_sgd = True
     remembers_averages = True
 

@@ -1,7 +1,7 @@
 """Gradient tracking: each worker follows an estimate of the mean gradient of all workers."""
 
 from decentral.training.replica import Replica
-from decentral.training.rule import StepRule
+from decentral.training.rule import RuleState, StepRule
 
 
 class GradientTracking(StepRule):
@@ -20,8 +20,7 @@ class GradientTracking(StepRule):
     source = "Pu and Nedic 2021, arXiv 1805.11454"
     sends = "2 D to each neighbour"
     requires = "doubly stochastic"
-    remembers = ("mixed_tracker", "gradient")
-    starts_anew = True
+    keeps = RuleState(remembers=("mixed_tracker", "gradient"), starts_anew=True)
 
     def step(self, replica: Replica) -> None:
         """Step along an estimate of the mean gradient, then average models and estimates."""

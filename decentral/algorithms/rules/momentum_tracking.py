@@ -3,7 +3,7 @@
 import torch
 
 from decentral.training.replica import Replica
-from decentral.training.rule import StepRule
+from decentral.training.rule import RuleState, StepRule
 
 
 class MomentumTracking(StepRule):
@@ -23,9 +23,8 @@ class MomentumTracking(StepRule):
     source = "Takezawa et al. 2023, arXiv 2209.15505"
     sends = "2 D to each neighbour"
     requires = "doubly stochastic"
-    remembers = ("momentum", "correction")
+    keeps = RuleState(remembers=("momentum", "correction"), starts_anew=True)
     plain_sgd = True
-    starts_anew = True
 
     def __init__(self, beta: float):
         self.beta = beta

@@ -12,21 +12,20 @@ from torch import Tensor
 from decentral.algorithms.fragments import (
     add_error_,
     blend_,
-    codec_error,
     cut_evenly,
     outer_step,
     pseudo_gradient,
 )
-from decentral.averaging.encoded import Encoding, Whole
+from decentral.averaging.encoded import Stages, mean_stages
+from decentral.codecs.encoding import Compressor, Encoding, Whole
 from decentral.errors import UserError
-from decentral.network.comm import Pending, is_finite
+from decentral.network.comm import is_finite
 from decentral.training.host_threads import host_threads
-from decentral.training.interfaces import Compressor, Outer
+from decentral.training.interfaces import Outer
 from decentral.training.replica import Replica
-from decentral.training.rule import StepRule
+from decentral.training.rule import RuleState, StepRule
 from decentral.training.segment import Averaging
 
-Start = Callable[[Tensor, int], Pending]  # (message, step) -> the exchange in flight
 TakeStep = Callable[[Tensor, dict[str, Tensor]], Tensor]  # (average, outer state) -> outer model
 
 
@@ -97,13 +96,6 @@ class OuterSteps(StepRule):
         self.uses_lr = outer.uses_lr
         self._every = period // fragments  # steps between two turns
         self._has_error = wire is not None and not neighbours
-        self.remembers = outer.remembers
-        if self._has_error:
-            self.remembers += ("unsent",)
-            names = ("unsent_mean", "message") if delay else ("unsent_mean",)
-            self.of_place = tuple(f"{name}_{p}" for name in names for p in range(fragments))
-        if delay:
-            self.remembers += ("sent",)
         if neighbours:
             self.requires = "doubly stochastic"
             self.equation = outer.equation + ", every H steps"
@@ -111,7 +103,6 @@ class OuterSteps(StepRule):
         else:
             self.requires = None
             self.sends_changes = self.takes_weights = True
-            self.common = outer.remembers + outer.counts
             self.equation = (
                 "d = phi_p - theta_p + e_p;  e_p <- d - Q(d);  phi_p <- outer step along mean Q(d);"
                 "  theta_p <- keep theta_p + (1 - keep) phi_p"
@@ -124,6 +115,17 @@ class OuterSteps(StepRule):
         self._actions = self._exchanges
         scatters = wire is not None and not wire.sparse and not neighbours
         self._may_begin_early = delay - 1 > (self._sums_after if scatters else 0)
+
+    @property
+    def keeps(self) -> RuleState:  # pyright: ignore
+        """The state, which depends on the options."""
+        outer, errors, delays = self.outer, self._has_error, bool(self.delay)
+        names = ("unsent_mean", "message")[: errors * (1 + delays)]
+        return RuleState(
+            outer.remembers + ("unsent",) * errors + ("sent",) * delays,
+            common=() if self._neighbours else outer.remembers + outer.counts,
+            of_place=tuple(f"{name}_{p}" for name in names for p in range(self.fragments)),
+        )
 
     def is_local(self, step: int) -> bool:
         """Return whether no fragment of the model is due to be sent or processed at `step`."""
@@ -194,7 +196,7 @@ class OuterSteps(StepRule):
             sent[~is_finite(sent)] = math.nan  # so that the receiver of every piece notices
         decoded = self._start(replica, fragment, sent, replica.step)
         if self._has_error:
-            state["unsent"][places] = codec_error(sent, decoded)
+            state["unsent"][places] = sent - decoded
         if self.delay:
             state["sent"][places] = decoded
 
@@ -225,23 +227,22 @@ class OuterSteps(StepRule):
         else:
             encoding = self._encoding(replica, fragment)
             message = encoding.encode(sent)
-            self._start_encoded(
-                replica, fragment, message, partial(encoding.start_mean, comm), step
-            )
+            self._start_encoded(replica, fragment, [message], step)
             return next(encoding.decode(message))[..., : sent.shape[-1]]
         return sent
 
     def _start_encoded(
-        self, replica: Replica, fragment: int, message: Tensor, start: Start, step: int
+        self, replica: Replica, fragment: int, sent: list[Tensor], step: int
     ) -> None:
-        """Call `start(message, step)`, a scatter or gather, and store the pending exchange.
-
-        If merges are delayed, the encoded `message` of this fragment is also kept for checkpoints.
-        """
-        replica.in_flight[fragment] = start(message, step)
+        """Start the stage of the last message in `sent`. With a delay, keep it for checkpoints."""
+        encoding, reduce = (
+            self._encoding(replica, fragment),
+            partial(self._reduce, replica, fragment),
+        )
+        replica.in_flight[fragment] = mean_stages(encoding, sent, replica.comm, reduce).send(step)
         if self.delay:
             # Encoding the decoded values again could give other bytes, because scales are rounded.
-            replica.state[f"message_{fragment}"] = message
+            replica.state[f"message_{fragment}"] = sent[-1]
 
     def _start_again(self, replica: Replica, fragment: int, lag: int) -> None:
         """Restart the exchange of `fragment` after loading a checkpoint or a change of workers.
@@ -249,41 +250,40 @@ class OuterSteps(StepRule):
         `lag` is the number of steps since this fragment of the model was first sent.
         """
         message = replica.state.get(f"message_{fragment}")
-        comm = replica.comm
         step = replica.step - lag
         if message is not None:
-            scatters = lag == self._sums_after and self.wire is not None and not self.wire.sparse
-            start = comm.start_scatter if scatters else comm.start_gather
-            replica.in_flight[fragment] = start(message, step)
+            scatters = lag == self._sums_after
+            self._start_encoded(replica, fragment, [message] * (1 if scatters else 2), step)
             return
         self._start(replica, fragment, replica.state["sent"][self._places(replica, fragment)], step)
         if lag > self._sums_after:
             self._sum(replica, fragment)
 
     def _sum(self, replica: Replica, fragment: int) -> None:
-        """Run the second half of the compressed all-reduce of a model fragment.
-
-        This worker averages the pieces that it has received, and starts sending the encoded mean to
-        all workers. Does nothing with neighbours, with a sparse codec, or without a codec.
-        """
+        """Start the second stage of a fragment's mean, if it has one."""
         wire = self.wire
         if self._neighbours or wire is None or wire.sparse:
             return
         if fragment not in replica.in_flight:
             self._start_again(replica, fragment, self._sums_after)
-        comm, encoding = replica.comm, self._encoding(replica, fragment)
-        name = self.of_place[fragment]
+        stages = replica.in_flight.pop(fragment)
+        assert isinstance(stages, Stages)
+        self._start_encoded(replica, fragment, stages.advance().messages, replica.step)
+
+    def _reduce(self, replica: Replica, fragment: int, received: Tensor) -> Tensor:
+        """Average the `received` pieces of a fragment, and encode the mean with error feedback."""
+        encoding, name = self._encoding(replica, fragment), f"unsent_mean_{fragment}"
 
         def mean_with_error(pieces: Tensor) -> Tensor:
-            mean = comm.mean_of(pieces)
+            mean = replica.comm.mean_of(pieces)
             if name in replica.state:
                 add_error_(mean, replica.state[name])
             replica.state[name] = mean
             return mean
 
-        message = encoding.reduce(replica.in_flight.pop(fragment)(), mean_with_error)
-        replica.state[name] = codec_error(replica.state[name], encoding.parts[0].decode(message))
-        self._start_encoded(replica, fragment, message, comm.start_gather, replica.step)
+        message = encoding.reduce(received, mean_with_error)
+        replica.state[name] = replica.state[name] - encoding.parts[0].decode(message)
+        return message
 
     def _begin_outer_step(self, replica: Replica, fragment: int) -> None:
         """Wait for the average of a model fragment, and start its outer step in a CPU thread."""

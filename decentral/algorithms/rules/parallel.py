@@ -1,14 +1,16 @@
 """Parallel SGD: the gradient averaged over all workers at every step, as DDP does."""
 
-import math
-from functools import partial
-
 from torch import Tensor
 
-from decentral.algorithms.chunks import split_model
-from decentral.algorithms.quantization import Bits
-from decentral.averaging.encoded import average_in_stages, finite_mean
-from decentral.network.comm import is_finite
+from decentral.averaging.encoded import (
+    NOT_FINITE,
+    finite_means,
+    is_unsound,
+    marked_,
+)
+from decentral.codecs.chunks import split_model
+from decentral.codecs.encoding import encoding_for_mean
+from decentral.codecs.quantization import Bits
 from decentral.training.replica import Replica
 from decentral.training.rule import StepRule
 
@@ -58,10 +60,8 @@ class QuantizedParallel(Parallel):
         if comm.n == 1 or not gradient.numel():
             return
         replica.weigh_(gradient)
-        # All workers must leave out a gradient that is not finite, whichever piece they average.
-        gradient.masked_fill_(~is_finite(gradient).unsqueeze(-1), math.nan)
-        chunks = split_model(self.bits, replica.shapes, True)  # the same on CPUs and GPUs
-        for _ in average_in_stages(
-            gradient, chunks, comm, replica.step, partial(finite_mean, comm)
-        ):
-            pass
+        encoding = encoding_for_mean(split_model(self.bits, replica.shapes, True), comm.n)
+        message = marked_(encoding.encode(gradient), is_unsound(gradient), NOT_FINITE)
+        means = finite_means(encoding, message, comm, replica.step)
+        if comm.failure is None:
+            encoding.write(means, gradient)

@@ -3,7 +3,7 @@
 import torch
 
 from decentral.training.replica import Replica
-from decentral.training.rule import StepRule
+from decentral.training.rule import RuleState, StepRule
 from decentral.training.segment import Averaging
 
 
@@ -35,7 +35,7 @@ class PrimalAveraging(StepRule):
     source = "Ghaderyan and Werner 2026, arXiv 2611.16871"
     sends = "2 D to each neighbour"
     requires = "doubly stochastic"
-    remembers = ("fast_model", "momentum")
+    keeps = RuleState(remembers=("fast_model", "momentum"))
     plain_sgd = True
     remembers_averages = True
     moves_before_gradient = True

@@ -2,7 +2,7 @@
 
 from decentral.algorithms.rules.scaffold import average_and_correct, correction_of
 from decentral.training.replica import Replica
-from decentral.training.rule import StepRule
+from decentral.training.rule import RuleState, StepRule
 from decentral.training.segment import Averaging
 
 
@@ -28,7 +28,7 @@ class ProxSkip(StepRule):
     source = "Mishchenko et al. 2022, arXiv 2202.09357"
     sends = "D"
     requires = None
-    remembers = of_place = ("correction",)
+    keeps = RuleState(remembers=("correction",), of_place=("correction",))
     plain_sgd = takes_weights = keeps_schedule = True
 
     def __init__(self, probability: float):

@@ -3,7 +3,7 @@
 import torch
 
 from decentral.training.replica import Replica
-from decentral.training.rule import StepRule
+from decentral.training.rule import RuleState, StepRule
 
 
 class PushSum(StepRule):
@@ -23,8 +23,7 @@ class PushSum(StepRule):
     source = "Assran et al. 2019, arXiv 1811.10792"
     sends = "D + 1 to each neighbour"
     requires = "column-stochastic"
-    holds = "1"
-    starts_anew = True
+    keeps = RuleState(starts_anew=True, holds="1")
     sends_models = False
     survives = frozenset({"lost"})  # a late message would count twice
 

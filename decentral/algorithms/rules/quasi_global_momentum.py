@@ -3,7 +3,7 @@
 import torch
 
 from decentral.training.replica import Replica
-from decentral.training.rule import StepRule
+from decentral.training.rule import RuleState, StepRule
 
 
 class QuasiGlobalMomentum(StepRule):
@@ -24,7 +24,7 @@ class QuasiGlobalMomentum(StepRule):
     source = "Lin et al. 2021, arXiv 2102.04761"
     sends = "D to each neighbour"
     requires = "doubly stochastic"
-    remembers = ("momentum",)
+    keeps = RuleState(remembers=("momentum",))
     plain_sgd = True
     remembers_averages = True
 

@@ -3,7 +3,7 @@
 import torch
 
 from decentral.training.replica import Replica
-from decentral.training.rule import StepRule
+from decentral.training.rule import RuleState, StepRule
 from decentral.training.segment import Averaging
 
 
@@ -25,8 +25,7 @@ class Relay(StepRule):
     source = "Vogels et al. 2021, arXiv 2110.04175"
     sends = "D + 1 to each neighbour"
     requires = "tree"
-    holds = "D + 1 for each neighbour"
-    starts_anew = True
+    keeps = RuleState(starts_anew=True, holds="D + 1 for each neighbour")
     every_step = True
     sends_models = False
     survives = frozenset()  # each message depends on all earlier messages

@@ -5,7 +5,7 @@ from torch import Tensor
 
 from decentral.network.comm import accumulation_dtype
 from decentral.training.replica import Replica
-from decentral.training.rule import StepRule
+from decentral.training.rule import RuleState, StepRule
 from decentral.training.segment import Averaging
 
 
@@ -43,16 +43,18 @@ class Scaffold(StepRule):
     source = "Karimireddy et al. 2020, arXiv 1910.06378"
     sends = "D"
     requires = None
-    remembers = ("correction",)
-    of_place = "correction", "control"
-    common = ("last_average",)
-    holds = "D + 1"
+    keeps = RuleState(
+        remembers=("correction",),
+        common=("last_average",),
+        of_place=("correction", "control"),
+        holds="D + 1",
+    )
     plain_sgd = takes_weights = may_idle = exact_when_idle = True
 
     def __init__(self, server_lr: float = 1.0):
         self.server_lr = server_lr
         if server_lr != 1:
-            self.remembers += ("last_average",)
+            self.keeps = self.keeps._replace(remembers=("correction", "last_average"))
 
     def start(self, replica: Replica) -> None:
         """Initialize the round's sum of learning rates, and store the initial model if needed."""

@@ -6,12 +6,12 @@ import torch
 from torch import Tensor
 
 from decentral.algorithms.fragments import (
-    Encoded,
     add_error_,
     outer_step,
     pseudo_gradient,
     with_progress,
 )
+from decentral.codecs.encoding import Whole
 from decentral.network.comm import is_finite
 from decentral.sites.format_1.files import Contribution
 from decentral.sites.fragment import is_short, weights_of
@@ -85,7 +85,7 @@ class OuterModel:
         if self._plan.wire is None:
             return message.view(self.phi.dtype)
         try:
-            return self._plan.wire.decode(message, self.phi)
+            return Whole(self._plan.wire, self.phi).decode(message)
         except (IndexError, RuntimeError):  # the message has an index outside the fragment
             return None
 
@@ -115,9 +115,10 @@ class LocalFragment:
             self.sent = theta.clone(), None
             return gradient.view(torch.uint8)
         add_error_(gradient, self.error, plan.decay)
-        encoded = Encoded(plan.wire, gradient, key)
-        self.sent = theta.clone(), encoded.error
-        return encoded.message
+        codec = Whole(plan.wire, gradient, key)
+        message = codec.encode(gradient)
+        self.sent = theta.clone(), gradient - codec.decode(message)
+        return message
 
     def follow(self, theta: Tensor, old: Tensor, new: Tensor, counts: bool) -> Tensor:
         """Return the local model `theta`, updated for a round's outer step.

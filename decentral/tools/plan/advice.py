@@ -2,7 +2,7 @@
 
 from typing import NamedTuple
 
-from decentral.algorithms.quantization import Bits
+from decentral.codecs.quantization import Bits
 from decentral.tools.plan.candidates import Candidate
 from decentral.tools.plan.cluster import Cluster
 from decentral.tools.plan.language_models import clock_of_hosts, seconds_of_step

@@ -9,9 +9,9 @@ from typing import Any
 import torch
 
 from decentral.algorithms import COMPRESSORS
-from decentral.algorithms.chunks import encoded_size, split_into_chunks
 from decentral.algorithms.outer_advice import OuterSettings, outer_settings
-from decentral.algorithms.quantization import BITS, Bits
+from decentral.codecs.chunks import encoded_size, split_into_chunks
+from decentral.codecs.quantization import BITS, Bits
 from decentral.config.options import choose
 from decentral.errors import UserError
 from decentral.tools.plan.options import METHODS

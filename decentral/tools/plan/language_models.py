@@ -14,9 +14,9 @@ import numpy as np
 import torch
 
 from decentral.algorithms import COMPRESSORS, PRESETS
-from decentral.algorithms.quantization import Bits, Quantizer
 from decentral.clock.clock import BACKWARD, Clock
 from decentral.clock.links import bytes_per_second
+from decentral.codecs.quantization import Bits, Quantizer
 from decentral.experiment import DTYPES
 from decentral.tools.plan.candidates import CODECS, Candidate
 from decentral.tools.plan.cluster import Cluster

@@ -7,9 +7,10 @@ from collections.abc import Iterator, Sequence
 import torch
 from torch import Tensor
 
-from decentral.algorithms.chunks import encoded_size, split_into_chunks, split_into_messages
-from decentral.algorithms.quantization import BITS, compile_codec, is_worth_compiling
-from decentral.averaging.encoded import average_in_stages, count_pieces
+from decentral.averaging.encoded import average_in_stages
+from decentral.codecs.chunks import encoded_size, split_into_chunks, split_into_messages
+from decentral.codecs.encoding import count_pieces
+from decentral.codecs.quantization import BITS, compile_codec, is_worth_compiling
 from decentral.errors import PeerError
 from decentral.network.comm import Pending
 from decentral.tools.plan.advice import Codec

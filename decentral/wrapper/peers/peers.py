@@ -208,7 +208,7 @@ class Peers(Strategy):
                     self.method.pace.share(step)
         self.position.end_step(not skips, segment.global_average, self.mean_of_all)
         if replica.overlap is not None:
-            replica.overlap.send(replica, self.steps)
+            replica.overlap.send(replica.models(), self.steps)
 
     def exchanges(self, segment: Segment) -> bool:
         """Return whether workers communicate in the one step that `segment` describes."""

@@ -14,7 +14,7 @@ from scipy.linalg import hadamard
 from torch import Tensor
 from torch.nn.functional import embedding_bag
 
-from decentral.algorithms.compilation import Compilable
+from decentral.codecs.compilation import Compilable
 from decentral.counter_random import hash64, signs
 
 HEADER_BYTES = 3  # of a record: the scale and the seed of the signs

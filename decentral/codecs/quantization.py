@@ -24,8 +24,8 @@ from typing import Literal, NamedTuple, get_args
 import torch
 from torch import Tensor
 
-from decentral.algorithms import quantization_kernels as kernels
-from decentral.algorithms.compilation import compiling
+from decentral.codecs import quantization_kernels as kernels
+from decentral.codecs.compilation import compiling
 
 log = logging.getLogger(__name__)
 

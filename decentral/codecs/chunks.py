@@ -13,8 +13,8 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from decentral.algorithms.quantization import Bits, Quantizer, round_up
-from decentral.averaging.encoded import concatenate, count_pieces, ordered_mean
+from decentral.codecs.encoding import concatenate, count_pieces, ordered_mean
+from decentral.codecs.quantization import Bits, Quantizer, round_up
 
 # Biases and the gains of norms are a tiny part of a model, and their numbers differ widely in size.
 # They are sent in bfloat16. A longer vector is quantized, like one row of a matrix.

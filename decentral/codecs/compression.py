@@ -10,10 +10,10 @@ from collections.abc import Callable
 import torch
 from torch import Tensor
 
-from decentral.algorithms.quantization import Bits, Quantizer
+from decentral.codecs.encoding import Compressor
+from decentral.codecs.quantization import Bits, Quantizer
 from decentral.config.types import Share
 from decentral.counter_random import hash64
-from decentral.training.interfaces import Compressor
 
 
 class Identity(Compressor):
