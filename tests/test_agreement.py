@@ -11,19 +11,16 @@ from unittest import mock
 import numpy as np
 import pandas
 import pytest
-import torch.distributed as dist
 
 from decentral.algorithms import PRESETS
-from decentral.cluster.shared_evaluation import SharedEvaluation
 from decentral.cluster.worker import ClusterWorker
 from decentral.config.reading import load
 from decentral.experiment import build
 from decentral.runs.coordinator import Coordinator
 from decentral.simulator.engine import Simulator
-from decentral.training.segment import joined
 from tests.helpers.method_cases import ASYNCHRONOUS, CASES, IRREGULAR, METHODS, SENDING, WEIGHTED
 from tests.helpers.processes import run_on_ranks
-from tests.helpers.rendezvous import hosting, rendezvous
+from tests.helpers.rendezvous import OneProcess, hosting, rendezvous
 
 pytestmark = pytest.mark.slow
 
@@ -40,28 +37,6 @@ UNEQUAL_AND_EXACT = {
     "network": {"compute_ms": 1},
     "record": {"every": 300},
 }
-
-
-class OneProcess:
-    """The engine of a process that is one worker. Each process runs its own coordinator."""
-
-    ahead_s, absent, sites, failures = 0.0, {}, None, ()
-
-    def __init__(self, worker, workers):
-        self._worker, self.members = worker, tuple(range(workers))
-        self._shared = SharedEvaluation(worker._experiment, self._call, lambda: self.members, print)
-        self.evaluate, self.average_model = self._shared.evaluate, self._shared.average_model
-
-    def run(self, segment, ahead=()):
-        self._shared.forget_mean()
-        reports = [None] * len(self.members)
-        dist.all_gather_object(reports, self._worker.run([segment])[0][0])
-        return joined(reports)
-
-    def _call(self, method, *arguments):
-        answers = [None] * len(self.members)
-        dist.all_gather_object(answers, [getattr(self._worker, method)(*arguments)])
-        return dict(enumerate(answers))
 
 
 def arrays_of(state):

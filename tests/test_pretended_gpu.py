@@ -22,18 +22,21 @@ from decentral.averaging.encoded import average_in_stages
 from decentral.codecs.chunks import split_into_chunks
 from decentral.comm_hook.exchanges import MachineExchanges
 from decentral.config.reading import load
+from decentral.experiment import build
 from decentral.network.comm import PeerError
 from decentral.network.mixing import Mixing
 from decentral.network.peer import PeerComm
 from decentral.network.tcp.groups import open_group
 from decentral.network.timeout import FixedTimeout
 from decentral.network.transport import Transport
+from decentral.runs.coordinator import Coordinator
 from decentral.tools.plan.candidates import Candidate
 from decentral.tools.plan.language_models import model_copies
 from decentral.training.segment import Averaging, Segment
 from tests.helpers.pretended_gpu import held_bytes, needs_compiler, peak_bytes, run_on_gpus, waits
 from tests.helpers.processes import run_on_ranks
-from tests.helpers.rendezvous import hosting, joined_worker
+from tests.helpers.random_configs import draw
+from tests.helpers.rendezvous import OneProcess, hosting, joined_worker
 
 pytestmark = [pytest.mark.system, needs_compiler]
 
@@ -84,6 +87,7 @@ def test_wrapped_loops_train_on_gpus_as_on_cpus(backend):
     ]
     cases += [("streaming_diloco", options) for options in BEGUN_EARLY]
     cases += [("gossip_pga", METHODS["gossip_pga"] | {"bits": 2, "overlap": True})]
+    cases += [("gossip_sgd", {"topology": "base"})]  # one worker has no neighbour in each step
     on_gpus = run_on_gpus(3, trained, "cuda", cases, backend=backend)
     for ours, theirs in zip(on_gpus, run_on_ranks(3, trained, "cpu", cases), strict=True):
         for case, (own, _), (expected, _) in zip(cases, ours, theirs, strict=True):
@@ -363,3 +367,80 @@ def test_the_sum_of_the_models_is_gone_before_the_outer_step():
     for seen in run_on_gpus(2, peaks):
         # Now and then a thread of gloo keeps it longer, and the next step seems to need none.
         assert np.median(seen) == pytest.approx(1, abs=0.01)
+
+
+def waits_with_bits(rank):
+    """The most waits in a step, for a model that has a chunk for each of its eight widths."""
+    seen = []
+    for method, options in (
+        ("gossip_pga", METHODS["gossip_pga"]),
+        ("gossip_pga", METHODS["gossip_pga"] | {"overlap": True}),
+        ("parallel_sgd", {}),
+    ):
+        widths = 16, 24, 32, 40, 64, 96, 128, 160
+        model = nn.ParameterList(torch.randn(4, width) for width in widths).cuda()
+        bare = torch.optim.SGD(model.parameters(), 0.1)
+        optimizer, waited = decentral.wrap(model, bare, method, bits=2, **options), []
+        for _ in range(12):
+            for parameter in model.parameters():
+                parameter.grad = parameter.detach() * (1 + rank)
+            waits()
+            optimizer.step()
+            waited.append(waits())
+        optimizer.average()
+        seen.append(max(waited[6:]))
+    return seen
+
+
+def test_a_step_with_bits_waits_for_the_gpu_at_most_twice():
+    assert max(map(max, run_on_gpus(3, waits_with_bits))) <= 2
+
+
+def backends(rank):
+    """Whether messages between two workers of two processes can go through NCCL."""
+    mesh = init_device_mesh("cuda", (2, 2), mesh_dim_names=("worker", "shard"))
+    seen = []
+    for method, options in (
+        ("local_sgd", {"period": 2}),
+        ("local_sgd", {"period": 2, "overlap": True}),
+        ("streaming_diloco", METHODS["streaming_diloco"]),
+    ):
+        model = fully_shard(nn.Linear(4, 4).cuda(), mesh=mesh["shard"])
+        optimizer = decentral.wrap(
+            model, torch.optim.SGD(model.parameters(), 0.1), method, **options
+        )
+        for _ in range(5):
+            for parameter in model.parameters():
+                parameter.grad = parameter.detach() * (1 + rank)
+            optimizer.step()
+        seen.append(torch.device("cuda") in optimizer.peers.comm.transport.group._device_types)
+    return seen
+
+
+@pytest.mark.nightly
+def test_no_nccl_work_stays_pending_beside_fsdp():
+    assert run_on_gpus(4, backends) == [[True, False, False]] * 4
+
+
+def records_on_gpus(rank, config, port):
+    worker = joined_worker(config, port, rank, "cuda")
+    engine = OneProcess(worker, config.workers)
+    return [*Coordinator(worker._experiment, engine).run()][-1]
+
+
+@pytest.mark.parametrize(("workers", "seed"), [(n, seed) for n in (3, 5) for seed in range(25)])
+@pytest.mark.nightly_except("3-1", "3-2")
+def test_a_random_config_runs_on_gpus_as_in_the_simulator(workers, seed):
+    # Faults and buckets need a driver, and the pretended GPU has neither autocast nor a generator.
+    unset = dict.fromkeys(["faults", "over", "gradient.autocast", "dtype"])
+    config = load(draw(seed, (workers,)), unset)
+    config = load(config, {"task.layer": None} if "dropout" in str(config) else {})
+    if build(config).algorithm.rule.asynchronous:
+        pytest.skip("the result depends on timing")
+    print(config.model_dump(exclude_defaults=True))
+    simulated = decentral.run(config)
+    config = load(simulated.config, {"engine": "ray", "ray.gpus_per_worker": 1})
+    with hosting(workers) as (port,):
+        final = run_on_gpus(workers, records_on_gpus, config, port, backend="gloo")[0]
+    assert final["bytes_sent"] == simulated.summary["final"]["bytes_sent"]
+    assert final["eval_loss"] == pytest.approx(simulated.summary["final"]["eval_loss"], rel=0.01)

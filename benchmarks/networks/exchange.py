@@ -185,11 +185,12 @@ def measure(rank: int, n: int, floats: int, rounds: int, near: bool) -> dict[str
     from decentral.network.mixing import Mixing
     from decentral.network.peer import PeerComm
     from decentral.network.transport import Transport
-    from decentral.wrapper.core.replica_groups import find_replica_groups, open_exchange_group
+    from decentral.wrapper.core.replica_groups import find_replica_groups, open_exchange_groups
 
     ranks.join(rank, n)
     x = torch.ones(floats)
-    lines = open_exchange_group(find_replica_groups(None, nn.Identity(), 60), x.device, 60)
+    opened = open_exchange_groups(find_replica_groups(None, nn.Identity(), 60), x.device, 60)
+    lines = opened and opened[0]
     exchanges: dict[str, Callable[[int], object]] = {}
     local: dict[str, list[float]] = {}  # seconds in the local optimizer of `wrap`
     for name in topologies_of(n) if near else [far_topology(n)]:

@@ -26,6 +26,7 @@ from decentral.network.comm import Comm, Pending, is_finite
 
 MAX_MAGNITUDE = 1e15  # of a value; above it, the quantizer's norms may overflow
 NOT_FINITE = 255  # the marker that decodes to NaN
+REPLACED = 1  # decodes to almost 0: the sender's weights no longer belong to the anchor
 
 
 class Exchanges(Protocol):

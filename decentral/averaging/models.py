@@ -11,6 +11,9 @@ average. All workers know the anchor, so any worker can decode any message:
 Without `bits`, q_i is x_i itself, and m is the exact mean. The corrections W q - q and mean q - q
 add up to zero over the workers. So the mean model always contains every local step, and an average
 in flight can be dropped without losing any.
+
+A worker whose weights a script has replaced sends a marker as q_i = 0, and ignores corrections. All
+workers see the marker in the next global average, and take an exact one instead, as the new anchor.
 """
 
 from abc import ABC, abstractmethod
@@ -24,6 +27,7 @@ from torch import Tensor
 
 from decentral.averaging.encoded import (
     NOT_FINITE,
+    REPLACED,
     Stages,
     finite_means,
     has_marker,
@@ -36,7 +40,7 @@ from decentral.codecs.chunks import split_model
 from decentral.codecs.encoding import Compressor, Encoding, Whole, encoding_for_mean
 from decentral.codecs.quantization import Bits
 from decentral.network.checksums import is_equal
-from decentral.network.comm import Averaging, Comm, Mix, Pending, all_finite, is_finite
+from decentral.network.comm import Averaging, Comm, Mix, Pending, is_finite
 
 MEAN_PARTS = 8  # that `mean_model` sends at a time, to limit its memory
 
@@ -47,6 +51,7 @@ class Models(NamedTuple):
     x: Tensor  # [..., D]
     anchor: Tensor  # like x, or empty
     state: dict[str, Tensor]  # of the step rule
+    is_replaced: Tensor  # bool [...]: whether a script has replaced x
     shapes: tuple[torch.Size, ...]  # of the tensors in x
     weights: Tensor | None  # of all workers in a global mean, float32 [n, 1]
     comm: Comm
@@ -85,6 +90,8 @@ class Exact(Average):
     averaging: Averaging
 
     def encode(self, models: Models) -> Tensor:
+        if not models.anchor.numel():  # only a message in flight can be outdated
+            models.is_replaced.zero_()
         return models.x.clone()
 
     def exchange(self, models: Models, messages: list[Tensor]) -> Stages:
@@ -105,6 +112,7 @@ class WireGossip(Average):
     wire: Compressor
 
     def encode(self, models: Models) -> Tensor:
+        models.is_replaced.zero_()
         return Whole(self.wire, models.x, models.key()).encode(models.x).clone()
 
     def apply(self, models: Models, sent: Tensor, received: Mix) -> None:
@@ -127,7 +135,9 @@ class QuantizedGossip(Average):
         encoding, x = Encoding(split_model(self.bits, models.shapes, False)), models.x
         dtype = torch.promote_types(x.dtype, torch.float32)
         markers = received(lambda m: has_marker(m, NOT_FINITE).unsqueeze(-1).to(dtype), False)
-        masks = bool(torch.cat(markers).any())
+        masks, is_replaced = _any(torch.cat(markers), models.is_replaced)
+        if is_replaced:
+            return
         for part, decode in zip(encoding.parts, encoding.decoders(), strict=True):
             local, mixed = received(lambda m, decode=decode: decode(m).to(dtype), masks)
             model = encoding.read(part, models.anchor) + mixed if masks else None
@@ -154,18 +164,27 @@ class QuantizedMean(Average):
         )
 
     def _reduce(self, models: Models, received: Tensor) -> Tensor:
-        masks = bool(has_marker(received, NOT_FINITE).any())
+        masks, is_exact = _any(has_marker(received, NOT_FINITE), has_marker(received, REPLACED))
+        if is_exact:
+            return torch.full_like(received[..., 0, :], REPLACED)
         mean = weighted_mean(models.comm, models.weights, masks)
         return self._encoding(models).reduce(received, mean)
 
     def apply(self, models: Models, sent: Tensor, received: Tensor) -> None:
         encoding, x, anchor = self._encoding(models), models.x, models.anchor
-        masks = bool(has_marker(sent if encoding.pieces else received, NOT_FINITE).any())
+        not_finite = has_marker(sent if encoding.pieces else received, NOT_FINITE)
+        masks, is_exact, is_replaced = _any(
+            not_finite, has_marker(received, REPLACED), models.is_replaced
+        )
+        if is_exact:
+            x.copy_(anchor.copy_(models.start_exact(x, Averaging.EVERYONE, models.step)()))
+            models.is_replaced.zero_()
+            return
         means = encoding.means(received, weighted_mean(models.comm, models.weights, masks))
         local = encoding.decode(sent)
         for part, mean in zip(encoding.parts, means, strict=True):
             part.write(encoding.read(part, anchor) + mean, anchor)
-            if self.is_late:
+            if self.is_late and not is_replaced:
                 model = encoding.read(part, anchor) if masks else None
                 part.write(_corrected(encoding.read(part, x), next(local), mean, model), x)
         if not self.is_late:
@@ -204,13 +223,20 @@ def _encode_difference(models: Models, encoding: Encoding, unsound: Tensor | Non
     """Encode x - anchor, or a marker."""
     x, anchor = models.x, models.anchor
     differences = (encoding.read(part, x) - encoding.read(part, anchor) for part in encoding.parts)
-    message = encoding.encode_parts(differences)
+    message = marked_(encoding.encode_parts(differences), models.is_replaced, REPLACED)
     return marked_(message, is_unsound(x) if unsound is None else unsound, NOT_FINITE)
 
 
 def _correct_whole(models: Models, sent: Tensor, average: Tensor) -> None:
     """Add the effect of an average of whole models to x."""
-    models.x.copy_(_corrected(models.x, sent, average, None if all_finite(sent) else average))
+    masks, is_replaced = _any(~is_finite(sent), models.is_replaced)
+    if not is_replaced:
+        models.x.copy_(_corrected(models.x, sent, average, average if masks else None))
+
+
+def _any(*flags: Tensor) -> list[bool]:
+    """Return whether each tensor has a true element, after a single wait for the GPU."""
+    return torch.stack([flag.any() for flag in flags]).tolist()
 
 
 def _corrected(x: Tensor, sent: Tensor, average: Tensor, model: Tensor | None) -> Tensor:

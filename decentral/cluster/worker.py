@@ -35,6 +35,7 @@ from decentral.states import pickled_as_arrays
 from decentral.tasks import Sampler
 from decentral.tasks.snapshot import Snapshot
 from decentral.training.flat_model import FlatModel
+from decentral.training.freed_memory import release_freed_memory
 from decentral.training.module_pass import ModulePass
 from decentral.training.recovery import blank_state, change_workers, with_zeros
 from decentral.training.segment import Batches, Report, Segment, combine_reports
@@ -257,6 +258,7 @@ class ClusterWorker:
         if worker != self._number:
             return None
         averaged = self._evaluation.averaged()
+        release_freed_memory()  # Ray copies the result to shared memory
         return pickled_as_arrays(self._model.state_dict(*averaged, self._trained.counters, False))
 
     def _collective(self, purpose: str, exchange: Callable[[], T]) -> T | None:

@@ -5,7 +5,7 @@ does not depend on the order of the tensors, or on which of them are averaged to
 """
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from typing import NamedTuple
 
@@ -26,6 +26,7 @@ GPU_CHUNK_SIZE = 2**24
 # pass between CPUs and GPUs, so this size is the same on all devices and must not change.
 MODEL_CHUNK_SIZE = 2**20
 MIN_MESSAGE_BYTES = 2**17  # below this size, the fixed cost of a message matters
+MIN_PRUNED_SHARE = 0.1
 
 
 class _BFloat16(NamedTuple):
@@ -190,3 +191,15 @@ def encoded_size(chunks: Sequence[Chunk], workers: int) -> int:
     """Return the size in bytes of the encoded `chunks`, padded to split evenly among `workers`."""
     pieces = count_pieces(workers)
     return pieces * sum(chunk.piece_bytes(pieces) for chunk in chunks)
+
+
+def find_pruned(tensors: Mapping[str, Tensor]) -> str | None:
+    """Return the name of a matrix with many zeros that a chunk cannot keep: it keeps zero rows."""
+    for name, tensor in tensors.items():
+        if tensor.dim() > 1:
+            rows = tensor.detach().flatten(1)
+            nonzero = torch.count_nonzero(rows, dim=1)
+            zeros = ((rows.shape[1] - nonzero) * (nonzero > 1)).sum()  # an identity is not pruned
+            if zeros > MIN_PRUNED_SHARE * rows.numel():
+                return name
+    return None

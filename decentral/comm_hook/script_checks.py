@@ -9,13 +9,14 @@ import torch
 from torch import Tensor, nn
 from torch.autograd.graph import get_gradient_edge
 
+from decentral.codecs.chunks import find_pruned
+
 log = logging.getLogger(__name__)
 
 # Comparing gradients with zero waits for the GPU. So it follows only the first averages, and then
 # averages at a prime interval, which cannot keep coinciding with `zero_grad`.
 FIRST_AVERAGES = 8
 CHECK_INTERVAL = 101
-MIN_PRUNED_SHARE = 0.1
 
 
 class AccumulationCheck:
@@ -59,19 +60,14 @@ class AccumulationCheck:
 
 
 def warn_of_pruning(model: nn.Module) -> None:
-    """Warn if a matrix has many zeros in rows that also have other values."""
-    for name, parameter in _matrices(model).items():
-        rows = parameter.detach().flatten(1)
-        nonzero = torch.count_nonzero(rows, dim=1)
-        zeros = (rows.shape[1] - nonzero[nonzero > 1]).sum()  # an identity matrix is not pruned
-        if zeros > MIN_PRUNED_SHARE * rows.numel():
-            log.warning(
-                "%s looks pruned, but quantization keeps only whole rows of a gradient at zero. If"
-                " a hook masks its gradient, the pruned weights grow back. Apply the mask after"
-                " backward() instead, or use torch.nn.utils.prune.",
-                name,
-            )
-            return
+    """Warn if a matrix looks pruned."""
+    if name := find_pruned(_matrices(model)):
+        log.warning(
+            "%s looks pruned, but quantization keeps only whole rows of a gradient at zero. If"
+            " a hook masks its gradient, the pruned weights grow back. Apply the mask after"
+            " backward() instead, or use torch.nn.utils.prune.",
+            name,
+        )
 
 
 def _matrices(model: nn.Module) -> dict[str, Tensor]:

@@ -13,7 +13,7 @@ import torch.distributed as dist
 from scipy.sparse import csr_array
 from torch import Tensor
 
-from decentral.errors import PeerError
+from decentral.errors import PeerError, UserError
 from decentral.network.comm import (
     BLOCK_BYTES,
     Comm,
@@ -81,6 +81,7 @@ class PeerComm(Comm):
         self.rank = self.transport.rank
         self._survives_failure = survives_failure
         self._advice = advice
+        self.deferred: Callable[[], None] | None = None  # starts an exchange before all others
         self._parameters = 0  # the hash in headers
         self._purpose = "step"  # the current key of PURPOSES
         self._calls = 0  # number of calls of `doing`
@@ -99,12 +100,19 @@ class PeerComm(Comm):
 
         Workers compare their labels, and raise UserError if they differ. PURPOSES lists the labels.
         """
+        self.start_deferred()
         before, self._purpose = self._purpose, purpose
         self._calls += 1
         try:
             yield
         finally:
             self._purpose = before
+
+    def start_deferred(self) -> None:
+        """Start the `deferred` exchange, if there is one."""
+        start, self.deferred = self.deferred, None
+        if start is not None:
+            start()
 
     def expect_parameters(self, number: int) -> None:
         """Set `number`, the hash of parameter names and shapes that all workers must share."""
@@ -508,7 +516,7 @@ class PeerComm(Comm):
     def close(self) -> None:
         """Release the process groups. Their connections close when no reference remains."""
         self.transport.close()
-        self._own_group = None
+        self._own_group = self.deferred = None
 
     @property
     def _static_neighbours(self) -> list[int]:
@@ -527,6 +535,7 @@ class PeerComm(Comm):
         Returns:
             A function that waits for the peers' headers, and raises UserError on a mismatch.
         """
+        self.start_deferred()
         occasion = step, self._purpose, self._calls
         if occasion != self._occasion:
             self._occasion, self._checks = occasion, {}
@@ -631,6 +640,9 @@ class PeerComm(Comm):
         try:
             with self.transport.stopwatch:
                 return call(*args, **kwargs)
+        except UserError:  # headers differ, so no peer will answer the messages in flight
+            self.transport.finishes_at_exit = False
+            raise
         except TransportError as error:
             remaining_s = self.transport.timeout.remaining_s
             reason = f"{self._advice}{error}"

@@ -3,8 +3,13 @@
 `PeerComm` uses it. Nothing is averaged or counted here.
 """
 
+import os
+import sys
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from datetime import timedelta
+from functools import cache
+from multiprocessing.util import Finalize
 from typing import NamedTuple, ParamSpec
 
 import torch
@@ -84,6 +89,7 @@ class Transport:
         self.stopwatch = Stopwatch(device)  # times the exchanges of a `PeerComm`
         self._group: dist.ProcessGroup | None = group
         self._owns_group = owns_group
+        self.finishes_at_exit = False
         self._connections = connections_of(group)
         self._pipelined = pipelined.of(group)
         self.header_group = group if sends_from_host(group) else header_group
@@ -130,7 +136,8 @@ class Transport:
             exchange = Exchange(self, received, [], timeout if self._has_deadlines else None)
             _in_flight.add(exchange)
             incoming = [*zip(receive_from, received, strict=True)]
-            exchange.add(0, None, self._post_together, incoming, outgoing)
+            if incoming or outgoing:  # for an empty batch, torch returns None instead of a Work
+                exchange.add(0, None, self._post_together, incoming, outgoing)
             return exchange
         # Receives first: gloo announces a receive to the other end in the same queue as it sends
         # data. Behind a large message, the two directions would run one after the other.
@@ -281,6 +288,8 @@ class Transport:
         if self._owns_group:
             group.set_timeout(options.timeout)
         exchange = Exchange(self, [total], [total] if from_gpu and self._in_host_memory else [])
+        if self.finishes_at_exit:
+            _in_flight.add(exchange)
         if self._pipelined is not None and group is self.group:
             exchange.add(0, None, self._pipelined.start, group, total, operation, options.timeout)
             return exchange
@@ -320,6 +329,11 @@ class Transport:
         for buffer in buffers:
             if buffer.device.type == "cpu":
                 self._unused.setdefault((buffer.shape, buffer.dtype), []).append(buffer)
+
+    def finish_at_exit(self) -> None:
+        """Make the process wait for its messages in flight when it ends: peers may need them."""
+        self.finishes_at_exit = True
+        _register_exit(os.getpid())
 
     def close(self) -> None:
         """Release the process groups. Their connections close when no reference remains."""
@@ -416,10 +430,16 @@ class Exchange:
         `number` is the index of the message piece that the operation belongs to. `peer` is the rank
         to report if the operation fails, or None if unknown.
         """
+        # A profiled operation that outlives its profiler writes into freed memory when it ends.
+        if is_profiled := torch.autograd._profiler_enabled():
+            torch.autograd._enable_record_function(False)
         try:
             self.works[number].append((peer, start(*args, **kwargs)))
         except RuntimeError as error:
             raise self._failed(peer, error) from error
+        finally:
+            if is_profiled:
+                torch.autograd._enable_record_function(True)
 
     def adopt(self, posted: "Exchange", first: int = 0) -> None:
         """Take over the receives of `posted`, whose first piece becomes piece number `first`."""
@@ -472,3 +492,17 @@ class Exchange:
         self.abandon()
         self.transport.abandon_messages()
         return TransportError(peer, str(error))
+
+
+@cache
+def _register_exit(pid: int) -> None:
+    """Register `_finish_exchanges`. Unlike atexit, this also works in a forked `Process`."""
+    Finalize(None, _finish_exchanges, exitpriority=0)
+
+
+def _finish_exchanges() -> None:
+    """Wait for the exchanges of `finish_at_exit`, unless the script ends with an exception."""
+    for exchange in [] if hasattr(sys, "last_value") else [*_in_flight]:
+        with suppress(TransportError):  # the peer has ended, and needs nothing
+            while exchange.works and exchange.transport.finishes_at_exit:
+                exchange.wait()

@@ -19,3 +19,9 @@ def keep_freed_memory() -> None:
         if set_option is not None:
             set_option(M_TRIM_THRESHOLD, KEPT_BYTES)
             set_option(M_MMAP_THRESHOLD, 2**25)
+
+
+def release_freed_memory() -> None:
+    """Return the kept memory to the system, before something else needs much of it."""
+    if sys.platform == "linux" and (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)):
+        trim(0)

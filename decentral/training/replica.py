@@ -107,6 +107,7 @@ class Replica:
         needs_anchor = options.watches_drift or options.clips is not None or options.quantizes
         self.anchor = self.x.clone() if needs_anchor else None
         self.anchors_may_differ = True
+        self.is_replaced = self.x.new_zeros(self.x.shape[:-1], dtype=torch.bool)  # see `Models`
         self.quantizes = options.quantizes
         self.lr_of_all: float | None = None  # set while workers may have different rates
         self._local_optimizer = optimizer
@@ -241,7 +242,14 @@ class Replica:
             weights = weights.to(x.device, non_blocking=True).unsqueeze(-1)
         tensors = x, x[..., :0] if self.anchor is None else self.anchor, self.state
         return Models(
-            *tensors, self.shapes, weights, self.comm, self.step, self.key, self.start_exact
+            *tensors,
+            self.is_replaced,
+            self.shapes,
+            weights,
+            self.comm,
+            self.step,
+            self.key,
+            self.start_exact,
         )
 
     def start_average(self) -> Callable[[], None]:

@@ -82,6 +82,7 @@ class SynchronousReplica(Replica):
     def reset_state(self) -> None:
         """Reset the method's state, taking the current x as the initial model of all workers."""
         self.state.clear()
+        self.is_replaced.zero_()
         self.forget_exchanges()
         self._set_anchor()
         self.rule.start(self)

@@ -25,6 +25,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
 
+from decentral.errors import UserError
 from decentral.network.agreement import without_timeout
 from decentral.network.comm import consecutive_groups
 from decentral.network.peer import PeerComm
@@ -39,9 +40,10 @@ from decentral.wrapper.core.ddp import turn_off
 from decentral.wrapper.core.model import UserModel
 from decentral.wrapper.core.replica_groups import (
     create_comm,
-    open_exchange_group,
+    open_exchange_groups,
     open_group,
     open_header_group,
+    uses_gloo,
 )
 from decentral.wrapper.core.user_optimizers import UserOptimizers
 from decentral.wrapper.elastic import ElasticPeers, Launched
@@ -169,16 +171,21 @@ def wrap(
     return wrapped
 
 
+def _needs_own_group(checked: Checked, device: torch.device) -> bool:
+    """Return whether messages stay in flight between steps, and must avoid the script's groups.
+
+    A script may destroy its groups. NCCL can also deadlock if one communicator has pending work
+    while another is used, as FSDP or DDP within a worker would do.
+    """
+    method, groups = checked.algorithm, checked.replica_groups
+    is_safe = groups.processes == 1 and not uses_gloo(groups, device)  # one NCCL communicator
+    return bool(method.overlap or ((method.rule.overlaps or method.rule.delay) and not is_safe))
+
+
 def _connect(trained: UserModel, checked: Checked, timeout_s: float) -> PeerComm:
     """Connect this process to the other workers, and copy the first worker's weights to all."""
     chosen, graph, replica_groups = checked.algorithm, checked.topology, checked.replica_groups
     model, device = trained.module, trained.parameters.device
-    transport = Transport(
-        open_exchange_group(replica_groups, device, timeout_s),
-        str(device),
-        FixedTimeout(timeout_s),
-        header_group=open_header_group(replica_groups, timeout_s),
-    )
     groups = consecutive_groups(len(replica_groups.workers), chosen.schedule.groups)
     local_groups = [
         [replica_groups.workers[i] for i in group]
@@ -186,6 +193,17 @@ def _connect(trained: UserModel, checked: Checked, timeout_s: float) -> PeerComm
         if replica_groups.number in group
     ]
     own_group = open_group(*local_groups) if local_groups else None
+    timeout, headers = FixedTimeout(timeout_s), open_header_group(replica_groups, timeout_s)
+    transport = Transport(replica_groups.group, str(device), timeout, header_group=headers)
+    is_apart = _needs_own_group(checked, device)
+    if is_apart and transport.header_group is None:
+        raise UserError(
+            f"{chosen.name} keeps a message in flight between steps, which needs gloo beside NCCL,"
+            " but gloo cannot connect; set GLOO_SOCKET_IFNAME to the workers' network interface"
+        )
+    if opened := open_exchange_groups(replica_groups, device, timeout_s, groups, is_apart):
+        transport, own_group = Transport(opened[0], str(device), timeout, "gloo"), opened[1]
+        transport.finish_at_exit()
     advice = (
         f"another worker has ended, or this one has waited for timeout_s={timeout_s:g}. If another"
         " worker has raised an error, fix that first. If workers have unequal numbers of"

@@ -303,6 +303,7 @@ class ElasticPeers(Peers):
             self.optimizers.average_remembered(self.replica.mean_)
         self.model.scatter()
         self._loaded_weights.forget()
+        self.method.replaced.forget()
 
     def _take_blank_state(self, module: nn.Module, root: int, is_new: bool) -> None:
         """Initialize joining workers from the worker `root`, with zeroed optimizer tensors.

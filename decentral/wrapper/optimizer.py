@@ -114,6 +114,7 @@ class AveragingOptimizer(torch.optim.Optimizer):
         loss = loss.detach().mean() if isinstance(loss, Tensor) else loss
         self._pending = total_loss + loss, total_tokens + tokens
 
+    @torch.compiler.disable
     @torch.no_grad()
     def step(  # type: ignore[override]
         self,
@@ -296,10 +297,9 @@ class AveragingOptimizer(torch.optim.Optimizer):
         """
         if self.site is not None:
             self.site.close()
-        if self.peers is not None:
-            self.peers.discard_overlapped_average()
-        self.eval()
-        Mean(self.strategy, copies)
+        with nullcontext() if self.peers is None else self.peers.taking_mean():
+            self.eval()
+            Mean(self.strategy, copies)
 
     @contextmanager
     def averaged(self, *copies: Copy) -> Iterator[None]:

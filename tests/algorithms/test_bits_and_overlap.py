@@ -8,8 +8,10 @@ import torch
 from torch import nn
 
 import decentral
-from decentral.algorithms import PRESETS
+from decentral.algorithms import PRESETS, Algorithm, Averaging, StepRule
+from decentral.algorithms.schedules import Every
 from decentral.averaging.buffers import BufferAverages
+from decentral.averaging.models import Average
 from decentral.codecs.quantization import Quantizer
 from decentral.config.reading import load
 from decentral.counter_random import hash64
@@ -303,3 +305,57 @@ def test_a_delay_that_discards_steps_is_warned_of(name):
     assert "discards the steps that workers take during an exchange, 2 of" in warnings(delay=2)
     assert "discards" not in warnings()
     assert name == "gasloc" or "discards" not in warnings(delay=2, keep=0.5)
+
+
+class OwnPGA(StepRule):
+    requires, plain_average = "doubly stochastic", True
+
+    def step(self, replica):
+        replica.local_step()
+        replica.start_average()()
+
+
+def own_pga(period: int):
+    return Algorithm(OwnPGA(), Averaging.NEIGHBOURS, Every(period))
+
+
+def result_of(name, **options):
+    result = decentral.run(config_of(3, name, {"topology": "ring"}, **options))
+    return result.model.x.tolist(), result.summary["final"]["sim_time_s"]
+
+
+@OPTIONS
+def test_a_users_copy_of_gossip_pga_takes_both_options(options):
+    assert result_of(own_pga, period=4, **options) == result_of("gossip_pga", period=4, **options)
+
+
+def test_bits_selects_the_compiled_codec_of_choco_and_streaming_diloco():
+    for name, codec, options in (
+        ("choco_sgd", "compression", {"consensus_step": 0.5}),
+        ("streaming_diloco", "wire", {"period": 4, "delay": 2}),
+    ):
+        spelled_out = options | {codec: {"name": "rotated", "bits": 4}}
+        assert result_of(name, bits=4, **options) == result_of(name, **spelled_out)
+        assert PRESETS[name](**spelled_out).compiles_codec(10**7)
+
+
+def test_a_rule_of_version_0_5_keeps_its_attributes_and_its_gossip():
+    class Plain(Average):
+        def encode(self, replica):
+            return replica.x * (replica.lr / LR)
+
+        def apply(self, replica, sent, received):
+            replica.x += received(lambda message: message)[1] - sent
+
+    class Old(OwnPGA):
+        custom_gossip, remembers = Plain(), ("m",)
+
+    assert (Old().remembers, Old().common) == (("m",), ())
+    for options in {}, {"overlap": True}:
+        own = result_of(Algorithm(Old(), Averaging.NEIGHBOURS, Every(4)), **options)
+        torch.testing.assert_close(own, result_of("gossip_pga", period=4, **options))
+
+
+def test_a_run_warns_that_bits_do_not_use_the_all_reduce():
+    result = decentral.run(config_of(3, period=4, bits=2), **{"network.all_reduce": "tree"})
+    assert "network.all_reduce=tree does not apply" in result.summary["warnings"][0]

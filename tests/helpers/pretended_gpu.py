@@ -141,7 +141,13 @@ def pretend() -> None:
     for name in ("allreduce", "broadcast", "send", "recv"):
         setattr(group, name, _as_nccl(getattr(group, name)))
     group._start_coalescing = lambda self, device: setattr(_own, "works", [])
-    group._end_coalescing = lambda self, device: Work(_own.__dict__.pop("works"), self)
+    group._end_coalescing = _end_coalescing
+
+
+def _end_coalescing(group: dist.ProcessGroup, device: torch.device) -> "Work | None":
+    """As ProcessGroupNCCL::endCoalescing, which returns nullptr for an empty batch."""
+    works = _own.__dict__.pop("works")
+    return Work(works, group) if works else None
 
 
 def _wait(*_: object) -> None:

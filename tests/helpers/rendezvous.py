@@ -7,6 +7,7 @@ from datetime import timedelta
 
 import torch.distributed as dist
 
+from decentral.cluster.shared_evaluation import SharedEvaluation
 from decentral.cluster.worker import ClusterWorker
 from decentral.config.reading import load
 from decentral.elastic.control_channel import ControlChannel
@@ -14,6 +15,7 @@ from decentral.elastic.rendezvous import RendezvousClient
 from decentral.elastic.rendezvous_server import Participant, RendezvousServer
 from decentral.experiment import build
 from decentral.network.tcp.sockets import open_store
+from decentral.training.segment import joined
 
 LOCAL = "127.0.0.1"
 
@@ -76,3 +78,25 @@ def alone(config, number=0):
             yield made
         finally:
             made.close()
+
+
+class OneProcess:
+    """The engine of a process that is one worker. Each process runs its own coordinator."""
+
+    ahead_s, absent, sites, failures = 0.0, {}, None, ()
+
+    def __init__(self, worker, workers):
+        self._worker, self.members = worker, tuple(range(workers))
+        self._shared = SharedEvaluation(worker._experiment, self._call, lambda: self.members, print)
+        self.evaluate, self.average_model = self._shared.evaluate, self._shared.average_model
+
+    def run(self, segment, ahead=()):
+        self._shared.forget_mean()
+        reports = [None] * len(self.members)
+        dist.all_gather_object(reports, self._worker.run([segment])[0][0])
+        return joined(reports)
+
+    def _call(self, method, *arguments):
+        answers = [None] * len(self.members)
+        dist.all_gather_object(answers, [getattr(self._worker, method)(*arguments)])
+        return dict(enumerate(answers))

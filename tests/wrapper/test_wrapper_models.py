@@ -253,17 +253,14 @@ def loading_weights(rank):
         model.load_state_dict(state)
     train(rank, model, optimizer, 4, 5)
     model.load_state_dict(other.state_dict())
-    told = refused(train, rank, model, optimizer, 5, 6)
-    optimizer.restart()
     train(rank, model, optimizer, 5, 6)
     outer = optimizer.state[model[0].weight]["decentral_outer_model"]
-    return expected, ends, told, outer - network()[0].weight.detach()
+    return expected, ends, outer - network()[0].weight.detach()
 
 
 def test_loaded_weights_are_the_start_of_the_method():
-    for expected, ends, told, outer in run_on_ranks(2, loading_weights):
+    for expected, ends, outer in run_on_ranks(2, loading_weights):
         torch.testing.assert_close(ends, expected, rtol=1e-12, atol=1e-12)
-        assert "call optimizer.restart()" in told
         # Step 6 of period 2 has averaged since, from the loaded weights.
         assert float(outer.mean()) == pytest.approx(1.0, abs=0.2)
 

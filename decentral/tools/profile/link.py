@@ -8,7 +8,7 @@ import torch.distributed as dist
 from decentral.network.timeout import FixedTimeout
 from decentral.network.transport import Transport
 from decentral.tools.profile.measurements import Link
-from decentral.wrapper.core.replica_groups import ReplicaGroups, create_comm, open_exchange_group
+from decentral.wrapper.core.replica_groups import ReplicaGroups, create_comm, open_exchange_groups
 
 FIRST_BYTES, MAX_BYTES = 2**18, 2**26  # of a probe; the script may leave little memory free
 MIN_PROBE_S = 1.0  # the probe grows until it takes this much longer than an empty one
@@ -22,7 +22,10 @@ def measure_link(
 
     All processes must call this function.
     """
-    group = open_exchange_group(replica_groups, device, timeout_s)
+    group, _ = open_exchange_groups(replica_groups, device, timeout_s) or (
+        replica_groups.group,
+        None,
+    )
     comm = create_comm(replica_groups, None, Transport(group, str(device), FixedTimeout(timeout_s)))
 
     def seconds(probe: int) -> float:

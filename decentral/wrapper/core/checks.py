@@ -1,6 +1,7 @@
 """Checks that `wrap` runs during training, for mistakes that would silently give wrong results."""
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 import torch
@@ -179,7 +180,12 @@ class LoadedWeights:
         self._model = model
         self._before: Tensor | None = None  # fingerprints of the weights before the first load
         self._is_expected = False
-        model.module.register_load_state_dict_pre_hook(_Hook(self._record_fingerprints))
+        module = model.module
+        while isinstance(module, nn.Module):  # also inside DDP and torch.compile
+            with suppress(RuntimeError):  # a scripted module takes no hooks
+                module.register_load_state_dict_pre_hook(_Hook(self._record_fingerprints))
+            children = dict(module.named_children())
+            module = children.get("module", children.get("_orig_mod"))
 
     def _record_fingerprints(self) -> None:
         """Hash the weights before `load_state_dict` changes them, unless already hashed."""
@@ -194,11 +200,15 @@ class LoadedWeights:
         """Allow the model to load weights until the next `check`, as it does when a run resumes."""
         self._is_expected = True
 
-    def check(self) -> None:
-        """Raise UserError if `load_state_dict` has changed the weights since the last check."""
+    def have_changed(self) -> bool:
+        """Return whether `load_state_dict` has changed the weights since they were accepted."""
         if self._is_expected:
             self._before, self._is_expected = None, False
-        if self._before is not None and not torch.equal(self._before, self._model.fingerprints()):
+        return self._before is not None and not self._before.equal(self._model.fingerprints())
+
+    def check(self) -> None:
+        """Raise UserError if the weights `have_changed`."""
+        if self.have_changed():
             raise UserError(
                 "other weights were loaded into the model, but the method's state belongs to the"
                 " old ones; load the optimizer's state too, or call optimizer.restart()"
@@ -207,7 +217,7 @@ class LoadedWeights:
 
 
 class _Hook:
-    """A `load_state_dict` hook that calls `function`, and does nothing in copies of the model.
+    """A module's hook that calls `function`, and does nothing in copies of the model.
 
     Pickled models refer to this class by its module and name.
     """

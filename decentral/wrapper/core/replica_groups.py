@@ -14,6 +14,7 @@ from datetime import timedelta
 from functools import partial
 from typing import NamedTuple
 
+import numpy as np
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
@@ -27,8 +28,7 @@ from decentral.network.mixing import Mixing
 from decentral.network.peer import PeerComm
 from decentral.network.tcp.distance import MAX_RING_LATENCY_S
 from decentral.network.tcp.gloo_sockets import OwnSockets
-from decentral.network.tcp.groups import for_distance, sends_from_host
-from decentral.network.tcp.groups import open_group as open_standalone_group
+from decentral.network.tcp.groups import for_distance, open_groups, sends_from_host
 from decentral.network.transport import Transport
 from decentral.wrapper.core.resharding import Shards
 
@@ -265,30 +265,38 @@ def open_group(ranks: list[int]) -> dist.ProcessGroup:
     return group
 
 
-def open_exchange_group(
-    replica_groups: ReplicaGroups, device: torch.device, timeout_s: float
-) -> dist.ProcessGroup | None:
-    """Return the process group in which workers exchange tensors on `device`.
+def uses_gloo(replica_groups: ReplicaGroups, device: torch.device) -> bool:
+    """Return whether the script's process group sends tensors on `device` with gloo."""
+    group = replica_groups.group or dist.group.WORLD
+    assert group is not None, "torch.distributed is initialised"
+    return sends_from_host(group) and (device.type == "cpu" or dist.get_backend(group) == "gloo")
 
-    None stands for the default group. If the workers use gloo and the latency between them is high,
-    this opens a dedicated group. All processes must call this function.
+
+def open_exchange_groups(
+    replica_groups: ReplicaGroups,
+    device: torch.device,
+    timeout_s: float,
+    subgroups: Sequence[np.ndarray] = (),
+    is_required: bool = False,
+) -> tuple[dist.ProcessGroup, dist.ProcessGroup | None] | None:
+    """Open gloo groups of all workers and of this worker's subgroup, apart from the script's.
+
+    Returns None unless that `is_required`, or the workers use gloo and the latency between them is
+    high. All processes must call this function.
     """
     group = replica_groups.group or dist.group.WORLD
     assert group is not None, "torch.distributed is initialised"
-    uses_gloo = sends_from_host(group) and (
-        device.type == "cpu" or dist.get_backend(group) == "gloo"
-    )
-    if not uses_gloo or len(replica_groups.workers) == 1:
-        return replica_groups.group
+    if len(replica_groups.workers) == 1 or not (is_required or uses_gloo(replica_groups, device)):
+        return None
     # An all-reduce waits for all hops of its ring, so a fast one shows that the workers are near.
     all_reduce_s = math.inf
-    for _ in range(LATENCY_PROBES):
+    for _ in range(0 if is_required else LATENCY_PROBES):
         start = time.perf_counter()
         dist.all_reduce(torch.zeros(1), group=group)
         all_reduce_s = min(all_reduce_s, time.perf_counter() - start)
     is_near = max(gather(all_reduce_s, timeout_s)) <= MAX_RING_LATENCY_S
     if is_near or not replica_groups.exchanges:
-        return replica_groups.group
+        return None
     # Count in the store, because a process may have opened groups under an earlier default group.
     number = default_store().add(f"decentral/exchange_groups/{dist.get_rank()}", 1)
     name = f"decentral/exchanges/{number}/{replica_groups.workers[0]}"
@@ -296,11 +304,12 @@ def open_exchange_group(
     timeout = timedelta(seconds=timeout_s)
     sockets = OwnSockets()
     with sockets:
-        near = open_standalone_group(store, replica_groups.number, group.size(), timeout)
+        near, subgroup = open_groups(store, replica_groups.number, group.size(), subgroups, timeout)
     round_trips_s = sockets.round_trips_s()
     sockets.forget()
     chosen = for_distance(near, round_trips_s, store, timeout)
-    return replica_groups.group if chosen is near else chosen  # near workers may just be busy
+    is_used = is_required or chosen is not near  # near workers may just have been busy
+    return (chosen, subgroup) if is_used else None
 
 
 def open_header_group(replica_groups: ReplicaGroups, timeout_s: float) -> dist.ProcessGroup | None:

@@ -32,6 +32,7 @@ from decentral.wrapper.core.state import (
 )
 from decentral.wrapper.core.user_optimizers import UserOptimizers
 from decentral.wrapper.peers.pace import MeasuredPace
+from decentral.wrapper.peers.replaced_weights import ReplacedWeights
 
 
 class ReshardingRepair(Repair):
@@ -92,6 +93,7 @@ class MethodState:
             outer_threads=None if outer_device is None else own_cores(),
             average_buffers=average_buffers,
         )
+        self.replaced = ReplacedWeights(model)
         self.renew_replica(comm)
         self.position = Position(algorithm.schedule, device)
         self.pace = MeasuredPace(comm, replica_groups, device) if by_speed else None
@@ -120,6 +122,8 @@ class MethodState:
             Periods(self._algorithm.gossip_period, self._algorithm.schedule.group_period),
             repair,
         )
+        self.replica.is_replaced = self.replaced.found
+        self.replaced.forget()
 
     def by_parameter(self, comm: PeerComm, is_new: bool) -> dict[Tensor, State]:
         """Return the method's state as one dictionary per parameter, like `Optimizer.state`.
@@ -141,6 +145,8 @@ class MethodState:
             numbers = {} if self.pace is None else self.pace.numbers()
             if replica.overlap is not None:
                 numbers["settings"] = self._settings
+            if self.replaced.found:
+                numbers["replaced"] = 1
             next(iter(states.values())).update(exact_numbers(remembered, progress, numbers))
         return states
 
@@ -170,6 +176,7 @@ class MethodState:
             self.pace.load(numbers, is_own=not moved)
         model.gather()  # a state that has no anchor for clipping starts from these weights
         load([{}] if moved and rule.starts_anew else states, self.replica, model)
+        self.replaced.found.fill_("replaced" in numbers)
         if numbers.get("settings") != self._settings:  # a stored message would be misread
             self.replica.forget_exchanges()
         has_place = rule.starts_anew or rule.of_place or self._algorithm.overlap

@@ -1,5 +1,6 @@
 """The strategy for connected workers. Each step of the user's loop is a step of a replica."""
 
+import logging
 import math
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
@@ -30,9 +31,11 @@ from decentral.wrapper.core.state import State
 from decentral.wrapper.core.strategy import Strategy
 from decentral.wrapper.core.user_optimizers import UserOptimizers
 from decentral.wrapper.peers.changes import carry_over, make_equal, parts_by_parameter
+from decentral.wrapper.peers.deferred_send import DeferredSend
 from decentral.wrapper.peers.method_state import MethodState
 from decentral.wrapper.peers.pace import StepTimer
 
+log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 
@@ -62,6 +65,7 @@ class Peers(Strategy):
         self.position = self.method.position
         self._started_segment: Segment | None = None  # the next step, if its averaging is in flight
         self._has_lost_average = False  # whether a loaded state had an average in flight
+        self._deferred = DeferredSend(model.module)
         self._timer = StepTimer(algorithm.rule.delay)
         self._announce_batch: Callable[[], None] | None = None  # set inside `uneven_inputs`
         self._hooks: list[RemovableHandle] = []  # detect a `backward` after `average_gradients`
@@ -103,9 +107,7 @@ class Peers(Strategy):
                 "pace",
             )
         check_arguments(self.algorithm, loss, self.optimizers.param_groups)
-        method = self.algorithm
-        if self.is_new or not (self.replica.state or method.bits or method.overlap):
-            self._loaded_weights.forget()
+        self._deferred.after_gradient(self.comm)
         self._prepare_step()
         self.model.begin_step()
         while self._hooks:
@@ -116,10 +118,53 @@ class Peers(Strategy):
 
         Inside `optimizer.join()`, also tell the other workers that this worker has a batch.
         """
-        self._loaded_weights.check()
+        self._notice_replaced_weights()
         self._follow_changes()
         if self._announce_batch is not None:
             self._announce_batch()
+
+    @property
+    def _depends_on_weights(self) -> bool:
+        """Whether the method has a state or a message that belongs to the current weights."""
+        return bool(self.replica.state or self.algorithm.bits or self.algorithm.overlap)
+
+    def _notice_replaced_weights(self) -> None:
+        """Mark this worker if the script has replaced its weights since the last step.
+
+        A plain average then takes a new anchor by itself. Other methods need a `restart`.
+        """
+        replaced, loaded = self.method.replaced, self._loaded_weights
+        if self.optimizers.are_stepped_by_loop:  # any change may be the loop's step
+            replaced.forget()
+        if self._depends_on_weights and not self.is_new:
+            replaced.before_step()
+            if not self.algorithm.rule.plain_average:
+                loaded.check()
+            elif loaded.have_changed():
+                replaced.found.fill_(True)
+        loaded.forget()
+        is_replaced = self._depends_on_weights and replaced.peek()
+        if self.algorithm.quantized_bits and (is_replaced or not self._has_stepped):
+            replaced.warn_of_pruning()
+        if is_replaced and not self.algorithm.rule.plain_average:
+            replaced.found.zero_()
+            log.warning(
+                "Weights were replaced before step %d, but the state of %s belongs to the old ones."
+                " Call optimizer.restart() on all workers after such a change.",
+                self.steps + 1,
+                self.algorithm.name,
+            )
+
+    def _restart_outer_if_replaced(self) -> None:
+        """Keep the outer optimizer from taking any worker's replaced weights for an update."""
+        if self.mean_of_all(self.method.replaced.found.float()) > 0:
+            log.warning(
+                "Weights were replaced, so the outer optimizer starts anew from their mean."
+            )
+            self.model.gather()
+            self.replica.x.copy_(self.comm.mean(self.replica.x, self.steps))
+            self.model.scatter()
+            self.replica.reset_state()
 
     def _skip_on_overflow(self, found_inf: bool) -> bool:
         """Return whether to skip the local step because a GradScaler found an overflow.
@@ -182,6 +227,9 @@ class Peers(Strategy):
         step = segment.start
         replica = self.replica
         rule = self.algorithm.rule
+        self.comm.start_deferred()
+        if segment.global_average and self.algorithm.outer is not None:
+            self._restart_outer_if_replaced()
         if skips:
             segment = replace(segment, pace=(0.0,))
         if not self.exchanges(segment):  # without a copy of the model
@@ -207,8 +255,11 @@ class Peers(Strategy):
                 if segment.global_average or (rule.period and (step + 1) % rule.period == 0):
                     self.method.pace.share(step)
         self.position.end_step(not skips, segment.global_average, self.mean_of_all)
-        if replica.overlap is not None:
-            replica.overlap.send(replica.models(), self.steps)
+        if self._depends_on_weights:
+            self.method.replaced.after_step()
+        if replica.overlap is not None and replica.overlap.is_busy:
+            send = partial(replica.overlap.send, replica.models(), self.steps)
+            self._deferred.defer(self.comm, send)
 
     def exchanges(self, segment: Segment) -> bool:
         """Return whether workers communicate in the one step that `segment` describes."""
@@ -225,11 +276,22 @@ class Peers(Strategy):
 
     def _discard_started_average(self) -> None:
         """Drop the average that was started for the next step."""
+        self.comm.start_deferred()  # another worker may have started it
         self.replica.discard_pending_average()
         self._started_segment = None
 
-    def discard_overlapped_average(self) -> None:
+    @contextmanager
+    def taking_mean(self) -> Iterator[None]:
+        """Let the block replace the model by the workers' mean, as the method's own change."""
+        self._discard_overlapped_average()
+        if self._depends_on_weights:
+            self.method.replaced.before_step()
+        yield
+        self.method.replaced.accept()
+
+    def _discard_overlapped_average(self) -> None:
         """Drop the average in flight with `overlap`, before the models are replaced."""
+        self.comm.start_deferred()
         if self.replica.overlap is not None:
             self.replica.overlap.discard()
 
@@ -263,6 +325,12 @@ class Peers(Strategy):
         if not model.has_changed(self.optimizers.param_groups):
             return
         now = trained_parameters(model.module, self.optimizers.param_groups)
+        if old.overlap is not None and old.overlap.is_busy:
+            self.comm.start_deferred()
+            old.overlap.send(old.models(), self.steps)  # after a resume
+            model.gather()
+            old.overlap.finish(old.models())
+            model.scatter()
         self._discard_started_average()
         starts_anew = old.rule.delay > 0
         trained = [p for name, p in model.named.items() if starts_anew or name not in now]
@@ -273,6 +341,7 @@ class Peers(Strategy):
         parts = parts_by_parameter(old, model)
         model.average_only(now)
         self.method.renew_replica(self.comm)
+        self.method.replaced.accept()
         if not starts_anew:
             carry_over(parts, old, self.replica, model)
 
@@ -354,6 +423,7 @@ class Peers(Strategy):
         self._loaded_weights.forget()
         self.model.gather()
         self.replica.reset_state()
+        self.method.replaced.accept()
 
     @torch.no_grad()
     def consensus_distance(self) -> float:
@@ -428,6 +498,7 @@ class Peers(Strategy):
 
         `purpose` is a label with which the workers verify that they all make the same call.
         """
+        self.check_ready()
         with self.comm.doing(purpose):
             return exchange()
 
@@ -441,15 +512,16 @@ class Peers(Strategy):
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         self._discard_started_average()
         self._loaded_weights.forget()
+        self.method.replaced.forget()
         self.is_new = not self.method.load(state_dict, self.comm)
         if not self.is_new:
+            self._loaded_weights.expect()  # the script may load the model second
             self._mark_started()
             self._has_lost_average = self.algorithm.rule.overlaps
 
     def resume(self, state_dict: dict[str, Any]) -> None:
         """Resume from an optimizer state loaded before `wrap`. All workers must call this."""
         self.load_state_dict(state_dict)
-        self._loaded_weights.expect()
         self._agree_on_state()
 
     def _agree_on_state(self) -> None:
@@ -470,7 +542,8 @@ class Peers(Strategy):
 
         All workers must call this. `is_new` says whether this worker receives the mean.
         """
-        self.discard_overlapped_average()
+        self._discard_overlapped_average()
+        self.method.replaced.forget()
         self.model.gather()
         new = torch.tensor(is_new, device=self.replica.x.device)
         with self.optimizers.exchanging():

@@ -1,0 +1,86 @@
+"""Notices that a script has replaced weights between two steps, by whichever means.
+
+Writes through `.data` leave no trace, so a sample of the weights is compared. Small changes, such
+as clamping, count as part of the local step. The comparison does not wait for the GPU.
+"""
+
+import logging
+
+import torch
+from torch import Tensor
+
+from decentral.codecs.chunks import find_pruned
+from decentral.training.flat_model import local
+from decentral.wrapper.core.model import UserModel
+
+log = logging.getLogger(__name__)
+
+SAMPLES = 256  # of each parameter
+# A change is a replacement if it exceeds that many recent steps, or that share of the norm.
+MAX_STEPS, MAX_SHARE = 4.0, 0.5
+DECAY = 0.9  # of the size of recent steps
+
+
+class ReplacedWeights:
+    """Compares the weights before each step with those after the previous one.
+
+    Attributes:
+        found: A bool scalar that `before_step` sets. The code that reacts to it clears it.
+    """
+
+    def __init__(self, model: UserModel):
+        self._model = model
+        self.found = torch.zeros((), dtype=torch.bool, device=model.parameters.device)
+        self._on_host = torch.zeros((), dtype=torch.bool, pin_memory=self.found.is_cuda)
+        self._has_warned = False
+        self._step_size = torch.zeros((), device=model.parameters.device)
+        self._addresses: list[int] = []
+        self._views: list[Tensor] = []
+        self._last: Tensor | None = None
+
+    def before_step(self) -> None:
+        """Set `found` if the weights have been replaced since `after_step`."""
+        change, norm = self._measure()
+        self.found |= change > torch.minimum(MAX_STEPS * self._step_size, MAX_SHARE * norm)
+
+    def after_step(self) -> None:
+        """Accept the change since `before_step` as the method's own."""
+        self._step_size = torch.maximum(self._measure()[0], DECAY * self._step_size)
+
+    def accept(self) -> None:
+        """Accept the current weights."""
+        self._measure()
+
+    def peek(self) -> bool:
+        """Return `found`. On a GPU it is that of an earlier call, so the host need not wait."""
+        return bool(self._on_host.copy_(self.found, non_blocking=True))
+
+    def warn_of_pruning(self) -> None:
+        """Warn once if a matrix looks pruned."""
+        shards = {name: local(p) for name, p in self._model.named.items()}
+        if not self._has_warned and (name := find_pruned(shards)):
+            self._has_warned = True
+            log.warning(
+                "%s looks pruned, but averages with bits keep only whole rows at zero. Mask the"
+                " weights after each step and after average(), or use torch.nn.utils.prune.",
+                name,
+            )
+
+    def forget(self) -> None:
+        """Accept any weights at the next step."""
+        self._last = None
+
+    def _measure(self) -> tuple[Tensor, Tensor]:
+        """Take a new sample. Return its distance from the last one, and its norm."""
+        shards = [*map(local, self._model.named.values())]
+        if (addresses := [shard.data_ptr() for shard in shards]) != self._addresses:
+            self._addresses, self._views = addresses, [*map(_evenly_spaced, shards)]
+        now = torch.cat(self._views).float().nan_to_num_(0.0).clamp_(-1e15, 1e15)
+        last, self._last = now if self._last is None else self._last, now
+        return torch.dist(now, last), now.norm()
+
+
+def _evenly_spaced(tensor: Tensor) -> Tensor:
+    """Return a view of about SAMPLES elements. An odd stride reaches many different columns."""
+    stride = tensor.numel() // SAMPLES | 1
+    return tensor.as_strided((tensor.numel() // stride,), (stride,))

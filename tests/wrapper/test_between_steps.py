@@ -1,0 +1,196 @@
+"""What a script does between two steps, while a message is in flight or an anchor is kept."""
+
+import copy
+import subprocess
+import sys
+from unittest import TestCase
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+
+import decentral
+from tests.helpers.processes import run_on_ranks
+
+pytestmark = pytest.mark.slow
+
+PGA = {"algorithm": "gossip_pga", "topology": "ring", "period": 4}
+BOTH = PGA | {"bits": 2, "overlap": True}
+METHODS = PGA | {"bits": 2}, BOTH, {"algorithm": "diloco", "period": 4}
+
+
+def network(seed=0):
+    torch.manual_seed(seed)
+    return nn.Sequential(nn.Linear(32, 32), nn.Linear(32, 32))
+
+
+def wrapped(options, model=None, lr=1e-4):
+    model = network() if model is None else model
+    return model, decentral.wrap(model, torch.optim.SGD(model.parameters(), lr), **options)
+
+
+def train(model, optimizer, steps, between=lambda: None, step=None):
+    for _ in range(steps):
+        torch.manual_seed(10 * optimizer.steps + dist.get_rank())
+        optimizer.zero_grad()
+        (model(torch.randn(8, 32)) - dist.get_rank()).square().mean().backward()
+        (step or optimizer.step)()
+        between()
+    return weights(model)
+
+
+def weights(model):
+    return nn.utils.parameters_to_vector(model.parameters()).detach()
+
+
+WAYS = (
+    lambda model, best: model.load_state_dict(best.state_dict()),
+    lambda model, best: [
+        a.load_state_dict(b.state_dict()) for a, b in zip(model, best, strict=True)
+    ],
+    lambda model, best: nn.utils.vector_to_parameters(weights(best), model.parameters()),
+)
+
+
+def replacing(rank):
+    best = network(1)
+    for options in METHODS:
+        for at, way in enumerate([*WAYS, WAYS[2]], 4):  # at each step of a period
+            ddp, optimizer = wrapped(options, nn.parallel.DistributedDataParallel(network()))
+            train(ddp, optimizer, at)
+            way(ddp.module, best)
+            for _ in range(12):
+                assert train(ddp, optimizer, 1).dist(weights(best)) < 0.01, (options, at)
+            optimizer.average()
+    model, optimizer = wrapped({"algorithm": "local_sgd", "period": 4, "bits": 2})
+    train(model, optimizer, 5)
+    if rank == 1:
+        WAYS[2](model, best)
+    assert train(model, optimizer, 3).dist(weights(network()).lerp(weights(best), 1 / 3)) < 0.01
+
+
+def test_replaced_weights_become_the_new_anchor():
+    run_on_ranks(3, replacing)
+
+
+def resuming(rank):
+    for options in METHODS:
+        first, second = wrapped(options), wrapped(options)
+        train(*first, 5)
+        WAYS[0](first[0], network(1))
+        train(*first, 1)
+        states = [copy.deepcopy(each.state_dict()) for each in first]
+        expected = train(*first, 9)
+        for index in 1, 0:
+            second[index].load_state_dict(states[index])
+        assert train(*second, 9).equal(expected)
+
+
+def test_a_resume_is_exact_if_the_optimizer_is_loaded_first_and_after_a_replacement():
+    run_on_ranks(3, resuming)
+
+
+def warned(rank):
+    model, optimizer = wrapped(BOTH)
+    train(model, optimizer, 2)
+    model[0].weight.data[:, ::2] = 0
+    with TestCase().assertLogs("decentral", "WARNING") as logs:
+        train(model, optimizer, 2)
+        model, optimizer = wrapped({"algorithm": "scaffold", "period": 4})
+        train(model, optimizer, 2)
+        WAYS[2](model, network(1))
+        train(model, optimizer, 2)
+    WAYS[0](model, network(2))
+    with pytest.raises(decentral.UserError, match="restart"):
+        train(model, optimizer, 1)
+    return logs.output
+
+
+def test_what_cannot_be_right_is_reported():
+    for pruned, replaced in run_on_ranks(3, warned):
+        assert "0.weight looks pruned" in pruned
+        assert "before step 3" in replaced
+
+
+def acting(rank):
+    for options in BOTH, PGA | {"overlap": True}:
+        expected = train(*wrapped(options), 12)
+        model, optimizer = wrapped(options)
+
+        def log(model=model, optimizer=optimizer):
+            assert optimizer.peers.comm.deferred is not None
+            if rank == 0:  # this starts the message on one rank only
+                copy.deepcopy(model)
+                model(torch.ones(32))
+                assert optimizer.peers.comm.deferred is None
+            dist.all_reduce(total := torch.ones(()))
+            assert total == 3
+            optimizer.consensus_distance()
+
+        assert train(model, optimizer, 12, log).equal(expected)
+
+
+def test_the_message_starts_with_the_next_pass_and_avoids_the_scripts_collectives():
+    run_on_ranks(3, acting)
+
+
+def compiled(rank):
+    expected = train(*wrapped(BOTH), 6)
+    model, optimizer = wrapped(BOTH)
+    step = torch.compile(lambda: optimizer.step(), backend="eager")
+    model = torch.compile(model, backend="eager", fullgraph=True)
+    assert train(model, optimizer, 6, step=step).equal(expected)
+    assert optimizer.peers.comm.deferred is None
+    optimizer.average()
+
+
+def test_the_model_and_the_step_can_be_compiled():
+    run_on_ranks(3, compiled)
+
+
+def freezing(rank):
+    ends = []
+    for overlap in None, True:
+        model, optimizer = wrapped({"algorithm": "local_sgd", "period": 4, "overlap": overlap})
+        for period in range(6):
+            model[0].requires_grad_(period % 2 == 0)
+            train(model, optimizer, 4 if period < 5 else 1)
+        ends.append(optimizer.consensus_distance())
+    assert ends[1] == pytest.approx(ends[0], rel=0.01)
+
+
+def test_freezing_completes_the_average_in_flight():
+    run_on_ranks(3, freezing)
+
+
+SCRIPT = """
+import os, sys, time, torch, torch._dynamo, torch.distributed as dist, decentral.wrapper
+
+def work(rank, number, steps, options):
+    dist.init_process_group("gloo", f"file://{os.getcwd()}/{number}", rank=rank, world_size=3)
+    torch.manual_seed(rank)
+    model = torch.nn.Linear(64, 64)
+    optimizer = decentral.wrap(model, torch.optim.SGD(model.parameters(), 0.1), **options)
+    with torch.profiler.profile(schedule=torch.profiler.schedule(wait=1, warmup=1, active=2)) as p:
+        for step in range(steps):
+            time.sleep(1.5 * (rank == 0 and step == steps - 1))  # the others reach their end
+            model(torch.randn(64)).sum().backward()
+            optimizer.step()
+            p.step()
+    dist.destroy_process_group()
+    sys.exit()
+
+for number, case in enumerate([
+    (17, dict(algorithm="local_sgd", period=4, overlap=True)),
+    (16, dict(algorithm="local_sgd", period=4, overlap=True, bits=2)),
+    (16, dict(algorithm="streaming_diloco", period=4, fragments=1, delay=2, bits=2)),
+]):
+    children = [os.fork() or work(rank, number, *case) for rank in range(3)]
+    assert not any(os.waitpid(child, 0)[1] for child in children), case
+"""
+
+
+@pytest.mark.system
+def test_a_script_can_profile_and_end_with_a_message_in_flight(tmp_path):
+    subprocess.run([sys.executable, "-c", SCRIPT], cwd=tmp_path, check=True, timeout=200)
