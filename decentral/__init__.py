@@ -6,8 +6,8 @@ result.metrics, result.model, result.summary
 
 from typing import TYPE_CHECKING, Any
 
+from decentral.compat.programs import add_old_modules
 from decentral.errors import PeerError, RunError, StepError, UserError, WorkerError
-from decentral.released.programs import add_old_modules
 
 if TYPE_CHECKING:
     from decentral.callbacks import Progress

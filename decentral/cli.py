@@ -13,8 +13,8 @@ from rich.markup import escape
 
 from decentral.commands import advice, buckets, results, running
 from decentral.commands.shared import errors
+from decentral.compat import programs
 from decentral.errors import RunError, UserError
-from decentral.released import programs
 
 app = typer.Typer(
     add_completion=False,

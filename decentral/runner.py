@@ -14,6 +14,7 @@ from decentral.algorithms import PRESETS
 from decentral.algorithms.outer_advice import against_defaults, discarded_steps
 from decentral.callbacks import Callback, check_callbacks
 from decentral.clock.options import unused_all_reduce
+from decentral.compat import programs
 from decentral.config.epochs import steps_for_samples
 from decentral.config.reading import Source, check_cluster, load
 from decentral.config.schema import Config
@@ -28,7 +29,6 @@ from decentral.records.progress import Watcher, summary_rows, summary_title
 from decentral.records.signals import Interruptible
 from decentral.records.summary import summary_of
 from decentral.records.time_split import TimeSplit
-from decentral.released import programs
 from decentral.runs import task_file
 from decentral.runs.coordinator import Coordinator
 from decentral.runs.engine import Engine

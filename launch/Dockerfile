@@ -6,12 +6,17 @@ FROM python:3.11-slim
 ARG TORCH_INDEX=https://download.pytorch.org/whl/cpu
 
 # `ray up` copies files into containers with rsync, and its head reaches the other machines by ssh;
-# KubeRay's probes ask with wget.
+# KubeRay's probes ask with wget. torch.compile, which speeds up the codec of `bits`, requires g++.
 # hadolint ignore=DL3008
 RUN apt-get update \
-    && apt-get install -y --no-install-recommends openssh-client rsync wget \
+    && apt-get install -y --no-install-recommends g++ openssh-client rsync wget \
     && rm -rf /var/lib/apt/lists/*
 
 WORKDIR /decentral
+# Install the dependencies with an empty package first, so that editing the code keeps this layer.
+COPY pyproject.toml constraints.txt ./
+RUN mkdir decentral configs topologies && touch decentral/__init__.py README.md LICENSE \
+    && pip install --no-cache-dir --extra-index-url "${TORCH_INDEX}" -c constraints.txt \
+        -e '.[cluster,s3,transformers]'
 COPY . .
-RUN pip install --no-cache-dir --extra-index-url "${TORCH_INDEX}" -c constraints.txt -e '.[cluster]'
+RUN pip install --no-cache-dir --no-deps -e .

@@ -19,7 +19,7 @@ PACKAGE = Path(decentral.__file__).parent
 # Each file, with what it needs them for.
 ALLOWED = {
     "validation.py": "the base class of norms",
-    "cluster/ray_cluster.py": "starts a cluster that only this user can reach",
+    "cluster/local_head.py": "starts a cluster that only this user can reach",
     "runs/state_files.py": "pytree",
     "evaluation/averaged_model.py": "the base class of BatchNorm",
     "evaluation/outputs.py": "pytree",

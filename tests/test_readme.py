@@ -10,7 +10,7 @@ from typing import get_args
 
 import pytest
 
-from decentral.records.time_split import Part
+from decentral.records.time_split import Phase
 from tests.helpers.command_line import call
 from tests.helpers.pages import README, ROOT, one_block
 
@@ -35,7 +35,7 @@ def test_the_folders_that_it_lists_exist():
 def lines_of(text):
     """The lines that are the same in each run, and their numbers."""
     lines = [line.rstrip() for line in text.splitlines()]
-    varying = ("real time", *(f"  {part}" for part in get_args(Part)), "written to")
+    varying = ("real time", *(f"  {part}" for part in get_args(Phase)), "written to")
     return {
         re.sub(r"\d+\.\d+", "0", line): [float(x) for x in re.findall(r"\d+\.\d+", line)]
         for line in lines

@@ -10,8 +10,8 @@ from released.make import OPTIONS, SAVED, STEPS, WRAPPED, train, wrapped
 
 import decentral
 from decentral.algorithms import PRESETS
+from decentral.compat.data import dirichlet
 from decentral.config.objects import name_of
-from decentral.released.data import dirichlet
 from tests.helpers.command_line import call
 from tests.helpers.processes import run_on_ranks
 from tests.helpers.runs import contents

@@ -33,7 +33,7 @@ from benchmarks.methods.race_figure import draw
 from decentral.config.reading import load
 from decentral.experiment import Experiment, build
 from decentral.records.budget import Budget
-from decentral.runs.coordinator import clock_of
+from decentral.runs.simulated_time import clock_of
 from decentral.tools.compare.budget import estimate_steps
 from decentral.tools.compare.one_machine import NAME
 from decentral.tools.compare.worth import length_for

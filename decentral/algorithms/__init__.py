@@ -24,7 +24,7 @@ from decentral.algorithms.schedules import (
     Schedule,
 )
 from decentral.codecs.compression import COMPRESSORS
-from decentral.released.programs import moved_names
+from decentral.compat.programs import moved_names
 from decentral.training.asynchronous import AsynchronousRule
 from decentral.training.rule import RuleState, StepRule
 from decentral.training.segment import Averaging

@@ -9,13 +9,19 @@ import torch
 from decentral.algorithms.rules.adapt_then_combine import AdaptThenCombine
 from decentral.algorithms.rules.parallel import QuantizedParallel
 from decentral.algorithms.schedules import Every, Never, Schedule
-from decentral.averaging.models import Average, Exact, QuantizedGossip, QuantizedMean, WireGossip
+from decentral.averaging.models import (
+    Exact,
+    ModelAverage,
+    QuantizedGossip,
+    QuantizedMean,
+    WireGossip,
+)
 from decentral.codecs.compression import Rotated
 from decentral.codecs.encoding import Compressor
 from decentral.codecs.quantization import Bits, compile_codec, is_worth_compiling
+from decentral.compat.programs import make_step_rule
 from decentral.network.faults import Faults
 from decentral.network.mixing import Mixing
-from decentral.released.programs import make_step_rule
 from decentral.topology import Topology
 from decentral.training.asynchronous import AsynchronousRule
 from decentral.training.interfaces import Outer
@@ -71,7 +77,7 @@ class Algorithm:
 
     def averaging_options(self, **others: Any) -> AveragingOptions:
         """Return the options for a replica with this method's codecs and overlap, and `others`."""
-        averages: dict[Averaging, Average] = {}
+        averages: dict[Averaging, ModelAverage] = {}
         if self.overlap:
             averages = {kind: Exact(kind) for kind in Averaging if kind is not Averaging.NOBODY}
             if self.wire is not None:

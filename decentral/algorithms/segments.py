@@ -32,7 +32,7 @@ def next_segment(algorithm: Algorithm, start: int, stops: Collection[int]) -> Se
     )
 
 
-def show_distance(
+def adapt_to_consensus(
     algorithm: Algorithm,
     topology: Topology,
     step: int,

@@ -39,6 +39,7 @@ from decentral.averaging.encoded import (
 from decentral.codecs.chunks import split_model
 from decentral.codecs.encoding import Compressor, Encoding, Whole, encoding_for_mean
 from decentral.codecs.quantization import Bits
+from decentral.compat.programs import moved_names
 from decentral.network.checksums import is_equal
 from decentral.network.comm import Averaging, Comm, Mix, Pending, is_finite
 
@@ -60,7 +61,7 @@ class Models(NamedTuple):
     start_exact: Callable[[Tensor, Averaging, int], Pending]  # an average without a codec
 
 
-class Average(ABC):
+class ModelAverage(ABC):
     """One kind of average. It has no state: the `Stages` of its `exchange` hold the messages."""
 
     @abstractmethod
@@ -84,7 +85,7 @@ class Average(ABC):
 
 
 @dataclass
-class Exact(Average):
+class Exact(ModelAverage):
     """An average of whole models without a codec."""
 
     averaging: Averaging
@@ -106,7 +107,7 @@ class Exact(Average):
 
 
 @dataclass
-class WireGossip(Average):
+class WireGossip(ModelAverage):
     """Gossip of whole models that are encoded with `wire`."""
 
     wire: Compressor
@@ -120,7 +121,7 @@ class WireGossip(Average):
 
 
 @dataclass
-class QuantizedGossip(Average):
+class QuantizedGossip(ModelAverage):
     """Gossip of quantized differences from the anchor.
 
     The quantization error stays in the model and is sent later, so the codec must contract.
@@ -145,7 +146,7 @@ class QuantizedGossip(Average):
 
 
 @dataclass
-class QuantizedMean(Average):
+class QuantizedMean(ModelAverage):
     """A global average of quantized differences from the anchor.
 
     If it `is_late`, each worker keeps its newer steps and its quantization error. Otherwise all
@@ -243,3 +244,6 @@ def _corrected(x: Tensor, sent: Tensor, average: Tensor, model: Tensor | None) -
     """Return x - sent + average, or `model`, if given, where a worker's `sent` is not finite."""
     corrected = (x.to(torch.promote_types(x.dtype, torch.float32)) - sent).add_(average)
     return corrected if model is None else torch.where(is_finite(sent)[..., None], corrected, model)
+
+
+__getattr__ = moved_names(__name__)

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from decentral.averaging.buffers import BufferAverages
 from decentral.averaging.encoded import Stages
-from decentral.averaging.models import Average, Models
+from decentral.averaging.models import ModelAverage, Models
 from decentral.network.comm import Averaging, Pending
 
 MAX_DELAY = 2  # steps; longer delays diverge at lower learning rates: see docs/slow_links.md
@@ -55,7 +55,10 @@ class Overlap:
     """
 
     def __init__(
-        self, averages: Mapping[Averaging, Average], buffers: Tensor, of_buffers: BufferAverages
+        self,
+        averages: Mapping[Averaging, ModelAverage],
+        buffers: Tensor,
+        of_buffers: BufferAverages,
     ):
         self._buffers, self._of_buffers = buffers, of_buffers
         self._averages = averages

@@ -141,18 +141,25 @@ class Clock:
         self._free = 0.0
         self._exchange_from = self._idle_from = None
 
-    def link_state(self) -> list[Any]:
-        """Return what the next exchanges depend on besides `now`, in a form that JSON can store."""
+    def state(self) -> dict[str, Any]:
+        """Return the workers' times and what the next exchanges depend on, for JSON."""
         times = self._free, self._idle_from, self._exchange_from
-        return [
+        links = [
             [None if each is None else np.asarray(each).tolist() for each in times],
             [[step, each.tolist()] for step, each in self._computed],
             [[step, each.tolist()] for step, each in self._first_began.items()],
             [[resource, float(until)] for resource, until in self._busy.items()],
         ]
+        serial = self.serial_exchanges
+        return {"clock": self.now.tolist(), "links": links, "serial_exchanges": serial}
+
+    def restore(self, state: dict[str, Any]) -> None:
+        """Load a `state`, except for its links. The number of workers may have changed."""
+        self.now[: len(state["clock"])] = state["clock"][: len(self.now)]
+        self.serial_exchanges = state["serial_exchanges"]
 
     def restore_links(self, state: list[Any]) -> None:
-        """Load a `link_state`. Raise ValueError or TypeError if it is malformed."""
+        """Load the links of a `state`. Raise ValueError or TypeError if they are malformed."""
 
         def array(times: Any) -> np.ndarray:
             return np.full_like(self.now, times)

@@ -88,6 +88,10 @@ class EventHeap(ABC):
             hidden = kind == "exchange"
             self._timeline.add(Slice(worker, kind, step, start, end, facts or {}, hidden))
 
+    def metrics(self) -> dict[str, float]:
+        """Return the columns that this queue adds to a record."""
+        return {}
+
     def state(self) -> dict[str, Any]:
         """Return the queue's state for a checkpoint, as plain numbers and lists.
 

@@ -59,15 +59,10 @@ class SiteQueue(EventHeap):
         self._rounds = [0 for _ in sites[0].rounds]  # number of closed rounds, per fragment
         self._counted = 0  # number of contributions in all closed rounds
 
-    @property
-    def rounds(self) -> int:
-        """Number of completed rounds of the first fragment (part) of the model."""
-        return self._rounds[0]
-
-    @property
-    def workers_per_round(self) -> float:
-        """Mean number of contributions included in a round."""
-        return self._counted / max(1, sum(self._rounds))
+    def metrics(self) -> dict[str, float]:
+        """Return the first fragment's closed rounds, and the mean contributions per round."""
+        mean = self._counted / max(1, sum(self._rounds))
+        return {"rounds_closed": self._rounds[0], "workers_per_round": mean}
 
     def run(self, stop: int, together: bool = False) -> Iterator[AsyncEvent]:
         """Yield the next events in order, until the n sites have done n * `stop` steps in total.

@@ -59,7 +59,7 @@ class Place(NamedTuple):
         return f"{self.incarnation}/{self.process}"
 
 
-class Process:
+class ProcessActor:
     """One process of a worker.
 
     Args:

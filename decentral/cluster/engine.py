@@ -3,7 +3,7 @@
 The driver requests the same segments of the run from all workers. If some workers fail meanwhile,
 the remaining workers finish the segments together.
 
-    ray_cluster.py     starts a cluster or joins one
+    ray_cluster.py     joins a cluster, or lets local_head.py start one
     worker_group.py    monitors the workers and replaces failed workers
     ray_processes.py   starts and stops their processes
     actor.py           one process, as a Ray actor
@@ -27,11 +27,11 @@ from ray.exceptions import RayActorError, RayError
 from torch import Tensor
 
 from decentral.cluster import placement
-from decentral.cluster.actor import Process
+from decentral.cluster.actor import ProcessActor
+from decentral.cluster.capacity import workers_to_start
 from decentral.cluster.poison_samples import PoisonSamples
 from decentral.cluster.ray_cluster import connect
 from decentral.cluster.ray_processes import Needs
-from decentral.cluster.room import workers_to_start
 from decentral.cluster.shared_evaluation import SharedEvaluation
 from decentral.cluster.shipping import Shipped
 from decentral.cluster.worker import ClusterWorker
@@ -491,12 +491,12 @@ def _needs_of(experiment: Experiment) -> Needs:
 # Functions that run in a worker's process.
 
 
-def call_worker(process: Process, method: str, *arguments: Any) -> Any:
+def call_worker(process: ProcessActor, method: str, *arguments: Any) -> Any:
     """Call the named method of this process's `ClusterWorker`."""
     return getattr(process.state, method)(*arguments)
 
 
-def on_worker(process: Process, function: Callable[..., Any], *arguments: Any) -> Any:
+def on_worker(process: ProcessActor, function: Callable[..., Any], *arguments: Any) -> Any:
     """Call `function` with this process's `ClusterWorker` as the first argument."""
     return function(process.state, *arguments)
 

@@ -22,7 +22,7 @@ from ray.util.placement_group import (
 )
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
-from decentral.cluster.actor import Place, Process
+from decentral.cluster.actor import Place, ProcessActor
 from decentral.cluster.ray_cluster import CHECK_S, ClusterHead
 from decentral.cluster.shipping import DriverContext
 from decentral.network.tcp.keepalive import Watcher
@@ -197,7 +197,7 @@ class RayProcesses:
         needs = self._needs
         place = Place(incarnation, process, needs.processes[worker], max(1, int(needs.cpus)))
         return (
-            ray.remote(Process)
+            ray.remote(ProcessActor)
             .options(  # pyright: ignore
                 num_cpus=resources.get("CPU", 0),
                 num_gpus=resources.get("GPU", 0),

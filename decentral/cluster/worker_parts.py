@@ -1,5 +1,6 @@
 """Builds the sampler, gradient function and replica of one worker on a cluster."""
 
+import socket
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -9,6 +10,8 @@ import torch.distributed as dist
 
 from decentral.cluster.asynchronous_peer import PeerReplica
 from decentral.cluster.reader_data import picklable_data
+from decentral.codecs.compilation import GET_COMPILER, has_compiler
+from decentral.errors import UserError
 from decentral.experiment import Experiment
 from decentral.network.peer import PeerComm
 from decentral.runs.timing import step_seconds
@@ -44,6 +47,11 @@ class WorkerParts:
     def gradient(self, sampler: Sampler, readers: int | None = None) -> ModuleGradient:
         """Build the gradient function; `readers` overrides the number of prefetch processes."""
         config = self.experiment.config
+        if config.ray.compile and self.model.x.is_cpu and not has_compiler():
+            raise UserError(
+                f"requires a C++ compiler, but {socket.gethostname()} has none; {GET_COMPILER}",
+                "ray.compile",
+            )
         return ModuleGradient(
             self.model,
             self.experiment.task,

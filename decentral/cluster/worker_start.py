@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 import ray
 from torch import Tensor
 
-from decentral.cluster.actor import Process, missing_module
+from decentral.cluster.actor import ProcessActor, missing_module
 from decentral.cluster.reader_data import picklable_data
 from decentral.cluster.shipping import Shipped
 from decentral.cluster.worker import ClusterWorker
@@ -73,7 +73,7 @@ def weights_of(experiment: Experiment) -> list[Tensor]:
     return [tensor.detach() for tensor in (*model.parameters(), *model.buffers())]
 
 
-def load_task(process: Process, parts: Shipped) -> bool:
+def load_task(process: ProcessActor, parts: Shipped) -> bool:
     """Build the experiment from the pickled `Parts` into `process.state`, and compile its codec.
 
     This needs neither the worker's number nor the driver's checks, so it runs beside them.
@@ -90,7 +90,7 @@ def load_task(process: Process, parts: Shipped) -> bool:
     return bool(other_weights)
 
 
-def join(process: Process, parts: Shipped, start: Start, number: int, is_late: bool) -> None:
+def join(process: ProcessActor, parts: Shipped, start: Start, number: int, is_late: bool) -> None:
     """Build the `ClusterWorker` with id `number`, and store it in `process.state`.
 
     `is_late` means that the run is in progress. The worker then also runs a warm-up step, so that

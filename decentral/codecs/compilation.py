@@ -5,6 +5,9 @@ Other workers would wait meanwhile, and time out. Here, compilation happens only
 """
 
 import logging
+import os
+import shutil
+import sys
 import threading
 import warnings
 from collections.abc import Callable, Iterator
@@ -18,6 +21,7 @@ from torch import Tensor
 log = logging.getLogger(__name__)
 
 NOTICE_S = 10.0  # loading code from torch's cache takes less time
+GET_COMPILER = "install one, as with `apt-get install g++`, or set CXX to its path"
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -31,6 +35,12 @@ _OPTIONS: dict[str, Any] = {
     "realize_acc_reads_threshold": 1000,
     "compile_threads": 1,  # a pool of compiler processes would stay for the whole training
 }
+
+
+def has_compiler() -> bool:
+    """Return whether this machine has the C++ compiler that `torch.compile` uses for CPUs."""
+    default = "clang++" if sys.platform == "darwin" else "g++"
+    return shutil.which(os.environ.get("CXX", default)) is not None
 
 
 class Compilable(Generic[P, T]):

@@ -1,5 +1,5 @@
 """The config of a run: its schema, how it is read, and how options are checked."""
 
-from decentral.released.programs import moved_names
+from decentral.compat.programs import moved_names
 
 __getattr__ = moved_names(__name__)

@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 from pydantic import BaseModel, ValidatorFunctionWrapHandler
 
-from decentral.released.programs import STORED_MODULES
+from decentral.compat.programs import STORED_MODULES
 
 _DATA = (
     *(str, bytes, int, float, complex, list, tuple, set, date, type(None)),

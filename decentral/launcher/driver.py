@@ -6,9 +6,9 @@ from typing import Any
 
 import ray
 
+from decentral.cluster.capacity import workers_to_start
 from decentral.cluster.fork_server import LAUNCHED
 from decentral.cluster.ray_cluster import connect
-from decentral.cluster.room import workers_to_start
 from decentral.cluster.shipping import Shipped
 from decentral.cluster.worker_group import WorkerGroup, WorkerHandle, needs_of
 from decentral.launcher.process import ProcessSettings, train

@@ -5,7 +5,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from decentral.cluster.actor import Process
+from decentral.cluster.actor import ProcessActor
 from decentral.cluster.shipping import Shipped
 from decentral.counter_random import hash64
 from decentral.launcher.worker import Worker
@@ -44,7 +44,7 @@ class ProcessSettings(NamedTuple):
         sys.argv = self.argv
 
 
-def train(process: Process, shipped: Shipped) -> Any:
+def train(process: ProcessActor, shipped: Shipped) -> Any:
     """Call the user's function in this process, and return its result.
 
     `shipped` contains the function, the `Request` and the driver's `ProcessSettings`.

@@ -39,11 +39,11 @@ from typing import IO, TYPE_CHECKING, Any
 import numpy as np
 import psutil
 
+from decentral.compat import data
 from decentral.config import own_code
 from decentral.config.reading import dump, load
 from decentral.config.schema import Config, as_name
 from decentral.errors import RunError, UserError
-from decentral.released import data
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -57,7 +57,7 @@ OF_TRAINING = (TRAIN_LOSS, GAP, DISTANCE)
 ROUNDS = "communication_rounds"
 INITIAL = "initial.json"
 
-# Increase this when the files change in a way that requires a conversion in released/data.py. The
+# Increase this when the files change in a way that requires a conversion in compat/data.py. The
 # releases 5bfc166 and da9c37b wrote no format number.
 FORMAT = 1
 LOCK = ".lock"

@@ -13,8 +13,8 @@ from functools import partial
 from types import FrameType
 from typing import TYPE_CHECKING, Any, TextIO
 
+from decentral.compat import programs
 from decentral.records.progress import Watcher
-from decentral.released import programs
 
 if TYPE_CHECKING:
     from decentral.records.run_directory import Record

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Literal, get_args
 
-Part = Literal["start", "computing", "waiting", "evaluation", "checkpoints", "recovery", "end"]
+Phase = Literal["start", "computing", "waiting", "evaluation", "checkpoints", "recovery", "end"]
 
 
 class TimeSplit:
@@ -16,18 +16,18 @@ class TimeSplit:
 
     def __init__(self, now: Callable[[], float]):
         self.now = now
-        self._seconds: dict[str, float] = dict.fromkeys(get_args(Part), 0.0)
-        self._part: Part = "start"
+        self._seconds: dict[str, float] = dict.fromkeys(get_args(Phase), 0.0)
+        self._part: Phase = "start"
         self._since = now()
 
-    def switch(self, part: Part) -> None:
+    def switch(self, part: Phase) -> None:
         """Count the time from now on for `part`."""
         now = self.now()
         self._seconds[self._part] += now - self._since
         self._part, self._since = part, now
 
     @contextmanager
-    def counting(self, part: Part) -> Iterator[None]:
+    def counting(self, part: Phase) -> Iterator[None]:
         """Count the time within the context for `part`."""
         before = self._part
         self.switch(part)
@@ -36,7 +36,7 @@ class TimeSplit:
         finally:
             self.switch(before)
 
-    def reassign(self, seconds: float, part: Part) -> None:
+    def reassign(self, seconds: float, part: Phase) -> None:
         """Move up to `seconds` from the current part to `part`."""
         seconds = min(seconds, self.seconds()[self._part])
         self._seconds[self._part] -= seconds

@@ -23,17 +23,17 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from decentral.compat import data
 from decentral.config.schema import CheckpointConfig
 from decentral.errors import UserError, WorkerError
 from decentral.records.storage import KEY, Storage, StorageError, Written, background
-from decentral.released import data
 from decentral.runs.coordinator import Coordinator
 from decentral.runs.engine import Engine
 
 CHECKSUMS = "checksums.json"
 COORDINATOR = "coordinator.json"
 # Increase this when the content changes, for example when a key is renamed, and let
-# released/data.py convert the checkpoints of releases.
+# compat/data.py convert the checkpoints of releases.
 FORMAT = 7
 FOLDER = re.compile(r"step-(\d{8,})")
 FILE = re.compile(r"\w[\w.-]*")

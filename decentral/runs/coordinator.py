@@ -14,14 +14,10 @@ from itertools import chain
 from typing import Any, TypeVar
 
 import numpy as np
-import torch
 from torch import nn
 
-from decentral.clock.clock import Clock
 from decentral.clock.event_heap import EventHeap
-from decentral.clock.event_queue import EventQueue
 from decentral.clock.site_queue import SiteQueue
-from decentral.clock.site_queue_1 import SiteQueue1
 from decentral.clock.timeline import Timeline
 from decentral.config.schema import Config, DiagnosticsConfig
 from decentral.config.user_code import user_traceback
@@ -31,12 +27,12 @@ from decentral.evaluation.optimality import optimality_of
 from decentral.experiment import Experiment
 from decentral.network.wall_clock import REAL_TIME
 from decentral.records.run_directory import OF_TRAINING, ROUNDS, TRAIN_LOSS, Record
-from decentral.records.time_split import Part, TimeSplit
+from decentral.records.time_split import Phase, TimeSplit
 from decentral.records.writer import bytes_of_absent
 from decentral.runs.engine import Engine
 from decentral.runs.membership import Membership
 from decentral.runs.planner import MeanLoss, Planner
-from decentral.training.asynchronous import AsynchronousRule
+from decentral.runs.simulated_time import clock_of, queue_of, step_seconds
 from decentral.training.measurements import consensus_distance, deviation_of, mean_of_finite
 from decentral.training.pace import pace_of
 from decentral.training.segment import AsyncEvent, Report, Segment
@@ -86,9 +82,9 @@ class Coordinator:
         self._experiment = experiment
         self._engine = engine
         self._notify = notify
-        self._clock = clock_of(experiment, _compute_s(experiment, engine))
+        self._clock = clock_of(experiment, step_seconds(experiment, engine))
         self._optimality = optimality_of(experiment, notify)
-        self._queue = _queue(experiment, self._clock, engine)
+        self._queue = queue_of(experiment, self._clock, engine)
         self._planner = Planner(
             experiment.config, experiment.algorithm, experiment.faults, experiment.initial_lr
         )
@@ -258,11 +254,8 @@ class Coordinator:
         }
         if self._rounds != UNKNOWN_ROUNDS:
             record[ROUNDS] = self._rounds
-        if isinstance(self._queue, SiteQueue | SiteQueue1):
-            record |= {
-                "rounds_closed": self._queue.rounds,
-                "workers_per_round": self._queue.workers_per_round,
-            }
+        if self._queue is not None:
+            record |= self._queue.metrics()
         if self.config.norm_test is not None:
             record["batch_size"] = self._planner.batches_per_step * self.config.task.batch_size
         if (diagnostics := self._due_diagnostics()) is not None and diagnostics.curvature:
@@ -337,7 +330,7 @@ class Coordinator:
             yield
 
     @contextmanager
-    def outside_training(self, part: Part) -> Iterator[None]:
+    def outside_training(self, part: Phase) -> Iterator[None]:
         """Count the time within the context as `part`, and leave it out of `time_s`."""
         began = self._now()
         try:
@@ -367,7 +360,6 @@ class Coordinator:
             "recorded": asdict(self._loss),
             "bytes_sent": self._sent,
             "rounds": [self._rounds, self._last_exchange],
-            "serial_exchanges": self._clock.serial_exchanges,
             "last_round": self._has_last_round,
             "unwritten": [[*item] for item in (self.unwritten or {}).items()],
         }
@@ -388,57 +380,6 @@ class Coordinator:
         self._seconds_before = state["seconds"]
         self._loss = MeanLoss(**state["recorded"])
         self._rounds, self._last_exchange = state["rounds"]
-        self._clock.serial_exchanges = state["serial_exchanges"]
         known = self._engine.bytes_sent()
         self._sent_by_absent = bytes_of_absent(state["bytes_sent"], known)
         self._sent = self._sent_by_absent + known
-
-
-def _compute_s(experiment: Experiment, engine: Engine) -> np.ndarray:
-    """Return each worker's seconds per step, [n]: `network.compute_ms`, or else a measurement."""
-    config = experiment.config
-    if config.network.compute_ms is None:
-        return engine.step_seconds()
-    return np.full(config.workers, config.network.compute_ms * 1e-3)
-
-
-def clock_of(experiment: Experiment, compute_s: np.ndarray) -> Clock:
-    """Build a run's simulated clock from each worker's nominal seconds per step, shape [n]."""
-    steps = experiment.config.record.timeline
-    timeline = Timeline(steps) if steps else None
-    return Clock(compute_s, topology=experiment.topology, timeline=timeline, **experiment.clock)
-
-
-def _queue(experiment: Experiment, clock: Clock, engine: Engine) -> EventHeap | None:
-    """Build the queue of simulated events for a run with sites or an asynchronous method.
-
-    Return None for a synchronous run.
-    """
-    rule = experiment.algorithm.rule
-    config = experiment.config
-    seconds = clock.compute_s_of, clock.bucket_s
-    if (replicas := engine.sites) is not None:
-        sites = replicas.sites, replicas.stores
-        return SiteQueue(*sites, config.steps, *seconds, replicas.lr_at, clock.timeline)
-    if config.over is not None:
-        plan = experiment.plan
-        x = torch.zeros(1, dtype=experiment.dtype)
-        sizes = [plan.message_size(x.repeat(place.stop - place.start)) for place in plan.places]
-        rounds = plan.turns(), plan.period, experiment.bucket
-        return SiteQueue1(config.workers, *rounds, *seconds, sizes, clock.timeline)
-    if experiment.matchings is None:
-        return None
-    assert isinstance(rule, AsynchronousRule)
-    size = experiment.message_size
-
-    def link_s(i: int, j: int) -> float:
-        return max(clock.link_s(i, j, size), clock.link_s(j, i, size))
-
-    return EventQueue(
-        experiment.matchings,
-        rule.exchanges,
-        clock.compute_s_of,
-        link_s,
-        clock.timeline,
-        lambda pairs: clock.shared_s(pairs, size),
-    )

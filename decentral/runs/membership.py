@@ -89,8 +89,7 @@ class Membership:
         return {
             "members": list(self._engine.members),
             "away": sorted(self._away),
-            "clock": self._clock.now.tolist(),
-            "links": self._clock.link_state(),
+            **self._clock.state(),
         }
 
     def restore(self, state: dict[str, Any], load: Callable[[], None]) -> None:
@@ -107,7 +106,7 @@ class Membership:
             self._engine.renumber(members)
         load()
         self._away = {worker for worker in state["away"] if worker < workers}
-        self._clock.now[: min(before, workers)] = state["clock"][:workers]
+        self._clock.restore(state)
         self._sync_clock()
         if before != workers or len(members) < len(state["members"]):
             self._notify(f"{len(members)} of {len(state['members'])} workers continue")

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 
 from decentral.algorithms import Algorithm
-from decentral.algorithms.segments import next_segment, show_distance
+from decentral.algorithms.segments import adapt_to_consensus, next_segment
 from decentral.config.schema import Config
 from decentral.network.faults import Faults
 from decentral.topology import Topology
@@ -133,7 +133,7 @@ class Planner:
             assert square is not None, "watched steps have it"
             assert graph is not None, "the models moved along its links"
             moved, norm = float(np.mean(report.moved)), float(np.mean(square))
-            show_distance(self._algorithm, graph, segment.stop - 1, moved, norm, report.lr)
+            adapt_to_consensus(self._algorithm, graph, segment.stop - 1, moved, norm, report.lr)
         if self._norm_test is not None and report.variance is not None:
             assert square is not None, "measured with the variance"
             self._norm_test.together = workers if self._algorithm.rule.averages_gradients else 1

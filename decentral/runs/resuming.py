@@ -5,6 +5,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from decentral.compat import data
 from decentral.config.epochs import lacks_epoch, with_samples
 from decentral.config.keys import changed_keys
 from decentral.config.reading import load
@@ -13,7 +14,6 @@ from decentral.errors import UserError
 from decentral.experiment import Experiment, build, split_task
 from decentral.optim.lr_schedules import check_schedule, length_option, warmup_steps
 from decentral.records import data_files, run_directory
-from decentral.released import data
 from decentral.runs import task_file
 from decentral.runs.checkpoints import Checkpoint, Checkpoints
 from decentral.tasks.task import WithLoss

@@ -10,6 +10,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from decentral.compat.format_1.stacked import SiteReplicas1
 from decentral.evaluation.averaged_model import averaged_buffers, averaged_metrics, mean_of_workers
 from decentral.evaluation.diagnostics import diagnostics_of
 from decentral.evaluation.own_models import own_metrics
@@ -22,7 +23,6 @@ from decentral.runs.state_files import Writing, all_written
 from decentral.runs.timing import step_seconds
 from decentral.simulator.stacked_gradient import StackedGradient
 from decentral.simulator.worker_modules import WorkerModules
-from decentral.sites.format_1.stacked import SiteReplicas1
 from decentral.sites.stacked import SiteReplicas
 from decentral.tasks.snapshot import restoring
 from decentral.training.asynchronous import AsynchronousRule, StackedReplicas

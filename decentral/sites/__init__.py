@@ -15,7 +15,6 @@ sites. No site needs a network address, and no site waits for a site that has di
     files.py       the layout of the bucket; manifests.py defines its JSON files
     store.py       the storage interface; simulated_store.py implements it in memory
     threads.py     runs a real site (wrapper/site/site.py); stacked.py runs simulated sites
-    format_1/      the buckets and simulated runs of release 0.2
 """
 
 import re

@@ -14,7 +14,7 @@ SKEW_S = 120.0  # tolerated difference between the clocks of sites
 FORGOTTEN_S = 86_400.0  # the heartbeat of a site that has been dead this long is removed
 
 
-class Clock(NamedTuple):
+class SiteClock(NamedTuple):
     """A site's clock: `now` returns monotonic seconds, and `date` returns seconds since 1970."""
 
     now: Callable[[], float] = REAL_TIME.now
@@ -40,7 +40,7 @@ class Roster:
 
     remembers = ("seen",)
 
-    def __init__(self, files: Heartbeats, clock: Clock):
+    def __init__(self, files: Heartbeats, clock: SiteClock):
         self.files = files
         self._clock = clock
         # For each site: its heartbeat, the time until which it counts as alive, and the next read.

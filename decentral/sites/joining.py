@@ -9,12 +9,12 @@ import torch
 from pydantic import ValidationError
 
 from decentral.algorithms import Algorithm
+from decentral.compat.format_1 import upgrade
 from decentral.errors import RunError, UserError
 from decentral.network.agreement import differing
 from decentral.records.storage import StorageError
 from decentral.sites import history
 from decentral.sites.files import RUN, UPGRADE, Damaged, FragmentFiles, create, read_json
-from decentral.sites.format_1 import upgrade
 from decentral.sites.fragment import Fragment, Weights
 from decentral.sites.manifests import FORMAT, Head, Run
 from decentral.sites.plan import Plan, plan_of

@@ -8,9 +8,9 @@ from functools import partial
 from itertools import count
 from typing import NamedTuple
 
+from decentral.compat.format_1 import upgrade
+from decentral.compat.format_1.files import Files
 from decentral.sites.files import Damaged, FragmentFiles, Heartbeats
-from decentral.sites.format_1 import upgrade
-from decentral.sites.format_1.files import Files
 from decentral.sites.heartbeats import is_recent
 from decentral.sites.joining import open_run
 from decentral.sites.manifests import FORMAT, NOBODY, Closed, Contribution, Head, Heartbeat

@@ -21,7 +21,7 @@ from decentral.records.storage import StorageError
 from decentral.sites import Bucket, closing, history
 from decentral.sites.files import Damaged, FragmentFiles, create
 from decentral.sites.fragment import Fragment
-from decentral.sites.heartbeats import Clock, Roster
+from decentral.sites.heartbeats import Roster, SiteClock
 from decentral.sites.manifests import Closed, Head
 from decentral.sites.transfers import Copying, Merging, Sending
 
@@ -105,7 +105,7 @@ class Rounds:
         id: str,
         over: Bucket,
         roster: Roster,
-        clock: Clock,
+        clock: SiteClock,
     ):
         self.files = files
         self.fragment = fragment

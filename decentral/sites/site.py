@@ -19,7 +19,7 @@ from decentral.sites import Bucket, history
 from decentral.sites.claims import Claims
 from decentral.sites.files import FragmentFiles, Heartbeats
 from decentral.sites.fragment import Fragment, Weights, is_short
-from decentral.sites.heartbeats import EVERY_S, Clock, Roster
+from decentral.sites.heartbeats import EVERY_S, Roster, SiteClock
 from decentral.sites.joining import check_same_run
 from decentral.sites.manifests import Closed, Contribution, Head, Heartbeat, Run
 from decentral.sites.plan import Plan
@@ -92,7 +92,7 @@ class Site:
         *,
         id: str,
         label: str,
-        clock: Clock,
+        clock: SiteClock,
         warn: Callable[[str], None],
         joined_s: float = 0.0,
     ):

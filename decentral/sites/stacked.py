@@ -9,10 +9,11 @@ from torch import Tensor
 
 from decentral.algorithms import Algorithm, Averaging
 from decentral.algorithms.schedules import Never
+from decentral.compat import data
 from decentral.sites import Bucket, history, manifests
 from decentral.sites.files import RUN, FragmentFiles, create, numbers_in
 from decentral.sites.fragment import Fragment
-from decentral.sites.heartbeats import Clock
+from decentral.sites.heartbeats import SiteClock
 from decentral.sites.manifests import NOBODY, Head, Run
 from decentral.sites.plan import Plan, Turn
 from decentral.sites.rounds import Arrived, Round
@@ -26,17 +27,6 @@ log = logging.getLogger(__name__)
 
 KINDS = {kind.__name__: kind for kind in (Turn, Work, Round, Arrived, Sending, Merging, Copying)}
 MANIFESTS = {kind.__name__: kind for kind in manifests.Manifest.__subclasses__()}
-# Checkpoints of release 0.3 have a list of values for each part of a site, in this order.
-FIELDS_OF_0_3 = {
-    "site": (
-        *("turns", "unsent", "offered", "steps", "beats", "sites"),
-        *("carried", "counted_lr", "stepped_s", "step_s", "again_s"),
-    ),
-    "roster": ("seen",),
-    "standing": ("trouble", "lost", "late", "misses", "said", "warned_s"),
-    "rounds": ("now", "saving", "upload_s", "download_s"),
-    "fragment": ("state", "sent", "error", "messages"),
-}
 
 
 class Alone(AsynchronousRule):
@@ -113,7 +103,7 @@ class SiteReplicas(StackedReplicas):
                 log.warning("Worker %d: %s", worker, text)
 
         parts = store, self._run, plan, over, FlatWeights(x), fragments, [Head()] * len(fragments)
-        clock = Clock(lambda: store.now, lambda: store.now)
+        clock = SiteClock(lambda: store.now, lambda: store.now)
         return Site(*parts, id=f"{worker + 1:012x}", label=f"{worker:06}", clock=clock, warn=warn)
 
     @property
@@ -174,26 +164,12 @@ class SiteReplicas(StackedReplicas):
         super().load_state_dict(state)
         saved = _deserialize(state["sites"])
         if isinstance(saved, list):
-            saved = self._convert_0_3(*saved)
+            saved = data.sites_of_0_3(saved, [*self._parts()], len(self.sites))
         self._folders.clear()
         self._folders.update(saved["folders"])
         for key, part in self._parts().items():
             for name in part.remembers:
                 setattr(part, name, saved["parts"][key][name.lstrip("_")])
-
-    def _convert_0_3(self, lists: list[list[Any]], folders: Folders) -> dict[str, Any]:
-        """Convert the sites' state in a checkpoint of release 0.3 to the current, named fields.
-
-        `lists` holds the attribute values of each stateful object, in a fixed order. `folders` is
-        the content of the simulated bucket.
-        """
-        parts = {
-            key: dict(zip(FIELDS_OF_0_3[key.split("/")[1]], values, strict=True))
-            for key, values in zip(self._parts(), lists, strict=True)
-        }
-        for worker in range(len(self.sites)):
-            parts[f"{worker}/site"]["peers"] = len(self.sites) - 1
-        return {"parts": parts, "folders": folders}
 
 
 def _serialize(value: Any) -> Any:

@@ -8,7 +8,7 @@ from decentral.records.storage import StorageError
 from decentral.sites import Bucket
 from decentral.sites.closing import MIN_WAIT_S, usual_norm
 from decentral.sites.files import Damaged
-from decentral.sites.heartbeats import Clock
+from decentral.sites.heartbeats import SiteClock
 from decentral.sites.joining import Gone
 from decentral.sites.manifests import Closed, Contribution, Head
 from decentral.sites.rounds import Round
@@ -39,7 +39,7 @@ class Standing:
     # Checkpoints of the simulator store these attributes by name (stacked.py).
     remembers = "trouble", "_lost", "_late", "_misses", "_said", "_warned_s"
 
-    def __init__(self, over: Bucket, clock: Clock, warn: Callable[[str], None]):
+    def __init__(self, over: Bucket, clock: SiteClock, warn: Callable[[str], None]):
         self._over = over
         self._now = clock.now
         self._warn = warn

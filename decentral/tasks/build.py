@@ -4,12 +4,12 @@ import torch
 from torch import Tensor
 from torch.nn.parameter import is_lazy
 
+from decentral.compat import data
 from decentral.config.objects import ObjectName
 from decentral.config.options import bind, choose
 from decentral.config.schema import TaskConfig
 from decentral.config.user_code import call_named, import_function
 from decentral.errors import UserError
-from decentral.released import data
 from decentral.tasks import PARTITIONS, TASKS
 from decentral.tasks.data import labels, length, scalar_targets
 from decentral.tasks.generators import forked_generators, seed_generators

@@ -223,7 +223,7 @@ def _class_warnings(train: "Samples", is_chosen: bool) -> list[str]:
 
     `is_chosen` is whether the user named the label column.
     """
-    from decentral.tasks.table_doubts import class_warnings  # pandas is slow to import
+    from decentral.tasks.table_checks import class_warnings  # pandas is slow to import
 
     _known_classes(train)
     return class_warnings(train.labels.values, f"{train.labels.name} of {train.source}", is_chosen)

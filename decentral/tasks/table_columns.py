@@ -13,7 +13,7 @@ import pandas as pd
 from decentral.config.decoding import NUMBER
 from decentral.config.options import allowed
 from decentral.errors import UserError
-from decentral.tasks import table_doubts, table_files
+from decentral.tasks import table_checks, table_files
 from decentral.tasks.table_files import Table
 from decentral.tasks.table_text import MISSING, Hints
 
@@ -128,11 +128,11 @@ def read_samples(
     others = [name for name in train.frame if name != owner and name not in ignored]
     is_checked = not (choice.hints.guesses or train.is_sparse or sklearn)
     doubtful = [name for name in others if is_checked and name != label and name not in kept]
-    identifiers = [name for name in doubtful if table_doubts.is_identifier(name, train.frame[name])]
+    identifiers = [name for name in doubtful if table_checks.is_identifier(name, train.frame[name])]
     others = [name for name in others if name not in identifiers]
     if label is None:
         candidates = [name for name in others if name not in kept]
-        label = table_doubts.default_label(train, candidates, choice.hints.guesses)
+        label = table_checks.default_label(train, candidates, choice.hints.guesses)
     names = [name for name in others if name != label and name not in train.no_features]
     if not names or label == owner:
         raise UserError(
@@ -142,7 +142,7 @@ def read_samples(
             train.key,
         )
     if len(names) > 1:
-        table_doubts.check_not_row_numbers(train, [*filter({*doubtful}.__contains__, names)])
+        table_checks.check_not_row_numbers(train, [*filter({*doubtful}.__contains__, names)])
     samples = _samples(train, names, label, owner, identifiers)
     if test is None:
         return samples, None

@@ -11,14 +11,14 @@ import torch
 
 from decentral.algorithms import PRESETS, Algorithm
 from decentral.algorithms.selection import choose_algorithm
+from decentral.compat.format_1 import upgrade
+from decentral.compat.format_1.files import Files
 from decentral.config.choices import choices_of
 from decentral.errors import RunError, UserError
 from decentral.records import run_directory
 from decentral.records.storage import StorageError
 from decentral.sites import history, joining
 from decentral.sites.files import RUN, Damaged, FragmentFiles, buffers_file, read
-from decentral.sites.format_1 import upgrade
-from decentral.sites.format_1.files import Files
 from decentral.sites.fragment import Fragment
 from decentral.sites.manifests import FORMAT, Buffers, Head
 from decentral.sites.model_file import state_dict_key, write_model

@@ -13,10 +13,10 @@ import torch
 from torch import Tensor
 
 from decentral.averaging.buffers import BufferAverages, with_change
+from decentral.compat import data
 from decentral.network.comm import Comm
 from decentral.network.matchings import Matchings
 from decentral.network.stacked import StackedComm
-from decentral.released import data
 from decentral.training.interfaces import Gradient, GradientOfSome
 from decentral.training.measurements import Measurements
 from decentral.training.rule import Rule

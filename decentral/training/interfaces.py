@@ -6,7 +6,7 @@ from typing import Protocol
 import torch
 from torch import Tensor, nn
 
-from decentral.released.programs import moved_names
+from decentral.compat.programs import moved_names
 from decentral.training.flat_model import Layout
 from decentral.training.host_threads import host_threads
 from decentral.training.segment import Batches

@@ -15,13 +15,13 @@ from torch import Tensor
 
 from decentral.averaging.buffers import BufferAverages, with_change
 from decentral.averaging.encoded import start_change
-from decentral.averaging.models import Average, Models, make_equal_
+from decentral.averaging.models import ModelAverage, Models, make_equal_
 from decentral.averaging.overlap import Overlap
 from decentral.codecs.encoding import Compressor
+from decentral.compat.programs import given_replica
 from decentral.counter_random import hash64
 from decentral.errors import UserError
 from decentral.network.comm import Comm, Finish, Pending, PendingMean
-from decentral.released.programs import given_replica
 from decentral.training.clipping import Clipping
 from decentral.training.interfaces import Outer
 from decentral.training.keys import Keys
@@ -60,7 +60,7 @@ class AveragingOptions:
     outer_device: torch.device | str | None = None
     outer_threads: int | None = None
     wire: Compressor | None = None
-    averages: Mapping[Averaging, Average] = field(default_factory=dict)
+    averages: Mapping[Averaging, ModelAverage] = field(default_factory=dict)
     overlap: bool = False
     quantizes: bool = False
     average_buffers: bool = True
@@ -233,7 +233,7 @@ class Replica:
             self.overlap.begin(self.models(self.averaging is not Averaging.GROUP), self.averaging)
 
     def models(self, encodes: bool = False) -> Models:
-        """Return what an `Average` works on. If it `encodes`, the anchors must be equal."""
+        """Return what a `ModelAverage` works on. If it `encodes`, the anchors must be equal."""
         x, weights = self.x, None
         if encodes and self.quantizes and self.comm.n > 1 and x.numel():
             self.common_anchor()

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from decentral.averaging.models import Average
+    from decentral.averaging.models import ModelAverage
     from decentral.training.replica import Replica
 
 Requirement = Literal[
@@ -90,7 +90,7 @@ class Rule:
     overlaps = False
     """Whether a step's exchange is independent of its computation, so that both can run at the same
     time: see `Replica.start_average`."""
-    custom_gossip: "Average | None" = None
+    custom_gossip: "ModelAverage | None" = None
     """Replaces the exchange with neighbours in `Replica.average`: see averaging/models.py."""
     every_step = False
     """Whether neighbours must average in every step."""

@@ -9,9 +9,9 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from decentral.compat import data
 from decentral.errors import UserError
 from decentral.network.comm import Comm
-from decentral.released import data
 from decentral.training.keys import Keys
 from decentral.training.local_optimizer import LocalOptimizer
 from decentral.training.measurements import CHECK_EVERY, per_worker

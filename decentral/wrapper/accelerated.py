@@ -18,7 +18,7 @@ from typing import Any
 import torch.distributed as dist
 
 from decentral.errors import UserError
-from decentral.wrapper.checkpoint import Part, load_source, never_trained
+from decentral.wrapper.checkpoint import RankState, load_source, never_trained
 from decentral.wrapper.core.model import unwrapped
 from decentral.wrapper.optimizer import AveragingOptimizer
 from decentral.wrapper.peers.peers import Peers
@@ -107,7 +107,9 @@ class Workers:
             # Tensors unchanged since `wrap` are equal on all workers, and Accelerate saves them.
             unchanged = dict(_frozen_fingerprints(peers).items() & self._frozen[optimizer].items())
             try:
-                part = Part(unwrapped(peers.model.module), peers, others, [*unchanged], unchanged)
+                part = RankState(
+                    unwrapped(peers.model.module), peers, others, [*unchanged], unchanged
+                )
             except UserError as error:
                 log.warning("save_state keeps only the first worker, because %s", error)
                 return

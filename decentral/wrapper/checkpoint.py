@@ -135,7 +135,7 @@ def save_peers(
     omittable = {} if frozen else never_trained(module, peers)
     left_out = {name: fingerprint for name, fingerprint in common.items() if name in omittable}
     replica_groups = peers.replica_groups  # read only now, because exchanges may change the workers
-    part = Part(module, peers, others, [*common], left_out)
+    part = RankState(module, peers, others, [*common], left_out)
     folder = Path(path).absolute()
     if peers.has_one_group:
         checkpoint_id, disks = find_disks(folder, (replica_groups.number, part.process), timeout_s)
@@ -168,7 +168,7 @@ def never_trained(module: nn.Module, peers: Peers) -> dict[str, Tensor]:
     return {f"model/{plain_name(name)}": p for name, p in named if id(p) not in known}
 
 
-class Part:
+class RankState:
     """The part of a checkpoint that this process writes.
 
     Args:

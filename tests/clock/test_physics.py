@@ -11,7 +11,8 @@ import torch
 import decentral
 from decentral.config.reading import load
 from decentral.experiment import build
-from decentral.runs.coordinator import Coordinator, clock_of
+from decentral.runs.coordinator import Coordinator
+from decentral.runs.simulated_time import clock_of
 from decentral.simulator.engine import Simulator
 from tests.helpers.method_cases import ASYNCHRONOUS, METHODS
 

@@ -16,7 +16,7 @@ import pytest
 import ray
 import yaml
 
-from decentral.cluster import ray_cluster
+from decentral.cluster import local_head, ray_cluster
 from decentral.config.reading import load
 from decentral.errors import WorkerError
 from decentral.experiment import build
@@ -195,7 +195,7 @@ def test_a_failed_start_of_ray_is_repeated_and_leaves_no_process(alone, monkeypa
 
     monkeypatch.setattr(ray, "init", init)
     with pytest.raises(WorkerError, match=r"in 3 attempts: The current node timed out"):
-        ray_cluster.start_cluster(2, str(tmp_path), None)
+        local_head.start_cluster(2, str(tmp_path), None)
     assert len(started) == 3
     for of_ray, other in started:
         with of_ray, other:  # waits, with its standard input closed

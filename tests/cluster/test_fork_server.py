@@ -183,7 +183,7 @@ def test_a_fork_server_ends_when_its_driver_is_killed():
     code = """
 import sys
 from decentral.cluster.fork_server import fork_server
-from decentral.cluster.ray_cluster import private_folder
+from decentral.cluster.local_head import private_folder
 with private_folder() as folder, fork_server(folder) as address:
     print(address, flush=True)
     sys.stdin.read()

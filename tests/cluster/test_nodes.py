@@ -9,7 +9,7 @@ import ray
 from ray.cluster_utils import Cluster
 
 from decentral.cluster.fork_server import fork_server
-from decentral.cluster.ray_cluster import private_folder, workers_from
+from decentral.cluster.local_head import private_folder, workers_from
 from tests.helpers.running import running
 
 pytestmark = pytest.mark.slow

@@ -2,8 +2,11 @@
 
 import contextlib
 import functools
+import inspect
 import ipaddress
 import os
+import runpy
+import signal
 import socket
 import stat
 import subprocess
@@ -19,22 +22,23 @@ import ray
 import ray._private.worker
 import yaml
 
-from decentral.cluster import ray_cluster
+from decentral.cluster import local_head
 from decentral.cluster.engine import RayEngine
-from decentral.cluster.ray_cluster import (
+from decentral.cluster.local_head import (
     MAX_SOCKET_PATH_BYTES,
     SOCKET_SUFFIX,
-    connect,
     private_folder,
     private_token,
     reread_token,
 )
+from decentral.cluster.ray_cluster import connect
 from decentral.cluster.worker import ClusterWorker
 from decentral.config.reading import load
 from decentral.config.schema import RayConfig
 from decentral.errors import RunError
 from decentral.experiment import build
 from decentral.network.tcp.sockets import interface_of
+from decentral.records.signals import handling
 from tests.helpers.offline_ray import offline_environment
 from tests.helpers.processes import new_context
 from tests.helpers.rendezvous import hosting, joined_worker
@@ -190,7 +194,20 @@ def test_no_cluster_starts_if_ray_has_renamed_the_setting_that_keeps_it_local(mo
     monkeypatch.setattr(ray, "shutdown", lambda: None)  # other tests may share a cluster
     monkeypatch.setattr(ray, "init", lambda **_: pytest.fail("Ray was started"))
     with pytest.raises(RunError, match="requires the attribute ENABLE_RAY_CLUSTER"):
-        ray_cluster.start_cluster(1, "unused", None)
+        local_head.start_cluster(1, "unused", None)
+
+
+@pytest.mark.slow
+def test_joining_a_cluster_needs_no_private_name_of_ray(monkeypatch):
+    for module in ("node", "ray_constants", "utils", "worker"):
+        monkeypatch.setitem(sys.modules, f"ray._private.{module}", None)  # importing it fails
+    monkeypatch.delitem(sys.modules, local_head.__name__)
+    fresh = runpy.run_path(inspect.getfile(connect))["connect"]
+    monkeypatch.setattr(ray, "is_initialized", lambda: False)
+    monkeypatch.setattr(ray, "shutdown", lambda: None)
+    monkeypatch.setattr(ray, "init", lambda **_: signal.signal(signal.SIGTERM, signal.SIG_IGN))
+    with handling([signal.SIGTERM], print), fresh(RayConfig(address="auto"), 1, check=False):
+        assert signal.getsignal(signal.SIGTERM) is print
 
 
 NOBODY = 65534  # the account that has nothing

@@ -8,8 +8,8 @@ import ray
 import torch
 
 from decentral import UserError
+from decentral.cluster.capacity import check_resources
 from decentral.cluster.ray_cluster import check_addresses
-from decentral.cluster.room import check_resources
 from decentral.config.reading import load
 from decentral.config.schema import RayConfig
 from decentral.experiment import build

@@ -20,7 +20,7 @@ from decentral.records.storage import StorageError
 from decentral.sites import Bucket, history, joining
 from decentral.sites.files import RUN, FragmentFiles, create
 from decentral.sites.fragment import Fragment
-from decentral.sites.heartbeats import Clock
+from decentral.sites.heartbeats import SiteClock
 from decentral.sites.manifests import Run
 from decentral.sites.plan import Plan
 from decentral.sites.simulated_store import SimulatedStore
@@ -107,7 +107,7 @@ class Process:
             raise RunError(f"cannot join: {error}") from None
         for fragment in fragments:
             fragment.restart(weights)
-        clock = Clock(lambda: store.now, lambda: store.now)
+        clock = SiteClock(lambda: store.now, lambda: store.now)
         parts = store, world.run, world.plan, self.over, weights, fragments, heads
         self.site = Site(
             *parts,

@@ -16,7 +16,7 @@ from decentral.config.schema import RayConfig
 from decentral.network.tcp.sockets import why_unreachable
 from decentral.tools.doctor import probes
 from decentral.tools.doctor.findings import Finding, findings
-from decentral.tools.doctor.probes import Clock, Node, ProbeResults, clock
+from decentral.tools.doctor.probes import ClockOffset, Node, ProbeResults, clock
 
 A, B, C = ADDRESSES = ("10.0.0.1", "10.0.0.2", "10.0.0.3")
 VERSIONS: dict[str, str | None] = {"python": "3.11.7", "torch": "2.13.0", "ray": "2.60.0"}
@@ -33,7 +33,7 @@ def seen(**changes) -> ProbeResults:
     nodes[B] = dataclasses.replace(nodes[B], **changes)
     return ProbeResults(
         nodes,
-        clocks=dict.fromkeys(ADDRESSES, Clock(0.1, 0.01)),
+        clocks=dict.fromkeys(ADDRESSES, ClockOffset(0.1, 0.01)),
         links=dict.fromkeys(itertools.combinations(ADDRESSES, 2), (1e-4, 1e8)),
     )
 
@@ -133,13 +133,13 @@ WRONG = {
         "same torch build",
     ),
     "a clock ahead": (
-        dataclasses.replace(seen(), clocks={A: Clock(0.0, 0.01), B: Clock(3.21, 0.01)}),
+        dataclasses.replace(seen(), clocks={A: ClockOffset(0.0, 0.01), B: ClockOffset(3.21, 0.01)}),
         B,
         "its clock is 3.2 s ahead of",
         "chrony",
     ),
     "a clock behind": (
-        dataclasses.replace(seen(), clocks={B: Clock(-3.21, 0.01)}),
+        dataclasses.replace(seen(), clocks={B: ClockOffset(-3.21, 0.01)}),
         B,
         "its clock is 3.2 s behind",
         "chrony",
@@ -230,9 +230,17 @@ def test_settings_that_are_large_enough_are_kept():
     assert findings(far(0.02)) == []  # one connection is enough
 
 
+def test_a_missing_compiler_is_noted():
+    observed = seen()
+    observed.nodes[B] = dataclasses.replace(observed.nodes[B], has_compiler=False)
+    (finding,) = findings(observed)
+    assert (finding.where, finding.wrong) == (B, False)
+    assert "g++" in finding.remedy
+
+
 def test_a_clock_that_cannot_be_told_from_a_right_one_is_not_wrong():
     """The question took two seconds, and the answer may be of any moment of them."""
-    assert findings(dataclasses.replace(seen(), clocks={B: Clock(1.4, 1.0)})) == []
+    assert findings(dataclasses.replace(seen(), clocks={B: ClockOffset(1.4, 1.0)})) == []
 
 
 def test_the_quickest_question_tells_how_far_a_clock_is_ahead():

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 from torch import Tensor
 
-from decentral.averaging.models import Average, Models, make_equal_
+from decentral.averaging.models import ModelAverage, Models, make_equal_
 from decentral.codecs.encoding import Compressor, Whole
 from decentral.network.comm import Mix
 from decentral.training.replica import Replica
@@ -43,7 +43,7 @@ class Choco(StepRule):
         self.consensus_step = consensus_step
 
     @property
-    def custom_gossip(self) -> Average:  # pyright: ignore
+    def custom_gossip(self) -> ModelAverage:  # pyright: ignore
         """The exchange with neighbours."""
         return ChocoGossip(self.compressor, self.consensus_step)
 
@@ -57,7 +57,7 @@ class Choco(StepRule):
 
 
 @dataclass
-class ChocoGossip(Average):
+class ChocoGossip(ModelAverage):
     """CHOCO's exchange with neighbours. `public` is xhat_i, and `heard` is sum_j W_ij xhat_j."""
 
     compressor: Compressor

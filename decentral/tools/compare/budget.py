@@ -20,8 +20,9 @@ from decentral.records.budget import Budget, BudgetRecord, write_budget
 from decentral.records.progress import Watcher
 from decentral.records.run_directory import remove
 from decentral.runner import execute
-from decentral.runs.coordinator import Coordinator, clock_of
+from decentral.runs.coordinator import Coordinator
 from decentral.runs.preflight import prepare
+from decentral.runs.simulated_time import clock_of
 from decentral.simulator.engine import Simulator
 from decentral.tasks.generators import forked_generators
 from decentral.tools.compare.length import length_keys, with_steps

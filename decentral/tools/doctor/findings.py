@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from ipaddress import ip_address
 
+from decentral.codecs.compilation import GET_COMPILER
 from decentral.network.tcp.distance import LINK_RATE, PAYLOAD_SHARE
 from decentral.network.tcp.sockets import GIVE_ADDRESS, is_loopback, unreachable
 from decentral.tools.doctor.probes import PACKAGES, ProbeResults, ip_of
@@ -39,6 +40,7 @@ def findings(observed: ProbeResults) -> list[Finding]:
     checks = (
         _check_responses,
         _check_versions,
+        _check_compilers,
         _check_addresses,
         _check_connections,
         _check_exchanges,
@@ -78,6 +80,14 @@ def _check_versions(observed: ProbeResults) -> Iterator[Finding]:
                 has = f"has {package} {version}" if version else f"has no {package}"
                 remedy = f"on this node, {install}, and start Ray again"
                 yield Finding(True, address, f"{has}, but most nodes have {usual}", remedy)
+
+
+def _check_compilers(observed: ProbeResults) -> Iterator[Finding]:
+    """Report nodes on which `torch.compile` cannot work."""
+    what = "has no C++ compiler, so `bits` is slower, and ray.compile does not work"
+    for address, node in observed.nodes.items():
+        if not node.has_compiler:
+            yield Finding(False, address, what, GET_COMPILER)
 
 
 def _check_addresses(observed: ProbeResults) -> Iterator[Finding]:

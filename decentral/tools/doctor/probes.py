@@ -21,6 +21,7 @@ import torch
 import torch.distributed as dist
 from torch.cuda import nccl
 
+from decentral.codecs.compilation import has_compiler
 from decentral.config.schema import RayConfig
 from decentral.network.peer import PeerComm
 from decentral.network.tcp.distance import (
@@ -63,6 +64,7 @@ class Node:
         send_buffer: The maximum send buffer of a TCP connection, in bytes.
         receive_buffer: The maximum receive buffer of a TCP connection, in bytes.
         slows_when_idle: Whether TCP returns to slow start after a pause.
+        has_compiler: Whether torch finds a C++ compiler.
     """
 
     host: str
@@ -76,6 +78,7 @@ class Node:
     send_buffer: int = USUAL_BUFFER
     receive_buffer: int = USUAL_BUFFER
     slows_when_idle: bool = True
+    has_compiler: bool = True
 
     @property
     def buffer(self) -> int:
@@ -84,7 +87,7 @@ class Node:
 
 
 @dataclass(frozen=True)
-class Clock:
+class ClockOffset:
     """The offset of a node's clock from the local clock, with an uncertainty of `within_s`."""
 
     ahead_s: float
@@ -107,7 +110,7 @@ class ProbeResults:
 
     nodes: dict[str, Node]
     silent: dict[str, str] = field(default_factory=dict)
-    clocks: dict[str, Clock] = field(default_factory=dict)
+    clocks: dict[str, ClockOffset] = field(default_factory=dict)
     unreached: dict[Pair, str] = field(default_factory=dict)
     broken: dict[Pair, str] = field(default_factory=dict)
     links: dict[Pair, tuple[float, float]] = field(default_factory=dict)
@@ -265,7 +268,7 @@ def ip_of(name: str) -> str:
     return name.partition("#")[0]
 
 
-def clock(now: Callable[[], float], here: Callable[[], float] = time.time) -> Clock:
+def clock(now: Callable[[], float], here: Callable[[], float] = time.time) -> ClockOffset:
     """Estimate how far the remote clock `now` is ahead of the local clock `here`.
 
     The remote clock is read between request and response, so the fastest of several round trips
@@ -274,7 +277,7 @@ def clock(now: Callable[[], float], here: Callable[[], float] = time.time) -> Cl
     estimates = []
     for _ in range(PINGS):
         before, remote, after = here(), now(), here()
-        estimates.append(Clock(remote - (before + after) / 2, (after - before) / 2))
+        estimates.append(ClockOffset(remote - (before + after) / 2, (after - before) / 2))
     return min(estimates, key=lambda each: each.within_s)
 
 
@@ -305,7 +308,9 @@ class Probe:
         cards = gpus, self._ray_gpus, version, error
         buffers = send_buffer(), setting("tcp_rmem", USUAL_BUFFER)
         slows = bool(setting("tcp_slow_start_after_idle", 1))
-        return Node(host, _addresses_of(host), interface, versions, *cards, *buffers, slows)
+        return Node(
+            host, _addresses_of(host), interface, versions, *cards, *buffers, slows, has_compiler()
+        )
 
     def now(self) -> float:
         """Return this node's wall-clock time, in seconds since the epoch."""

@@ -21,7 +21,7 @@ from decentral.errors import UserError
 from decentral.imports import install_command
 from decentral.records.run_directory import atomic
 from decentral.tools.figure import parts
-from decentral.tools.figure.parts import Part
+from decentral.tools.figure.parts import CurvePart
 from decentral.tools.figure.selection import (
     Texts,
     axes_of,
@@ -195,7 +195,7 @@ def figure(
 
     listed = sweeps.order(every_run)
 
-    def order(part: Part) -> tuple[Any, ...]:
+    def order(part: CurvePart) -> tuple[Any, ...]:
         """Return the sort key of a curve.
 
         The order of the user's arguments comes first, then the sweep's order of methods, then the
@@ -215,7 +215,7 @@ def figure(
         result = result_of(y_axis, target, run_groups)
         y_axis = Axis(y, result.name, result.title, result.unit)
 
-        def points(curve_parts: Sequence[Part], column: str) -> Points:
+        def points(curve_parts: Sequence[CurvePart], column: str) -> Points:
             value = result.value if column == y_axis.column else partial(Run.final, column=column)
             return _points_over_key(
                 curve_parts, coordinates, replace(result, value=value), messages
@@ -331,7 +331,7 @@ def _scale_of_key(
 
 
 def _points_over_records(
-    curve_parts: Sequence[Part], column: str, x: str, messages: dict[str, None]
+    curve_parts: Sequence[CurvePart], column: str, x: str, messages: dict[str, None]
 ) -> Points:
     """Return one curve of the metric `column` against the column `x` during training.
 
@@ -353,7 +353,7 @@ def _points_over_records(
 
 
 def _points_over_key(
-    curve_parts: Sequence[Part],
+    curve_parts: Sequence[CurvePart],
     coordinates: Mapping[Any, float],
     result: Column,
     messages: dict[str, None],
@@ -387,7 +387,7 @@ def _points_over_key(
 
 
 def _points_over_workers(
-    curve_parts: Sequence[Part], column: str, messages: dict[str, None]
+    curve_parts: Sequence[CurvePart], column: str, messages: dict[str, None]
 ) -> Points:
     """Return one curve that shows the distribution of the final `column` over the workers.
 

@@ -17,7 +17,7 @@ from decentral.tools.units import without_folders
 
 
 @dataclass(frozen=True)
-class Part:
+class CurvePart:
     """The position of one group of runs in a figure.
 
     Attributes:
@@ -65,7 +65,7 @@ def arrange(
     panels: str | None,
     x: str | None,
     picked: Collection[str],
-) -> list[Part]:
+) -> list[CurvePart]:
     """Assign each group of runs (the seeds of one config) to a curve, a panel and an x position.
 
     Args:
@@ -94,12 +94,14 @@ def arrange(
         labels = dict(zip(different, groups.name(list(different.values())), strict=True))
         curves = [labels[repr(variant)] for variant in zip(methods, rest, strict=True)]
     return [
-        Part(group, curve, *(None if key is None else value(group, key) for key in (panels, x)))
+        CurvePart(
+            group, curve, *(None if key is None else value(group, key) for key in (panels, x))
+        )
         for group, curve in zip(run_groups, curves, strict=True)
     ]
 
 
-def group_at(parts: Sequence[Part], place: Any) -> Group | None:
+def group_at(parts: Sequence[CurvePart], place: Any) -> Group | None:
     """Return the group of runs that a curve has at one x position, or None if there is none.
 
     Args:

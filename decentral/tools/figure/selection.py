@@ -6,9 +6,9 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
+from decentral.compat.programs import OLD_TITLES
 from decentral.errors import UserError
 from decentral.records.run_directory import higher_is_better
-from decentral.released.programs import OLD_TITLES
 from decentral.tools.report import choice, columns, curves, groups, runs, sweeps, tables
 from decentral.tools.report.columns import Axis
 from decentral.tools.report.groups import Group

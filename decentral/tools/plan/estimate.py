@@ -18,7 +18,7 @@ from decentral.config.reading import load
 from decentral.experiment import Experiment, build
 from decentral.network.comm import Event, all_reduce_bytes
 from decentral.network.matchings import Matchings, rounds
-from decentral.runs.coordinator import clock_of
+from decentral.runs.simulated_time import clock_of
 from decentral.tools.plan.candidates import Candidate
 from decentral.tools.plan.cluster import Cluster
 from decentral.tools.plan.options import Work

@@ -9,8 +9,8 @@ import torch
 from torch import Tensor
 
 from decentral.algorithms import Algorithm
+from decentral.compat import data
 from decentral.network.peer import PeerComm
-from decentral.released import data
 from decentral.training.asynchronous import AsynchronousRule
 from decentral.training.clipping import Clipping
 from decentral.training.host_threads import own_cores

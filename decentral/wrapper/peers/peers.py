@@ -15,7 +15,7 @@ from torch import Tensor
 from torch.utils.hooks import RemovableHandle
 
 from decentral.algorithms import Algorithm
-from decentral.algorithms.segments import next_segment, show_distance
+from decentral.algorithms.segments import adapt_to_consensus, next_segment
 from decentral.errors import UserError
 from decentral.network.peer import PeerComm
 from decentral.topology import Topology
@@ -310,7 +310,7 @@ class Peers(Strategy):
         means = self.replica_groups.share(self.comm.mean(of_this_worker, step, counted=False))
         moved_mean, square_mean = means.tolist()
         lr = self.replica.common_lr
-        show_distance(self.algorithm, self._topology, step, moved_mean, square_mean, lr)
+        adapt_to_consensus(self.algorithm, self._topology, step, moved_mean, square_mean, lr)
 
     def _follow_changes(self) -> None:
         """Update the set of averaged parameters if the loop has frozen, unfrozen or added any.

@@ -24,9 +24,9 @@ from typing import Any, NamedTuple
 
 import torch.distributed as dist
 
+from decentral.compat import data
 from decentral.network.agreement import LEAVING_S
 from decentral.records.run_directory import write_atomically
-from decentral.released import data
 
 FOLDER = "decentral"  # holds the workers' states, in or beside another library's checkpoint
 FORMAT = 3  # 1: every worker has all tensors; 2: the workers' folders are beside checkpoint.json

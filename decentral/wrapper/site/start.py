@@ -17,7 +17,7 @@ from decentral.records.storage import StorageError
 from decentral.sites import SITE, Bucket, joining
 from decentral.sites.files import Damaged, buffers_file, create
 from decentral.sites.fragment import Weights
-from decentral.sites.heartbeats import Clock
+from decentral.sites.heartbeats import SiteClock
 from decentral.sites.manifests import Buffers, Parameter, Run
 from decentral.sites.site import Site
 from decentral.sites.store import BucketStore, RetryingStore
@@ -98,7 +98,7 @@ def join(
             " that right.",
             over.url,
         )
-    patient, clock = RetryingStore(store), Clock()
+    patient, clock = RetryingStore(store), SiteClock()
     began_s = clock.now()
     try:
         run = joining.begin_or_join(patient, proposed)

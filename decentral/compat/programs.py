@@ -9,7 +9,7 @@ from importlib import import_module
 from types import ModuleType
 from typing import Any
 
-# The current module of each documented name that has moved.
+# The current module of each documented name that has moved, with ":NewName" if it was renamed.
 MOVED = {
     "decentral.algorithms.compression": "decentral.codecs.compression",  # all of its names
     "decentral.algorithms.gossip_pga": "decentral.algorithms.with_neighbours",
@@ -18,6 +18,7 @@ MOVED = {
     "decentral.api.Result": "decentral.runner",
     "decentral.api.resume": "decentral.runner",
     "decentral.api.run": "decentral.runner",
+    "decentral.averaging.models.Average": "decentral.averaging.models:ModelAverage",
     "decentral.config.load": "decentral.config.reading",
     "decentral.diagnostics.connectivity.connectivity": "decentral.tools.connectivity",
     "decentral.progress.Watcher": "decentral.records.progress",
@@ -70,7 +71,8 @@ def moved_names(module: str) -> Callable[[str], Any]:
 
     def find(name: str) -> Any:
         if (new := MOVED.get(f"{module}.{name}", MOVED.get(module))) and name[:2] != "__":
-            return getattr(import_module(new), name)
+            new, _, renamed = new.partition(":")
+            return getattr(import_module(new), renamed or name)
         raise AttributeError(f"module {module!r} has no attribute {name!r}")
 
     return find

@@ -8,10 +8,13 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import Any
 
+import torch
+
+from decentral.clock.clock import Clock
 from decentral.clock.event_heap import EventHeap
 from decentral.clock.timeline import Timeline
 from decentral.sites import Bucket
-from decentral.sites.plan import Turn
+from decentral.sites.plan import Plan, Turn
 from decentral.training.segment import AsyncEvent
 
 NO_FRAGMENT = -1
@@ -80,15 +83,10 @@ class SiteQueue1(EventHeap):
         self._sends_until_s, self._reads_until_s = [0.0] * n, [0.0] * n
         self._counted = 0  # contributions, in all closed rounds
 
-    @property
-    def rounds(self) -> int:
-        """Number of completed rounds of the first fragment (part) of the model."""
-        return self._open[0]
-
-    @property
-    def workers_per_round(self) -> float:
-        """Mean number of contributions included in a round."""
-        return self._counted / max(1, sum(self._open))
+    def metrics(self) -> dict[str, float]:
+        """Return the first fragment's closed rounds, and the mean contributions per round."""
+        mean = self._counted / max(1, sum(self._open))
+        return {"rounds_closed": self._open[0], "workers_per_round": mean}
 
     def run(self, stop: int, together: bool = False) -> list[AsyncEvent]:
         """Return the next events in order, until the n sites have done n * `stop` steps in total.
@@ -247,3 +245,11 @@ class SiteQueue1(EventHeap):
         """Load a state that the method `state` has returned."""
         super().restore(state)
         self._turns = [[Turn(*each) for each in turns] for turns in state["turns"]]
+
+
+def queue_of(plan: Plan, over: Bucket, dtype: torch.dtype, clock: Clock) -> SiteQueue1:
+    """Build the queue for the workers of `clock`, whose models have the given `dtype`."""
+    x = torch.zeros(1, dtype=dtype)
+    sizes = [plan.message_size(x.repeat(place.stop - place.start)) for place in plan.places]
+    rounds, seconds = (plan.turns(), plan.period, over), (clock.compute_s_of, clock.bucket_s)
+    return SiteQueue1(len(clock.now), *rounds, *seconds, sizes, clock.timeline)

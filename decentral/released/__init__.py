@@ -1,8 +1,0 @@
-"""Backward compatibility with the interfaces and stored data of earlier releases.
-
-`programs.py` keeps programs working that were written for an earlier release, and `data.py` reads
-what earlier releases stored. The rest of the package calls these modules at a few points, and
-contains no other compatibility code for them.
-
-Nothing here emits a warning, because programs that run with `python -W error` must keep working.
-"""

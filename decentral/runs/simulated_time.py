@@ -1,0 +1,59 @@
+"""Builds the simulated clock of a run, and the event queue of workers that are not in lockstep."""
+
+import numpy as np
+
+from decentral.clock.clock import Clock
+from decentral.clock.event_heap import EventHeap
+from decentral.clock.event_queue import EventQueue
+from decentral.clock.site_queue import SiteQueue
+from decentral.clock.timeline import Timeline
+from decentral.compat.format_1 import queue as format_1
+from decentral.experiment import Experiment
+from decentral.runs.engine import Engine
+from decentral.training.asynchronous import AsynchronousRule
+
+
+def step_seconds(experiment: Experiment, engine: Engine) -> np.ndarray:
+    """Return each worker's seconds per step, [n]: `network.compute_ms`, or else a measurement."""
+    config = experiment.config
+    if config.network.compute_ms is None:
+        return engine.step_seconds()
+    return np.full(config.workers, config.network.compute_ms * 1e-3)
+
+
+def clock_of(experiment: Experiment, compute_s: np.ndarray) -> Clock:
+    """Build a run's simulated clock from each worker's nominal seconds per step, shape [n]."""
+    steps = experiment.config.record.timeline
+    timeline = Timeline(steps) if steps else None
+    return Clock(compute_s, topology=experiment.topology, timeline=timeline, **experiment.clock)
+
+
+def queue_of(experiment: Experiment, clock: Clock, engine: Engine) -> EventHeap | None:
+    """Build the queue of simulated events for a run with sites or an asynchronous method.
+
+    Return None for a synchronous run.
+    """
+    rule = experiment.algorithm.rule
+    config = experiment.config
+    seconds = clock.compute_s_of, clock.bucket_s
+    if (replicas := engine.sites) is not None:
+        sites = replicas.sites, replicas.stores
+        return SiteQueue(*sites, config.steps, *seconds, replicas.lr_at, clock.timeline)
+    if config.over is not None:
+        return format_1.queue_of(experiment.plan, experiment.bucket, experiment.dtype, clock)
+    if experiment.matchings is None:
+        return None
+    assert isinstance(rule, AsynchronousRule)
+    size = experiment.message_size
+
+    def link_s(i: int, j: int) -> float:
+        return max(clock.link_s(i, j, size), clock.link_s(j, i, size))
+
+    return EventQueue(
+        experiment.matchings,
+        rule.exchanges,
+        clock.compute_s_of,
+        link_s,
+        clock.timeline,
+        lambda pairs: clock.shared_s(pairs, size),
+    )
