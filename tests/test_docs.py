@@ -2,6 +2,7 @@
 
 import re
 import sys
+from dataclasses import replace
 from typing import Any, Literal, get_args, get_origin
 
 import numpy as np
@@ -27,11 +28,12 @@ from tests.helpers.pages import (
     QUICKSTART,
     README,
     ROOT,
-    TOLERANCES,
+    assert_same_output,
     blocks,
     one_block,
     run_page,
 )
+from tests.helpers.runs import python
 
 DOCS = ROOT / "docs"
 # launch/README.md is on the site too: test_launch.py runs it, on hosts.
@@ -64,10 +66,30 @@ def test_the_code_on_a_page_runs(page, tmp_path, monkeypatch, capsys):
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
 def test_every_block_runs_or_says_why_not(page):
     for block in blocks(page):
-        known = {"python", "bash", "yaml", "gml"} if block.reason is None else {block.language}
+        known = (
+            {"python", "bash", "yaml", "gml", "csv"} if block.reason is None else {block.language}
+        )
         assert block.language in known | NO_CODE, block
-        assert block.mark in ("", *TOLERANCES) or block.reason, f"{block}: {block.mark}"
+        if block.mark.startswith("compared by "):
+            assert page.stem in (ROOT / block.mark.split()[-1]).read_text(), block
+        elif block.language in ("", "text"):
+            assert block.is_output or block.mark.startswith("not compared: "), block
+        else:
+            assert not block.mark or block.reason, f"{block}: {block.mark}"
     assert page.read_text().count("```") == 2 * len(blocks(page)), "a block that is not seen"
+
+
+@pytest.mark.nightly
+def test_the_race_prints_the_table_on_its_page(tmp_path, monkeypatch):
+    page = blocks(DOCS / "compare.md")
+    for block in page:
+        if block.title in ("mine.py", "race.yaml"):
+            (tmp_path / block.title).write_text(block.text)
+    monkeypatch.setenv("COLUMNS", "80")
+    printed = python("-m", "decentral", "compare", "race.yaml", "--no-figures", cwd=tmp_path)
+    (shown,) = [block for block in page if block.mark.startswith("compared by")]
+    shown = replace(shown, mark="output, of training", text=shown.text + "...")
+    assert_same_output(printed[printed.index("race: mean") :], shown)
 
 
 @pytest.mark.slow

@@ -7,16 +7,14 @@ the exit code.
 
 import inspect
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from types import ModuleType
 from typing import Annotated, Any
 
 import typer
-from rich import box
 from rich.console import Console
-from rich.table import Table
 
 from benchmarks.common import machine
 
@@ -55,16 +53,6 @@ def build_app(description: str | None, benchmarks: Sequence[ModuleType]) -> type
         name = module.__name__.rpartition(".")[2]
         app.command(name, help=module.run.__doc__)(_subcommand(name, module.run))
     return app
-
-
-def summary_table(title: str, rows: Mapping[str, str]) -> Table:
-    """Build a table with a label and a value in each row."""
-    table = Table(title=title, box=box.SIMPLE_HEAD, show_header=False)
-    table.add_column()
-    table.add_column(justify="right")
-    for label, value in rows.items():
-        table.add_row(label, value)
-    return table
 
 
 def _subcommand(name: str, run: Callable[..., Report]) -> Callable[..., None]:

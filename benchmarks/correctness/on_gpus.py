@@ -21,6 +21,7 @@ from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, NamedTuple
 
+import psutil
 import torch
 import torch.distributed as dist
 import typer
@@ -31,7 +32,6 @@ from torch.nn.parallel import DistributedDataParallel
 
 import decentral
 from benchmarks.common import machine
-from benchmarks.faults import soak
 
 ROOT = Path(__file__).parents[2]
 TORCHRUN = "-m", "torch.distributed.run", "--standalone", "--nproc_per_node"
@@ -234,7 +234,7 @@ def lost_in_a_run(n: int) -> Seen:
 
     def kill(progress: decentral.Progress) -> None:
         if not killed:
-            killed.append(min(soak.actors()))
+            killed.append(min(actors()))
             os.kill(killed[0], signal.SIGKILL)
 
     config = {
@@ -405,6 +405,18 @@ def main(
         settings = {"processes": n, "device": DEVICE}
         result = {"benchmark": "on_gpus", "settings": settings, "checks": rows, "machine": about}
         machine.write(result, out)
+
+
+def actors() -> list[int]:
+    """Return the process ids of the workers that descend from this process."""
+    found = []
+    for process in psutil.Process().children(recursive=True):
+        try:
+            if process.cmdline()[:1] and process.cmdline()[0].startswith("ray::Process"):
+                found.append(process.pid)
+        except psutil.Error:
+            continue
+    return sorted(found)
 
 
 if __name__ == "__main__":

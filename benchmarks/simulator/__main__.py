@@ -1,9 +1,9 @@
-"""Measure the speed and the memory of the simulator."""
+"""Measure the speed of the simulator."""
 
 from benchmarks.common.driver import build_app
-from benchmarks.simulator import gpu_rate, how_fast, memory, mixing, scale, simulator_rate
+from benchmarks.simulator import gpu_rate, how_fast, simulator_rate
 
-app = build_app(__doc__, [simulator_rate, gpu_rate, how_fast, scale, mixing, memory])
+app = build_app(__doc__, [simulator_rate, gpu_rate, how_fast])
 
 if __name__ == "__main__":
     app()

@@ -39,7 +39,6 @@ from benchmarks.common.driver import (
     console,
 )
 from benchmarks.common.timing import in_turns, median_ratio, timed
-from benchmarks.simulator import mixing
 from benchmarks.simulator.baseline import single_model
 from decentral.config.reading import load
 from decentral.experiment import Experiment, build
@@ -94,10 +93,8 @@ def run(
     for row in passes:
         said = " ".join(f"{way['way']} {shown(way['ms'])}" for way in row.get("ways", []))
         console.print(f"gradient of {row['workers']} {row['model']}: {said or row['left_out']}")
-    averages = averaging()
-    console.print(averages_table(averages))
     settings = {"rounds": rounds, "period": PERIOD, "batch": BATCH, "optimizer": SGD}
-    results = {"settings": settings, "sizes": rows, "gradients": passes, "averaging": averages}
+    results = {"settings": settings, "sizes": rows, "gradients": passes}
     return Report(results, device=device_name())
 
 
@@ -331,31 +328,6 @@ def best_pass(do: Callable[[], object]) -> float:
 
 
 # Averaging.
-
-
-def averaging() -> list[dict[str, Any]]:
-    """x <- W x for the static graphs of mixing.py, by the clock."""
-    rows = []
-    for n, size in MIXED if DEVICE == "cuda" else [(9, 20)]:
-        x = torch.randn(n, size, device=DEVICE)
-        for topology in mixing.built(n):
-            if len(topology.matrices) == 1:
-                row = mixing.mixing(topology, x, rounds=3)
-                kept = ("topology", "workers", "parameters", "copies", "mix_ms", "copy_ms")
-                rows.append({key: row[key] for key in kept} | {"ratio": row["clock_ratio"]})
-    return rows
-
-
-def averages_table(rows: list[dict[str, Any]]) -> Table:
-    grid = Table(title="x <- W x, in times of degree + 1 copies of x", box=box.SIMPLE_HEAD)
-    names = list(dict.fromkeys(row["topology"] for row in rows))
-    for name in ("n", "D", "copy, ms", *names):
-        grid.add_column(name, justify="right")
-    for size in dict.fromkeys((row["workers"], row["parameters"]) for row in rows):
-        own = [row for row in rows if (row["workers"], row["parameters"]) == size]
-        copy_ms = statistics.median(row["copy_ms"] for row in own)
-        grid.add_row(*map(str, size), f"{copy_ms:.3f}", *(f"{row['ratio']:.2f}" for row in own))
-    return grid
 
 
 # Output.

@@ -16,8 +16,9 @@ compare:
   methods:
     DDP: {algorithm: {name: parallel_sgd}, network.overlap: true}
     DDP-2-bits: {algorithm: {name: parallel_sgd, bits: 2}, network.overlap: true}
-    Local-SGD: {algorithm: {name: local_sgd, period: 2, bits: 2, overlap: true}}
-    Gossip-PGA:
+    Local-SGD-2-bits-overlapped:
+      algorithm: {name: local_sgd, period: 2, bits: 2, overlap: true}
+    Gossip-PGA-2-bits-overlapped:
       algorithm: {name: gossip_pga, period: 8, bits: 2, overlap: true}
       topology: one_peer_exponential
   grid:

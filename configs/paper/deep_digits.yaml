@@ -14,9 +14,9 @@ task:
   partition: {kind: dirichlet, alpha: 0.3}
 optimizer: {name: sgd, lr: 0.1, momentum: 0.9, nesterov: true}
 algorithm: {name: parallel_sgd}
-# A model of 4810 parameters, 19,240 bytes: latency l and transfer b with b + l = 150 ms and, of a
-# ring of 8, 1.75 b + 14 l = 278 ms.
-network: {latency_ms: 1.2653, bandwidth_gbps: 0.001034863, compute_ms: 146}
+# The model has 19,240 bytes. An exchange takes one latency and one model at `bandwidth_gbps`: 150 ms.
+# An all-reduce takes two latencies and 1.75 models at `all_reduce_gbps`: 278 ms.
+network: {latency_ms: 1.2653, bandwidth_gbps: 0.001034863, all_reduce_gbps: 0.000977822, compute_ms: 146}
 record: {every: 10, evaluate_every: 50}
 compare:
   methods:

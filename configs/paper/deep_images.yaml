@@ -16,7 +16,7 @@ optimizer: {name: sgd, lr: 0.1, momentum: 0.9, nesterov: true, weight_decay: 1.0
 lr_schedule: {name: linear_to_zero, warmup: 400}
 algorithm: {name: parallel_sgd}
 # For 272,282 parameters: see deep_digits.yaml.
-network: {latency_ms: 1.2653, bandwidth_gbps: 0.05858098, compute_ms: 146}
+network: {latency_ms: 1.2653, bandwidth_gbps: 0.05858098, all_reduce_gbps: 0.055352, compute_ms: 146}
 record: {every: 50, evaluate_every: 390}
 compare:
   methods:

@@ -18,7 +18,7 @@ optimizer: {name: adamw, lr: 0.003}
 lr_schedule: {name: linear_to_zero, warmup: 20}
 algorithm: {name: parallel_sgd}
 # For 106,304 parameters, as a vocabulary of 65 makes: see deep_digits.yaml.
-network: {latency_ms: 1.2653, bandwidth_gbps: 0.02287111, compute_ms: 146}
+network: {latency_ms: 1.2653, bandwidth_gbps: 0.02287111, all_reduce_gbps: 0.0216105, compute_ms: 146}
 record: {every: 10, evaluate_every: 50}
 compare:
   methods:

@@ -18,9 +18,8 @@ from torch import Tensor
 from decentral.errors import PeerError
 from decentral.network.mixing import Mixing
 
-# Bytes of a large buffer to process at a time, measured with benchmarks/simulator/mixing.py. On a
-# CPU it is a quarter of a core's second-level cache. On a GPU it is large, to keep kernel
-# launches few.
+# Bytes of a large buffer to process at a time. On a CPU it is a quarter of a core's second-level
+# cache. On a GPU it is large, to keep kernel launches few.
 BLOCK_BYTES = {"cpu": 2**18, "cuda": 2**28}
 
 

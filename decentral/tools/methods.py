@@ -29,7 +29,7 @@ training time on your network, and `decentral methods NAME` prints what this pag
 - If you miss FedAvg, D-PSGD or DIGing, see [the names in other papers](#names-in-other-papers).
 - *Sends* and *extra memory* count floats of a worker. Extra memory stays from step to step, besides
   the parameters, the gradient and the state of the local optimizer.
-- [Five more options](config.md#methods-optimizers-and-learning-rates), such as smaller messages,
+- [Further options](config.md#methods-optimizers-and-learning-rates), such as smaller messages,
   work with many methods.
 """
 WITH_ALL = """## All workers average

@@ -16,7 +16,7 @@ from benchmarks.methods.transients import (
     with_interval,
 )
 from benchmarks.methods.trials import Trials, logistic_optimum
-from decentral.config.reading import load
+from decentral.config.reading import load, read
 
 RUN = {
     "workers": 4,
@@ -134,3 +134,12 @@ def test_the_order_is_of_differences_between_transient_stages(comparison):
     assert rows[0]["after"] == "parallel"
     assert rows[-1]["steps"]["estimate"] > 0  # S is 24 there, and 16 in all others
     assert [row["steps"]["estimate"] for row in rows[1:-1]] == [0, 0, 0]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("method", "exchange_ms"), [("gossip", 150), ("parallel", 278)])
+def test_the_network_of_the_deep_configs_has_the_times_of_the_paper(method, exchange_ms):
+    config = read("configs/paper/deep_digits.yaml")
+    options = config.pop("compare")["methods"][method]
+    final = decentral.run(config, steps=10, **options).summary["final"]
+    assert final["sim_time_s"] * 100 == pytest.approx(146 + exchange_ms, abs=0.1)

@@ -81,12 +81,16 @@ def test_a_worker_compiles_its_model_only_if_asked(quick, monkeypatch):
         return lambda *inputs: calls.append(module) or module(*inputs)
 
     monkeypatch.setattr(torch, "compile", compiled)
+    monkeypatch.setenv("CXX", "true")  # any program
     for compiles in (False, True):
         options = {"workers": 1, "algorithm": {"name": "local_sgd", "period": 1}, "topology": None}
         config = load(quick, options | {"engine": "ray", "ray.compile": compiles})
         with alone(config) as worker:
             worker.run([Segment(0, 3, Averaging.NOBODY, True, record=False)])
         assert len(calls) == (3 if compiles else 0)
+    monkeypatch.setenv("CXX", "no-such-compiler")
+    with pytest.raises(UserError, match=r"ray.compile: requires a C\+\+ compiler"), alone(config):
+        pass
 
 
 @pytest.mark.slow

@@ -2,7 +2,8 @@
 
 A page's blocks run one after the other, in a folder of the page's own: Python shares its names
 from block to block, a block with a title is a file, and what a page shows as output is compared.
-Where a block cannot run, a comment before it says why: <!-- not run: it needs AWS -->.
+Where a block cannot run, a comment before it says why: <!-- not run: it needs AWS -->. An
+output that is not compared here says <!-- compared by TEST FILE --> or <!-- not compared: WHY -->.
 """
 
 import importlib
@@ -140,7 +141,7 @@ def run_block(block: Block, names: dict[str, Any]) -> None:
         if "task" not in keys:  # some keys, of a config that has the others
             keys = read(QUICKSTART) | {"engine": "sim"} | keys
         read_sweep(keys) if "compare" in keys else build(load(keys))
-    elif block.language == "gml":
+    elif block.language in ("gml", "csv"):
         assert block.title is not None, f"{block}: a graph needs a title, its file's name"
         topology.read(block.title)
     else:
@@ -184,6 +185,6 @@ def assert_same_output(printed: str, block: Block) -> None:
 
 def _number(word: str) -> float | None:
     try:
-        return float(word)
+        return float(word.removeprefix("±"))
     except ValueError:
         return None

@@ -23,16 +23,11 @@ SCRIPTS = {
     if path.parent.name != "common" and path.stem not in HELPERS
 }
 # The benchmarks that are subcommands of `python -m benchmarks.FOLDER`.
-SUBCOMMANDS = {
-    *("gpu_rate", "how_fast", "memory", "mixing", "scale", "simulator_rate"),
-    *("bad_days", "driver_kills", "soak"),
-}
+SUBCOMMANDS = {"bad_days", "gpu_rate", "how_fast", "simulator_rate"}
 RESULTS = {path.stem: path for path in ROOT.glob("benchmarks/results/*/*.json")}
 SWEEPS = {"gossip_pga_digits", "heterogeneity", "wire_formats"}  # for `decentral compare`
 SMALL = {
-    "churn": ["--steps", "60"],
     "codec": ["--bits", "2", "--rows", "8", "--rounds", "1"],
-    "driver_kills": ["--engine", "ray", "--kills", "1", "--steps", "150"],
     "gpu_rate": ["--workers", "2", "--models", "mlp", "--models", "gpt", "--rounds", "1"],
     "on_gpus": [
         "--processes",
@@ -43,44 +38,17 @@ SMALL = {
     "overhead": ["--hidden", "8", "--rounds", "3"],
     "peers": ["--workers", "2", "--hidden", "8", "--rounds", "1"],
     "papers": ["--only", "deep_digits", "--steps", "6", "--seeds", "1", "--processes", "1"],
-    "planner": [
-        "--cluster",
-        "house5",
-        "--target",
-        "accuracy=0.4",
-        "--steps",
-        "12",
-        "--seeds",
-        "2",
-        "--lr",
-        "0.3",
-        "--jobs",
-        "1",
-    ],
     "how_fast": ["--workers", "2", "--models", "mlp", "--seconds", "0"],
     # The first 14 runs have all methods.
     "language_models": ["--width", "16", "--steps", "8", "--runs", "14"],
     "lora": ["--averages", "1", "--period", "2", "--length", "16", "--seeds", "1"],
-    "memory": ["--workers", "2", "--hidden", "8", "--steps", "2"],
-    "mixing": ["--workers", "9", "--parameters", "20", "--rounds", "1"],
     "map_runs": ["--task", "mlp_long", "--shorten", "4096"],
     "race_map": ["--every", "9"],
     "published_diloco": ["--width", "8"],
-    "scale": [
-        *("--workers", "4", "--rounds", "1"),
-        *("--recorded", "10", "--digits", "4", "--logistic", "4"),
-    ],
     "open_rounds": ["--seeds", "1", "--period", "2", "--width", "4"],
     "outer_settings": ["--steps", "10", "--runs", "12"],
     "site_size": ["--parameters", "1000", "--sites", "2", "--rounds", "2", "--step-ms", "10"],
-    "simulated_sites": ["--workers", "2", "--width", "4", "--steps", "10"],
     "simulator_rate": ["--workers", "3", "--rounds", "1", "--seconds", "0"],
-    # The fault is after 2 s.
-    "soak": ["--faults", "1", "--kinds", "kill", "--steps", "600", "--seed", "206"],
-    "startup": [
-        *("--workers", "2", "--starts", "1", "--segments", "1", "--steps", "30"),
-        *("--lengths", "1", "--lengths", "5"),
-    ],
     "slow_link": ["--race", "mlp", "--budget", "20"],
     "worker_memory": ["--width", "64", "--case", "bits"],
     "unequal_data": ["--steps", "2", "--runs", "1"],
@@ -103,14 +71,11 @@ NEEDS_HOSTS = {
         *("--grace", "0.2", "--width", "8"),
     ],
     "race_on_hosts": ["--step-ms", "2"],
-    "local_steps": ["--round-trip", "10", "--steps", "1"],
-    "slow_links": ["--rate", "1000", "--width", "8", "--periods", "1"],
     "hook_cost": ["--width", "12", "--rounds", "1"],
     "two_machines": [
         *("--method", "DDP", "--pairs", "1"),
         *("--rate", "5", "--width", "32", "--steps", "20"),
     ],
-    "overlap": ["--rate", "1000", "--workers", "2", "--hidden", "8", "--rounds", "1"],
 }
 NEEDS_S3 = {"sites_lora": ["--steps", "100", "--period", "5", "--length", "16", "--step-ms", "200"]}
 
@@ -118,13 +83,10 @@ NEEDS_S3 = {"sites_lora": ["--steps", "100", "--period", "5", "--length", "16", 
 # With child processes of their own.
 AS_A_USER = (
     "bad_days",
-    "driver_kills",
-    "local_steps",
     "map_runs",
     "race_on_hosts",
     "sites",
     "sites_lora",
-    "soak",
 )
 # Of the same scripts.
 MORE_RESULTS = {

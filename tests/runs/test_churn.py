@@ -1,16 +1,16 @@
 """Under churn and losses, the mean of the live workers follows its closed forms.
 
-`benchmarks/correctness/churn.py` checks them at every mixing and at every change of the members.
+`tests/helpers/churn.py` checks them at every mixing and at every change of the members.
 The tests run it for 1,000 steps.
 """
 
 import pytest
 import torch
 
-from benchmarks.correctness import churn
 from decentral.config.reading import load
 from decentral.experiment import build
 from decentral.runs.coordinator import Coordinator
+from tests.helpers import churn
 
 STEPS = 1_000
 ROUND_OFF = 1e-12  # 1e-16 of the largest parameter for each of 16 summands, and to spare

@@ -1,7 +1,6 @@
-"""Does the mean stay what the weights promise, while workers come and go and messages are lost?
+"""Compares the mean of Gossip SGD with closed forms, under churn and lost messages.
 
-Gossip SGD in the simulator, float64, on a quadratic whose optimum is known: 16 workers on a ring
-and on a random regular graph, 100,000 steps. Each worker leaves with probability 0.005 a step
+Each worker leaves with probability 0.005 a step
 and returns with 0.095, so that 5% are away on average. Of the exchanges 5% are lost; in another
 run, 5% of the single messages.
 
@@ -14,28 +13,16 @@ At every mixing and every change of membership the live mean is held to what it 
                       it has mean 0 and variance 1
     L of n leave      mean' = mean - sum over leavers (x_l - mean) / (n - L)
     workers come      they have the mean of those that stay: no change
-
-    python -m benchmarks.correctness.churn --out benchmarks/results/correctness/churn.json
 """
 
 import math
-import os
-import time
 from collections.abc import Sequence
-from concurrent.futures import ProcessPoolExecutor
-from multiprocessing import get_context
-from pathlib import Path
-from typing import Annotated, Any
+from typing import Any
 
 import numpy as np
 import torch
-import typer
-from rich import box
-from rich.console import Console
-from rich.table import Table
 from torch import Tensor
 
-from benchmarks.common import machine
 from decentral.config.reading import load
 from decentral.experiment import Experiment, build
 from decentral.runs.coordinator import Coordinator
@@ -50,7 +37,6 @@ TOPOLOGIES: dict[str, dict[str, Any]] = {
     "random_regular": {"name": "random_regular", "degree": 4},
 }
 CHURN = {"rare": (0.005, 0.095)}  # leave, return
-RUNS = [("rare", "exchanges"), ("rare", "messages")]
 CONFIG: dict[str, Any] = {
     "workers": WORKERS,
     "engine": "sim",
@@ -61,29 +47,6 @@ CONFIG: dict[str, Any] = {
     "network": {"compute_ms": 1.0},
     "record": {"every": 10_000},
 }
-
-
-def main(
-    steps: Annotated[int, typer.Option(min=10, help="Of each run.")] = 100_000,
-    jobs: Annotated[int, typer.Option(min=1, help="Runs at the same time.")] = 1,
-    out: Annotated[Path | None, typer.Option(help="Write the figures there, as JSON.")] = None,
-) -> None:
-    """Run under churn and losses, and hold the live mean to its closed forms at every step."""
-    started = os.getloadavg()[0]
-    console = Console()
-    runs = [(topology, *run, steps) for run in RUNS for topology in TOPOLOGIES]
-    with console.status("running"), ProcessPoolExecutor(jobs, get_context("spawn")) as pool:
-        rows = list(pool.map(measure, *zip(*runs, strict=True)))
-    console.print(table(rows, steps))
-    if out is not None:
-        result = {
-            "benchmark": "churn",
-            "settings": {"steps": steps, "lost": LOST, "churn": CHURN} | CONFIG,
-            "runs": rows,
-            "machine": machine.describe(started),
-        }
-        machine.write(result, out)
-        console.print(f"written to {out}")
 
 
 def measure(topology: str, churn: str | None, lost: str | None, steps: int) -> dict[str, Any]:
@@ -99,7 +62,6 @@ def measure(topology: str, churn: str | None, lost: str | None, steps: int) -> d
     config = CONFIG | {"steps": steps, "topology": TOPOLOGIES[topology], "faults": script}
     experiment = build(load(config))
     engine = WatchedSimulator(experiment, steps)
-    began = time.perf_counter()
     for _ in Coordinator(experiment, engine).run():
         pass
     kept = lost != "messages"
@@ -117,7 +79,6 @@ def measure(topology: str, churn: str | None, lost: str | None, steps: int) -> d
         "drift": None if kept else engine.drift.norm().item(),
         "drift_deviations": None if kept else engine.deviations,
         "distance_to_optimum": math.sqrt(engine.square_distance / engine.settled),
-        "ms_a_step": (time.perf_counter() - began) / steps * 1e3,
     }
 
 
@@ -190,38 +151,3 @@ class WatchedSimulator(Simulator):
 def relative(error: Tensor, x: Tensor) -> float:
     """The largest entry of an error, to the largest of x."""
     return float(error.abs().max() / max(float(x.abs().max()), np.finfo(float).tiny))
-
-
-def table(rows: list[dict[str, Any]], steps: int) -> Table:
-    grid = Table(
-        title=f"gossip_sgd, {WORKERS} workers, {steps} steps",
-        caption="away: mean share of the workers. mixing, change: largest error of the live mean at"
-        " a mixing and at a change of membership, relative to the largest parameter. drift: by lost"
-        " messages, and in its standard deviations. optimum: distance of the live mean to it, root"
-        " mean square.",
-        box=box.SIMPLE_HEAD,
-        padding=(0, 1, 0, 0),
-    )
-    columns = ("topology", "churn", "lost", "changes", "away", "mixing", "change", "drift", "sd")
-    for name in (*columns, "far", "ms"):
-        grid.add_column(name, no_wrap=True)
-    for row in rows:
-        kept = row["drift"] is None
-        grid.add_row(
-            row["topology"],
-            row["churn"] or "none",
-            row["lost"] or "nothing",
-            str(row["changes"]),
-            f"{row['away']:.3f}",
-            f"{row['mixing_error']:.1e}" if kept else "",
-            f"{row['change_error']:.1e}",
-            "" if kept else f"{row['drift']:.3f}",
-            "" if kept else f"{row['drift_deviations']:.2f}",
-            f"{row['distance_to_optimum']:.4f}",
-            f"{row['ms_a_step']:.2f}",
-        )
-    return grid
-
-
-if __name__ == "__main__":
-    typer.run(main)
