@@ -245,6 +245,11 @@ def config_errors(config: Config, algorithm: Algorithm, topology: Topology | Non
             f"norm_test: the norm test needs gradients of a common step, and {name} has none;"
             " remove it"
         )
+    if norm_test and (pause := getattr(rule, "pause", None)) and norm_test.every % pause == 0:
+        yield (
+            f"norm_test.every: {name} computes no gradient at multiples of {pause} steps; got"
+            f" {norm_test.every}. Choose a value that is not such a multiple"
+        )
     if norm_test is not None and gradient.accumulate < 2:
         yield (
             "gradient.accumulate: the norm test needs at least 2 batches in a step; got"

@@ -152,6 +152,9 @@ REFUSED = {
     "scale_lr: requires a batch": FULL | {"scale_lr": {"rule": "linear", "reference_batch": 8}},
     "norm_test: .* common step, and zo_sgd": method("zo_sgd") | NORM_TEST,
     "norm_test: .* common step, and ad_psgd": gossip("ad_psgd") | NORM_TEST,
+    "norm_test.every: dpa_1g computes no": gossip("dpa_1g", steps=50)
+    | NORM_TEST
+    | {"norm_test.every": 600},
     "gradient.accumulate: the norm test needs at least 2": NORM_TEST,
     "norm_test.max_accumulate: .* which is 8; got 4": NORM_TEST | {"gradient.accumulate": 8},
     "gradient.clip_norm: the norm test does not": NORM_TEST

@@ -119,3 +119,26 @@ def test_a_random_config_keeps_all_laws(seed, tmp_path):
         pytest.skip("the drawn faults leave too few workers")
     for law in LAWS:
         law(config, whole, random.Random(seed).randrange(1, whole.config.steps), tmp_path / "other")
+
+
+WARM_UP = {"name": "cosine", "warmup": 4}
+RARE = {
+    "a scalar in the optimizer's state": {"optimizer.name": "nadam", "dtype": "bfloat16"},
+    "a schedule that starts after the resume": {"pace": "by_speed", "lr_schedule": WARM_UP},
+    "a norm test in a step without a gradient": {
+        "algorithm": {"name": "dpa_1g", "steps": 24, "pause": 2},
+        "optimizer.name": "sgd",
+        "gradient.accumulate": 2,
+        "norm_test": {"tolerance": 0.3, "max_accumulate": 5, "every": 3},
+    },
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", RARE)
+def test_a_rarely_drawn_config_resumes_exactly(name, tmp_path):
+    config = {"workers": 3, "steps": 24, "task": "tests.helpers.random_configs:tiny"}
+    config |= {"optimizer": {"name": "adam", "lr": 0.01}, "network": {"compute_ms": 1}}
+    config |= {"algorithm": {"name": "local_sgd", "period": 4}, "topology": "ring"}
+    whole = run(config, RARE[name], tmp_path / "whole")
+    a_resumed_run_is_the_uninterrupted_one(config, whole, 2, tmp_path / "other")

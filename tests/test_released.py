@@ -223,3 +223,11 @@ def test_a_sweep_keeps_runs_for_which_an_earlier_release_derived_other_values(
     assert "network.compute_ms is 1.0 there and 2.0 now" in caplog.text
     with pytest.raises(decentral.UserError, match="not part of this sweep"):
         decentral.compare(sweep, out=tmp_path, **{"network.compute_ms": 3})
+
+
+def test_the_state_of_a_rule_can_be_read_from_its_class():
+    from decentral.algorithms import StepRule
+    from decentral.algorithms.rules.d2 import D2
+
+    assert (StepRule.remembers, StepRule.starts_anew) == ((), False)
+    assert (D2.remembers, D2.starts_anew) == (("correction",), True)

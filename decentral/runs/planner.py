@@ -134,8 +134,8 @@ class Planner:
             assert graph is not None, "the models moved along its links"
             moved, norm = float(np.mean(report.moved)), float(np.mean(square))
             adapt_to_consensus(self._algorithm, graph, segment.stop - 1, moved, norm, report.lr)
-        if self._norm_test is not None and report.variance is not None:
-            assert square is not None, "measured with the variance"
+        # `square` is None after a step without a gradient, as dpa_1g takes them.
+        if self._norm_test is not None and report.variance is not None and square is not None:
             self._norm_test.together = workers if self._algorithm.rule.averages_gradients else 1
             self._norm_test.watch(report.variance, square)
         if segment.global_average:

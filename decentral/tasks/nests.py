@@ -68,7 +68,8 @@ def moved(nest: Any, device: str, dtype: torch.dtype) -> Any:
         # non_blocking has an effect only for pinned memory.
         return nest.to(device, dtype if nest.is_floating_point() else None, non_blocking=True)
     if isinstance(nest, PackedSequence):  # it keeps its batch sizes on the CPU
-        return nest.to(device).to(dtype) if nest.data.is_floating_point() else nest.to(device)
+        packed = nest.to(device)  # pyright: ignore[reportArgumentType]
+        return packed.to(dtype) if nest.data.is_floating_point() else packed
     if _children(nest) is not None:
         return map_leaves(lambda leaf: moved(leaf, device, dtype), nest)
     return nest.to(device) if device != "cpu" and hasattr(nest, "to") else nest

@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset
 
 PLAIN = (bool, int, float, complex, str, bytes, type(None))
-GENERATORS = (random.Random, np.random.Generator, np.random.RandomState, torch.Generator)
+RANDOM_STATES = (random.Random, np.random.Generator, np.random.RandomState, torch.Generator)
 NOT_STATE = (type, FunctionType, ModuleType)
 MODULE_DICTS = ("_modules", "_parameters", "_buffers")  # their entries count as attributes
 # To stay fast, a snapshot does not descend into longer containers or copy larger arrays.
@@ -89,7 +89,7 @@ class Snapshot:
             self._mappings.append((name, obj, copied := dict(obj)))
             for key, value in copied.items() if len(obj) <= MAX_ITEMS else ():
                 self._visit(value, name if key in MODULE_DICTS else f"{name}.{key}")
-        elif isinstance(obj, (Tensor, np.ndarray, *GENERATORS)):
+        elif isinstance(obj, (Tensor, np.ndarray, *RANDOM_STATES)):
             self._contents.append((name, obj, _content(obj)))
         elif isinstance(obj, list | deque | set | tuple):
             if not isinstance(obj, tuple):
@@ -162,7 +162,7 @@ def _content(obj: Any) -> Any:
         return obj.copy() if obj.nbytes <= MAX_BYTES else None
     if isinstance(obj, torch.Generator):
         return obj.get_state().numpy().tobytes()
-    return pickle.dumps(obj) if isinstance(obj, GENERATORS) else [*obj]
+    return pickle.dumps(obj) if isinstance(obj, RANDOM_STATES) else [*obj]
 
 
 def _differs(obj: Any, old: Any) -> bool:
@@ -174,7 +174,7 @@ def _differs(obj: Any, old: Any) -> bool:
         return values is not None and not _equal(obj, values)
     if isinstance(obj, np.ndarray):
         return old is not None and obj.tobytes() != old.tobytes()
-    if isinstance(obj, GENERATORS):
+    if isinstance(obj, RANDOM_STATES):
         return _content(obj) != old
     return len(obj) != len(old) or not all(map(_same, obj, old))
 

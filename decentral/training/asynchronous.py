@@ -18,6 +18,7 @@ from decentral.network.comm import Comm
 from decentral.network.matchings import Matchings
 from decentral.network.stacked import StackedComm
 from decentral.training.interfaces import Gradient, GradientOfSome
+from decentral.training.local_optimizer import load_optimizer
 from decentral.training.measurements import Measurements
 from decentral.training.rule import Rule
 from decentral.training.segment import AsyncEvent, Report, Segment
@@ -270,7 +271,7 @@ class AsynchronousReplica:
         ):
             tensor.copy_(saved)
         for own, saved in zip(self._local_models, state["optimizers"], strict=True):
-            own.optimizer.load_state_dict(saved)
+            load_optimizer(own.optimizer, saved)
         self.comm.continue_from(state["bytes_sent"])
 
 

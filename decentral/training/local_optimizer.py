@@ -4,6 +4,7 @@ Each worker must step as its own optimizer would. Adam's bias correction depends
 steps that this worker has taken, but the optimizer of stacked workers has one counter for all.
 """
 
+import warnings
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
@@ -49,6 +50,17 @@ class LocalOptimizer:
         """Step the optimizer with `direction` as the gradient."""
         self._x.grad = direction.contiguous()
         self.optimizer.step()
+
+    def step_schedule(self) -> None:
+        """Advance the learning-rate schedule, also if the optimizer has skipped this step."""
+        if self.scheduler is None:
+            return
+        if self.passes.weights is None:
+            self.scheduler.step()
+            return
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", "Detected call of")
+            self.scheduler.step()
 
     def start_step(
         self, step: int, comm: Comm, correction: Tensor | None, counts_steps: bool
@@ -141,6 +153,17 @@ class LocalOptimizer:
             taken = _steps_taken(self.optimizer)
             self.steps_taken = torch.full(self._x.shape[:-1], taken, device=self._x.device)
         return self.steps_taken
+
+
+def load_optimizer(optimizer: Optimizer, saved: dict[str, Any]) -> None:
+    """Load a state dict, without casting scalars such as NAdam's to the parameters' dtype."""
+    optimizer.load_state_dict(saved)
+    parameters = [each for group in optimizer.param_groups for each in group["params"]]
+    for index, values in saved["state"].items():
+        state = optimizer.state[parameters[index]]
+        for name, value in values.items():
+            if name != "step" and isinstance(value, Tensor) and not value.dim():
+                state[name] = value.to(state[name].device, copy=True)
 
 
 def _prepare_undo(

@@ -45,7 +45,25 @@ class RuleState(NamedTuple):
     They are removed when workers leave or join."""
 
 
-class Rule:
+class _Kept:
+    """Reads the field of `Rule.keeps` that has the name of this attribute."""
+
+    def __set_name__(self, owner: type, name: str) -> None:
+        self._name = name
+
+    def __get__(self, rule: Any, owner: Any = None) -> Any:
+        keeps = (owner if rule is None else rule).keeps
+        return getattr(keeps if isinstance(keeps, RuleState) else RuleState(), self._name)
+
+
+class _StateFields:
+    """Exposes the fields of `keeps`. A rule may also set such a field as its own attribute."""
+
+    remembers, model_copies, holds = _Kept(), _Kept(), _Kept()
+    common, starts_anew, of_place = _Kept(), _Kept(), _Kept()
+
+
+class Rule(_StateFields):
     """The properties of synchronous and asynchronous rules. A subclass overrides the defaults."""
 
     requires: Requirement | None
@@ -120,12 +138,6 @@ class Rule:
     mixing_momentum: tuple[float, float, float] | None = None
     """(lr, momentum, keep) of a momentum that includes the mixing step. Such a momentum can make
     workers diverge: see `momentum_growth` in topology/theory.py."""
-
-    def __getattr__(self, name: str) -> Any:
-        """Return a field of `keeps`. A rule may also set such a field as its own attribute."""
-        return (
-            getattr(self.keeps, name) if name in RuleState._fields else self.__getattribute__(name)
-        )
 
     def start(self, replica: "Replica") -> None:
         """Initialize `replica.state` before the first training step."""

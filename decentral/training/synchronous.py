@@ -13,7 +13,7 @@ from decentral.compat import data
 from decentral.errors import UserError
 from decentral.network.comm import Comm
 from decentral.training.keys import Keys
-from decentral.training.local_optimizer import LocalOptimizer
+from decentral.training.local_optimizer import LocalOptimizer, load_optimizer
 from decentral.training.measurements import CHECK_EVERY, per_worker
 from decentral.training.replica import REBOUND, AveragingOptions, Replica
 from decentral.training.rule import StepRule
@@ -154,8 +154,7 @@ class SynchronousReplica(Replica):
         self._repair(self)
         if is_last and segment.global_average and self.overlap is None:
             self._set_anchor()
-        if (scheduler := self._local_optimizer.scheduler) is not None:
-            scheduler.step()
+        self._local_optimizer.step_schedule()
 
     def start_average_early(self, segment: Segment) -> None:
         """Start averaging a copy of the parameters, before the step's gradient is computed.
@@ -223,7 +222,7 @@ class SynchronousReplica(Replica):
         device = self.x.device
         method_state = data.method_state(state["state"], state["x"], self)
         self.state = {name: t.to(device, copy=True) for name, t in method_state.items()}
-        self.optimizer.load_state_dict(state["optimizer"])
+        load_optimizer(self.optimizer, state["optimizer"])
         taken = state.get("steps_taken")
         self._local_optimizer.steps_taken = None if taken is None else taken.to(device, copy=True)
         if (scheduler := self._local_optimizer.scheduler) is not None:

@@ -4,7 +4,7 @@ import logging
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import Any
+from typing import Any, TypeVar, cast
 
 import torch
 from torch import Tensor
@@ -22,6 +22,13 @@ from decentral.wrapper.site.schedule import Scheduler
 from decentral.wrapper.site.site import IN_BUCKET, SiteStrategy
 
 log = logging.getLogger(__name__)
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+
+def _uncompiled(function: F) -> F:
+    """Apply `torch.compiler.disable`, and keep the function's type."""
+    return cast(F, torch.compiler.disable(function))
 
 
 class AveragingOptimizer(torch.optim.Optimizer):
@@ -114,7 +121,7 @@ class AveragingOptimizer(torch.optim.Optimizer):
         loss = loss.detach().mean() if isinstance(loss, Tensor) else loss
         self._pending = total_loss + loss, total_tokens + tokens
 
-    @torch.compiler.disable
+    @_uncompiled
     @torch.no_grad()
     def step(  # type: ignore[override]
         self,
