@@ -268,6 +268,8 @@ class RayEngine(Engine):
 
     def replacements(self, absent: Sequence[int]) -> list[int]:
         """Start any `absent` workers that are not running, and return those ready to join."""
+        if self._error is not None:
+            return []
         workers = self._worker_group.workers
         for worker in absent:
             if worker not in workers:
@@ -315,10 +317,15 @@ class RayEngine(Engine):
 
         If `wait` is true, block until writing ends. Raise StorageError if a file was not written.
         """
-        gone = sorted({*self._saving} - {*self.members})
-        if gone:
+        answers = {}
+        if {*self._saving} <= {*self.members}:
+            try:
+                answers = self._ask(self._saving, call_worker, "saved", wait)
+            except WorkerError as error:
+                self._error = error  # the caller only warns, but the run must not train any further
+                raise
+        if gone := sorted({*self._saving} - {*self.members}):
             raise StorageError(f"worker {gone[0]} failed before it had written its file")
-        answers = self._ask(self._saving, call_worker, "saved", wait)
         return all_written([file for results in answers.values() for file in results])
 
     def load(self, storage: Storage, folder: str, files: Mapping[str, Written]) -> None:
@@ -417,6 +424,8 @@ class RayEngine(Engine):
         `limits` holds timeouts for `_ask`. The result maps each surviving worker to the return
         values of its processes.
         """
+        if self._error is not None and not self.members:
+            raise self._error
         if self._worker_group.server.has_ended:
             self._rendezvous(self.members)
         return self._ask(self.members, call_worker, method, *arguments, **limits)

@@ -424,34 +424,33 @@ def test_a_sample_that_kills_its_process_is_named(cluster, quick, tmp_path, monk
 
 @pytest.mark.slow
 def test_a_run_stops_below_the_minimum_of_workers(cluster, quick, monkeypatch, tmp_path, capsys):
-    """The last worker is killed after steps 4 and 8, too soon for another one to come."""
-    evaluate = RayEngine.evaluate
+    """Workers die while they write the checkpoints of steps 6 and 9, and no other one joins."""
+    saved = RayEngine.saved
 
-    def killing(engine):
-        values = evaluate(engine)
-        if engine._step:
+    def killing(engine, wait):
+        if engine._step > 3:
             os.kill(engine._worker_group.workers[engine.members[-1]].pid, signal.SIGKILL)
-        return values
+        return saved(engine, True)
 
-    monkeypatch.setattr(RayEngine, "evaluate", killing)
+    monkeypatch.setattr(RayEngine, "saved", killing)
+    monkeypatch.setattr(RayEngine, "replacements", lambda *_: ())
     quick |= {"workers": {"min": 2, "max": 3}, "engine": "ray", "steps": 12}
-    quick |= {"record": {"every": 1, "evaluate_every": 4}, "checkpoint": {"every": 4}}
+    quick |= {"record": {"every": 1, "evaluate_every": 3}, "checkpoint": {"every": 3}}
     (tmp_path / "config.yaml").write_text(yaml.safe_dump(quick))
     out = tmp_path / "run"
     told = call(capsys, "run", str(tmp_path / "config.yaml"), "--out", str(out), code=1)
     assert "1 workers are left, and it needs 2" in " ".join(told.split())
-    assert Checkpoints(Storage(out / "checkpoints"), keep=1).newest().step in (
-        4,
-        8,
-    )  # still writing
+    assert Checkpoints(Storage(out / "checkpoints"), keep=1).newest().step == 3
     summary = json.loads((out / "summary.json").read_text())
     assert summary["status"] == "failed"
-    assert "stopped after 8 steps" in summary["error"]
-    (failure,) = summary["failures"]
+    assert "stopped after 9 steps" in summary["error"]
+    failure = summary["failures"][0]
     assert list(failure) == ["step", "lost", "what", "left", "recovery_s"]
     assert (failure["lost"], failure["left"]) == ([2], 2)
-    assert failure["step"] in (4, 5)  # 5 if the checkpoint was written, so only a step can notice
+    assert failure["step"] == 6
     assert re.match(r"worker 2 \(process \d+ on node \S+\) died", failure["what"])
+    with pytest.raises(WorkerError, match="no workers are left"):
+        decentral.run(quick, workers=1, out=tmp_path / "alone")
 
 
 # Both engines, by one script.

@@ -65,7 +65,11 @@ def rendezvous(port, worker, address=LOCAL):
 def joined_worker(config, port, number, device="cpu", address=LOCAL):
     """A worker that has met the others."""
     made = ClusterWorker(build(load(config)), number, rendezvous(port, number, address), device)
-    made.rendezvous()
+    try:
+        made.rendezvous()
+    except BaseException:
+        made.close()
+        raise
     return made
 
 
