@@ -100,7 +100,9 @@ class TrainingLoop:
     def _evaluation_error(self) -> RunError:
         """Save a checkpoint after the last evaluation has failed, and return the error to raise."""
         message = "the model is in model.pt"
-        if self._engine.members:
+        # The processes of a sharded worker may be stuck in the evaluation's collectives.
+        is_sharded = self._config.engine == "ray" and self._config.ray.processes_per_worker > 1
+        if self._engine.members and not is_sharded:
             self._save_checkpoint()
             self._complete_checkpoint()
         if self._saved_at == self._coordinator.step and self._output.checkpoint_error is None:

@@ -244,6 +244,8 @@ class ClusterWorker:
         try:
             return self._evaluation.evaluate(*local, claims, len(evaluators))
         except Exception as error:
+            if self._parts.local_rank[1] > 1:
+                raise  # the worker's other processes may be waiting for this one
             return EvaluationError(user_traceback(error))
 
     def diagnose(self, worker: int, step: int) -> dict[str, float] | None:

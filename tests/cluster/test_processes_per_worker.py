@@ -209,6 +209,9 @@ def test_an_error_in_the_second_process_alone_ends_the_run(
     options = {"where": where, "folder": str(tmp_path / "processes")}
     task = {"name": "fails_later:task", "batch_size": 2} | options
     alone = {"workers": 1, "algorithm": {"name": "local_sgd", "period": 4}, "topology": None}
-    with pytest.raises(WorkerError, match=f"broken in the {where}") as raised:
-        several(quick | alone | {"task": task, "dtype": "float32"})
+    config = quick | alone | {"task": task, "dtype": "float32", "engine": "ray"}
+    config |= {"ray": {"processes_per_worker": 2}, "record": {"every": 4}}
+    with pytest.raises(decentral.RunError, match=f"broken in the {where}") as raised:
+        decentral.run(config, out=tmp_path / "run")
+    assert (tmp_path / "run/model.pt").exists() == (where == "evaluation")
     assert "fails_later.py" in str(raised.value)

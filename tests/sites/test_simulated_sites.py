@@ -112,7 +112,8 @@ def test_a_plan_knows_how_often_rounds_really_close(hosts, period, fragments):
     )
     method = {"name": "streaming_diloco", "period": period, "fragments": fragments, "delay": 0}
     network = {"compute_ms": 1000, "latency_ms": 25, "bandwidth_gbps": 64e3 * 8e-9}
-    keys = {"workers": hosts, "steps": 300, "task": task, "network": network, "over": {}}
+    keys = {"workers": hosts, "steps": 301, "task": task, "network": network, "over": {}}
+    keys["record"] = {"every": 300}
     run = decentral.run(
         config(**keys, algorithm=method | {"wire": None}, optimizer={"name": "sgd", "lr": 0.1})
     )
@@ -121,7 +122,8 @@ def test_a_plan_knows_how_often_rounds_really_close(hosts, period, fragments):
         Candidate("diloco", None, period, fragments),
     )
     estimate = estimate_for_bucket(candidate, clock, 64e4, 10_000, 0.5, 8e4, 8)
-    assert estimate.every == pytest.approx(300 / run.metrics.rounds_closed.iloc[-1], rel=0.2)
+    last = run.metrics.iloc[-2]  # the end of the run closes further rounds
+    assert estimate.every == pytest.approx(last.step / last.rounds_closed, rel=0.2)
     read = 6 if hosts == 3 else 8  # models in a round
     assert estimate.price == pytest.approx(10_000 / estimate.every * read * 64e-5 * 0.5)
     assert estimate.seconds == 10_000

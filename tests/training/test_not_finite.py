@@ -183,9 +183,10 @@ def train(rank, method, options, fault=None, folder=None):
         ("diloco", {"period": 10}),
         ("streaming_diloco", {"period": 12, "fragments": 2, "delay": 2}),
         ("gossip_pga", {"period": 8}),
+        ("local_sgd", {"period": 8, "bits": 8}),
     ],
 )
-@pytest.mark.nightly_except("local_sgd-options0")
+@pytest.mark.nightly_except("diloco-options1")
 def test_a_loop_of_ones_own_survives_a_bad_worker(method, options, tmp_path):
     clips = {"clip_changes": 3.0}
     usual = max(run_on_ranks(4, train, method, options))

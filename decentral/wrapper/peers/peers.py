@@ -157,7 +157,11 @@ class Peers(Strategy):
 
     def _restart_outer_if_replaced(self) -> None:
         """Keep the outer optimizer from taking any worker's replaced weights for an update."""
-        if self.mean_of_all(self.method.replaced.found.float()) > 0:
+        found = self.method.replaced.found
+        # With clip_changes, a jump on a minority of the workers is an outlier, which gets clipped.
+        if self.mean_of_all(found.float()) <= (0.5 if self.algorithm.clip_changes else 0):
+            found.zero_()
+        else:
             log.warning(
                 "Weights were replaced, so the outer optimizer starts anew from their mean."
             )
