@@ -31,6 +31,7 @@ from decentral.launcher.batches import samples_of_batches
 from decentral.tools.report import runs
 from decentral.wrapper import checkpoint
 from decentral.wrapper.core.loaders import Data
+from decentral.wrapper.peers.pace import StepTimer
 
 PERIOD = 4
 
@@ -88,10 +89,18 @@ class Loop:
         if (worker.number, worker.process, step) in self.deaths and not self.has_died(worker):
             self.mark(worker).touch()
             os.kill(os.getpid(), signal.SIGKILL)
-        while step == self.wait and len(list(self.folder.glob("back-*"))) < len(self.deaths):
+        if self.wait is None:
+            return
+        if self.mark(worker, "back").exists():
+            self.mark(worker, "joined").touch()
+        while step == self.wait and not self.all_are("back"):
             time.sleep(0.01)
-        if self.wait is not None and step >= self.wait:
-            time.sleep(0.02)  # while it connects
+        if step >= self.wait and not self.all_are("joined"):
+            # Workers join only at an average, so the others slow down instead of waiting.
+            time.sleep(min(2, 0.02 * 1.3 ** (step - self.wait)))
+
+    def all_are(self, event):
+        return len(list(self.folder.glob(f"{event}-*"))) == len(self.deaths)
 
     def mark(self, worker, event="died"):
         return self.folder / f"{event}-{worker.number}"
@@ -287,6 +296,16 @@ def test_a_run_goes_on_from_checkpoints_without_frozen_layers(launch, tmp_path):
     assert launch(partial(train, steps=8), 3, out=out, resume=True) == [8, 8, 8]
 
 
+class WithFixedSpeeds(Loop):
+    """Worker 3 counts as half as fast. With measured times, the load would decide who rests."""
+
+    lr = 0.02
+
+    def __call__(self, worker):
+        with mock.patch.object(StepTimer, "end_step", return_value=1.0 + (worker.number == 3)):
+            return super().__call__(worker)
+
+
 @pytest.mark.system
 @pytest.mark.parametrize(
     ("method", "options"),
@@ -304,8 +323,7 @@ def test_a_run_goes_on_from_checkpoints_without_frozen_layers(launch, tmp_path):
 )
 @pytest.mark.nightly_except("diloco-options1")
 def test_every_kind_of_method_survives(method, options, launch, tmp_path, capfd):
-    loop = Loop(tmp_path, 48, method, deaths=[(1, 0, 9), (2, 0, 10)], wait=20, **options)
-    loop.lr = 0.02
+    loop = WithFixedSpeeds(tmp_path, 48, method, [(1, 0, 9), (2, 0, 10)], wait=20, **options)
     results = launch(loop, 4)
     assert "joined" in capfd.readouterr().out
     assert len(results) == 4
