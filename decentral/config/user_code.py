@@ -131,7 +131,7 @@ def user_traceback(error: BaseException) -> str:
     """
     calls = traceback.extract_tb(error.__traceback__)
     user = [n for n, call in enumerate(calls) if not call.filename.startswith(_PACKAGES)]
-    if isinstance(error, UserError) and user:
+    if isinstance(error, UserError):
         return "\n".join([str(error), *traceback.format_list([calls[n] for n in user])]).rstrip()
     reason = "".join(traceback.format_exception_only(error)).strip()
     return "\n".join([reason, *traceback.format_list(calls[user[0] if user else 0 :])]).rstrip()

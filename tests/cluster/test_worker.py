@@ -12,6 +12,7 @@ from decentral.cluster.capacity import check_resources
 from decentral.cluster.ray_cluster import check_addresses
 from decentral.config.reading import load
 from decentral.config.schema import RayConfig
+from decentral.config.user_code import user_traceback
 from decentral.experiment import build
 from decentral.network.tcp.sockets import LOCAL, interface_of, use_interface_of
 from decentral.simulator.engine import Simulator
@@ -89,8 +90,10 @@ def test_a_worker_compiles_its_model_only_if_asked(quick, monkeypatch):
             worker.run([Segment(0, 3, Averaging.NOBODY, True, record=False)])
         assert len(calls) == (3 if compiles else 0)
     monkeypatch.setenv("CXX", "no-such-compiler")
-    with pytest.raises(UserError, match=r"ray.compile: requires a C\+\+ compiler"), alone(config):
+    with pytest.raises(UserError, match=r"compile: requires a C\+\+") as caught, alone(config):
         pass
+    on_a_worker = caught.value.with_traceback(None)  # there, no frame is the user's
+    assert user_traceback(on_a_worker) == str(on_a_worker)
 
 
 @pytest.mark.slow

@@ -268,6 +268,7 @@ def test_the_processes_of_a_site_get_different_samples_with_or_without_ddp(tmp_p
         ("diloco", {}),
         ("isoloco", {}),
         ("streaming_diloco", {"fragments": 1, "wire": {"name": "int4"}}),
+        ("streaming_diloco", {"fragments": 1, "bits": 4}),
     ],
 )
 def test_export_and_rollback_have_the_model_of_each_round(method, more, capsys):
