@@ -34,6 +34,7 @@ def perplexity(printed):
     return float(re.findall(r"perplexity (\d+\.\d+)", printed)[0])
 
 
+@pytest.mark.nightly
 def test_a_llama_is_pretrained_on_sharded_workers_and_resumed_on_others(run, tmp_path, text):
     pytest.importorskip("transformers")
     small = "--length", 32, "--save-every", 20
@@ -76,6 +77,7 @@ def test_only_adapters_are_sent_and_saved(run, tmp_path, pretrained):
     assert size(tmp_path / "lora-out/checkpoint") < 1.1 * 2 * 5 * adapters < size(pretrained)
 
 
+@pytest.mark.nightly
 def test_a_trainer_sends_and_saves_only_adapters_and_resumes_exactly(run, tmp_path, pretrained):
     options = "--period", 7, "--steps", 40, "--save-every", 20
     whole, sent = finetune(run, tmp_path, "lora_trainer.py", pretrained, *options)

@@ -188,6 +188,7 @@ print(*[peers[each] for each in select.select(peers, [], [], 0)[0]], flush=True)
 
 @pytest.mark.system
 @pytest.mark.skipif(hosts.why_not() is not None, reason=str(hosts.why_not()))
+@pytest.mark.nightly
 def test_workers_close_their_connections_over_a_cut_link_and_keep_those_to_a_busy_worker():
     with hosts.hosts(3) as made:
         busy, cut = (made.start(host, sys.executable, "-c", ACCEPTS) for host in (1, 2))

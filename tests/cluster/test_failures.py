@@ -229,6 +229,7 @@ main(["run", "config.yaml", "--out", "out"])
 
 
 @pytest.mark.system
+@pytest.mark.nightly
 def test_a_run_that_loses_rays_head_ends_with_a_summary(quick, tmp_path):
     config = quick | {"engine": "ray", "workers": 2, "steps": 10_000_000}
     (tmp_path / "config.yaml").write_text(yaml.safe_dump(config))

@@ -179,6 +179,7 @@ def test_a_launcher_that_has_waited_too_long_is_the_only_worker(tmp_path, monkey
 
 
 @pytest.mark.system
+@pytest.mark.nightly
 def test_a_fork_server_ends_when_its_driver_is_killed():
     code = """
 import sys

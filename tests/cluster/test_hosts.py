@@ -63,6 +63,7 @@ connection.recv(1)
 
 
 @pytest.mark.parametrize("mbit", [pytest.param(2, marks=pytest.mark.nightly), 1000])
+@pytest.mark.nightly
 def test_the_bytes_that_are_counted_are_on_the_wire(mbit):
     """Outer steps with int4 between three hosts, beside what their network cards count."""
     with hosts.hosts(3, rate_mbit=mbit) as made:

@@ -173,6 +173,7 @@ TOKEN = "export RAY_AUTH_MODE=token\n"
 
 @pytest.mark.system
 @pytest.mark.timeout(900)
+@pytest.mark.nightly
 def test_the_readmes_steps_start_a_cluster_that_takes_a_run(config, by_hand):
     made = by_hand
     changes = {"topology.name": "one_peer_exponential"}
@@ -735,6 +736,7 @@ def test_skypilots_commands_name_variables_files_and_extras_that_exist():
 
 
 @pytest.mark.system
+@pytest.mark.nightly
 def test_skypilots_job_trains_and_may_start_again_after_the_run_has_ended(tmp_path):
     subprocess.run(["bash", "-n"], input=SKYPILOT["setup"], text=True, check=True)
     name, page = SKYPILOT["envs"]["SCRIPT"], (ROOT / "docs/sites.md").read_text()

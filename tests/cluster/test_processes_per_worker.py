@@ -119,6 +119,7 @@ def test_a_worker_that_has_lost_a_process_is_replaced(cluster, quick, tmp_path):
 
 
 @pytest.mark.system
+@pytest.mark.nightly
 def test_a_run_with_several_processes_resumes_where_it_was(cluster, quick, tmp_path):
     config = quick | {"workers": 2, "checkpoint": {"every": 12}}
     whole = several(config, steps=24)

@@ -96,6 +96,7 @@ def test_the_example_of_launch_ends_with_a_trained_model(tmp_path):
     assert model(ids, labels=ids).loss < 4  # an untrained model has log(256) = 5.5
 
 
+@pytest.mark.nightly
 def test_a_launched_script_has_its_classes_and_settings_and_can_save_afterwards(
     tmp_path, monkeypatch, request
 ):

@@ -302,6 +302,7 @@ def test_a_process_that_is_told_to_stop_exits_with_130_and_resume_completes(plac
 
 
 @pytest.mark.system
+@pytest.mark.nightly
 def test_a_run_whose_output_is_closed_goes_on(place):
     """As with `| head -1`. It has more to say than any buffer holds."""
     command = [sys.executable, "-m", "decentral", "run", "good.yaml", "steps=200", "--out", "out"]
@@ -314,6 +315,7 @@ def test_a_run_whose_output_is_closed_goes_on(place):
 
 
 @pytest.mark.system
+@pytest.mark.nightly
 def test_a_run_whose_terminal_is_closed_writes_a_checkpoint(place):
     """The shell ends, and all processes of the terminal get SIGHUP: Ray's, too."""
     ours, terminal = pty.openpty()

@@ -162,6 +162,7 @@ class WithCounter(nn.Linear):
         ({"metrics": {"samples": Counted()}}, "the metric samples cannot be merged"),
     ],
 )
+@pytest.mark.nightly_except("options0-may differ in model.seen")
 def test_only_workers_that_equal_the_first_one_help_to_evaluate(cluster, options, reason):
     config, diary = config_of(task_of(**options), workers=2), Diary()
     final = decentral.run(config, engine="ray", watcher=diary).summary["final"]

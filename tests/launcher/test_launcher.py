@@ -595,7 +595,7 @@ SIGNALS = {"interrupt": signal.SIGINT, "kill": signal.SIGKILL}
         "kill",
     ],
 )
-@pytest.mark.nightly_except("kill")
+@pytest.mark.nightly
 def test_nothing_is_left_after_a_run(how, tmp_path):
     """No process, and no file in the folder for temporary files."""
     (tmp_path / "own.py").write_text(HOW_IT_ENDS)

@@ -91,6 +91,7 @@ def test_a_folder_is_removed_but_not_one_whose_name_begins_the_same(url):
     assert [store.get(name, 1) for name in ("a/1/b", "a/1/c/d", "a/10/b")] == [None, None, b"1"]
 
 
+@pytest.mark.nightly
 def test_sites_train_remove_old_files_and_their_model_is_exported(served, url, tmp_path, capsys):
     over = Bucket(url, quorum=3, grace_s=0, delay=0)
     options = {"algorithm": "local_sgd", "period": 4, "tells": True, "environment": served[1]}

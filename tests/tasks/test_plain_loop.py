@@ -269,7 +269,7 @@ def test_three_workers_average_the_gradients_of_plain_loops(name):
 @pytest.mark.system
 @pytest.mark.usefixtures("cluster")
 @pytest.mark.parametrize(("name", "readers"), [(name, n) for name in CASES for n in (0, 1)])
-@pytest.mark.nightly_except("lazy file-1", "detector-1", "loss with a teacher-0")
+@pytest.mark.nightly_except("lazy file-1")
 def test_ray_trains_as_a_plain_loop(name, readers):
     assert_plain(name, run(task, engine="ray", ray={"readers": readers}, **{"task.case": name}))
 

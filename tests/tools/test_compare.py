@@ -728,6 +728,7 @@ def wait_for(condition, seconds=240):
 
 
 @pytest.mark.system
+@pytest.mark.nightly
 def test_a_sweep_outlives_the_death_of_a_process_and_of_its_driver(
     sweep, tmp_path, monkeypatch, capsys
 ):

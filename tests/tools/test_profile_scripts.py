@@ -416,6 +416,7 @@ def test_a_single_process_and_a_missing_script_are_refused(capsys, tmp_path, mon
 @pytest.mark.parametrize(
     "script", [["mine/train.py"], pytest.param(["-m", "mine.train"], marks=pytest.mark.nightly)]
 )
+@pytest.mark.nightly
 def test_under_torchrun_the_script_is_as_if_python_had_started_it(script, tmp_path):
     folder = tmp_path / "mine"
     folder.mkdir()

@@ -222,6 +222,7 @@ def unfrozen(folder, average):
     return numbers(module.state_dict())
 
 
+@pytest.mark.nightly
 def test_unfrozen_layers_are_averaged_which_ddp_does_not_do(tmp_path):
     first, second = on_two_ranks(unfrozen, tmp_path / "ddp", None)
     assert first != second

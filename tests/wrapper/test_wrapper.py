@@ -174,7 +174,7 @@ def ray_train(options):
 @pytest.mark.system
 @pytest.mark.filterwarnings("ignore")  # theirs
 @pytest.mark.parametrize("launch", ["torchrun", "accelerate", "ray_train"])
-@pytest.mark.nightly_except("ray_train")
+@pytest.mark.nightly
 def test_other_launchers_give_the_simulated_run(quick, tmp_path, launch, alone):
     for package in {"accelerate": ["accelerate"], "ray_train": ["pyarrow", "requests"]}.get(
         launch, []
@@ -824,6 +824,7 @@ dist.destroy_process_group()
 
 
 @pytest.mark.system
+@pytest.mark.nightly
 def test_torchrun_starts_again_after_a_process_has_died(tmp_path):
     (tmp_path / "train.py").write_text(RESTARTING)
     command = one_block(ROOT / "docs/wrapper.md", "bash", "--max-restarts").split()
