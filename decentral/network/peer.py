@@ -224,8 +224,12 @@ class PeerComm(Comm):
             block_terms = [(weight, theirs[start : start + block]) for weight, theirs in terms]
             local = part if sent is None else sent[start : start + block]
             mixed = self._mixed(local.to(dtype), self_weight, block_terms, memory[: len(part)])
-            if sent is not None:  # discard the change where the model is not finite
-                mixed += torch.where(local.isfinite(), part - local, 0)
+            if sent is not None:
+                change = part - local
+                # Masking is slow on a CPU. On a GPU, waiting for the check would be slower.
+                if not (x.is_cpu and all_finite(local)):
+                    change = torch.where(local.isfinite(), change, 0)
+                mixed += change
             if old is not None:
                 old[start : start + block] = part
             part.copy_(mixed)
