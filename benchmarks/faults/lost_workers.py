@@ -1,7 +1,7 @@
 """What happens when processes are killed while a small Llama trains with DiLoCo?
 
     python -m benchmarks.faults.lost_workers kills --out benchmarks/results/faults/lost_workers.json
-    python -m benchmarks.faults.lost_workers compare \
+    python -m benchmarks.faults.lost_workers compare --seconds 100 \
         --out benchmarks/results/faults/lost_workers_compared.json
 
 `kills` trains three workers of two processes with `decentral.launch`, and kills 20 times: single
@@ -10,7 +10,9 @@ processes, two at once, in exchanges and in checkpoints. It measures how long th
 
 `compare` gives four systems the same model, machine and kills, and counts the useful steps: those
 that were not lost or repeated. The programs are in lost_workers_programs/. torchft and what Ray
-Train needs are installed with: pip install torchft 'ray[train]'
+Train needs are installed as follows; torchft 0.2.0 fails to import with OpenTelemetry 1.46.
+
+    pip install torchft 'opentelemetry-sdk<1.40' 'ray[train]'
 """
 
 import os

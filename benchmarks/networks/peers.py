@@ -12,8 +12,7 @@ decentral's workers average with both neighbours at a step and decent-dp's with 
 All take turns; a ratio is the median over rounds of decentral's time over the other's, by the clock
 and in processor time, which other programs on the machine touch less. decentral has gloo's threads
 give way to the worker's, see decentral/network/tcp/gloo.py. The others are timed with these
-threads as
-torch starts them, and once more with threads that give way to theirs as well.
+threads as torch starts them, and once more with threads that give way to theirs as well.
 """
 
 import copy
