@@ -175,10 +175,11 @@ class Clock:
     def regroup(self, members: Sequence[int], topology: Topology | None) -> None:
         """Change the active workers to `members`, connected by `topology`.
 
-        The clocks of removed workers stop. New workers start at the latest previous member's time.
+        The clocks of removed workers stop. New workers start at the latest previous member's time,
+        but not before they left.
         """
         new = sorted(set(members) - set(self._members.tolist()))
-        self.now[new] = self.now[self._members].max()
+        self.now[new] = np.maximum(self.now[new], self.now[self._members].max())
         if self._groups:
             groups = consecutive_groups(len(members), len(self._groups))
             self._groups = [np.asarray(members)[group] for group in groups]

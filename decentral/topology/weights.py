@@ -91,7 +91,7 @@ def fastest(graph: nx.Graph) -> csr_array:
 
     The result is the W >= 0 on the graph's links that minimises ||W - J||_2, for up to 64 workers.
     The problem is convex in the link weights w: W = I - B diag(w) B', where B is the incidence
-    matrix, w >= 0 and W_ii >= 0.
+    matrix, w >= 0 and W_ii >= 0. A disconnected graph is solved for each component separately.
 
     Boyd, Diaconis and Xiao, "Fastest mixing Markov chain on a graph", SIAM Review 46 (2004).
     """
@@ -104,6 +104,14 @@ def fastest(graph: nx.Graph) -> csr_array:
         )
     if graph.number_of_edges() == 0:
         return csr_array(identity(n, format="csr"))
+    if n == 2:  # matchings have many such components, and the solver is slow to start
+        return csr_array(np.full((2, 2), 0.5))
+    if not nx.is_connected(graph):  # the norm is 1, whatever the weights
+        W = np.zeros((n, n))
+        for nodes in map(sorted, nx.connected_components(graph)):
+            component = nx.convert_node_labels_to_integers(graph.subgraph(nodes), ordering="sorted")
+            W[np.ix_(nodes, nodes)] = fastest(component).toarray()
+        return csr_array(W)
     try:
         import cvxpy  # pyright: ignore[reportMissingImports]
     except ImportError as error:

@@ -740,3 +740,12 @@ def test_a_table_of_links_needs_a_column_that_decentral_knows(
     with pytest.raises(UserError, match=r"column latency_ms or .*, bandbreite; rename") as refused:
         build(config)
     assert refused.value.key == "network.file"
+
+
+def test_a_worker_does_not_return_before_it_left():
+    clock = Clock(np.array([3.0, 1.0, 0.5]), 0.0, 1.0)
+    clock.advance(compute(0))
+    clock.regroup([1], None)
+    clock.advance(compute(1))
+    clock.regroup([0, 1, 2], None)
+    assert clock.now.tolist() == [3.0, 2.0, 2.0]

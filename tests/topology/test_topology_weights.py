@@ -10,7 +10,7 @@ import pytest
 
 from decentral.errors import UserError
 from decentral.topology import beta, build, require
-from decentral.topology.weights import WEIGHTS, own, sinkhorn
+from decentral.topology.weights import WEIGHTS, fastest, own, sinkhorn
 
 GALLERY = Path(__file__).parents[2] / "topologies"
 
@@ -102,6 +102,15 @@ def test_exact_averaging_needs_its_own_weights():
 
 
 # --- fastest ---
+
+
+@pytest.mark.slow
+def test_fastest_weights_are_optimal_in_each_component():
+    pytest.importorskip("cvxpy", reason="cvxpy is not installed")
+    graph = nx.Graph([(4, 0), (0, 2), (3, 1)])  # two paths, whose optimal weights are all 1/2
+    graph.add_node(5)
+    expected = np.eye(6) - nx.laplacian_matrix(graph, range(6)).toarray() / 2
+    np.testing.assert_allclose(fastest(graph).toarray(), expected, atol=1e-3)
 
 
 @pytest.mark.slow
