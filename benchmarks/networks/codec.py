@@ -21,7 +21,7 @@ from torch import Tensor
 
 from benchmarks.common import machine
 from benchmarks.common.timing import in_turns
-from decentral.algorithms import quantization_kernels as kernels
+from decentral.codecs import quantization_kernels as kernels
 from decentral.codecs.chunks import Chunk, encoded_size, split_into_chunks
 from decentral.codecs.quantization import BITS, compile_codec
 from decentral.tools.profile.link import now
