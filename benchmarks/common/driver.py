@@ -49,6 +49,7 @@ class Report:
 def build_app(description: str | None, benchmarks: Sequence[ModuleType]) -> typer.Typer:
     """Build a command with one subcommand for each benchmark, named after its module."""
     app = typer.Typer(help=description, add_completion=False, no_args_is_help=True)
+    app.callback()(lambda: None)  # otherwise Typer drops the name of a single subcommand
     for module in benchmarks:
         name = module.__name__.rpartition(".")[2]
         app.command(name, help=module.run.__doc__)(_subcommand(name, module.run))
