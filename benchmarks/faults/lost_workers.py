@@ -9,8 +9,8 @@ processes, two at once, in exchanges and in checkpoints. It measures how long th
 --hosts, each worker is on a host of its own, with 200 Mbit/s (needs root).
 
 `compare` gives four systems the same model, machine and kills, and counts the useful steps: those
-that were not lost or repeated. The programs are in lost_workers_programs/. torchft and what Ray
-Train needs are installed as follows; torchft 0.2.0 fails to import with OpenTelemetry 1.46.
+that were not lost or repeated. The programs are in lost_workers_programs/. Install torchft and
+Ray Train first. OpenTelemetry is pinned because torchft 0.2.0 fails to import with version 1.46.
 
     pip install torchft 'opentelemetry-sdk<1.40' 'ray[train]'
 """

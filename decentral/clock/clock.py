@@ -175,8 +175,8 @@ class Clock:
     def regroup(self, members: Sequence[int], topology: Topology | None) -> None:
         """Change the active workers to `members`, connected by `topology`.
 
-        The clocks of removed workers stop. New workers start at the latest previous member's time,
-        but not before they left.
+        The clocks of removed workers stop. New workers start at the latest previous member's time.
+        A rejoining worker keeps its own time if that is later.
         """
         new = sorted(set(members) - set(self._members.tolist()))
         self.now[new] = np.maximum(self.now[new], self.now[self._members].max())

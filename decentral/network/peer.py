@@ -226,7 +226,8 @@ class PeerComm(Comm):
             mixed = self._mixed(local.to(dtype), self_weight, block_terms, memory[: len(part)])
             if sent is not None:
                 change = part - local
-                # Masking is slow on a CPU. On a GPU, waiting for the check would be slower.
+                # Discard the change where the model is not finite. A CPU checks first, because
+                # masking is slow there. On a GPU, the check would synchronize with the host.
                 if not (x.is_cpu and all_finite(local)):
                     change = torch.where(local.isfinite(), change, 0)
                 mixed += change
