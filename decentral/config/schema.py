@@ -403,8 +403,13 @@ class RayConfig(Keys):
     env: list[str] | None = None
     """Names of environment variables that workers get from this process, such as `[HF_TOKEN]`."""
     processes_per_worker: PositiveInt = 1
-    """The number of processes that shard each worker's model with FSDP. On GPUs, each process has
+    """The number of processes that share each worker's batch and model. On GPUs, each process has
     its own GPU."""
+    fsdp: bool = True
+    """Whether these processes shard the model with FSDP. If false, each has the whole model, as in
+    DDP, and steps and sends one shard of it; see docs/gpu_clusters.md."""
+    send_early: bool = True
+    """Whether to send the model during the backward pass, if that gives the same result."""
     sizes: list[PositiveInt] | None = None
     """For unequal workers in `decentral launch`: each worker's size, as a multiple of the resources
     and processes above."""
