@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from decentral.wrapper import wrap
     from decentral.wrapper.checkpoint import load, save
 
-__version__ = "0.6.0"
+__version__ = "0.7.0"
 __all__ = [
     "Bucket",
     "Comparison",
