@@ -80,6 +80,7 @@ if TYPE_CHECKING:
 
 DTYPES = {"float32": torch.float32, "float64": torch.float64, "bfloat16": torch.bfloat16}
 MIN_LARGE_PARAMETERS = 10**7
+MIN_SKETCHED_PARAMETERS = 2**16
 _TRAIN_SAMPLES = int.from_bytes(b"train", "little")  # separates this random stream from others
 
 
@@ -248,6 +249,14 @@ class Experiment:
         """Whether the run measures how far each worker moves from the last global average."""
         return self.config.diagnostics is not None and self.config.diagnostics.drift
 
+    @property
+    def estimates_consensus(self) -> bool:
+        """Whether records estimate the consensus distance if the mean model is not known."""
+        if (exact := self.config.record.exact_consensus) is not None:
+            return not exact
+        is_small = self.parameters < MIN_SKETCHED_PARAMETERS
+        return not is_small or self.algorithm.bits is not None or bool(self.algorithm.overlap)
+
     def replica(
         self, gradient: Gradient, comm: Comm, workers: Tensor, members: Sequence[int] | None = None
     ) -> SynchronousReplica:
@@ -268,6 +277,7 @@ class Experiment:
             outer=algorithm.outer and algorithm.outer.for_model(self.task.model),
             average_buffers=self.config.buffers == "average",
             watches_drift=self.watches_drift,
+            estimates_consensus=self.estimates_consensus,
             clips=None if limit is None else Clipping(limit, layout),
             weighting=self.weighting(workers, members),
             loss_scale=self.loss_scale(workers, members),

@@ -223,7 +223,8 @@ def _announce(experiment: Experiment, notify: Callable[[str], None]) -> None:
         )
     if warning := discarded_steps(experiment.algorithm):
         notify(f"warning: {warning}")
-    if experiment.algorithm.bits is not None or experiment.algorithm.overlap:
+    algorithm = experiment.algorithm
+    if experiment.estimates_consensus and (algorithm.bits is not None or algorithm.overlap):
         notify("with bits or overlap, the consensus distance is an estimate")
     if warning := unused_all_reduce(config, experiment.algorithm):
         notify(f"warning: {warning}")

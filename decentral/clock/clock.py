@@ -62,6 +62,8 @@ class Clock:
         serial_exchanges: Whether to time exchanges as releases before 0.5 sent them: one after the
             other, and around a ring unless workers need several connections. A run of such a
             release is resumed with this setting, so that all its steps have the same cost.
+        sends_early: Whether buckets leave during the backward pass. False in a run that a release
+            before 0.7 has begun.
     """
 
     def __init__(
@@ -93,6 +95,7 @@ class Clock:
         self._compute_s = np.asarray(compute_s * compute_scale, dtype=float)
         self.pace: tuple[float, ...] | None = None  # of each worker, see training/pace.py
         self.serial_exchanges = False
+        self.sends_early = True
         self._variation = variation
         self._overlap = overlap
         # The last steps, and when the exchanges of each could start.
@@ -150,13 +153,14 @@ class Clock:
             [[step, each.tolist()] for step, each in self._first_began.items()],
             [[resource, float(until)] for resource, until in self._busy.items()],
         ]
-        serial = self.serial_exchanges
-        return {"clock": self.now.tolist(), "links": links, "serial_exchanges": serial}
+        rules = {"serial_exchanges": self.serial_exchanges, "sends_early": self.sends_early}
+        return {"clock": self.now.tolist(), "links": links, **rules}
 
     def restore(self, state: dict[str, Any]) -> None:
         """Load a `state`, except for its links. The number of workers may have changed."""
         self.now[: len(state["clock"])] = state["clock"][: len(self.now)]
         self.serial_exchanges = state["serial_exchanges"]
+        self.sends_early = state["sends_early"]
 
     def restore_links(self, state: list[Any]) -> None:
         """Load the links of a `state`. Raise ValueError or TypeError if they are malformed."""

@@ -82,6 +82,7 @@ class WorkerParts:
             store=store,
             average_buffers=experiment.config.buffers == "average",
             watches_drift=experiment.watches_drift,
+            estimates_consensus=experiment.estimates_consensus,
             loss_scale=experiment.loss_scale(number),
         )
 

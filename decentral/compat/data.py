@@ -99,6 +99,19 @@ def kept_extras(experiment: Any, version: str) -> dict[str, int]:
     )
 
 
+def kept_consensus(experiment: Any, stored_format: int) -> dict[str, bool]:
+    """Return config overrides that keep the consensus distance exact where it was up to 0.6.0.
+
+    Args:
+        experiment: The experiment that is resumed.
+        stored_format: The format number of the checkpoint.
+    """
+    algorithm = experiment.algorithm
+    was_exact = stored_format < 8 and algorithm.bits is None and not algorithm.overlap
+    changes = experiment.config.record.exact_consensus is None and experiment.estimates_consensus
+    return {"record.exact_consensus": True} if was_exact and changes else {}
+
+
 def dirichlet(labels: Tensor, workers: int, seed: int, *, alpha: float) -> list[Tensor]:
     """Return each worker's sample indices, with the Dirichlet label split of release 5bfc166.
 
@@ -146,7 +159,9 @@ def coordinator_state(content: State, latest: int) -> State:
     if content["format"] == 5:  # 9772ad1, the last release whose exchanges waited for each other
         content = content | {"format": 6, "serial_exchanges": True}
     if content["format"] == 6:  # d52c387, whose simulated sites did not close their last round
-        return content | {"format": latest, "unwritten": [], "links": [], "last_round": False}
+        content = content | {"format": 7, "unwritten": [], "links": [], "last_round": False}
+    if content["format"] == 7:  # 8d1f2f2, whose workers sent only after the backward pass
+        return content | {"format": latest, "sends_early": False}
     return content
 
 

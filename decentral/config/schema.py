@@ -262,8 +262,8 @@ class NetworkConfig(Keys):
     stragglers: StragglersConfig | None = None
     """Makes a few steps much slower than the others."""
     overlap: bool | None = None
-    """Whether communication overlaps computation; by default it does if the method allows it.
-    With `parallel_sgd`, true lets gradients travel during the backward pass, as in DDP."""
+    """Whether communication overlaps computation; by default it does where it does on Ray.
+    With `parallel_sgd`, true lets any gradient travel during the whole backward pass."""
     all_reduce: Literal["ring", "tree", "hierarchical"] = "ring"
     """The all-reduce algorithm that computes a global average."""
     all_reduce_gbps: Positive | None = None
@@ -296,6 +296,9 @@ class RecordConfig(Keys):
 
     every: PositiveInt = 10
     """Steps between records."""
+    exact_consensus: bool | None = None
+    """Whether records all-reduce the model for an exact consensus distance, instead of estimating
+    it; by default only below 65,536 parameters, and without `bits` or `overlap`."""
     evaluate_every: Interval | None = None
     """Steps between evaluations, or `epoch`; by default only the last step is evaluated."""
     metric_for_best_model: str | None = None

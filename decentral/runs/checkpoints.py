@@ -34,7 +34,7 @@ CHECKSUMS = "checksums.json"
 COORDINATOR = "coordinator.json"
 # Increase this when the content changes, for example when a key is renamed, and let
 # compat/data.py convert the checkpoints of releases.
-FORMAT = 7
+FORMAT = 8
 FOLDER = re.compile(r"step-(\d{8,})")
 FILE = re.compile(r"\w[\w.-]*")
 NO_STATE = f"{COORDINATOR} is not a valid state for this run"
@@ -50,6 +50,7 @@ class Checkpoint(NamedTuple):
             in the run directory.
         state: The coordinator's state.
         version: The version of decentral that wrote it.
+        format: The format number with which it was written; 0 if it has none.
     """
 
     folder: str
@@ -57,6 +58,7 @@ class Checkpoint(NamedTuple):
     config: dict[str, Any]
     state: dict[str, Any]
     version: str
+    format: int
 
     @property
     def step(self) -> int:
@@ -303,6 +305,7 @@ class Checkpoints:
         content = _json(self.storage.read(f"{folder}/{COORDINATOR}", files[COORDINATOR]))
         if not isinstance(content, dict):
             raise StorageError(NO_STATE)
+        stored_format = content.get("format", 0)
         content = data.coordinator_state(content, FORMAT)
         if content.get("format") != FORMAT:
             writer = "an older version of decentral"
@@ -317,7 +320,8 @@ class Checkpoints:
         if not isinstance(content.get("config"), dict) or "version" not in content:
             raise StorageError(NO_STATE)
         state = {key: content[key] for key in content.keys() - {"format", "version", "config"}}
-        return Checkpoint(folder, files, content["config"], state, str(content["version"]))
+        version = str(content["version"])
+        return Checkpoint(folder, files, content["config"], state, version, stored_format)
 
 
 def _folder(step: int) -> str:

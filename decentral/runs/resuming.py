@@ -52,7 +52,8 @@ class Resumed(NamedTuple):
         ):
             experiment = build(load(self.config, {"optimizer.train_loss_module": False}))
         task_file.check_unchanged(self.directory, experiment, notify)
-        if kept := data.kept_extras(experiment, self.checkpoint.version):
+        kept = data.kept_extras(experiment, self.checkpoint.version)
+        if kept := kept | data.kept_consensus(experiment, self.checkpoint.format):
             experiment.config = load(experiment.config, kept)
         self._announce_schedule(experiment, notify)
         return experiment
@@ -121,6 +122,8 @@ def _with_stored_keys(before: Config, config: Config) -> Config:
     stored = {"steps_per_epoch": config.steps_per_epoch or before.steps_per_epoch}
     if config.optimizer.train_loss_module is None:
         stored["optimizer.train_loss_module"] = before.optimizer.train_loss_module
+    if config.record.exact_consensus is None:
+        stored["record.exact_consensus"] = before.record.exact_consensus
     if config.task.name == "table" and "reading" not in config.task.options:
         stored["task.reading"] = before.task.options.get("reading")
     config = load(config, stored)

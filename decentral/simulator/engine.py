@@ -93,6 +93,7 @@ class Simulator(Engine):
             options: dict[str, Any] = {
                 "average_buffers": config.buffers == "average",
                 "watches_drift": experiment.watches_drift,
+                "estimates_consensus": experiment.estimates_consensus,
             }
             if config.over is not None:
                 options["plan"] = experiment.plan

@@ -14,12 +14,13 @@ from torch import Tensor
 
 from decentral.averaging.buffers import BufferAverages, with_change
 from decentral.compat import data
+from decentral.counter_random import hash64
 from decentral.network.comm import Comm
 from decentral.network.matchings import Matchings
 from decentral.network.stacked import StackedComm
 from decentral.training.interfaces import Gradient, GradientOfSome
 from decentral.training.local_optimizer import load_optimizer
-from decentral.training.measurements import Measurements
+from decentral.training.measurements import Measurements, sketch
 from decentral.training.rule import Rule
 from decentral.training.segment import AsyncEvent, Report, Segment
 from decentral.training.weighting import scaled_step
@@ -126,6 +127,7 @@ class AsynchronousReplica:
     `buffers` are the models. The `gradient` object has a separate copy of them, because a model may
     change while its gradient is computed. `watches_drift` measures the distance from the last
     global average. `loss_scale` is a weight per worker that scales its optimizer steps.
+    With `estimates_consensus`, records use sketches instead of an extra all-reduce of x.
     """
 
     def __init__(
@@ -138,6 +140,7 @@ class AsynchronousReplica:
         *,
         average_buffers: bool = True,
         watches_drift: bool = False,
+        estimates_consensus: bool = False,
         loss_scale: Tensor | None = None,
     ):
         self.x = gradient.parameters.clone()
@@ -150,6 +153,7 @@ class AsynchronousReplica:
         self.step = 0
         self._gradient = gradient
         self._rule = rule
+        self._estimates_consensus = estimates_consensus
         self._shared = self.buffers.shape[-1] if average_buffers else 0  # averaged buffer elements
         self._settings = Settings(make_optimizer, make_scheduler)
         self._finished = torch.zeros(self.x.shape[:-1], dtype=torch.int64)  # gradients, per worker
@@ -215,7 +219,10 @@ class AsynchronousReplica:
         """Finish a range of steps: take its global average, if any, and return its measurements."""
         self.step = segment.stop
         self._measured.choose(segment, last=True)
-        if segment.record or segment.global_average:
+        if segment.record and self._estimates_consensus and not segment.global_average:
+            self._measured.sketch = sketch(self.x, hash64(self.step).to(self.x.device))
+            self._measured.add_drift(self.x, self.anchor)
+        elif segment.record or segment.global_average:
             shared = self.buffers[..., : self._shared]
             wait_for_buffers = None
             if segment.global_average and shared.numel():

@@ -7,7 +7,6 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor
-from torch.nn.functional import pad
 
 from decentral.counter_random import hash64, signs
 from decentral.network.comm import BLOCK_BYTES, accumulation_dtype, is_finite
@@ -122,10 +121,10 @@ def mean_of_finite(values: np.ndarray) -> float:
 
 
 def deviation_of(report: Report) -> np.ndarray:
-    """Return each worker's squared distance from the mean, estimated if `report` has sketches."""
-    if report.sketch is None:
-        assert report.deviation is not None, "a segment that records measures the deviation"
+    """Return each worker's squared distance from the mean, or else its estimate by sketches."""
+    if report.deviation is not None:
         return report.deviation
+    assert report.sketch is not None, "a segment that records has deviations or sketches"
     sketches = torch.tensor(report.sketch)
     return squared_distance(sketches, sketches[is_finite(sketches)].mean(dim=0)).numpy()
 
@@ -143,12 +142,21 @@ def sketch(x: Tensor, key: Tensor) -> Tensor:
 
     The rows of SKETCH_SIZE consecutive numbers are added up with random signs, which `key` selects.
     """
-    total = x.new_zeros(*x.shape[:-1], SKETCH_SIZE, dtype=torch.float64)
+    models = torch.atleast_2d(x)
+    total = x.new_zeros(len(models), SKETCH_SIZE, dtype=torch.float64)
     block_size = MAX_TEMPORARY_SIZE // SKETCH_SIZE * SKETCH_SIZE
-    for number, block in enumerate(x.split(block_size, dim=-1) if x.numel() else ()):
-        rows = pad(block, (0, -block.shape[-1] % SKETCH_SIZE)).unflatten(-1, (-1, SKETCH_SIZE))
-        total += signs(hash64(key, number), rows.shape[-2], torch.float64) @ rows.double()
-    return total
+    for number, block in enumerate(models.split(block_size, dim=-1) if x.numel() else ()):
+        size = block.shape[-1]
+        sign = signs(hash64(key, number), math.ceil(size / SKETCH_SIZE), torch.float64)
+        # The distances may be far smaller than x, so the sums need float64. A few workers at a time
+        # share one buffer, which stays in the processor's cache.
+        count = min(len(models), max(1, BLOCK_BYTES[x.device.type] // (size * total.itemsize)))
+        buffer = total.new_zeros(count, len(sign), SKETCH_SIZE)
+        for sums, values in zip(total.split(count), block.split(count), strict=True):
+            rows = buffer[: len(values)]
+            rows.flatten(1)[:, :size].copy_(values)
+            sums += sign @ rows
+    return total.view(*x.shape[:-1], SKETCH_SIZE)
 
 
 def squared_distance(x: Tensor, other: Tensor) -> Tensor:

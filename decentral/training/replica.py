@@ -50,6 +50,7 @@ class AveragingOptions:
         quantizes: Whether `averages` send differences from the last global average.
         average_buffers: Whether float buffers are averaged like the parameters.
         watches_drift: Whether to measure the drift since the last global average.
+        estimates_consensus: Whether records use sketches instead of an extra all-reduce of x.
         clips: The clipping that `Replica.clip_` applies.
         weighting: Weights of the workers in global means. Defaults to equal weights.
         loss_scale: Weight of each worker's loss, [..., 1], for methods whose averages must have
@@ -65,6 +66,7 @@ class AveragingOptions:
     quantizes: bool = False
     average_buffers: bool = True
     watches_drift: bool = False
+    estimates_consensus: bool = False
     clips: Clipping | None = None
     weighting: Weighting | None = None
     loss_scale: Tensor | None = None
@@ -371,26 +373,29 @@ class Replica:
         """Record the consensus distance of x and its distance from the last global average.
 
         Does nothing unless this step is measured. A step rule that does not use `average` must call
-        this between its local step and its own averaging. With `bits` or `overlap`, the consensus
-        distance is estimated from sketches, because an all-reduce of x would take many steps.
+        this between its local step and its own averaging. Without `mean`, the consensus distance
+        needs an all-reduce of x, or is estimated from sketches: see `record.exact_consensus`.
 
         Args:
             x: The workers' models, [..., D].
             mean: The mean of x over all workers, if it is already known.
         """
-        if not self.passes.measured.wants_distances:
+        measured, estimates = self.passes.measured, self._options.estimates_consensus
+        if not measured.wants_distances:
             return
-        self.passes.measured.add_drift(x, self.anchor)
-        if mean is None and (self.quantizes or self.overlap is not None):
-            x = sketch(x, self.shared_key())
-            if self.weighting is None:  # the coordinator takes the mean, so no worker waits
-                self.passes.measured.sketch = x
+        measured.add_drift(x, self.anchor)
+        if estimates and self.weighting is None:
+            # A real worker always reports a sketch: after a failure, its peers may lack the mean.
+            if mean is None or x.dim() == 1:
+                measured.sketch, measured.deviation = sketch(x, self.shared_key()), None
+            if mean is None:  # the coordinator averages the sketches, so no worker waits
                 return
-        if mean is None and self.weighting is None:
+        elif mean is None and self.weighting is None:
             mean = self.comm.mean(x, self.step, counted=False)
         elif mean is None:
+            x = sketch(x, self.shared_key()) if estimates else x
             mean = self._start_mean(x, counted=False)()
-        self.passes.measured.add_deviation(x, mean, self.activity())
+        measured.add_deviation(x, mean, self.activity())
 
     def _average_gradient_(self, gradient: Tensor) -> None:
         """Replace `gradient` by its mean over all workers, in place."""

@@ -103,7 +103,7 @@ class Report:
     gradient_square: np.ndarray | None = None  # ||g_i||^2 at the last step, if watched or measured
     variance: np.ndarray | None = None  # of one batch's gradient at the last step, if measured
     drift: np.ndarray | None = None  # ||x_i - anchor_i||^2 before the last averaging, if measured
-    sketch: np.ndarray | None = None  # [n, K]: projections of x_i, recorded in place of `deviation`
+    sketch: np.ndarray | None = None  # [n, K]: projections of x_i, to estimate `deviation`
     compute_s: np.ndarray | None = None  # seconds in gradients; only on a cluster
     wait_s: np.ndarray | None = None  # seconds in exchanges; only on a cluster
     busy_s: np.ndarray | None = None  # seconds outside exchanges; only on a cluster

@@ -1,0 +1,39 @@
+"""A run whose model is large enough for sketches and for several gradient buckets."""
+
+import json
+from itertools import pairwise
+
+import torch
+from torch import nn
+
+import decentral
+from tests.helpers.runs import sign
+
+WIDTHS = (170, 200, 190, 210)  # in float64, each of the three matrices fills a bucket
+
+
+def task(workers, seed, widths: tuple[int, ...] = WIDTHS):
+    model = nn.Sequential(*(nn.Linear(a, b, bias=False) for a, b in pairwise(widths)))
+    data = torch.randn(31, widths[0]), torch.randn(31, widths[-1])
+    return decentral.Task(model, nn.functional.mse_loss, data)
+
+
+LAYERED = {
+    "workers": 3,
+    "steps": 6,
+    "dtype": "float64",
+    "task": {"name": "tests.helpers.layered:task", "batch_size": 2},
+    "optimizer": {"name": "sgd", "lr": 0.1},
+    "algorithm": {"name": "local_sgd", "period": 4},
+    "network": {"compute_ms": 30},
+    "record": {"every": 1},
+}
+
+
+def as_format_7(run):
+    """Rewrite the checkpoints of a run as release 0.6.0 stored them, except for their version."""
+    for file in run.glob("checkpoints/*/coordinator.json"):
+        state = json.loads(file.read_text()) | {"format": 7}
+        del state["sends_early"]
+        file.write_text(json.dumps(state))
+        sign(file.parent)

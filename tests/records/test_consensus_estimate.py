@@ -1,0 +1,80 @@
+"""Records estimate the consensus distance wherever the exact value would cost an all-reduce."""
+
+import numpy as np
+import pytest
+import torch
+
+import decentral
+from decentral.counter_random import hash64, signs
+from decentral.training import measurements
+from decentral.training.measurements import SKETCH_SIZE, sketch
+from tests.helpers.layered import LAYERED, as_format_7
+from tests.helpers.runs import assert_same_records, rows_of
+
+pytestmark = pytest.mark.slow
+EXACT = {"record.exact_consensus": True}
+METHODS = {
+    "local_sgd": {},
+    "weighted": {"weighting": "samples", "participation": 0.67},
+    "bits": {"algorithm": {"name": "local_sgd", "period": 4, "bits": 4}},
+    "push_sum": {"algorithm": "sgp", "topology": "ring"},
+    "streaming": {"algorithm": {"name": "streaming_diloco", "period": 6, "fragments": 2}},
+    "ad_psgd": {"algorithm": "ad_psgd", "topology": "ring"},
+    "sites": {"algorithm": {"name": "diloco", "period": 4}, "over": {}},
+}
+
+
+def distances(config=LAYERED, **changes):
+    return decentral.run(config, **changes).metrics.consensus_distance.to_numpy()[-6:]
+
+
+@pytest.mark.parametrize("method", METHODS)
+def test_the_estimate_is_near_the_exact_value(method):
+    config = LAYERED | METHODS[method]
+    estimated, exact = distances(config), distances(config, **EXACT)
+    assert estimated == pytest.approx(exact, rel=0.18)  # 4 standard deviations of 1 / sqrt(2 * 251)
+    assert estimated != pytest.approx(exact, rel=1e-6)
+
+
+def test_a_global_average_gives_the_exact_value():
+    assert np.flatnonzero(distances() == distances(**EXACT)).tolist() == [3]
+
+
+def test_equal_models_have_no_distance():
+    assert distances(LAYERED | {"algorithm": "parallel_sgd"}, dtype="float32").max() < 1e-12
+
+
+def test_small_models_have_the_exact_value_by_default():
+    small = LAYERED | {"task": LAYERED["task"] | {"widths": [255, 257]}}
+    exact = distances(small, **EXACT)
+    assert [*distances(small)] == [*exact]
+    assert [*distances(small, **{"record.exact_consensus": False})] != [*exact]
+
+
+@pytest.mark.parametrize(("method", "is_old"), [("local_sgd", 0), ("local_sgd", 1), ("bits", 1)])
+def test_a_resumed_run_records_as_it_began(method, is_old, tmp_path):
+    config = LAYERED | METHODS[method] | {"checkpoint": {"every": 2}}
+    decentral.run(config, out=tmp_path, steps=2)
+    if is_old:
+        as_format_7(tmp_path)
+    for steps in (4, 6):  # the second resume reads a checkpoint of the current format
+        decentral.run(config, out=tmp_path, steps=steps, auto_resume=True)
+    expected = distances(config, **(EXACT if is_old and method != "bits" else {}))
+    assert [row["consensus_distance"] for row in rows_of(tmp_path)[-4:]] == [*expected[-4:]]
+
+
+def test_a_sketch_is_a_signed_sum_of_rows(monkeypatch):
+    monkeypatch.setattr(measurements, "MAX_TEMPORARY_SIZE", 50 * SKETCH_SIZE)
+    x, key = torch.randn(5, 80 * SKETCH_SIZE - 7), hash64(3)
+    sign = torch.cat([signs(hash64(key, i), n, torch.float64) for i, n in enumerate((50, 30))])
+    expected = sign @ torch.nn.functional.pad(x, (0, 7)).double().view(5, 80, -1)
+    torch.testing.assert_close(sketch(x, key), expected)
+    torch.testing.assert_close(sketch(x[4], key), expected[4])
+
+
+@pytest.mark.nightly_except("local_sgd")
+@pytest.mark.parametrize("method", ["local_sgd", "weighted", "push_sum"])
+def test_both_engines_record_the_same_estimate(method, cluster):
+    config = LAYERED | METHODS[method]
+    real = decentral.run(config, engine="ray", ray={"cpus_per_worker": 0})
+    assert_same_records(real.metrics, decentral.run(config).metrics)
