@@ -135,7 +135,7 @@ def options(
         "algorithm": algorithm,
         "topology": {"name": topology} if topology else None,
         "network": {"latency_ms": 0.1, "bandwidth_gbps": mbit * 1e-3, "overhead": OVERHEAD},
-        "record": {"every": every},
+        "record": {"every": every, "exact_consensus": True},
     }
 
 

@@ -12,6 +12,7 @@ from typing import Any
 import networkx as nx
 import numpy as np
 
+from decentral.clock.backward import EarlySending
 from decentral.clock.gossip import GossipStep
 from decentral.clock.jitter import Variation
 from decentral.clock.links import RING, AllReduce, Links, Nodes
@@ -23,8 +24,6 @@ from decentral.topology import Topology
 from decentral.training.pace import trains
 from decentral.training.weighting import Participation
 
-# Data parallel training sends gradients during the backward pass, which takes two thirds of a step.
-BACKWARD = 2 / 3
 RECENT_STEPS = 4  # an exchange beside others finishes within this number of steps
 
 
@@ -41,6 +40,7 @@ class Clock:
         variation: Random factors on `compute_s`.
         overlap: The fraction of a step's computation, at its end, that overlaps with its exchanges.
             With 0 they start after the computation, and with 1 or True together with it.
+        early: The buckets in which gossip and global averages leave during the backward pass.
         delay: Number of steps that workers may continue while an exchange is in flight. Such an
             exchange starts as `overlap` allows, but not before the previous one has ended.
         starts_late: Whether such an exchange starts with the computation of the following step
@@ -76,6 +76,7 @@ class Clock:
         compute_scale: np.ndarray | float = 1.0,
         variation: Variation | None = None,
         overlap: float = 0.0,
+        early: EarlySending | None = None,
         delay: int = 0,
         starts_late: bool = False,
         overhead: float = 0.0,
@@ -98,6 +99,7 @@ class Clock:
         self.sends_early = True
         self._variation = variation
         self._overlap = overlap
+        self._early = early
         # The last steps, and when the exchanges of each could start.
         self._computed: deque[tuple[int, np.ndarray]] = deque(maxlen=delay + 1)
         self._starts_late = starts_late
@@ -129,6 +131,8 @@ class Clock:
         self._exchanges = [GossipStep(graph, self._links, members) for graph in graphs]
         self._messages: dict[int, MessageFaults] = {}  # by index in `_exchanges`
         self._all_reduces: dict[tuple[int, int], float] = {}  # seconds by size and `halved`
+        self._are_distant = self._links.are_distant(members.tolist())
+        self._just_computed_s: np.ndarray | None = None  # set until the step's first exchange
         self._computed.clear()
         self._idle_from: np.ndarray | None = None  # since when each worker's links are idle
         # With overlap, when the next exchange can start: during the computation of the step, or
@@ -142,7 +146,7 @@ class Clock:
         self._first_began.clear()
         self._busy.clear()
         self._free = 0.0
-        self._exchange_from = self._idle_from = None
+        self._exchange_from = self._idle_from = self._just_computed_s = None
 
     def state(self) -> dict[str, Any]:
         """Return the workers' times and what the next exchanges depend on, for JSON."""
@@ -260,6 +264,7 @@ class Clock:
                 members = self._members
                 duration_s[members] *= self._participation.drawn(event.step, members.tolist())
             self.now = now + duration_s
+            self._just_computed_s = duration_s
             if self._idle_from is None:
                 self._idle_from = now
             self._exchange_from = now + (1 - self._overlap) * duration_s
@@ -268,7 +273,8 @@ class Clock:
             self._computed.append((event.step, now if self._starts_late else self._exchange_from))
             self._add_to_timeline(event, "compute", now, self.now)
             return
-        began = now
+        (began, _), *later_buckets = self._departures(event)
+        self._just_computed_s = None
         if self._overlap and self._exchange_from is not None:
             began = self._exchange_from
         if self._computed and self._computed[-1][0] > event.step:
@@ -289,6 +295,9 @@ class Clock:
             if len(self._first_began) > RECENT_STEPS:
                 del self._first_began[min(self._first_began)]
             done = self._done(event, exchange, began, idle_from)
+            for ready, size in later_buckets:  # the link may have had to wait for any of them
+                rest = event._replace(size=size)
+                done = np.maximum(done, self._done(rest, exchange, ready, idle_from=ready))
         if exchange is not None:
             exchange.queue_(done, began, event.size * self._on_wire, self._busy)
         self.now = np.maximum(now, done)
@@ -311,6 +320,21 @@ class Clock:
         if not event.beside and (codec_s := self._codec_s.get(event.kind)):
             now, self.now = self.now, self.now + codec_s * self._is_member
             self._add_to_timeline(event, "compute", now, self.now)
+
+    def _departures(self, event: Event) -> list[tuple[np.ndarray, int]]:
+        """Return when each bucket of an exchange is ready, [n], and the bytes from that bucket on.
+
+        An exchange that starts after the step has a single bucket.
+        """
+        early, step_s = self._early, self._just_computed_s
+        may_split = self.sends_early and event.kind in ("neighbours", "everyone")
+        if early is None or step_s is None or not may_split:
+            return [(self.now, event.size)]
+        if self._are_distant and not early.at_any_distance:
+            return [(self.now, event.size)]
+        return [
+            (self.now - left * step_s, round(rest * event.size)) for left, rest in early.buckets
+        ]
 
     def _done(
         self, event: Event, gossip: GossipStep | None, began: np.ndarray, idle_from: np.ndarray

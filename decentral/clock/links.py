@@ -146,6 +146,12 @@ class Links:
         """Return the bandwidth of a node's network card."""
         return self._cards.get(node, self._default[1])
 
+    def are_distant(self, members: Sequence[int]) -> bool:
+        """Return whether real workers would open a group for long links: see `for_distance`."""
+        if self._nodes is not None and len(self._nodes.groups(members)) == 1:
+            return False
+        return self.connections > 1 or needs_pipeline(self.round_trip_s, len(members))
+
     def share_node(self, i: int, j: int) -> bool:
         """Return whether workers `i` and `j` are on the same node."""
         return self._nodes is not None and self._nodes.of[i] == self._nodes.of[j]

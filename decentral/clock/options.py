@@ -10,7 +10,7 @@ from decentral.algorithms import Algorithm
 from decentral.algorithms.rules.outer_steps import OuterSteps
 from decentral.algorithms.selection import participation_of
 from decentral.averaging.overlap import MAX_DELAY
-from decentral.clock.clock import BACKWARD
+from decentral.clock.backward import backward_share
 from decentral.clock.jitter import JITTERS, Variation
 from decentral.clock.links import AllReduce, Nodes, bytes_per_second
 from decentral.codecs.encoding import count_pieces
@@ -96,7 +96,7 @@ def _overlap(config: Config, algorithm: Algorithm) -> float:
             )
         return 0.0
     if chosen and rule.averages_gradients:  # DDP sends during the last batch's backward pass
-        return BACKWARD / config.gradient.accumulate
+        return backward_share(config)
     if chosen and not rule.overlaps:
         raise UserError(
             f"{config.algorithm.name} cannot exchange while it computes; remove this key, and set"

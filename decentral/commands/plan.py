@@ -65,8 +65,11 @@ def plan(
     ] = 0,
     ddp_overlap: Annotated[
         bool,
-        Option("--ddp-overlap", help="Send gradients during the backward pass, as DDP does."),
+        Option("--ddp-overlap", help="Let gradients travel for the whole backward pass."),
     ] = False,
+    send_early: Annotated[
+        bool, Option(help="Send during the backward pass, as run does; wrap and launch do not.")
+    ] = True,
     hosts: Annotated[
         int | None,
         Option(

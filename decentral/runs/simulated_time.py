@@ -2,6 +2,7 @@
 
 import numpy as np
 
+from decentral.clock.backward import early_sending
 from decentral.clock.clock import Clock
 from decentral.clock.event_heap import EventHeap
 from decentral.clock.event_queue import EventQueue
@@ -11,6 +12,7 @@ from decentral.compat.format_1 import queue as format_1
 from decentral.experiment import Experiment
 from decentral.runs.engine import Engine
 from decentral.training.asynchronous import AsynchronousRule
+from decentral.training.flat_model import trained_parts
 
 
 def step_seconds(experiment: Experiment, engine: Engine) -> np.ndarray:
@@ -21,11 +23,20 @@ def step_seconds(experiment: Experiment, engine: Engine) -> np.ndarray:
     return np.full(config.workers, config.network.compute_ms * 1e-3)
 
 
+def tensor_bytes_of(experiment: Experiment) -> list[int]:
+    """Return the size of each trained parameter in bytes, in the order of the flat model."""
+    parts = trained_parts(experiment.task.model).values()
+    return [part.numel() * experiment.dtype.itemsize for part in parts]
+
+
 def clock_of(experiment: Experiment, compute_s: np.ndarray) -> Clock:
     """Build a run's simulated clock from each worker's nominal seconds per step, shape [n]."""
     steps = experiment.config.record.timeline
     timeline = Timeline(steps) if steps else None
-    return Clock(compute_s, topology=experiment.topology, timeline=timeline, **experiment.clock)
+    early = early_sending(experiment.config, experiment.algorithm, tensor_bytes_of(experiment))
+    return Clock(
+        compute_s, topology=experiment.topology, timeline=timeline, early=early, **experiment.clock
+    )
 
 
 def queue_of(experiment: Experiment, clock: Clock, engine: Engine) -> EventHeap | None:

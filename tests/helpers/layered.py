@@ -9,10 +9,10 @@ from torch import nn
 import decentral
 from tests.helpers.runs import sign
 
-WIDTHS = (170, 200, 190, 210)  # in float64, each of the three matrices fills a bucket
+WIDTHS = [170, 200, 190, 210]  # in float64, each of the three matrices fills a bucket
 
 
-def task(workers, seed, widths: tuple[int, ...] = WIDTHS):
+def task(workers, seed, widths: list[int] = WIDTHS):
     model = nn.Sequential(*(nn.Linear(a, b, bias=False) for a, b in pairwise(widths)))
     data = torch.randn(31, widths[0]), torch.randn(31, widths[-1])
     return decentral.Task(model, nn.functional.mse_loss, data)

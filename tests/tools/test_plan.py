@@ -15,7 +15,8 @@ import yaml
 
 import decentral
 from decentral.algorithms.outer_advice import outer_settings
-from decentral.clock.clock import BACKWARD, Clock
+from decentral.clock.backward import BACKWARD
+from decentral.clock.clock import Clock
 from decentral.clock.links import AllReduce
 from decentral.config.reading import load
 from decentral.errors import RunError
@@ -58,7 +59,7 @@ def cluster_of(size=0, **options):
 
 @pytest.fixture(scope="module")
 def imagenet():
-    measured = {"all_reduce_ms": ALL_REDUCE_MS, "exchange_ms": ONE_PEER_MS}
+    measured = {"all_reduce_ms": ALL_REDUCE_MS, "exchange_ms": ONE_PEER_MS, "send_early": False}
     cluster = cluster_of(workers=WORKERS, compute_ms=COMPUTE_MS, size=RESNET50, **measured)
     these = candidates(WORKERS, topologies=["one_peer_exponential"], periods=[PERIOD])
     return {c.method: estimate(c, cluster, RESNET50, IMAGENET) for c in these}
@@ -809,7 +810,7 @@ def test_between_them_hosts_get_the_mildest_quantization_that_hardly_waits(capsy
 @pytest.mark.parametrize(("gbps", "bits"), [(100, None), (10, 8), (3, 4), (1, 2)])
 def test_a_plan_adds_the_mildest_quantization_that_removes_most_of_the_waiting(gbps, bits):
     """Two workers compute for 100 ms. Their 50 MB take 400 ms at 1 Gbit/s."""
-    link = {"bandwidth_gbps": gbps, "latency_ms": 0, "compute_ms": 100}
+    link = {"bandwidth_gbps": gbps, "latency_ms": 0, "compute_ms": 100, "send_early": False}
     made = plan(
         PlanOptions(workers=2, parameters=12.5e6, method=["parallel_sgd"], steps=10, **link)
     )

@@ -33,12 +33,14 @@ class Cluster:
         compute_s: The computation time of a step on a worker of normal speed.
         network: The keys of a config's `network` section, except `file`.
         file: The graph file of the links, if there is one.
+        send_early: Whether workers send during the backward pass where they can.
     """
 
     workers: int
     compute_s: float
     network: Mapping[str, Any]
     file: str | None = None
+    send_early: bool = True
 
     @property
     def section(self) -> dict[str, Any]:
@@ -111,7 +113,7 @@ class Cluster:
                 raise UserError(message, "--all-reduce-ms")
             network["all_reduce_gbps"] = 2 * size * (n - 1) / n * 8e-6 / sending_ms
         path = None if file is None else str(file.absolute())
-        return cls(n, network["compute_ms"] * 1e-3, network, path)
+        return cls(n, network["compute_ms"] * 1e-3, network, path, options.send_early)
 
 
 def count_workers(options: ClusterOptions) -> int:

@@ -12,13 +12,14 @@ from functools import cache, partial
 import numpy as np
 
 from decentral import topology as topologies
+from decentral.clock.backward import early_sending
 from decentral.clock.clock import Clock
 from decentral.clock.event_queue import EventQueue
 from decentral.config.reading import load
 from decentral.experiment import Experiment, build
 from decentral.network.comm import Event, all_reduce_bytes
 from decentral.network.matchings import Matchings, rounds
-from decentral.runs.simulated_time import clock_of
+from decentral.runs.simulated_time import tensor_bytes_of
 from decentral.tools.plan.candidates import Candidate
 from decentral.tools.plan.cluster import Cluster
 from decentral.tools.plan.options import Work
@@ -27,6 +28,7 @@ from decentral.tools.plan.worth import MAX_SLOWDOWN, extra_steps
 from decentral.topology import Topology
 from decentral.topology.theory import Transient, c_beta
 from decentral.training.asynchronous import AsynchronousRule
+from decentral.training.gradient_buckets import bucket_bytes
 
 AGA_MEAN_PERIOD = 11  # 9% of steps global: Chen et al. 2021 on ImageNet, with a first period of 4
 # The clock reaches a steady pace after this many steps, or after n if that is fewer.
@@ -145,6 +147,7 @@ def estimate(
     size: int,
     work: Work = UNKNOWN_WORK,
     codec_s: float = 0.0,
+    planned: Experiment | None = None,
 ) -> Estimate:
     """Estimate the cost of a candidate on a cluster.
 
@@ -156,6 +159,8 @@ def estimate(
         size: The size of the model as the candidate sends it, in bytes.
         work: The length of the training and the kind of data.
         codec_s: The codec's time for each average. It applies only if the candidate has `bits`.
+        planned: The user's task and settings, with any method. They determine what is sent during
+            the backward pass. The default is a model of equal buckets, with default settings.
 
     Raises:
         UserError: If the method cannot use the topology.
@@ -171,7 +176,7 @@ def estimate(
         **candidate.config,
     }
     experiment = build(load(config, candidate.network), topology)
-    clock = clock_of(experiment, np.full(n, cluster.compute_s))
+    clock = _clock(experiment, cluster, size, planned)
     name = "gossip_pga" if candidate.method == "gossip_aga" else candidate.method
     period = AGA_MEAN_PERIOD if candidate.method == "gossip_aga" else candidate.period
     if isinstance(experiment.algorithm.rule, AsynchronousRule):
@@ -204,6 +209,23 @@ def estimate(
         )
         extra = total / drift
     return Estimate(candidate, total_s, sent, terms, beta, transient, work, extra, drift)
+
+
+def _clock(
+    experiment: Experiment, cluster: Cluster, size: int, planned: Experiment | None
+) -> Clock:
+    """Build the clock of a candidate's `experiment`, with the buckets of the planned model."""
+    if planned is None:
+        config, full = experiment.config, math.ceil(bucket_bytes(size))
+        tensor_bytes = [min(full, size - start) for start in reversed(range(0, size, full))]
+    else:
+        config = planned.config.model_copy(update={"network": experiment.config.network})
+        tensor_bytes = tensor_bytes_of(planned)
+    early = (
+        early_sending(config, experiment.algorithm, tensor_bytes) if cluster.send_early else None
+    )
+    compute_s = np.full(cluster.workers, cluster.compute_s)
+    return Clock(compute_s, topology=experiment.topology, early=early, **experiment.clock)
 
 
 def mean_step_s(

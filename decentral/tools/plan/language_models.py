@@ -14,7 +14,8 @@ import numpy as np
 import torch
 
 from decentral.algorithms import COMPRESSORS, PRESETS
-from decentral.clock.clock import BACKWARD, Clock
+from decentral.clock.backward import BACKWARD
+from decentral.clock.clock import Clock
 from decentral.clock.links import bytes_per_second
 from decentral.codecs.quantization import Bits, Quantizer
 from decentral.experiment import DTYPES

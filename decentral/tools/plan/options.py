@@ -45,6 +45,7 @@ class ClusterOptions(_Options):
     all_reduce_ms: float | None = Field(default=None, ge=1e-9)
     exchange_ms: float | None = Field(default=None, ge=1e-9)
     compute_ms: float | None = Field(default=None, ge=0)
+    send_early: bool = True
 
 
 class HostOptions(_Options):

@@ -189,6 +189,8 @@ def _plan(options: PlanOptions, notify: Callable[[str], None]) -> Plan:
     target = None if options.target is None else Target.parse(options.target)
     workers = count_workers(options)
     base = {"workers": workers, "task": {"name": options.task}, "dtype": options.dtype}
+    if not options.send_early:
+        base["ray"] = {"send_early": False}
     base = override(base, options.changes)
 
     def config(candidate: Candidate, lr: float, steps: int) -> Config:
@@ -196,6 +198,7 @@ def _plan(options: PlanOptions, notify: Callable[[str], None]) -> Plan:
 
     lr = options.lr[0]
     steps = options.steps or options.max_steps
+    experiment = None
     if options.parameters is not None:
         size = round(options.parameters * DTYPES[options.dtype].itemsize)
         shapes, scale = ((workers, 1024),), options.parameters / (workers * 1024)
@@ -214,7 +217,7 @@ def _plan(options: PlanOptions, notify: Callable[[str], None]) -> Plan:
         sent = size
         if candidate.bits is not None:
             sent = round(scale * candidate.sent_bytes(shapes, DTYPES[options.dtype], workers))
-        return estimate(candidate, cluster, sent, options, codec_s)
+        return estimate(candidate, cluster, sent, options, codec_s, experiment)
 
     estimates = [estimate_of(each.tuned(options.steps, workers)) for each in considered]
     waiting = [each for each in estimates if each.step_s > (1 + MAX_SLOWDOWN) * cluster.compute_s]

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from decentral.clock.clock import BACKWARD
+from decentral.clock.backward import BACKWARD
 from decentral.network.tcp.distance import carried, is_far
 from decentral.tools.plan.advice import Advice, advise_bits, advise_diloco
 from decentral.tools.plan.candidates import Candidate

@@ -1,0 +1,124 @@
+"""The clock and `plan` send buckets during the backward pass, where real workers do."""
+
+import json
+
+import numpy as np
+import pytest
+
+import decentral
+from decentral.clock.backward import early_sending
+from decentral.clock.clock import Clock
+from decentral.config.reading import load
+from decentral.experiment import build
+from decentral.network.comm import Event
+from tests.helpers.command_line import call
+from tests.helpers.layered import LAYERED, as_format_7
+from tests.helpers.runs import rows_of
+
+pytestmark = pytest.mark.slow
+STEP_S, LATENCY_S = 0.03, 1e-4
+BUCKETS = 8 * np.array([190 * 210, 200 * 190, 170 * 200])  # bytes, in the order in which they leave
+# The config of each method, and the models and latencies in one exchange of three workers.
+METHODS = {
+    "gossip": ({"algorithm": "gossip_sgd", "topology": "ring"}, 2, 1),
+    "parallel": ({"algorithm": "parallel_sgd"}, 4 / 3, 4),
+    "local": ({"algorithm": {"name": "local_sgd", "period": 1}}, 4 / 3, 4),
+    "diloco": ({"algorithm": {"name": "diloco", "period": 1}}, 4 / 3, 4),
+}
+PARALLEL = LAYERED | METHODS["parallel"][0]
+AFTER = {"network.overlap": False}
+
+
+def step_s(config, **changes):
+    return decentral.run(config, steps=2, **changes).metrics.sim_time_s.iloc[-1] / 2
+
+
+def queued_s(sizes, byte_s, backward_s=STEP_S * 2 / 3):
+    """Return when a link has sent buckets that become ready one after another."""
+    ready, free = STEP_S - backward_s, 0.0
+    for size in sizes:
+        ready += backward_s * size / sum(sizes)
+        free = max(free, ready) + size * byte_s
+    return free
+
+
+@pytest.mark.parametrize(("gbps", "batches"), [(5, 1), (0.1, 1), (0.1, 3)])
+@pytest.mark.parametrize("method", METHODS)
+def test_a_step_ends_when_its_last_bucket_has_arrived(method, gbps, batches):
+    config, models, latencies = METHODS[method]
+    changes = {"network.bandwidth_gbps": gbps, "gradient.accumulate": batches}
+    sent_s = queued_s(BUCKETS, models * 8e-9 / gbps, STEP_S * 2 / 3 / batches)
+    assert step_s(LAYERED | config, **changes) == pytest.approx(sent_s + latencies * LATENCY_S)
+
+
+@pytest.mark.parametrize("bandwidth", [1e8, 8e8, 1e9, 1e10])
+def test_any_bucket_can_determine_the_end(bandwidth):
+    experiment, sizes = build(load(PARALLEL)), [n * 10**6 for n in (3, 3, 3, 8, 1)]
+    early = early_sending(experiment.config, experiment.algorithm, sizes[::-1])
+    clock = Clock(np.full(2, STEP_S), 0.0, bandwidth, early=early)
+    clock.advance(Event("compute", 0, 0))
+    clock.advance(Event("everyone", 0, sum(sizes)))
+    assert clock.time_s == pytest.approx(queued_s(sizes, 1 / bandwidth))
+
+
+@pytest.mark.parametrize(("kind", "gpus"), [("everyone", 0), ("everyone", 1), ("group", 1)])
+def test_distant_workers_send_early_only_over_nccl_and_groups_never(kind, gpus):
+    config = load(PARALLEL, {"ray.gpus_per_worker": gpus})
+    times = []
+    for early in (early_sending(config, build(load(PARALLEL)).algorithm, [*BUCKETS]), None):
+        clock = Clock(np.full(3, STEP_S), 6e-4, 1e8, early=early, groups=[np.arange(3)])
+        clock.advance(Event("compute", 0, 0))
+        clock.advance(Event(kind, 0, 10**6))
+        times.append(clock.time_s)
+    assert (times[0] < times[1]) == (kind == "everyone" and gpus == 1)
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"gradient.clip_norm": 1},
+        {"ray.send_early": False},
+        {"algorithm.bits": 4},
+        {"task.widths": [300, 301]},
+    ],
+    ids=str,
+)
+def test_other_runs_send_after_the_step(changes):
+    config = load(PARALLEL, changes)
+    assert step_s(config) == step_s(config, **AFTER)
+
+
+def test_an_explicit_overlap_hides_nothing_or_the_whole_backward_pass():
+    config = load(PARALLEL, {"network.bandwidth_gbps": 0.1})
+    plain_s = STEP_S + 4 / 3 * BUCKETS.sum() * 8e-8 + 4 * LATENCY_S
+    assert step_s(config, **AFTER) == pytest.approx(plain_s)
+    assert step_s(config, **{"network.overlap": True}) == pytest.approx(plain_s - STEP_S * 2 / 3)
+
+
+@pytest.mark.parametrize("is_old", [False, True])
+def test_a_resumed_run_keeps_its_clock(is_old, tmp_path):
+    config = PARALLEL | {"checkpoint": {"every": 2}}
+    decentral.run(config, out=tmp_path, steps=2)
+    if is_old:
+        as_format_7(tmp_path)
+    for steps in (4, 6):
+        decentral.run(config, out=tmp_path, steps=steps, auto_resume=True)
+    steps_s = np.diff([row["sim_time_s"] for row in rows_of(tmp_path)])[-4:]
+    assert steps_s == pytest.approx(step_s(PARALLEL, **(AFTER if is_old else {})))
+
+
+@pytest.mark.parametrize(
+    ("model", "sizes"),
+    [
+        ("--parameters 1e6", [10**6] * 8),
+        ("--parameters 1e6 --no-send-early", [8 * 10**6]),
+        ("--task tests.helpers.layered:task --no-send-early", [BUCKETS.sum()]),
+        ("--task tests.helpers.layered:task", BUCKETS),
+        ("--task tests.helpers.layered:task gradient.clip_norm=1", [BUCKETS.sum()]),
+    ],
+)
+def test_a_plan_knows_the_buckets(model, sizes, capsys):
+    cluster = "--workers 3 --bandwidth-gbps 1 --latency-ms 0.1 --compute-ms 30 --dtype float64"
+    said = call(capsys, *f"plan {cluster} --method parallel_sgd --json {model}".split())
+    (exact,) = [each for each in json.loads(said)["estimates"] if each["bits"] is None]
+    assert exact["step_s"] == pytest.approx(queued_s(sizes, 4 / 3 * 8e-9) + 4 * LATENCY_S)
