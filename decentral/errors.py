@@ -109,6 +109,12 @@ def set_existing(owner: Any, **values: Any) -> None:
         setattr(owner, name, value)
 
 
+def is_connection_loss(error: BaseException) -> bool:
+    """Return whether the death of another process may have caused this error of torch."""
+    words = "gloo/", "NCCL", "Connection reset", "Connection closed", "Broken pipe", "TCPStore"
+    return any(word in str(error) for word in words)
+
+
 def first_line(error: BaseException) -> str:
     """Return the first line of an error's message, for quoting in another message."""
     return str(error).strip().split("\n")[0]

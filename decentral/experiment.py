@@ -4,7 +4,7 @@ The driver builds and validates them before anything starts. On Ray, each worker
 copy.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
@@ -257,8 +257,18 @@ class Experiment:
         is_small = self.parameters < MIN_SKETCHED_PARAMETERS
         return not is_small or self.algorithm.bits is not None or bool(self.algorithm.overlap)
 
+    def shard_optimizer(self, size_of: Callable[[Tensor], int]) -> None:
+        """Let `make_optimizer` take a shard that has `size_of(p)` elements of each parameter p."""
+        makes, chosen = _optimizers_of(self.config), self.config.optimizer
+        self.make_optimizer = for_model(makes, chosen, self.task.model, size_of)
+
     def replica(
-        self, gradient: Gradient, comm: Comm, workers: Tensor, members: Sequence[int] | None = None
+        self,
+        gradient: Gradient,
+        comm: Comm,
+        workers: Tensor,
+        members: Sequence[int] | None = None,
+        kind: type[SynchronousReplica] = SynchronousReplica,
     ) -> SynchronousReplica:
         """Build the replica that holds the optimizer of `workers` and runs a synchronous method.
 
@@ -268,6 +278,7 @@ class Experiment:
             workers: The indices of the n workers that the simulator runs as one batch, int64 [n],
                 or the index of a single worker, int64 [].
             members: The workers that are currently present. Defaults to all.
+            kind: The class of the replica.
         """
         algorithm = self.algorithm
         assert not isinstance(algorithm.rule, AsynchronousRule)
@@ -282,14 +293,14 @@ class Experiment:
             weighting=self.weighting(workers, members),
             loss_scale=self.loss_scale(workers, members),
         )
-        return SynchronousReplica(
+        return kind(
             algorithm.rule,
             LocalOptimizer(gradient, self.make_optimizer, self.make_scheduler),
             comm,
             Keys.from_seed(self.config.seed, workers),
             options,
             Periods(algorithm.gossip_period, algorithm.schedule.group_period),
-            Repair(workers.reshape(-1).tolist(), layout.name_at),
+            Repair(workers.reshape(-1).tolist(), gradient.layout.name_at),
         )
 
     def weighting(self, workers: Tensor, members: Sequence[int] | None = None) -> Weighting | None:
@@ -372,6 +383,11 @@ class Experiment:
         )
 
 
+def _optimizers_of(config: Config) -> list[MakeOptimizer]:
+    """Return a factory for each of the config's one or two optimizers."""
+    return [optimizer(each.name, each.options, key) for key, each in config.optimizer.each.items()]
+
+
 def split_task(config: Config) -> tuple[Task, list[Tensor], Tensor | None]:
     """Build the task, and return it with the workers' shards and the validation samples."""
     task = build_task(config.task, config.workers, config.seed)
@@ -402,8 +418,7 @@ def build(config: Config, topology: Topology | None = None, *, check: bool = Tru
         algorithm = through_bucket(algorithm)
     topology = topology or choose_topology(config, algorithm)
     faults = Faults(config.faults, config.seed, config.workers)
-    chosen = config.optimizer.each
-    optimizers = [optimizer(each.name, each.options, key) for key, each in chosen.items()]
+    optimizers = _optimizers_of(config)
     split = None  # it may take long, so all checks that can come first do
     if lacks_epoch(config):
         split = split_task(config)

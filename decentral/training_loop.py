@@ -101,7 +101,7 @@ class TrainingLoop:
         """Save a checkpoint after the last evaluation has failed, and return the error to raise."""
         message = "the model is in model.pt"
         # The processes of a sharded worker may be stuck in the evaluation's collectives.
-        is_sharded = self._config.engine == "ray" and self._config.ray.processes_per_worker > 1
+        is_sharded = self._config.engine == "ray" and self._config.ray.uses_fsdp
         if self._engine.members and not is_sharded:
             self._save_checkpoint()
             self._complete_checkpoint()

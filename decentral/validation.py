@@ -35,6 +35,8 @@ from decentral.tasks import Stream, Task
 from decentral.tasks.task import WithLoss
 from decentral.topology import Topology
 
+WITHOUT_FSDP = "set ray.fsdp=false, which gives each process the whole model"
+
 
 def refuse(errors: Iterator[str]) -> None:
     """Raise UserError for the first of `errors`, if any. Each has the form "key: message"."""
@@ -320,6 +322,8 @@ def config_errors(config: Config, algorithm: Algorithm, topology: Topology | Non
     if config.engine == "ray" and config.ray.processes_per_worker > 1:
         for error in _processes_errors(config, algorithm):
             yield f"{error}, or set ray.processes_per_worker=1"
+        for error in _fsdp_errors(config) if config.ray.fsdp else ():
+            yield f"{error}; {WITHOUT_FSDP}"
     yield from _fault_errors(config, algorithm, topology)
 
 
@@ -344,21 +348,6 @@ def _processes_errors(config: Config, algorithm: Algorithm) -> Iterator[str]:
             "optimizer.matrices: needs whole matrices, and each process has a shard of them;"
             " use one optimizer, such as adamw"
         )
-    for key, optimizer in config.optimizer.each.items():
-        if excluded(optimizer.options) != "none":
-            yield (
-                f"{key}.weight_decay_exclude: needs whole parameters, and each process has a shard"
-                " of them; remove it"
-            )
-    if config.optimizer.param_groups:
-        yield (
-            "optimizer.param_groups: need whole parameters, and each process has a shard of them;"
-            " remove them"
-        )
-    if config.diagnostics is not None and config.diagnostics.of_the_model:
-        yield "diagnostics: need a whole model in each process; remove them, except drift"
-    if config.buffers == "recalibrate":
-        yield "buffers: recalibrate needs a whole model in each process; use average"
     if batch_size % processes:
         yield (
             f"task.batch_size: {processes} processes cannot share a batch of {batch_size} evenly;"
@@ -369,6 +358,19 @@ def _processes_errors(config: Config, algorithm: Algorithm) -> Iterator[str]:
             f"ray.gpus_per_worker: must be 0, or {processes} for {processes} processes; got"
             f" {config.ray.gpus_per_worker:g}"
         )
+
+
+def _fsdp_errors(config: Config) -> Iterator[str]:
+    """Yield an error for each setting that needs a whole module in each process."""
+    for key, optimizer in config.optimizer.each.items():
+        if excluded(optimizer.options) != "none":
+            yield f"{key}.weight_decay_exclude: needs whole parameters, which FSDP shards"
+    if config.optimizer.param_groups:
+        yield "optimizer.param_groups: need whole parameters, which FSDP shards"
+    if config.diagnostics is not None and config.diagnostics.of_the_model:
+        yield "diagnostics: need a whole model in each process, except for drift"
+    if config.buffers == "recalibrate":
+        yield "buffers: recalibrate needs a whole model in each process"
 
 
 def _fault_errors(config: Config, algorithm: Algorithm, topology: Topology | None) -> Iterator[str]:
@@ -471,25 +473,35 @@ def task_errors(config: Config, task: Task) -> Iterator[str]:
             yield f"diagnostics: {in_order}; use drift only"
         if config.ray.readers > 1:
             yield f"ray.readers: {in_order}; use 1"
-    if config.engine == "ray" and config.ray.processes_per_worker > 1:
-        if task.take_model:
+    if config.engine == "ray" and config.ray.uses_fsdp:
+        for error in _fsdp_task_errors(task):
+            yield f"{error}; {WITHOUT_FSDP}"
+    elif config.engine == "ray" and config.ray.processes_per_worker > 1:
+        for error in _replicated_task_errors(task, config.ray.processes_per_worker):
+            yield f"{error}; set ray.processes_per_worker=1"
+
+
+def _fsdp_task_errors(task: Task) -> Iterator[str]:
+    """Yield an error for each part of the task that FSDP cannot shard."""
+    if task.take_model:
+        yield "task: its loss or a metric takes the model itself, which FSDP shards"
+    if isinstance(task.model, WithLoss):
+        yield "task: the parameters of its loss cannot be sharded by FSDP"
+    for name, layer in task.model.named_modules():
+        if isinstance(layer, _NormBase) and layer.track_running_stats:
             yield (
-                "task: its loss or a metric takes the model itself, which works only if a process"
-                " has all of the model; let it take the model's output, or set"
-                " ray.processes_per_worker=1"
+                f"task.model: the layer {name} takes its statistics from the batch, and FSDP does"
+                " not average them over the processes of a worker"
             )
-        if isinstance(task.model, WithLoss):
-            yield (
-                "task: the parameters of its loss cannot be sharded; make the loss a part of the"
-                " model, or set ray.processes_per_worker=1"
-            )
-        for name, layer in task.model.named_modules():
-            if isinstance(layer, _NormBase) and layer.track_running_stats:
-                yield (
-                    f"task.model: the layer {name} takes its statistics from a whole batch, but"
-                    " each process of a worker has a share of the batch; use a model with GroupNorm"
-                    " or LayerNorm, or set ray.processes_per_worker=1"
-                )
+
+
+def _replicated_task_errors(task: Task, processes: int) -> Iterator[str]:
+    """Yield an error if `processes` processes with the whole model cannot each own a shard."""
+    if not any(p.dim() and len(p) >= processes for p in task.model.parameters() if p.requires_grad):
+        yield f"task.model: no parameter has a row for each of the {processes} processes"
+    for name, layer in task.model.named_modules():
+        if isinstance(layer, torch.nn.Embedding | torch.nn.EmbeddingBag) and layer.max_norm:
+            yield f"task.model: max_norm of the layer {name} changes other rows in each process"
 
 
 def wrap_errors(

@@ -63,6 +63,7 @@ KILL, JOIN = ({"kind": kind, "worker": 1, "step": 5} for kind in ("kill", "join"
 CHURN = fault("churn", leave=0.1, **{"return": 0.2})
 LOSE, DELAY = fault("lose", probability=0.1), fault("delay", probability=0.1, steps=2)
 SHARED = {"engine": "ray", "ray.processes_per_worker": 2}
+WHOLE = SHARED | {"ray.fsdp": False}
 BY_SPEED = method("diloco", period=8) | {"pace": "by_speed"}
 OVER = method("diloco", period=8) | {"over": {"quorum": 2}}
 BY_SAMPLES, HALF = {"weighting": "samples"}, method("diloco", period=8) | {"participation": 0.5}
@@ -74,7 +75,8 @@ REFUSED = {
         "record": {"metric_for_best_model": "loss"}
     },
     "record.greater_is_better: needs": {"record.greater_is_better": True},
-    "optimizer.param_groups: need whole": SHARED | {"optimizer.param_groups": [{"params": "*"}]},
+    "optimizer.param_groups: need whole.*ray.fsdp=false": SHARED
+    | {"optimizer.param_groups": [{"params": "*"}]},
     "task: the parameters of its loss": SHARED | task(loss=nn.Bilinear(2, 2, 1)),
     # The parts of a method, and what it needs.
     "algorithm.gossip_period: noloco exchanges every": gossip("noloco", gossip_period=1),
@@ -201,7 +203,10 @@ REFUSED = {
     "ray.gpus_per_worker: must be 0, or 2 .*; got 1": SHARED | {"ray.gpus_per_worker": 1},
     "task: its loss or a metric takes the model itself": SHARED
     | task(loss=lambda model, batch: model(batch[0]).mean()),
-    "task.model: the layer 0 takes its statistics": SHARED
+    "task.model: no parameter has a row for each": WHOLE | task(nn.Linear(2, 1)),
+    "task.model: max_norm of the layer 0": WHOLE
+    | task(nn.Sequential(nn.Embedding(2, 2, max_norm=1))),
+    "task.model: the layer 0 takes its statistics.*ray.fsdp=false": SHARED
     | task(nn.Sequential(nn.BatchNorm1d(2), nn.Linear(2, 2))),
     # The data.
     "task.validation: the stream of .* remove": STREAM | {"task.validation": 0.1},

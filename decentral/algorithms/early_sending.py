@@ -29,7 +29,7 @@ def why_not_early(config: Config, algorithm: Algorithm) -> str | None:
         "a custom optimizer takes its step in one call": any(":" in name for name in optimizers),
         "weighting=samples scales whole models": config.weighting == "samples",
         "workers may skip steps": config.participation < 1 or config.pace == "by_speed",
-        "FSDP reduces the gradient (see ray.fsdp)": ray.processes_per_worker > 1 and ray.fsdp,
+        "FSDP reduces the gradient (see ray.fsdp)": ray.uses_fsdp,
     }
     return next((reason for reason, applies in obstacles.items() if applies), None)
 

@@ -13,13 +13,11 @@ from decentral.cluster.shipping import DriverContext
 from decentral.config.user_code import user_traceback
 from decentral.elastic.control_channel import PATIENCE, ControlChannel
 from decentral.elastic.rendezvous import RendezvousClient
-from decentral.errors import NodeError, StepError
+from decentral.errors import NodeError, StepError, is_connection_loss
 from decentral.network.tcp.keepalive import connect_to_watcher
 from decentral.network.tcp.sockets import use_interface_of
 
 START_S = 300.0  # timeout for the other processes of a worker to start
-# Fragments of the messages of errors that a lost connection causes.
-NETWORK = ("gloo/", "NCCL", "Connection reset", "Connection closed", "Broken pipe", "TCPStore")
 
 
 class Failure(NamedTuple):
@@ -101,7 +99,7 @@ class ProcessActor:
             return Failure(str(error), may_be_connection_loss=False, is_node_specific=True)
         except Exception as error:
             traceback = user_traceback(error)
-            lost = self.place.processes > 1 and any(word in str(error) for word in NETWORK)
+            lost = self.place.processes > 1 and is_connection_loss(error)
             return Failure(f"failed: {traceback}", lost, missing=missing_module(error))
 
     def connect(self) -> tuple[ControlChannel, RendezvousClient]:

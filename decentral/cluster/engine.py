@@ -26,6 +26,7 @@ import ray
 from ray.exceptions import RayActorError, RayError
 from torch import Tensor
 
+from decentral.algorithms.early_sending import why_not_early
 from decentral.cluster import placement
 from decentral.cluster.actor import ProcessActor
 from decentral.cluster.capacity import workers_to_start
@@ -388,6 +389,9 @@ class RayEngine(Engine):
         if nodes > 1 and topology is not None and algorithm.needs_topology:
             line += f"; {placement.crossing(topology, addresses)}"
         notify(line)
+        is_hidden = algorithm.overlap or algorithm.rule.overlaps or algorithm.rule.asynchronous
+        if nodes > 1 and not is_hidden and (reason := why_not_early(experiment.config, algorithm)):
+            notify(f"messages leave only after the backward pass, because {reason}")
         if config.gpus_per_worker and config.backend == "gloo":
             reason = "some workers share a GPU"
             if config.cpu_workers:

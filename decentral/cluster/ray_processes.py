@@ -160,7 +160,7 @@ class RayProcesses:
             self._actor(
                 worker,
                 incarnation,
-                process,
+                (process, processes),
                 resources,
                 PlacementGroupSchedulingStrategy(place, process),
             )
@@ -170,9 +170,9 @@ class RayProcesses:
     def start_spare(self, worker: int, incarnation: str) -> Any:
         """Start an extra process for `worker` that reserves no resources; return its Ray actor.
 
-        `incarnation` is a unique name for the process.
+        `incarnation` is a unique name for the process, which does the work of the whole worker.
         """
-        return self._actor(worker, incarnation, 0, {}, "DEFAULT")
+        return self._actor(worker, incarnation, (0, 1), {}, "DEFAULT")
 
     def _resources(self, worker: int) -> dict[str, float]:
         """Return the resources that each process of `worker` requires."""
@@ -185,17 +185,17 @@ class RayProcesses:
         self,
         worker: int,
         incarnation: str,
-        process: int,
+        local_rank: tuple[int, int],
         resources: dict[str, float],
         strategy: Any,
     ) -> Any:
-        """Create the Ray actor for the process with index `process` of `worker`.
+        """Create the Ray actor for a process of `worker`; `local_rank` is (index, count).
 
         `incarnation` is the unique name of this start of the worker. `strategy` is the Ray
         scheduling strategy.
         """
         needs = self._needs
-        place = Place(incarnation, process, needs.processes[worker], max(1, int(needs.cpus)))
+        place = Place(incarnation, *local_rank, max(1, int(needs.cpus)))
         return (
             ray.remote(ProcessActor)
             .options(  # pyright: ignore

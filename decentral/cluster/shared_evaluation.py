@@ -62,7 +62,7 @@ class SharedEvaluation:
         """
         for _ in range(MAX_ATTEMPTS):
             evaluators = self._evaluators()
-            answers = self._call("evaluate", evaluators, next(self._counters))
+            answers = self._call("evaluate", evaluators, self._processes(), next(self._counters))
             for worker, results in answers.items():
                 for error in (each for each in results if isinstance(each, EvaluationError)):
                     raise EvaluationError(f"worker {worker}: {error}")
@@ -71,7 +71,8 @@ class SharedEvaluation:
         else:
             raise EvaluationError(f"a worker has failed in each of {MAX_ATTEMPTS} attempts")
         shares = [results[0] for results in answers.values()]
-        claims = {index: claim for share in shares for index, claim in share.scores.items()}
+        of_processes = (share for results in answers.values() for share in reversed(results))
+        claims = {index: claim for share in of_processes for index, claim in share.scores.items()}
         scores = defaultdict(list)
         for name, part in (claims[index] for index in range(len(claims))):
             scores[name].append(part)
@@ -101,6 +102,14 @@ class SharedEvaluation:
         states = {worker: self._states[worker] for worker in self._members()}
         first = states[min(states)]
         return {worker: _differing(first, state) for worker, state in states.items()}
+
+    def _processes(self) -> int:
+        """Return how many processes of each worker can evaluate batches independently."""
+        assert self._states is not None, "`_evaluators` comes first"
+        first, *others = self._states[min(self._members())]
+        names = [name for other in others for name in _differing([first], [other])]
+        needs_one = self._experiment.config.ray.fsdp or plan_of(self._experiment).unmergeable
+        return 1 if names or needs_one else 1 + len(others)
 
     def _evaluators(self) -> list[int]:
         """Return the workers that evaluate the averaged model. Say once why others do not."""

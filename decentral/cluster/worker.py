@@ -15,11 +15,11 @@ import torch.distributed as dist
 
 from decentral.cluster.asynchronous_peer import PeerReplica
 from decentral.cluster.worker_evaluation import Share, WorkerEvaluation
-from decentral.cluster.worker_parts import WorkerParts
+from decentral.cluster.worker_parts import WorkerParts, build_model
 from decentral.config.user_code import user_traceback
 from decentral.elastic.group import ElasticGroup
 from decentral.elastic.rendezvous import Assignment, RendezvousClient
-from decentral.errors import EvaluationError, StepError, UserError, WorkerError
+from decentral.errors import EvaluationError, StepError, UserError, WorkerError, is_connection_loss
 from decentral.evaluation.averaged_model import mean_of_workers
 from decentral.evaluation.diagnostics import diagnostics_of
 from decentral.evaluation.probe import plan_of
@@ -34,7 +34,6 @@ from decentral.runs.state_files import Writing
 from decentral.states import pickled_as_arrays
 from decentral.tasks import Sampler
 from decentral.tasks.snapshot import Snapshot
-from decentral.training.flat_model import FlatModel
 from decentral.training.freed_memory import release_freed_memory
 from decentral.training.module_pass import ModulePass
 from decentral.training.recovery import blank_state, change_workers, with_zeros
@@ -77,15 +76,10 @@ class ClusterWorker:
         self._number = number
         self._rendezvous = rendezvous
         self._local_rank, self._processes = local_rank
+        # The driver reads the results of the first process. Under FSDP, all must compute them.
+        self._answers = self._local_rank == 0 or config.uses_fsdp
         plan_of(experiment)  # needs the model before it is moved or sharded
-        model_class = FlatModel
-        if self._processes > 1:
-            from decentral.cluster.sharded_model import ShardedModel  # slow to import
-
-            model_class = ShardedModel
-        self._model = model_class(
-            experiment.task.model, experiment.dtype, device, experiment.config.gradient.autocast
-        )
+        self._model = build_model(experiment, device, self._processes)
         if isinstance(experiment.task.loss, torch.nn.Module):  # it may hold class weights
             experiment.task.loss.to(device)
         self._parts = WorkerParts(experiment, number, self._model, local_rank)
@@ -94,7 +88,9 @@ class ClusterWorker:
         self._initial_state = Snapshot(
             averaged, model=self._model.module, loss=experiment.task.loss
         )
-        self._evaluation = WorkerEvaluation(experiment, number, self._model, self._initial_state)
+        self._evaluation = WorkerEvaluation(
+            experiment, number, self._model, self._initial_state, self._local_rank
+        )
         self._diagnostics = diagnostics_of(experiment, device)
         idles = experiment.config.participation < 1
         self._timeout = AdaptiveTimeout(config.patience, config.timeout_s, idles=idles)
@@ -227,37 +223,45 @@ class ClusterWorker:
         self._evaluation.hold(mean)
         return None if mean is None else self._evaluation.private_state()
 
-    def evaluate(self, evaluators: Sequence[int], counter: int) -> Share | EvaluationError:
+    def evaluate(
+        self, evaluators: Sequence[int], processes: int, counter: int
+    ) -> Share | EvaluationError:
         """Evaluate the local model, and help to evaluate the averaged model.
 
         Args:
             evaluators: The workers that share the batches of the averaged model.
+            processes: The number of processes of each that claim batches independently.
             counter: The number of an unused counter, from which they claim batches.
         """
+        uses_fsdp = self._experiment.config.ray.uses_fsdp
+        is_claiming = self._local_rank < processes
 
         def claim() -> int:
-            index = 0 if self._local_rank else self._rendezvous.count(f"evaluation/{counter}")
-            return int(self._model.sum_shards(torch.tensor(index)))  # the same for all processes
+            index = self._rendezvous.count(f"evaluation/{counter}") if is_claiming else 0
+            # Under FSDP, all processes run the same batches.
+            return int(self._model.sum_shards(torch.tensor(index))) if uses_fsdp else index
 
-        local = self._trained.x, self._trained.buffers
-        claims = claim if self._number in evaluators else None
+        local = self._model.gather(self._trained.x), self._trained.buffers
+        claims = claim if self._number in evaluators and (is_claiming or uses_fsdp) else None
         try:
-            return self._evaluation.evaluate(*local, claims, len(evaluators))
+            return self._evaluation.evaluate(
+                local if self._answers else None, claims, len(evaluators) * processes
+            )
         except Exception as error:
-            if self._parts.local_rank[1] > 1:
+            if uses_fsdp:
                 raise  # the worker's other processes may be waiting for this one
             return EvaluationError(user_traceback(error))
 
     def diagnose(self, worker: int, step: int) -> dict[str, float] | None:
         """Return the diagnostics of the averaged model on `worker`, and None elsewhere."""
-        if worker != self._number:
+        if worker != self._number or not self._answers:
             return None
         assert self._diagnostics is not None, "called only if diagnostics are configured"
         return self._diagnostics.measure(step, *self._evaluation.averaged())
 
     def model_for_driver(self, worker: int) -> Any:
         """On `worker`, return an object that unpickles as the averaged model's state_dict."""
-        if worker != self._number:
+        if worker != self._number or not self._answers:
             return None
         averaged = self._evaluation.averaged()
         release_freed_memory()  # Ray copies the result to shared memory
@@ -319,6 +323,8 @@ class ClusterWorker:
         except StepError:
             raise
         except Exception as error:
+            if self._processes > 1 and is_connection_loss(error):
+                raise  # a failure of the worker, which is replaced, and not of the user's code
             raise StepError(self._number, self._trained.step, user_traceback(error)) from error
         compute_s, wait_s = gradient.stopwatch.take(), comm.transport.stopwatch.take()
         report = replace(

@@ -39,11 +39,15 @@ class WorkerEvaluation:
         number: The worker's number.
         model: The worker's model.
         initial: The state of the model and the loss before training.
+        process: The index of this process within the worker.
     """
 
-    def __init__(self, experiment: Experiment, number: int, model: FlatModel, initial: Snapshot):
+    def __init__(
+        self, experiment: Experiment, number: int, model: FlatModel, initial: Snapshot, process: int
+    ):
         self._experiment = experiment
         self._number = number
+        self._process = process
         self._model = model
         self._initial = initial
         self._mean: tuple[Tensor, Tensor] | None = None
@@ -57,7 +61,8 @@ class WorkerEvaluation:
 
     def hold(self, mean: tuple[Tensor, Tensor] | None) -> None:
         """Keep `mean`, the workers' mean parameters and buffers, or release them."""
-        self._mean, self._is_recalibrated = mean, False
+        self._mean = mean and (self._model.gather(mean[0]), mean[1])
+        self._is_recalibrated = False
 
     def averaged(self) -> tuple[Tensor, Tensor]:
         """Return the parameters and buffers of the averaged model."""
@@ -80,21 +85,26 @@ class WorkerEvaluation:
     def _changed_attributes(self) -> dict[str, Any]:
         """Return the Python attributes that passes have changed. Only flags can compare equal."""
         flags = self._initial.changed_flags()
-        return {name: flags.get(name, [self._number]) for name in self._initial.changes()}
+        return {
+            name: flags.get(name, [self._number, self._process]) for name in self._initial.changes()
+        }
 
     def evaluate(
-        self, x: Tensor, buffers: Tensor, claim: Callable[[], int] | None, workers: int
+        self, model: tuple[Tensor, Tensor] | None, claim: Callable[[], int] | None, workers: int
     ) -> Share:
         """Evaluate the local model, and then the averaged model on as many batches as are left.
 
         Args:
-            x: The local parameters, [D].
-            buffers: The local buffers, [B].
+            model: The local parameters, [D], and buffers, [B]. None if another process has them.
             claim: Returns the next value of a counter that the workers share. None if this worker
                 does not evaluate the averaged model.
-            workers: The number of workers that evaluate the averaged model.
+            workers: The number of workers, or of their processes, that claim batches of
+                the averaged model.
         """
-        own = own_metrics(self._model, self._experiment, x[None], buffers[None], [self._number])
+        own = {}
+        if model is not None:
+            x, buffers = (tensor.unsqueeze(0) for tensor in model)
+            own = own_metrics(self._model, self._experiment, x, buffers, [self._number])
         if claim is None:
             return Share({}, own)
         averaged = self.averaged()

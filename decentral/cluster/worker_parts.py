@@ -1,4 +1,4 @@
-"""Builds the sampler, gradient function and replica of one worker on a cluster."""
+"""Builds the model, sampler, gradient function and replica of one worker on a cluster."""
 
 import socket
 from collections.abc import Iterator, Sequence
@@ -8,8 +8,10 @@ from dataclasses import dataclass
 import torch
 import torch.distributed as dist
 
+from decentral.algorithms.early_sending import why_not_early
 from decentral.cluster.asynchronous_peer import PeerReplica
 from decentral.cluster.reader_data import picklable_data
+from decentral.cluster.replicated_model import ReplicatedGradient, ReplicatedModel, own_shard
 from decentral.codecs.compilation import GET_COMPILER, has_compiler
 from decentral.errors import UserError
 from decentral.experiment import Experiment
@@ -18,10 +20,24 @@ from decentral.runs.timing import step_seconds
 from decentral.tasks import Sampler
 from decentral.tasks.snapshot import restoring
 from decentral.training.asynchronous import AsynchronousRule
+from decentral.training.early_replica import EarlyReplica
 from decentral.training.flat_model import FlatModel, copy_tensors
 from decentral.training.module_gradient import ModuleGradient
 from decentral.training.segment import Batches
 from decentral.training.synchronous import SynchronousReplica
+
+
+def build_model(experiment: Experiment, device: str, processes: int) -> FlatModel:
+    """Move the task's model to `device`, and divide it and its optimizer among `processes`."""
+    config, kind = experiment.config, FlatModel
+    if processes > 1 and config.ray.fsdp:
+        from decentral.cluster.sharded_model import ShardedModel  # slow to import
+
+        kind = ShardedModel
+    elif processes > 1:
+        kind = ReplicatedModel
+        experiment.shard_optimizer(lambda parameter: own_shard(parameter).numel())
+    return kind(experiment.task.model, experiment.dtype, device, config.gradient.autocast)
 
 
 @dataclass(frozen=True)
@@ -52,7 +68,8 @@ class WorkerParts:
                 f"requires a C++ compiler, but {socket.gethostname()} has none; {GET_COMPILER}",
                 "ray.compile",
             )
-        return ModuleGradient(
+        kind = ReplicatedGradient if isinstance(self.model, ReplicatedModel) else ModuleGradient
+        return kind(
             self.model,
             self.experiment.task,
             sampler,
@@ -60,6 +77,7 @@ class WorkerParts:
             compiled=config.ray.compile,
             readers=config.ray.readers if readers is None else readers,
             picklable=lambda: picklable_data(self.experiment),
+            releases_early=config.ray.send_early,
         )
 
     def replica(
@@ -69,7 +87,9 @@ class WorkerParts:
         experiment, rule = self.experiment, self.experiment.algorithm.rule
         number = torch.tensor(self.number, device=self.model.device)
         if not isinstance(rule, AsynchronousRule):
-            return experiment.replica(gradient, comm, number)
+            is_plain = why_not_early(experiment.config, experiment.algorithm) is not None
+            kind = SynchronousReplica if is_plain else EarlyReplica
+            return experiment.replica(gradient, comm, number, kind=kind)
         assert experiment.matchings is not None, "set for asynchronous methods"
         assert store is not None, "set for asynchronous methods"
         return PeerReplica(

@@ -440,6 +440,11 @@ class RayConfig(Keys):
         )
         return "nccl" if has_own_gpu else "gloo"
 
+    @property
+    def uses_fsdp(self) -> bool:
+        """Whether each process of a worker holds only a shard of the module."""
+        return self.fsdp and self.processes_per_worker > 1
+
     def processes(self, workers: int) -> list[int]:
         """Return the number of processes of each worker."""
         return [size * self.processes_per_worker for size in self.sizes or [1] * workers]

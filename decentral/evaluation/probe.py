@@ -63,7 +63,8 @@ def try_batch(experiment: Experiment, plan: EvaluationPlan, model: FlatModel) ->
     """Compute the loss of the initial model on one batch of the planned size."""
     data, samples = _spread_samples(experiment, plan.batch_size)
     if len(samples):
-        Scoring(experiment.task, plan, data, samples, False).of_model(model, model.x, model.b)
+        x = model.gather(model.x)
+        Scoring(experiment.task, plan, data, samples, False).of_model(model, x, model.b)
 
 
 def _spread_samples(experiment: Experiment, count: int) -> tuple[Data, Tensor]:

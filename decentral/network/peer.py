@@ -44,6 +44,7 @@ MAX_GOSSIP_PIECES = 16
 P = ParamSpec("P")
 T = TypeVar("T")
 Terms = Sequence[tuple[float, Tensor]]  # the weight and the message of each neighbour
+SendPart = Callable[[slice], None]  # sends a range of a tensor, which must then stay unchanged
 Partners = Literal["neighbours", "group", "everyone"]
 
 
@@ -168,6 +169,65 @@ class PeerComm(Comm):
                     local[start:stop] = values
 
         return finish
+
+    def start_mix_in_parts(
+        self, x: Tensor, step: int, parts: Sequence[slice]
+    ) -> tuple[SendPart, Finish]:
+        """Prepare `start_mix_` for an `x` whose `parts` become final one after the other.
+
+        Returns:
+            A function to call with each part in order, and a function that waits and averages `x`.
+            If any part fails to arrive, `x` stays unchanged.
+        """
+        transport = self.transport
+        self_weight, sources, targets = self._neighbours_in(self._mixing.matrix(step))
+        received = {peer: transport.buffer(x.shape, x.dtype) for peer in sources}
+        waits = []
+
+        def start(awaited: Sequence[slice], message: Tensor | None = None) -> None:
+            incoming = [(peer, whole[part]) for part in awaited for peer, whole in received.items()]
+            arguments = incoming, message, targets
+            waits.append(self._start(step, "neighbours", transport.start_messages, *arguments))
+
+        def finish(local: Tensor) -> None:
+            if all(wait() is not None for wait in waits):
+                self._count("neighbours", step, nbytes(x), len(targets) * nbytes(x))
+                self._mix_(local, self_weight, [(sources[p], received[p]) for p in sources])
+                transport.reuse(*received.values())
+
+        # gloo sends only to a posted receive. NCCL needs each receive together with its send.
+        if not transport.in_host_memory:
+            return lambda part: start([part], x[part]), finish
+        start(parts)
+        return lambda part: start([], x[part]), finish
+
+    def start_mean_in_parts(self, x: Tensor, step: int) -> tuple[SendPart, PendingMean]:
+        """Prepare `start_mean` for an `x` whose parts become final in one order on all workers.
+
+        Returns:
+            A function to call with each part, and a function that waits for the mean.
+        """
+        transport = self.transport
+        received = transport.buffer(x.shape, accumulation_dtype(x.dtype))
+        waits = []
+
+        def send(part: slice) -> None:
+            arguments = x[part], received[part]
+            waits.append(self._start(step, "everyone", transport.start_sum_into, *arguments))
+
+        def finish(into: Tensor | None = None) -> Tensor:
+            has_arrived = all(wait() is not None for wait in waits)
+            if not (has_arrived and all_finite(total := transport.to_device(received))):
+                # All workers have the same sum, so all repeat it without those that are not finite.
+                return self.start_mean(x, step)(into)
+            self._count_all_reduce(x, step, None)
+            if into is None:
+                return total.div_(self.n).to(x)
+            torch.div(total, self.n, out=into)
+            transport.reuse(received)
+            return into
+
+        return send, finish
 
     def _mixed(
         self,

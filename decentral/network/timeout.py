@@ -50,12 +50,14 @@ class AdaptiveTimeout:
     def start_exchange(self, size: int = 0) -> timedelta:
         """Record the start of an exchange of `size` bytes, and return its timeout.
 
-        Exchanges that are in flight together share one timeout.
+        Exchanges that are in flight together share one timeout, which can only grow.
         """
         self.start_waiting()
         if not self._in_flight:
             self._timeout = timedelta(seconds=self._next_s(self._computed_s))
             self._computed_s = 0.0
+        else:  # the worker may have computed since the others started
+            self._timeout = max(self._timeout, self.next())
         if size > 2 * self._largest:
             self._largest = size
             self._timeout = max(self._timeout, timedelta(seconds=self._first_s))

@@ -95,12 +95,12 @@ class Transport:
         self.header_group = group if sends_from_host(group) else header_group
         on_gpu = self.device.type == "cuda"
         # If no backend was named, torch chooses it by the device of the tensors.
-        self._in_host_memory = not on_gpu or (backend or dist.get_backend(group)) == "gloo"
+        self.in_host_memory = not on_gpu or (backend or dist.get_backend(group)) == "gloo"
         # A timeout makes the host wait for the GPU in each exchange. Only groups from `open_group`
         # need that. In other groups, torch's watchdog ends the process after the group's timeout.
-        self._has_deadlines = self._in_host_memory or backend is not None
-        self._copies_from_gpu = on_gpu and self._in_host_memory
-        self._unused: dict[tuple[torch.Size, torch.dtype], list[Tensor]] = {}
+        self._has_deadlines = self.in_host_memory or backend is not None
+        self._copies_from_gpu = on_gpu and self.in_host_memory
+        self._unused: dict[tuple[int, torch.dtype], list[Tensor]] = {}  # by size and dtype
         self._posted: dict[tuple[int, _Kind], Exchange] = {}  # receives posted in advance
         self._posted_headers: dict[int, Exchange] = {}
 
@@ -131,8 +131,8 @@ class Transport:
         kind = _Kind(sent.shape[1:] if one_each else sent.shape, sent.dtype, pieces)
         timeout = self.timeout.start_exchange(sent.nbytes)
         outgoing = [*zip(send_to, messages, strict=True)]
-        if not self._in_host_memory:
-            received = [self._buffer(kind.shape, kind.dtype) for _ in receive_from]
+        if not self.in_host_memory:
+            received = [self.buffer(kind.shape, kind.dtype) for _ in receive_from]
             exchange = Exchange(self, received, [], timeout if self._has_deadlines else None)
             _in_flight.add(exchange)
             incoming = [*zip(receive_from, received, strict=True)]
@@ -155,6 +155,29 @@ class Transport:
             self._posted |= {(peer, kind): self._receive(peer, kind) for peer in receive_from}
         return exchange
 
+    def start_messages(
+        self, incoming: Messages, message: Tensor | None = None, send_to: Sequence[int] = ()
+    ) -> "Exchange":
+        """Start receiving into the tensors of `incoming`, and sending `message` to some ranks.
+
+        The received tensors must be parts of a `buffer`. Unless `in_host_memory` is set, the peers
+        must start the matching messages in one call too.
+        """
+        reusable = []
+        if message is not None and self._copies_from_gpu:
+            reusable.append(message := self._copy(message, message.dtype))
+        outgoing = [] if message is None else [(peer, message) for peer in send_to]
+        timeout = self.timeout.start_exchange(sum(tensor.nbytes for _, tensor in incoming))
+        exchange = Exchange(self, [], reusable, timeout if self._has_deadlines else None)
+        _in_flight.add(exchange)
+        if self.in_host_memory:
+            for call, messages in ((self.group.recv, incoming), (self.group.send, outgoing)):
+                for peer, tensor in messages:
+                    exchange.add(0, peer, call, [tensor], peer, 0)
+        elif incoming or outgoing:
+            exchange.add(0, None, self._post_together, incoming, outgoing)
+        return exchange
+
     def _posts_ahead(self, kind: "_Kind") -> bool:
         """Return whether the next receive of such a message is posted before it is needed.
 
@@ -168,7 +191,7 @@ class Transport:
 
     def _receive(self, peer: int, kind: "_Kind") -> "Exchange":
         """Start receiving the next message from `peer`. `kind` is its shape, dtype and pieces."""
-        message = self._buffer(kind.shape, kind.dtype)
+        message = self.buffer(kind.shape, kind.dtype)
         exchange = Exchange(self, [message], [], pieces=kind.pieces)
         self._post(exchange, self.group.recv, [(peer, message)], kind)
         return exchange
@@ -252,7 +275,7 @@ class Transport:
             An exchange that receives one flat tensor: the sum, followed by the count.
         """
         size, dtype = x.numel(), accumulation_dtype(x.dtype)
-        total = self._buffer(torch.Size([size + 1]), dtype)
+        total = self._memory(size + 1, dtype)
         self._fill(total[:size], x.reshape(-1))
         total[size] = 1
         if not takes_part:
@@ -262,6 +285,11 @@ class Transport:
         elif not include_non_finite and not all_finite(total):
             total.zero_()
         return self._start_all_reduce(total, dist.ReduceOp.SUM, group or self.group, x.is_cuda)
+
+    def start_sum_into(self, x: Tensor, total: Tensor) -> "Exchange":
+        """Start an all-reduce that sums `x` into `total`, which is a part of a `buffer`."""
+        self._fill(total, x)
+        return self._start_all_reduce(total, dist.ReduceOp.SUM, self.group, from_gpu=False)
 
     def start_minimum(self, x: Tensor) -> "Exchange":
         """Start an all-reduce for the element-wise minimum of `x`."""
@@ -287,7 +315,7 @@ class Transport:
         options.timeout = self.timeout.start_exchange(total.nbytes)
         if self._owns_group:
             group.set_timeout(options.timeout)
-        exchange = Exchange(self, [total], [total] if from_gpu and self._in_host_memory else [])
+        exchange = Exchange(self, [total], [total] if from_gpu and self.in_host_memory else [])
         if self.finishes_at_exit:
             _in_flight.add(exchange)
         if self._pipelined is not None and group is self.group:
@@ -303,7 +331,7 @@ class Transport:
 
         All ranks must call this with tensors of the same shape.
         """
-        device = "cpu" if self._in_host_memory else self.device
+        device = "cpu" if self.in_host_memory else self.device
         sent = x.to(device, copy=True, memory_format=torch.contiguous_format)
         options = dist.BroadcastOptions()
         options.rootRank = root
@@ -328,7 +356,9 @@ class Transport:
         """
         for buffer in buffers:
             if buffer.device.type == "cpu":
-                self._unused.setdefault((buffer.shape, buffer.dtype), []).append(buffer)
+                size = buffer.untyped_storage().nbytes() // buffer.itemsize
+                memory = buffer.as_strided((size,), (1,), 0)
+                self._unused.setdefault((size, buffer.dtype), []).append(memory)
 
     def finish_at_exit(self) -> None:
         """Make the process wait for its messages in flight when it ends: peers may need them."""
@@ -361,7 +391,7 @@ class Transport:
 
     def _copy(self, x: Tensor, dtype: torch.dtype) -> Tensor:
         """Copy `x` into a buffer of `dtype`, on the device that the backend sends from."""
-        copy = self._buffer(x.shape, dtype)
+        copy = self.buffer(x.shape, dtype)
         self._fill(copy, x)
         return copy
 
@@ -373,14 +403,18 @@ class Transport:
             # next exchange may overwrite.
             torch.cuda.current_stream(x.device).synchronize()
 
-    def _buffer(self, shape: torch.Size, dtype: torch.dtype) -> Tensor:
+    def buffer(self, shape: torch.Size, dtype: torch.dtype) -> Tensor:
         """Return an uninitialized tensor to send from or receive into, reused if possible."""
-        if not self._in_host_memory:
-            return torch.empty(shape, dtype=dtype, device=self.device)
-        unused = self._unused.get((shape, dtype))
-        if unused:
+        # With room for the count of `start_sum`, gossip and global averages share their memory.
+        return self._memory(shape.numel() + 1, dtype)[:-1].view(shape)
+
+    def _memory(self, size: int, dtype: torch.dtype) -> Tensor:
+        """Return a flat tensor from the pool, or a new one, where the backend can access it."""
+        if not self.in_host_memory:
+            return torch.empty(size, dtype=dtype, device=self.device)
+        if unused := self._unused.get((size, dtype)):
             return unused.pop()
-        return torch.empty(shape, dtype=dtype, pin_memory=self._copies_from_gpu)
+        return torch.empty(size, dtype=dtype, pin_memory=self._copies_from_gpu)
 
 
 class Exchange:

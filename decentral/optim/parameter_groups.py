@@ -5,7 +5,7 @@ views [..., d]: by name, by their weight decay, or into hidden matrices and the 
 """
 
 import difflib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
 from typing import Any
 
@@ -23,7 +23,10 @@ Group = tuple[int, tuple[tuple[str, Any], ...]]
 
 
 def for_model(
-    makes: Sequence[MakeOptimizer], chosen: OptimizerConfig, model: nn.Module
+    makes: Sequence[MakeOptimizer],
+    chosen: OptimizerConfig,
+    model: nn.Module,
+    size_of: Callable[[Tensor], int] = torch.numel,
 ) -> MakeOptimizer:
     """Return a function that creates a single optimizer for the model's flat parameter tensor.
 
@@ -31,6 +34,7 @@ def for_model(
         makes: a factory for each optimizer in `chosen`, in the same order.
         chosen: the config's `optimizer` section.
         model: the model, whose parameter shapes determine the groups.
+        size_of: returns how many elements of a parameter the flat tensor holds, if it is a shard.
 
     Raises:
         UserError: if `chosen` has an optimizer for matrices, but the model has no hidden matrix,
@@ -58,7 +62,7 @@ def for_model(
         return number, tuple(sorted(options.items()))
 
     places: dict[Group, list[slice]] = {}
-    for parameter, place in _in_flat_tensor(model):
+    for parameter, place in _in_flat_tensor(model, size_of):
         slices = places.setdefault(group_of(parameter), [])
         if slices and slices[-1].stop == place.start:
             slices[-1] = slice(slices[-1].start, place.stop)
@@ -107,13 +111,15 @@ def _options_by_name(chosen: OptimizerConfig, model: nn.Module) -> dict[Tensor, 
     return result
 
 
-def _in_flat_tensor(model: nn.Module) -> Iterator[tuple[Tensor, slice]]:
+def _in_flat_tensor(
+    model: nn.Module, size_of: Callable[[Tensor], int] = torch.numel
+) -> Iterator[tuple[Tensor, slice]]:
     """Yield each trainable parameter with its slice of the flat parameter tensor."""
     start = 0
     for parameter in model.parameters():
         if parameter.requires_grad:
-            yield parameter, slice(start, start + parameter.numel())
-            start += parameter.numel()
+            yield parameter, slice(start, start + size_of(parameter))
+            start += size_of(parameter)
 
 
 def hidden_matrices(model: nn.Module) -> set[int]:

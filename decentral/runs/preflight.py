@@ -23,7 +23,7 @@ from decentral.tasks.generators import forked_generators
 from decentral.tasks.nests import tensors_in
 from decentral.tasks.snapshot import restoring
 from decentral.training.flat_model import FlatModel
-from decentral.training.loss_parameters import parameters_behind
+from decentral.training.gradients import autograd_nodes, parameters_of
 from decentral.training.module_copies import copy_module
 from decentral.training.module_pass import ModulePass
 
@@ -90,7 +90,7 @@ def _try_first_batch(experiment: Experiment) -> None:
             batch = model.cast(Reader(experiment.task.train, sampler)(0))
             with torch.enable_grad():
                 loss = module.loss([part[0] for part in batch], sampler.seed(0))
-                outside = parameters_behind(loss) - {*module.parameters}
+                outside = parameters_of(autograd_nodes(loss)) - {*module.parameters}
                 gradients = {parameter: parameter.grad for parameter in outside}
                 loss.backward()
             module.store(())

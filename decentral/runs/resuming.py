@@ -169,6 +169,7 @@ def _check_unchanged(before: Config, now: Config, same_files: Mapping[str, str])
         )
         # Each process has saved its own shard of the model.
         | {"ray.processes_per_worker": config.ray.processes_per_worker}
+        | {"ray.fsdp": config.ray.uses_fsdp}
         for config in (before, now)
     )
     for key, (kept, given) in changed_keys(old, new).items():

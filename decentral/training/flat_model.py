@@ -66,6 +66,7 @@ class FlatModel:
     Attributes:
         parameters: The layout of the trainable parameters. A shared parameter appears once, and
             frozen parameters are omitted.
+        shard: The layout of `x`, which differs only if the worker has several processes.
         buffers: The layout of the float buffers.
         caller: A wrapper module through which `functional_call` runs any function of the module.
         base_dtype: The dtype of a frozen base that stays in the precision of `autocast`, or None.
@@ -94,7 +95,7 @@ class FlatModel:
         self.pass_bytes = self.tensor_bytes = self.sample_bytes = 0
         trainable = trained_parts(module)
         floating = {name: b for name, b in module.named_buffers() if b.is_floating_point()}
-        self.parameters = Layout(trainable)
+        self.parameters = self.shard = Layout(trainable)
         self.buffers = Layout(floating)
         self._base_buffers = {name for name, b in floating.items() if b.dtype == self.base_dtype}
         self.x = self.parameters.flatten(trainable, dtype).to(device)  # [D], as initialised
@@ -157,6 +158,10 @@ class FlatModel:
         copied.caller = _Caller(copied.module)
         copied.reshaped = {*self.reshaped}
         return copied
+
+    def gather(self, x: Tensor) -> Tensor:
+        """Convert `x` from the layout `shard` to the layout `parameters`. Here both are equal."""
+        return x
 
     def sum_shards(self, values: Tensor) -> Tensor:
         """Return `values` unchanged. A sharded subclass sums them over the model's processes."""

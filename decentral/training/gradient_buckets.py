@@ -1,6 +1,18 @@
 """Groups parameters into gradient buckets, and reports when a backward pass has finished each."""
 
-from collections.abc import Sequence
+import logging
+from collections import deque
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from functools import partial
+
+import torch
+from torch import Tensor
+
+from decentral.errors import UserError
+from decentral.training.gradients import autograd_nodes, parameters_of
+
+log = logging.getLogger(__name__)
 
 BUCKETS = 8  # for models between BUCKETS * MIN_BUCKET_BYTES and BUCKETS * MAX_BUCKET_BYTES
 MIN_BUCKET_BYTES = 2**18  # at 10 Gbit/s, starting a smaller message takes longer than sending it
@@ -30,3 +42,96 @@ def split_buckets(sizes: Sequence[int], full: float | None = None) -> list[slice
             buckets.append(slice(start, stop))
             stop, size = start, 0
     return buckets
+
+
+class GradientBuckets:
+    """Runs backward passes, and releases each bucket as soon as its gradients are final.
+
+    Buckets are released in a fixed order, even if a pass uses only some parameters. The first pass
+    releases them at its end, and verifies that they did not change after they seemed final. If they
+    did, all passes release at their end. Other processes notice nothing but the delay.
+
+    Attributes:
+        buckets: For each bucket, the indices of its `parameters`.
+    """
+
+    def __init__(self, parameters: Sequence[Tensor], releases_early: bool = True):
+        self._parameters = parameters
+        self.buckets = split_buckets([p.numel() * p.element_size() for p in parameters])
+        self._is_verified = False
+        self._releases_at_end = not releases_early or len(self.buckets) == 1
+
+    def backward(self, loss: Tensor, release: Callable[[slice], None]) -> None:
+        """Call `loss.backward()`, and `release` once for each bucket, with autograd disabled.
+
+        Raises:
+            UserError: If a parameter gets another gradient after its bucket was released.
+        """
+        release = torch.no_grad()(release)
+        nodes = () if self._releases_at_end else autograd_nodes(loss)
+        if any(type(node).__name__ == "CheckpointFunctionBackward" for node in nodes):
+            self._release_at_end("the model uses reentrant checkpointing; set use_reentrant=False")
+        waiting = deque(self.buckets)
+        if self._releases_at_end:
+            loss.backward()
+        elif not self._is_verified:
+            self._verify(loss, parameters_of(nodes))
+        elif not self._watch(loss, parameters_of(nodes), waiting, release):
+            raise UserError(
+                "a nested backward pass has changed a gradient that was already sent, which did not"
+                " happen in the first step; set ray.send_early=false"
+            )
+        for bucket in waiting:
+            release(bucket)
+
+    def _watch(
+        self,
+        loss: Tensor,
+        pending: set[Tensor],
+        waiting: deque[slice],
+        release: Callable[[slice], None],
+    ) -> bool:
+        """Run the backward pass, and release the `waiting` buckets without `pending` parameters.
+
+        Returns:
+            False if a gradient arrived after its bucket was released.
+        """
+        is_final = True
+
+        def on_gradient(index: int, parameter: Tensor) -> None:
+            nonlocal is_final
+            is_final &= index < waiting[0].stop
+            pending.discard(parameter)
+            # The last bucket gains nothing from leaving before the pass has returned.
+            while len(waiting) > 1 and pending.isdisjoint(self._parameters[waiting[0]]):
+                release(waiting.popleft())
+
+        with ExitStack() as hooks:
+            for index, parameter in enumerate(self._parameters):
+                if parameter.requires_grad:  # a model may freeze a layer while it trains
+                    hook = partial(on_gradient, index)
+                    hooks.enter_context(parameter.register_post_accumulate_grad_hook(hook))
+            loss.backward()
+        return is_final
+
+    def _verify(self, loss: Tensor, used: set[Tensor]) -> None:
+        """Run the backward pass, and compare each bucket when it seems final and at the end."""
+        seen: list[tuple[slice, Tensor]] = []
+        is_final = self._watch(
+            loss, used, deque(self.buckets), lambda each: seen.append((each, self._norms(each)))
+        )
+        self._is_verified = is_final and all(self._norms(each).equal(old) for each, old in seen)
+        if not self._is_verified:
+            self._release_at_end(
+                "a hook or a nested pass changes layers whose gradient is complete"
+            )
+
+    @torch.no_grad()
+    def _norms(self, bucket: slice) -> Tensor:
+        """Return the norms of a bucket's parameters and gradients."""
+        tensors = [t for p in self._parameters[bucket] for t in (p, p.grad) if t is not None]
+        return torch.stack([tensor.to_dense().norm() for tensor in tensors]).nan_to_num()
+
+    def _release_at_end(self, reason: str) -> None:
+        self._releases_at_end = True
+        log.warning("Messages leave only after the backward pass, because %s.", reason)

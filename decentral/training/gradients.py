@@ -9,10 +9,11 @@ Both classes (module_gradient.py, simulator/stacked_gradient.py) take these opti
   optimizer's state keep the precision of the run.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
+from torch.autograd.graph import Node
 
 from decentral.network.comm import accumulation_dtype
 from decentral.training.measurements import squared_norm
@@ -24,6 +25,22 @@ def lower_precision(autocast: str | None, device: str) -> torch.autocast:
     # The cache of converted weights would work only for a single worker. It also sums the gradients
     # of a shared weight in a different order, so the engines would round differently.
     return torch.autocast(device, dtype, enabled=dtype is not None, cache_enabled=False)
+
+
+def autograd_nodes(loss: Tensor) -> set[Node]:
+    """Return the nodes of the autograd graph that ends in `loss`."""
+    pending, seen = [loss.grad_fn], set()
+    while pending:
+        if (node := pending.pop()) is not None and node not in seen:
+            seen.add(node)
+            pending += [following for following, _ in node.next_functions]
+    return seen
+
+
+def parameters_of(nodes: Iterable[Node]) -> set[Tensor]:
+    """Return the parameters to which a backward pass through `nodes` gives a gradient."""
+    leaves = (getattr(node, "variable", None) for node in nodes)
+    return {leaf for leaf in leaves if isinstance(leaf, nn.Parameter)}
 
 
 def clip_(

@@ -54,14 +54,3 @@ def with_trained_loss(task: Task, shard: Tensor, config: Config) -> Task:
                 if name in names and parameter.ndim > 1 and task.accuracy is top1:
                     task.accuracy = None  # the loss holds the classifier, so outputs are no scores
     return task
-
-
-def parameters_behind(loss: Tensor) -> set[Tensor]:
-    """Return the parameters to which `loss.backward()` would give a gradient."""
-    pending, seen = [loss.grad_fn], set()
-    while pending:
-        if (node := pending.pop()) is not None and node not in seen:
-            seen.add(node)
-            pending += [following for following, _ in node.next_functions]
-    leaves = (getattr(node, "variable", None) for node in seen)
-    return {leaf for leaf in leaves if isinstance(leaf, nn.Parameter)}

@@ -1,6 +1,7 @@
 """The gradient of one worker: a plain forward and backward pass of its module."""
 
 import contextlib
+import itertools
 import time
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -11,7 +12,8 @@ from torch import Tensor, nn
 from decentral.network.stopwatch import Stopwatch
 from decentral.tasks import Reader, Sampler, Task
 from decentral.tasks.task import WithLoss, model_and_loss
-from decentral.training.flat_model import FlatModel, copy_gradients
+from decentral.training.flat_model import FlatModel, copy_gradients, copy_tensors
+from decentral.training.gradient_buckets import GradientBuckets
 from decentral.training.gradients import average_and_clip, gradient_variance
 from decentral.training.measurements import squared_norm
 from decentral.training.module_pass import ModulePass
@@ -36,6 +38,10 @@ class ModuleGradient:
         compiled: Whether to compile the module with torch.compile.
         readers: The number of processes that prefetch batches.
         picklable: Returns the training data in the form that is sent to these processes.
+        releases_early: Whether gradient buckets may be used before the backward pass has ended.
+
+    Attributes:
+        ranges: The ranges of `parameters` that `releasing` reports, in that order.
     """
 
     def __init__(
@@ -49,6 +55,7 @@ class ModuleGradient:
         compiled: bool = False,
         readers: int = 0,
         picklable: Callable[[], Any] | None = None,
+        releases_early: bool = True,
     ):
         self._model = model
         self._task = task
@@ -68,14 +75,20 @@ class ModuleGradient:
         self.variance: Tensor | None = None
         self.stopwatch = Stopwatch(model.device)
         self.parameters = model.x.clone()
-        self.layout = model.parameters
+        self.layout = model.shard
         self.buffers = model.b.clone()
         self.value = torch.empty_like(self.parameters)  # uses no host memory until it is written
         # Views of the flat tensors, one for each tensor of the module.
-        views = model.parameters.views(self.parameters) | model.buffers.views(self.buffers)
+        views = self.layout.views(self.parameters) | model.buffers.views(self.buffers)
         self._views = [*views.values()]
-        self._gradient_views = [*model.parameters.views(self.value).values()]
+        self._gradient_views = [*self.layout.views(self.value).values()]
         self.counters = model.counters()
+        self._buckets = GradientBuckets(self._module.parameters, releases_early)
+        self._all = slice(0, len(self._gradient_views))  # a bucket of all parameters
+        self._starts = [0, *itertools.accumulate(view.numel() for view in self._gradient_views)]
+        ranges = map(self._range_of, self._buckets.buckets)
+        self.ranges = [place for place in ranges if place.start < place.stop]
+        self._on_range: Callable[[slice], None] | None = None
 
     @property
     def sampler(self) -> Sampler:
@@ -94,31 +107,89 @@ class ModuleGradient:
         with self.stopwatch, self._slowed(step):
             return self._gradient(step)
 
+    @contextlib.contextmanager
+    def releasing(self, on_range: Callable[[slice], None]) -> Iterator[None]:
+        """Call `on_range` with each of `ranges` once it is final in `value` and in `parameters`.
+
+        That happens during the last backward pass of a call, and `on_range` may modify the range.
+        """
+        assert self._clip_norm is None, "clipping needs the whole gradient"
+        self._on_range = on_range
+        try:
+            yield
+        finally:
+            self._on_range = None
+
     def _gradient(self, step: int) -> Tensor:
         """Store the mean gradient of `step`'s micro-batches in `value`, and return the loss."""
         self.parameters.grad = self.value
         self.value.zero_()
         losses = []
         square = 0.0
-        self._module.load(self._views)
-        for parameter, view in zip(self._module.parameters, self._gradient_views, strict=True):
-            if type(parameter) is nn.Parameter and parameter.is_contiguous():
-                parameter.grad = view  # autograd adds in place, so no second gradient exists
-        for micro in self.batches.of(step):
+        self._load()
+        self._prepare_gradients()
+        for micro in (micros := self.batches.of(step)):
             before = self.value.clone() if self.measures else None
             with torch.enable_grad():
                 loss = self._loss(micro)
-                loss.backward()
             losses.append(loss.detach())
+            if micro == micros[-1] or self.measures:
+                self._last_backward(loss)
+            else:
+                loss.backward()
             if before is not None:
-                copy_gradients(self._module.parameters, self._gradient_views)
                 square += squared_norm(self.value - before)
-        if not self.measures:
-            copy_gradients(self._module.parameters, self._gradient_views)
-        self._module.store(self._views)
+        self._store_buffers()
+        if self._on_range is not None:
+            return torch.stack(losses).mean(0)
+        self._store_parameters(self._all)
         if self.measures:
             self.variance = gradient_variance(square, self.value, len(losses))
         return average_and_clip(losses, self.value, self._clip_norm, self._model.sum_shards)
+
+    def _load(self) -> None:
+        """Copy `parameters` and `buffers` into the module, and clear its gradients."""
+        self._module.load(self._views)
+
+    def _prepare_gradients(self) -> None:
+        """Let autograd add to `value` in place, so that no second gradient exists."""
+        for parameter, view in zip(self._module.parameters, self._gradient_views, strict=True):
+            if type(parameter) is nn.Parameter and parameter.is_contiguous():
+                parameter.grad = view
+
+    def _last_backward(self, loss: Tensor) -> None:
+        """Run a backward pass, after which `value` has the gradients of all passes so far."""
+
+        def collect(bucket: slice) -> None:
+            copy_gradients(self._module.parameters[bucket], self._gradient_views[bucket])
+            self._release(bucket)
+
+        if self._on_range is None:
+            loss.backward()
+            collect(self._all)
+        else:
+            self._buckets.backward(loss, collect)
+
+    def _release(self, bucket: slice) -> None:
+        """Within `releasing`, complete the range of a bucket whose gradients are in `value`."""
+        place = self._range_of(bucket)
+        if self._on_range is not None and place.start < place.stop:
+            self._store_parameters(bucket)
+            if self.batches.count > 1:
+                self.value[place].div_(self.batches.count)
+            self._on_range(place)
+
+    def _range_of(self, bucket: slice) -> slice:
+        """Return the range of the flat tensors that holds the parameters of `bucket`."""
+        return slice(self._starts[bucket.start], self._starts[bucket.stop])
+
+    def _store_parameters(self, bucket: slice) -> None:
+        """Copy a bucket from the module to `parameters`, because a forward pass may modify it."""
+        copy_tensors(self._module.parameters[bucket], self._views[bucket])
+
+    def _store_buffers(self) -> None:
+        """Copy the module's float buffers to `buffers`."""
+        self._module.store(self._views, first=self._all.stop)
 
     def losses(self, step: int) -> Tensor:
         """Return the mean loss over the micro-batches of `step`, without computing a gradient."""

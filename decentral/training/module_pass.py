@@ -17,7 +17,8 @@ class ModulePass:
     """Calls a module as a plain training loop does, for cluster workers and simulated workers.
 
     The module keeps separate tensors. `load` and `store` take their values in this order: the
-    trainable parameters, the float buffers and, optionally, the other buffers.
+    trainable parameters, the float buffers and, optionally, the other buffers. They skip the
+    tensors before the index `first`.
 
     Args:
         model: The model whose module is called.
@@ -43,9 +44,9 @@ class ModulePass:
         self._shapes = {name: buffer.shape for name, buffer in self._buffers.items()}
         self.tensors: list[Tensor] = [*self.parameters, *self._buffers.values()]
 
-    def load(self, values: Sequence[Tensor]) -> None:
+    def load(self, values: Sequence[Tensor], first: int = 0) -> None:
         """Copy `values` into the module's parameters and then buffers, and clear its gradients."""
-        copy_tensors(values, self.tensors[: len(values)])
+        copy_tensors(values[first:], self.tensors[first : len(values)])
         for parameter in self.parameters:
             parameter.grad = None
 
@@ -55,7 +56,7 @@ class ModulePass:
         with lower_precision(self._autocast, self.model.device):
             return self._task.compute(self._forward, batch)[0]
 
-    def store(self, places: Sequence[Tensor]) -> None:
+    def store(self, places: Sequence[Tensor], first: int = 0) -> None:
         """Copy the module's parameters and then its buffers into the tensors `places`.
 
         Parameters are included because a forward pass may modify them.
@@ -77,7 +78,7 @@ class ModulePass:
                 original.detach().copy_(value)
                 layer, _, attribute = name.rpartition(".")
                 setattr(model.module.get_submodule(layer), attribute, original)
-        copy_tensors(self.tensors[: len(places)], places)
+        copy_tensors(self.tensors[first : len(places)], places[first:])
 
     def of_row(self, models: Tensors, batch: Tensors, seed: int, differentiates: bool) -> Tensors:
         """Run a forward pass for one simulated worker, and a backward pass if `differentiates`.

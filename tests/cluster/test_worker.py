@@ -112,7 +112,7 @@ def test_each_worker_is_tested_on_its_own_part_of_a_large_test_set(quick):
     for row, number in enumerate(simulator.members):
         with alone(config, number) as worker:
             worker._trained.x.copy_(x[row])
-            [own[number]] = worker.evaluate([], 0).own["eval_accuracy"]
+            [own[number]] = worker.evaluate([], 1, 0).own["eval_accuracy"]
         task, model = worker._experiment.task, worker._model
         assert task.test is not None
         inputs, target = fetch(task.test, torch.arange(number % 4, 360, 4))

@@ -152,10 +152,10 @@ def keys(rng, make, prefix="", share=0.25):
             yield prefix + name, value(rng, name, annotation, default)
 
 
-def draw(seed, workers=(1, 2, 3, 4, 4, 5, 7, 8)):
+def draw(seed, workers=(1, 2, 3, 4, 4, 5, 7, 8), methods=METHODS):
     """Return a valid config. Each drawn key is added unless decentral refuses it."""
     rng = random.Random(seed)
-    name = rng.choice(METHODS)
+    name = rng.choice(methods)
     config = {
         "workers": max(workers),
         "steps": STEPS,

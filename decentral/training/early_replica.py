@@ -1,0 +1,90 @@
+"""The replica of a cluster worker that sends during its backward pass.
+
+x <- W (x - gamma g) holds for each coordinate, so a range of x can take its step and leave as soon
+as its gradient is final. The average is applied only after all ranges have arrived, so a failed
+peer or a value that is not finite has the same effect as with whole messages.
+algorithms/early_sending.py decides which runs use this class.
+"""
+
+from collections.abc import Callable
+
+from torch import Tensor
+
+from decentral.network.comm import Averaging, Finish, PendingMean
+from decentral.network.peer import PeerComm
+from decentral.training.module_gradient import ModuleGradient
+from decentral.training.range_step import RangeStep
+from decentral.training.synchronous import SynchronousReplica
+
+
+class EarlyReplica(SynchronousReplica):
+    """Starts the step's average in `local_step` or `mean_gradient`, one bucket at a time."""
+
+    _mix: Finish | None = None  # the exchange that this step has started
+    _mean: tuple[Tensor, PendingMean] | None = None
+
+    def local_step(self, correction: Tensor | None = None) -> None:
+        """Take a step of the local optimizer, and send x if `average` is going to need it."""
+        assert correction is None, "only the plain step rule sends early"
+        comm, gradient = self._early_comm(), self._gradient
+        if comm is None or self.averaging in (Averaging.NOBODY, Averaging.GROUP):
+            super().local_step()
+            return
+        if self.averaging is Averaging.NEIGHBOURS:
+            send, self._mix = comm.start_mix_in_parts(self.x, self.step, gradient.ranges)
+        else:
+            send = self._start_mean_in_parts(comm, self.x)
+        step = RangeStep(self.optimizer, self.x, gradient.value)
+
+        def step_and_send(place: slice) -> None:
+            step(place)
+            send(place)
+
+        with gradient.releasing(step_and_send):
+            self.gradient()
+        step.finish()
+
+    def mean_gradient(self, with_buffers: bool = False) -> Tensor:
+        """Compute the mean gradient, which is all-reduced during the backward pass."""
+        if (comm := self._early_comm()) is None:
+            return super().mean_gradient(with_buffers)
+        with self._gradient.releasing(self._start_mean_in_parts(comm, self._gradient.value)):
+            return super().mean_gradient(with_buffers)
+
+    @property
+    def _gradient(self) -> ModuleGradient:
+        assert isinstance(self.passes.gradient, ModuleGradient), "only on a cluster"
+        return self.passes.gradient
+
+    def _early_comm(self) -> PeerComm | None:
+        """Return the connection if this step can send in parts. All its workers decide alike."""
+        comm = self.comm
+        assert isinstance(comm, PeerComm), "only on a cluster"
+        needs_whole = self.passes.measured.wants_gradient_norm or len(self._gradient.ranges) < 2
+        # Distant workers have a pipeline of their own, with receives that are posted in advance.
+        return None if needs_whole or comm.n == 1 or comm.transport.is_far else comm
+
+    def _start_mean_in_parts(self, comm: PeerComm, v: Tensor) -> Callable[[slice], None]:
+        """Prepare the global mean of `v`, and return the function that sends a range of it."""
+        send, mean = comm.start_mean_in_parts(v, self.step)
+        self._mean = v, mean
+        return send
+
+    def _start_mix(self, v: Tensor, exact: bool = False) -> Finish:
+        if self._mix is None or v is not self.x:
+            return super()._start_mix(v, exact)
+        mix, self._mix = self._mix, None
+        return mix
+
+    def _start_mean(
+        self,
+        v: Tensor,
+        counted: bool = True,
+        of_group: bool = False,
+        include_idle: bool = False,
+        step: int | None = None,
+    ) -> PendingMean:
+        if self._mean is None or v is not self._mean[0]:
+            return super()._start_mean(v, counted, of_group, include_idle, step)
+        (_, mean), self._mean = self._mean, None
+        return mean

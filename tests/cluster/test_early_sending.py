@@ -1,0 +1,135 @@
+"""Sending during the backward pass changes no result, also if a worker misbehaves."""
+
+from itertools import count
+from unittest import mock
+
+import numpy as np
+import pandas
+import pytest
+
+import decentral
+from decentral.algorithms.early_sending import why_not_early
+from decentral.algorithms.rules.adapt_then_combine import AdaptThenCombine
+from decentral.config.reading import load
+from decentral.experiment import build
+from decentral.network.transport import Transport
+from decentral.runs.coordinator import Coordinator
+from decentral.training import gradient_buckets
+from tests.helpers.bucketed_task import CONFIG, assert_same_weights
+from tests.helpers.processes import run_on_ranks
+from tests.helpers.random_configs import draw
+from tests.helpers.rendezvous import OneProcess, hosting, joined_worker
+from tests.helpers.runs import assert_same_records
+
+pytestmark = pytest.mark.slow
+
+PARALLEL = {"algorithm": {"name": "parallel_sgd"}, "topology": None}
+
+
+def trained(rank, config, port):
+    """Return the records, the local model, and the number of messages with a part of a tensor."""
+    parts = count()
+
+    def counting(name):
+        start = getattr(Transport, name)
+        return mock.patch.object(Transport, name, lambda *given: (next(parts), start(*given))[1])
+
+    small_buckets = mock.patch.object(gradient_buckets, "MIN_BUCKET_BYTES", 1)
+    with small_buckets, counting("start_messages"), counting("start_sum_into"):
+        worker = joined_worker(config, port, rank)
+        records = [*Coordinator(worker._experiment, OneProcess(worker, config.workers)).run()]
+    x = np.concatenate([worker._trained.x, worker._trained.buffers])
+    return [*filter(None, records)], x, next(parts)
+
+
+def compare(config):
+    """Assert equal results with and without early sending, and return whether it was used."""
+    with hosting(config.workers, 2) as ports:
+        early, plain = (
+            run_on_ranks(config.workers, trained, load(config, {"ray.send_early": sends}), port)
+            for sends, port in zip((True, False), ports, strict=True)
+        )
+    for (_, x, _), (_, expected, parts) in zip(early, plain, strict=True):
+        np.testing.assert_allclose(x, expected, rtol=1e-9, atol=1e-12, equal_nan=False)
+        assert parts == 0
+    assert_same_records(
+        *(pandas.DataFrame(each[0][0]).drop(columns="sim_time_s") for each in (early, plain))
+    )
+    return early[0][2] > 0
+
+
+CASES = {
+    "accumulation": {"gradient.accumulate": 3, "optimizer": {"name": "adamw", "lr": 0.01}},
+    "forward changes parameters": {"task.feature": "clamps"},
+    "buffers": {"task.feature": "batch_norm", "topology": "one_peer_exponential"},
+    "lost messages": {"faults": [{"kind": "lose", "probability": 0.4}]},
+    "gradients": PARALLEL | {"task.feature": "batch_norm", "gradient.accumulate": 2},
+    "outer steps": {"algorithm": {"name": "diloco", "period": 3}, "topology": None},
+    "nan in gossip": {"task.feature": "nan", "task.at": 3},
+    "nan in a mean": {"task.feature": "nan", "task.at": 4},
+    "nan in a gradient": PARALLEL | {"task.feature": "nan", "task.at": 3},
+}
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_early_sending_changes_no_result(name):
+    assert compare(load(CONFIG, CASES[name]))
+
+
+@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.nightly_except("0")
+def test_a_random_config_gives_the_same_weights_with_and_without_early_sending(seed):
+    unset = dict.fromkeys(["faults", "over", "gradient.autocast"]) | {"dtype": "float64"}
+    # Most drawn configs have one of these, with which they take the plain path.
+    unset |= dict.fromkeys(f"algorithm.{k}" for k in ("bits", "overlap", "wire", "clip_changes"))
+    unset |= dict.fromkeys(
+        ["gradient.clip_norm", "norm_test", "weighting", "participation", "pace"]
+    )
+    methods = ["gossip_pga", "gossip_sgd", "gossip_aga", "local_sgd", "diloco", "parallel_sgd"]
+    for attempt in count(1000 * seed):
+        config = load(draw(attempt, (3,), methods), unset)
+        experiment = build(config)
+        if why_not_early(config, experiment.algorithm) is None and compare(experiment.config):
+            return
+
+
+class Shrinking(AdaptThenCombine):
+    def step(self, replica):
+        replica.local_step()
+        replica.x.mul_(0.9)
+        replica.average()
+
+
+MUON = {"matrices": {"name": "muon", "lr": 0.02}, "others": {"name": "sgd", "lr": 0.1}}
+PLAIN = {
+    "step rule": {"algorithm": {"name": f"{__name__}:Shrinking"}},
+    "clip_norm": {"gradient.clip_norm": 0.1},
+    "clip_changes": {"algorithm.clip_changes": 1.01},
+    "codec": {"algorithm.bits": 4},
+    "overlap": {"algorithm.overlap": True},
+    "muon": {"optimizer": MUON},
+    "weighting": {"weighting": "samples"},
+}
+
+
+@pytest.mark.parametrize("reason", PLAIN)
+def test_what_needs_more_than_a_range_takes_the_plain_path_and_has_a_reason(reason):
+    config = load(CONFIG, PLAIN[reason])
+    assert reason in why_not_early(config, build(config).algorithm)
+
+
+@pytest.mark.system
+@pytest.mark.parametrize(
+    ("changes", "at"), [({}, 3), ({}, 4), (PARALLEL, 3)], ids=["gossip", "mean", "gradients"]
+)
+@pytest.mark.nightly_except("gossip")
+def test_a_kill_during_the_backward_pass_ends_as_with_whole_messages(
+    cluster, tmp_path, changes, at
+):
+    config = load(CONFIG | changes, {"engine": "ray", "on_worker_failure": "shrink", "task.at": at})
+    early, plain = (
+        decentral.run(config, **{"ray.send_early": sends, "task.flag": f"{tmp_path}/{sends}"})
+        for sends in (True, False)
+    )
+    assert [(each["step"], each["lost"]) for each in early.summary["failures"]] == [(at, [1])]
+    assert_same_weights(early, plain)
