@@ -97,6 +97,7 @@ nav:  # a page's own title is its name here
       - sites.md
   - Run on a cluster:
       - launch/README.md
+      - gpu_clusters.md
       - launch.md
       - faults.md
       - security.md
