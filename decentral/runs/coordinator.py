@@ -33,6 +33,7 @@ from decentral.runs.engine import Engine
 from decentral.runs.membership import Membership
 from decentral.runs.planner import MeanLoss, Planner
 from decentral.runs.simulated_time import clock_of, queue_of, step_seconds
+from decentral.runs.waiting_advice import WaitingAdvice
 from decentral.training.measurements import consensus_distance, deviation_of, mean_of_finite
 from decentral.training.pace import pace_of
 from decentral.training.segment import AsyncEvent, Report, Segment
@@ -91,6 +92,7 @@ class Coordinator:
         if experiment.config.pace == "by_speed":
             self._set_pace(pace_of(self._clock.usual_s))
         self._membership = Membership(experiment, engine, self._clock, notify)
+        self._waiting = WaitingAdvice(experiment)
         self._segments: deque[Segment] = deque()  # planned, but not yet reported
         self._step_s = math.inf  # seconds per step, measured over the last batch of segments
         self._loss = MeanLoss()  # since the last record
@@ -210,6 +212,8 @@ class Coordinator:
         self.step = report.stop
         self._sent = self._sent_by_absent + report.bytes_sent
         steps = report.stop - start
+        if advice := self._waiting.observe(steps, report, self._engine.machines):
+            self._notify(advice)
         loss = mean_of_finite(report.loss)
         self._loss.add(loss, steps)
         self._planner.count(steps, loss)

@@ -41,6 +41,11 @@ class Engine(Protocol):
         """The sorted ids of the running workers."""
         ...
 
+    @property
+    def machines(self) -> dict[int, str]:
+        """The machine of each member. Empty in the simulator."""
+        return {}
+
     def bytes_sent(self) -> int:
         """Return the total bytes that the workers have sent so far, as in `Report.bytes_sent`."""
         ...

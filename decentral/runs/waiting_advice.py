@@ -1,0 +1,114 @@
+"""Tells the user once that the workers of a run wait too long, and which keys would help.
+
+The coordinator passes each report to `WaitingAdvice`. Only workers on a cluster measure their time.
+"""
+
+from collections import Counter
+from collections.abc import Mapping
+from typing import Any
+
+from decentral.algorithms.selection import choose_algorithm, choose_topology
+from decentral.config.reading import load
+from decentral.experiment import Experiment
+from decentral.training.segment import Report
+from decentral.validation import config_errors, method_errors, refuse, task_errors, weighting_errors
+
+MAX_WAITING_SHARE = 0.2
+WARM_UP_STEPS = 10
+MIN_STEPS, MIN_SECONDS = 20, 5.0  # measured after the warm-up, before any advice
+MIN_QUANTIZED_BYTES = 2**16  # the time of a smaller message is mostly latency
+
+
+class WaitingAdvice:
+    """Adds up the time that workers wait, from the end of the warm-up on."""
+
+    def __init__(self, experiment: Experiment):
+        self._experiment = experiment
+        # An asynchronous worker computes while it waits.
+        self._is_done = experiment.algorithm.rule.asynchronous
+        self._warm_up_steps = 0
+        self._has_exchanged = False  # the first exchange opens connections and compiles the codec
+        self._steps = 0
+        self._total_s = self._waiting_s = self._network_s = 0.0
+        self._busy_s: dict[int, float] = {}
+
+    def observe(self, steps: int, report: Report, machines: Mapping[int, str]) -> str | None:
+        """Count a report, and return the advice if it is due.
+
+        Args:
+            steps: The number of steps that the report covers.
+            report: The report of all workers.
+            machines: The machine of each worker, in the order of the report.
+        """
+        wait_s, busy_s = report.wait_s, report.busy_s
+        if self._is_done or wait_s is None or busy_s is None or len(wait_s) != len(machines):
+            return None
+        if len({*machines.values()}) < 2:  # there is no network, and workers may wait for a core
+            return None
+        if self._warm_up_steps < WARM_UP_STEPS or not self._has_exchanged:
+            self._warm_up_steps += steps
+            self._has_exchanged |= any(event.kind != "compute" for event in report.events)
+            return None
+        self._steps += steps
+        self._total_s += (wait_s + busy_s).mean()
+        self._waiting_s += wait_s.mean()
+        self._network_s += wait_s[busy_s.argmax()]  # the slowest worker waits for no slower one
+        for worker, seconds in zip(machines, busy_s, strict=True):
+            self._busy_s[worker] = self._busy_s.get(worker, 0.0) + seconds
+        is_measured = self._steps >= MIN_STEPS and self._total_s >= MIN_SECONDS
+        self._is_done = is_measured and self._waiting_s > MAX_WAITING_SHARE * self._total_s
+        return self._message(machines) if self._is_done else None
+
+    def _message(self, machines: Mapping[int, str]) -> str:
+        waiting = f"workers wait for {self._waiting_s / self._total_s:.0%} of the training time"
+        if self._network_s < min(self._waiting_s / 2, MAX_WAITING_SHARE * self._total_s):
+            slowest = max(self._busy_s, key=self._busy_s.__getitem__)
+            return (
+                f"{waiting}, mostly for slower workers. Worker {slowest} is the slowest;"
+                " check its machine and its data loading"
+            )
+        remedies = [
+            f"{purpose}, set " + " ".join(f"{key}={value}".lower() for key, value in keys.items())
+            for purpose, keys in _remedies(self._experiment, machines).items()
+            if _accepts(self._experiment, keys)
+        ]
+        return ". ".join([waiting, *remedies, "See docs/gpu_clusters.md"])
+
+
+def _remedies(experiment: Experiment, machines: Mapping[int, str]) -> dict[str, dict[str, Any]]:
+    """Return the keys that shorten waits and that the run lacks, by purpose, best first."""
+    config, algorithm, ray = experiment.config, experiment.algorithm, experiment.config.ray
+    remedies: dict[str, dict[str, Any]] = {}
+    if not algorithm.quantized_bits and experiment.message_size >= MIN_QUANTIZED_BYTES:
+        remedies["To send less"] = {"algorithm.bits": 4}
+    sharing, *other_counts = {*Counter(machines.values()).values()}
+    is_fixed = config.min_workers is None and len(machines) == config.workers
+    may_merge = is_fixed and ray.processes_per_worker == 1 and experiment.task.shards is None
+    if sharing > 1 and not other_counts and may_merge:
+        keys = {
+            "workers": config.workers // sharing,
+            "task.batch_size": config.task.batch_size * sharing,
+            "ray.processes_per_worker": sharing,
+            "ray.fsdp": False,
+            "ray.cpus_per_worker": ray.cpus_per_worker * sharing,
+        }
+        if ray.gpus_per_worker:
+            keys["ray.gpus_per_worker"] = ray.gpus_per_worker * sharing
+        remedies["To send one model for each machine"] = keys
+    if not algorithm.overlap:
+        remedies["To hide the wait, at some cost in accuracy"] = {"algorithm.overlap": True}
+    return remedies
+
+
+def _accepts(experiment: Experiment, keys: Mapping[str, Any]) -> bool:
+    """Return whether the run's config is still valid with `keys`."""
+    try:
+        config = load(experiment.config, keys)
+        algorithm = choose_algorithm(config)
+        refuse(method_errors(config, algorithm))
+        refuse(weighting_errors(config, algorithm))
+        refuse(config_errors(config, algorithm, choose_topology(config, algorithm)))
+        refuse(task_errors(config, experiment.task))
+    except Exception:  # a custom method or topology may raise anything; advice must not end a run
+        return False
+    return True

@@ -1,0 +1,110 @@
+"""A run that waits says so once, with keys that it accepts. The reports' seconds are scripted."""
+
+import re
+from contextlib import closing
+from dataclasses import replace
+
+import numpy as np
+import pytest
+import torch
+
+from decentral import Task
+from decentral.config.reading import load, parse_overrides
+from decentral.experiment import build
+from decentral.runs import waiting_advice
+from decentral.runs.coordinator import Coordinator
+from decentral.simulator.engine import Simulator
+
+pytestmark = pytest.mark.slow
+
+CONFIG = {
+    "workers": 4,
+    "epochs": 40,
+    "engine": "ray",
+    "task": {"name": Task(torch.nn.Linear(3, 3), torch.nn.MSELoss(), (torch.ones(256, 3),) * 2)},
+    "optimizer": {"name": "sgd", "lr": 0.001},
+    "algorithm": {"name": "gossip_pga", "period": 5},
+    "topology": "ring",
+    "network": {"compute_ms": 1},
+}
+BITS, OVERLAP = "algorithm.bits=4", "algorithm.overlap=true"
+
+
+@pytest.fixture(autouse=True)
+def large_model(monkeypatch):
+    monkeypatch.setattr(waiting_advice, "MIN_QUANTIZED_BYTES", 0)
+
+
+def messages(share=lambda step: 0.3, nodes="abcd", keys=None):
+    """Return a run's messages by step. A step takes a second, of which workers wait a `share`."""
+
+    class Timed(Simulator):
+        machines = property(lambda _: dict(enumerate(nodes)))
+
+        def run(self, segment, ahead=()):
+            steps = range(segment.start, segment.stop)
+            wait_s = sum(np.broadcast_to(share(step), 4) for step in steps)
+            return replace(super().run(segment), wait_s=wait_s, busy_s=len(steps) - wait_s)
+
+    experiment, said = build(load(CONFIG, keys)), {}
+    with closing(Timed(experiment)) as engine:
+        coordinator = Coordinator(experiment, engine, lambda m: said.update({coordinator.step: m}))
+        list(coordinator.run())
+    return said
+
+
+def advised(**arguments):
+    (message,) = messages(**arguments).values()
+    return re.findall(r"\S+=\S*\w", message)
+
+
+def test_a_run_that_waits_says_so_early_and_once():
+    ((step, message),) = messages().items()
+    assert step == 30
+    assert "30% of the training time" in message
+
+
+def test_short_waits_and_a_single_machine_get_no_advice():
+    assert messages(lambda step: 0.19) == messages(nodes="aaaa") == {}
+
+
+def test_the_warm_up_and_the_first_exchange_do_not_count():
+    assert not messages(lambda step: 1.0 if step < 10 else 0.1)
+    keys = {"algorithm": {"name": "local_sgd", "period": 30}, "topology": None}
+    assert not messages(lambda step: 1.0 if step == 29 else 0.19, keys=keys)
+
+
+def test_a_slow_worker_is_named_in_place_of_keys():
+    (message,) = messages(lambda step: [0.6, 0.6, 0.05, 0.6]).values()
+    assert "Worker 2 is the slowest" in message
+    assert "=" not in message
+
+
+@pytest.mark.parametrize(
+    ("keys", "expected"),
+    [
+        ({}, [BITS, OVERLAP]),
+        ({"algorithm.bits": 2}, [OVERLAP]),
+        ({"algorithm.overlap": True}, [BITS]),
+        ({"algorithm": "gossip_sgd"}, [OVERLAP]),
+        ({"algorithm": "parallel_sgd", "topology": None}, [BITS]),
+        ({"algorithm": {"name": "parallel_sgd", "bits": 2}, "topology": None}, []),
+        ({"algorithm": {"name": "diloco", "period": 5}, "topology": None}, [BITS]),
+    ],
+)
+def test_only_keys_that_the_run_accepts_and_lacks_are_named(keys, expected):
+    assert advised(keys=keys) == expected
+
+
+def test_a_tiny_model_is_not_advised_to_quantize(monkeypatch):
+    monkeypatch.undo()
+    assert advised() == [OVERLAP]
+
+
+def test_workers_that_share_machines_are_advised_to_merge_with_the_same_batch_and_gpus():
+    words = advised(nodes="abab", keys={"ray.gpus_per_worker": 1})
+    config = build(load(CONFIG, parse_overrides(words))).config
+    assert (config.workers, config.task.batch_size, config.ray.gpus_per_worker) == (2, 64, 2)
+    assert (config.ray.processes_per_worker, config.ray.fsdp) == (2, False)
+    assert advised(nodes="aaab") == [BITS, OVERLAP]
+    assert advised(nodes="abab", keys={"ray.gpus_per_worker": 0.5}) == [BITS, OVERLAP]
