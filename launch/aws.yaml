@@ -1,4 +1,6 @@
 # A Ray cluster on AWS: ray up launch/aws.yaml. README.md has the steps.
+# With four GPUs in each machine, set workers to the number of machines, and run with
+#   ray.gpus_per_worker=4 ray.processes_per_worker=4 ray.cpus_per_worker=4 ray.fsdp=false
 
 # Knobs
 cluster_name: decentral
@@ -10,7 +12,7 @@ provider:
 metadata: # Ray reads nothing here; the names are used below
   machines: &machines 3 # beside the head
   machine: &machine
-    InstanceType: m6i.xlarge # with GPUs: g5.xlarge; Ray finds the cards by itself
+    InstanceType: m6i.xlarge # with four GPUs: g5.12xlarge; Ray finds the cards by itself
     BlockDeviceMappings: [{DeviceName: /dev/sda1, Ebs: {VolumeSize: 140}}]
   image: &image ghcr.io/you/decentral:latest # of launch/Dockerfile
   # The EFS file system must admit NFS (port 2049) from the machines' network.

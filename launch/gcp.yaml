@@ -1,4 +1,6 @@
 # A Ray cluster on Google Cloud: ray up launch/gcp.yaml. README.md has the steps.
+# With four GPUs in each machine, set workers to the number of machines, and run with
+#   ray.gpus_per_worker=4 ray.processes_per_worker=4 ray.cpus_per_worker=4 ray.fsdp=false
 
 # Knobs
 cluster_name: decentral
@@ -10,7 +12,7 @@ provider:
 metadata: # Ray reads nothing here; the names are used below
   machines: &machines 3 # beside the head
   machine: &machine
-    machineType: n2-standard-4
+    machineType: n2-standard-4 # with four T4 GPUs: n1-standard-32
     disks:
       - boot: true
         autoDelete: true
@@ -20,9 +22,9 @@ metadata: # Ray reads nothing here; the names are used below
           sourceImage: projects/ubuntu-os-cloud/global/images/family/ubuntu-2204-lts
     # With GPUs, an image that has Nvidia's driver and container toolkit, and these:
     # guestAccelerators:
-    #   - {acceleratorType: projects/your-project/zones/us-west1-a/acceleratorTypes/nvidia-tesla-t4, acceleratorCount: 1}
+    #   - {acceleratorType: projects/your-project/zones/us-west1-a/acceleratorTypes/nvidia-tesla-t4, acceleratorCount: 4}
     # scheduling: [{onHostMaintenance: TERMINATE}]
-  resources: &resources {CPU: 4} # of a machine; with GPUs: {CPU: 4, GPU: 1}
+  resources: &resources {CPU: 4} # of a machine; with GPUs: {CPU: 32, GPU: 4}
   image: &image ghcr.io/you/decentral:latest # of launch/Dockerfile
   # The Filestore share is in the machines' network; its page tells its address.
   storage: &storage >-

@@ -13,7 +13,8 @@
 #SBATCH --exclusive
 #SBATCH --mem=0
 #SBATCH --output=decentral-%j.log
-# Add --gpus-per-node=4, and ray.gpus_per_worker=1 behind the config, where there are GPUs.
+# With four GPUs in each node, add --gpus-per-node=4, and after the config workers=NODES and
+#   ray.gpus_per_worker=4 ray.processes_per_worker=4 ray.cpus_per_worker=4 ray.fsdp=false
 
 # Knobs: environment variables. Storage that all nodes share holds the first two.
 VENV=${VENV:-$SLURM_SUBMIT_DIR/.venv} # where decentral is installed

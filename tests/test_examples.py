@@ -214,3 +214,15 @@ def test_loops_of_other_libraries_average_and_resume(run, tmp_path, package, exa
     assert float(re.findall(r"accuracy (\d\.\d+)", first)[0]) > 0.9
     assert "after 220 steps" in first
     assert "after 440 steps" in train("--resume")
+
+
+def test_a_resnet_learns_the_colours_of_a_folder_of_images(tmp_path):
+    image = pytest.importorskip("PIL.Image")
+    for part in ("train/red", "train/blue", "val/red", "val/blue"):
+        (folder := tmp_path / part).mkdir(parents=True)
+        (folder / "notes.txt").touch()
+        for i in range(32):
+            image.new("RGB", (9 + i, 20), folder.name).save(folder / f"{i}.png")
+    small = "--machines=2", "--epochs=12", "--batch-size=16", "--size=16", "--width=2"
+    assert "accuracy 1.000" in python(ROOT / "examples/resnet.py", ".", *small, cwd=tmp_path)
+    assert (tmp_path / "runs/resnet/model.pt").exists()

@@ -1,4 +1,6 @@
 # A Ray cluster on Kubernetes to submit runs to. README.md has the steps.
+# With four GPUs in each pod, set workers to the number of pods, and run with
+#   ray.gpus_per_worker=4 ray.processes_per_worker=4 ray.cpus_per_worker=4 ray.fsdp=false
 apiVersion: ray.io/v1
 kind: RayCluster
 metadata: {name: decentral}
@@ -15,7 +17,7 @@ spec:
           containers:
             - name: ray
               image: ghcr.io/you/decentral:latest
-              resources: # with GPUs, nvidia.com/gpu: "1" as well
+              resources: # with GPUs, nvidia.com/gpu: "4" as well
                 requests: &resources {cpu: "4", memory: 8Gi}
                 limits: *resources
               volumeMounts: [{name: shared, mountPath: /shared}]
