@@ -11,6 +11,8 @@ from decentral.clock.clock import Clock
 from decentral.config.reading import load
 from decentral.experiment import build
 from decentral.network.comm import Event
+from decentral.tools.compare.places import has_old_clock
+from decentral.tools.compare.spec import identify
 from tests.helpers.command_line import call
 from tests.helpers.layered import LAYERED, as_format_7
 from tests.helpers.runs import rows_of
@@ -122,3 +124,17 @@ def test_a_plan_knows_the_buckets(model, sizes, capsys):
     said = call(capsys, *f"plan {cluster} --method parallel_sgd --json {model}".split())
     (exact,) = [each for each in json.loads(said)["estimates"] if each["bits"] is None]
     assert exact["step_s"] == pytest.approx(queued_s(sizes, 4 / 3 * 8e-9) + 4 * LATENCY_S)
+
+
+@pytest.mark.parametrize(("widths", "differs"), [([300, 200, 301], True), ([30, 31], False)])
+def test_a_sweep_recognizes_runs_that_could_not_send_early(widths, differs, tmp_path):
+    decentral.run(PARALLEL, out=tmp_path, steps=1, **{"task.widths": widths})
+    assert not has_old_clock(tmp_path)
+    stored = tmp_path / "config.yaml"
+    stored.write_text(stored.read_text().replace("send_early: true", ""))
+    assert has_old_clock(tmp_path) == differs
+
+
+def test_a_sweep_does_not_reuse_a_run_that_sends_at_another_time():
+    late = load(PARALLEL, {"ray.send_early": False})
+    assert identify(late, str) != identify(load(PARALLEL), str)

@@ -34,6 +34,7 @@ from decentral.tools.compare.spec import (
     uses_topology,
     without_unused_topology,
 )
+from decentral.training.gradient_buckets import MIN_BUCKET_BYTES
 
 
 def find(sweep: Sweep, directory: Path) -> tuple[dict[str, Path], list[Job], list[Job]]:
@@ -114,10 +115,15 @@ def is_finished(path: Path) -> bool:
 
 
 def has_old_clock(path: Path) -> bool:
-    """Return whether a release before 0.5, whose simulated times differ, wrote this run."""
+    """Return whether a release whose simulated times may differ wrote this finished run.
+
+    These are the releases before 0.5, and those before 0.7 if the model can fill several buckets.
+    """
+    max_bytes = 8 * summary_of(path).get("parameters", 0)  # in float64
+    new_key = b"send_early" if max_bytes > MIN_BUCKET_BYTES else b"codec_ms"
     try:
         with open_file(path / "config.yaml") as file:
-            return b"codec_ms" not in file.read()  # a stored config has all keys of its release
+            return new_key not in file.read()  # a stored config has all keys of its release
     except OSError:
         return False
 

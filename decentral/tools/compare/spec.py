@@ -571,6 +571,8 @@ def identify(
         kept["budget"] = budget.model_dump(exclude_none=True)
     if length is not None:
         kept["one_machine"] = length
+    if not config.ray.send_early:  # it changes the simulated time
+        kept["send_early"] = False
     if repeat:
         kept["repeat"] = repeat
     text = json.dumps(data_files.replace(kept, of_file), sort_keys=True)
