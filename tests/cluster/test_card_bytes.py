@@ -24,7 +24,8 @@ FAMILIES = {
     "launch": None,
 }
 
-# It prints the bytes on the card of host 0, and those reported per worker, from step 4 to step 24.
+# It prints the bytes on the card of host 0, and those reported per worker, for two periods. The
+# first period is left out, so that equally many messages are in flight at both ends.
 PROGRAM = """
 import json, pathlib, sys
 import torch
@@ -37,7 +38,7 @@ def train(worker):
     model, counts = torch.nn.Linear(600, 600), {}
     optimizer = torch.optim.SGD(model.parameters(), 0.01)
     optimizer = decentral.wrap(model, optimizer, "local_sgd", period=10)
-    for step, x in worker.steps(lambda number: torch.randn(2, 600), 26):
+    for step, x in worker.steps(lambda number: torch.randn(2, 600), 36):
         optimizer.zero_grad()
         model(x).square().mean().backward()
         optimizer.step()
@@ -52,12 +53,12 @@ if method is None:
     counts = decentral.launch(train, 2, address="auto", record_every=2)[0]
 else:
     config = {
-        "workers": 2, "steps": 26, "engine": "ray", "ray": {"address": "auto"},
+        "workers": 2, "steps": 36, "engine": "ray", "ray": {"address": "auto"},
         "task": {"name": "tests.helpers.layered:task", "widths": [400, 450, 410], "batch_size": 2},
         "optimizer": {"name": "sgd", "lr": 0.01}, "record": {"every": 2},
     }
     decentral.run(config | method, callbacks=[count])
-print(*(after - before for before, after in zip(counts[4], counts[24])))
+print(*(after - before for before, after in zip(counts[14], counts[34])))
 """
 
 

@@ -64,7 +64,10 @@ def main(release: str) -> None:
                 models = train(f"{place}/{method}", method, 0, ROUNDS, delay=0)
             expected[method] = models + train(f"{other}/{method}", method, ROUNDS, 2, delay=0)[1:]
         decentral.run(SIMULATED, out=f"{folder}/run", steps=SAVED)
-        expected["run"] = [*decentral.run(SIMULATED, steps=STEPS).metrics.loss]
+        # The end of a run closes a round, so an extended run differs from an uninterrupted one.
+        decentral.run(SIMULATED, out=f"{other}/run", steps=SAVED)
+        decentral.resume(f"{other}/run", steps=STEPS - 5)
+        expected["run"] = [*decentral.resume(f"{other}/run", steps=STEPS).metrics.loss]
         Path(folder, "expected.json").write_text(json.dumps(expected))
         path = Path(__file__).parents[1] / "released" / "buckets" / f"{release}.tar.xz"
         with tarfile.open(path, "w:xz") as archive:
