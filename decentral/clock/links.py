@@ -147,10 +147,10 @@ class Links:
         return self._cards.get(node, self._default[1])
 
     def are_distant(self, members: Sequence[int]) -> bool:
-        """Return whether real workers would open a group for long links: see `for_distance`."""
+        """Return whether real workers would need several connections: see `for_distance`."""
         if self._nodes is not None and len(self._nodes.groups(members)) == 1:
             return False
-        return self.connections > 1 or needs_pipeline(self.round_trip_s, len(members))
+        return self.connections > 1
 
     def share_node(self, i: int, j: int) -> bool:
         """Return whether workers `i` and `j` are on the same node."""

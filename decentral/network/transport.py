@@ -90,7 +90,7 @@ class Transport:
         self._group: dist.ProcessGroup | None = group
         self._owns_group = owns_group
         self.finishes_at_exit = False
-        self._connections = connections_of(group)
+        self.connections = connections_of(group)
         self._pipelined = pipelined.of(group)
         self.header_group = group if sends_from_host(group) else header_group
         on_gpu = self.device.type == "cuda"
@@ -185,7 +185,7 @@ class Transport:
         long link, and waits behind other messages on a slow one. The price is a buffer for each
         peer, so nearby workers do this only for small encoded messages.
         """
-        is_distant = self._connections > 1 or self._pipelined is not None
+        is_distant = self.connections > 1 or self._pipelined is not None
         is_small = kind.dtype == torch.uint8 and kind.shape.numel() <= MAX_POSTED_BYTES
         return is_distant or (self._owns_group and is_small)
 
@@ -240,11 +240,11 @@ class Transport:
             messages: Pairs of a peer's rank and the tensor to send or to receive into.
             kind: The shape, dtype and number of pieces of each message.
         """
-        tag = first_tag(self._connections, *kind) if self._posts_ahead(kind) else 0
+        tag = first_tag(self.connections, *kind) if self._posts_ahead(kind) else 0
         in_pieces = [(peer, cut(tensor, len(exchange.works))) for peer, tensor in messages]
         for number in range(len(exchange.works)):
             for peer, pieces in in_pieces:
-                for connection, part in enumerate(parts(pieces[number], self._connections)):
+                for connection, part in enumerate(parts(pieces[number], self.connections)):
                     exchange.add(number, peer, call, [part], peer, tag + connection)
 
     def _post_together(self, incoming: Messages, outgoing: Messages) -> dist.Work:
@@ -322,7 +322,7 @@ class Transport:
             exchange.add(0, None, self._pipelined.start, group, total, operation, options.timeout)
             return exchange
         # gloo assigns consecutive collectives to its connections in turn.
-        for part in parts(total, self._connections if group is self.group else 1):
+        for part in parts(total, self.connections if group is self.group else 1):
             exchange.add(0, None, group.allreduce, [part], options)
         return exchange
 
@@ -340,7 +340,7 @@ class Transport:
             self.group.set_timeout(options.timeout)
         # Send bytes, because backends do not support every dtype.
         exchange = Exchange(self, [sent], [])
-        for part in parts(sent.view(-1).view(torch.uint8), self._connections):
+        for part in parts(sent.view(-1).view(torch.uint8), self.connections):
             exchange.add(0, root, self.group.broadcast, [part], options)
         exchange.wait()
         return sent.to(x.device)

@@ -61,8 +61,8 @@ class EarlyReplica(SynchronousReplica):
         comm = self.comm
         assert isinstance(comm, PeerComm), "only on a cluster"
         needs_whole = self.passes.measured.wants_gradient_norm or len(self._gradient.ranges) < 2
-        # Distant workers have a pipeline of their own, with receives that are posted in advance.
-        return None if needs_whole or comm.n == 1 or comm.transport.is_far else comm
+        # Distant workers spread whole messages over several connections instead.
+        return None if needs_whole or comm.n == 1 or comm.transport.connections > 1 else comm
 
     def _start_mean_in_parts(self, comm: PeerComm, v: Tensor) -> Callable[[slice], None]:
         """Prepare the global mean of `v`, and return the function that sends a range of it."""

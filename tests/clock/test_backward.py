@@ -68,7 +68,7 @@ def test_distant_workers_send_early_only_over_nccl_and_groups_never(kind, gpus):
     config = load(PARALLEL, {"ray.gpus_per_worker": gpus})
     times = []
     for early in (early_sending(config, build(load(PARALLEL)).algorithm, [*BUCKETS]), None):
-        clock = Clock(np.full(3, STEP_S), 6e-4, 1e8, early=early, groups=[np.arange(3)])
+        clock = Clock(np.full(3, STEP_S), 0.015, 1e8, early=early, groups=[np.arange(3)])
         clock.advance(Event("compute", 0, 0))
         clock.advance(Event(kind, 0, 10**6))
         times.append(clock.time_s)

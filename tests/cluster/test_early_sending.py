@@ -12,6 +12,7 @@ from decentral.algorithms.early_sending import why_not_early
 from decentral.algorithms.rules.adapt_then_combine import AdaptThenCombine
 from decentral.config.reading import load
 from decentral.experiment import build
+from decentral.network.tcp import groups
 from decentral.network.transport import Transport
 from decentral.runs.coordinator import Coordinator
 from decentral.training import gradient_buckets
@@ -35,7 +36,8 @@ def trained(rank, config, port):
         return mock.patch.object(Transport, name, lambda *given: (next(parts), start(*given))[1])
 
     small_buckets = mock.patch.object(gradient_buckets, "MIN_BUCKET_BYTES", 1)
-    with small_buckets, counting("start_messages"), counting("start_sum_into"):
+    pipeline = mock.patch.object(groups, "needs_pipeline", return_value=config.name == "pipelined")
+    with small_buckets, pipeline, counting("start_messages"), counting("start_sum_into"):
         worker = joined_worker(config, port, rank)
         records = [*Coordinator(worker._experiment, OneProcess(worker, config.workers)).run()]
     x = np.concatenate([worker._trained.x, worker._trained.buffers])
@@ -62,6 +64,7 @@ CASES = {
     "accumulation": {"gradient.accumulate": 3, "optimizer": {"name": "adamw", "lr": 0.01}},
     "forward changes parameters": {"task.feature": "clamps"},
     "buffers": {"task.feature": "batch_norm", "topology": "one_peer_exponential"},
+    "the all-reduce of many machines": {"name": "pipelined", "task.feature": "batch_norm"},
     "lost messages": {"faults": [{"kind": "lose", "probability": 0.4}]},
     "gradients": PARALLEL | {"task.feature": "batch_norm", "gradient.accumulate": 2},
     "outer steps": {"algorithm": {"name": "diloco", "period": 3}, "topology": None},

@@ -110,7 +110,9 @@ class PipelinedAllReduce:
         self, group: dist.ProcessGroup, total: Tensor, operation: Operation, timeout: timedelta
     ) -> Reduction:
         """Start an all-reduce of `total` in place. `timeout` applies to each message."""
-        tag = first_tag(self._connections, "all-reduce", total.numel(), total.dtype)
+        # The offset lets equally large parts of one buffer travel at the same time.
+        kind = total.numel(), total.dtype, total.storage_offset()
+        tag = first_tag(self._connections, "all-reduce", *kind)
         before = self._last.get(tag)
         errors = []
 
