@@ -122,6 +122,11 @@ class RayEngine(Engine):
         return tuple(worker for worker in sorted(workers) if workers[worker].has_state)
 
     @property
+    def machines(self) -> dict[int, str]:
+        """The address of each member's machine."""
+        return {worker: self._worker_group.workers[worker].node for worker in self.members}
+
+    @property
     def failures(self) -> list[dict[str, Any]]:
         """One entry per recovery from a failure, with its step, cause and duration."""
         return self._worker_group.failures
