@@ -87,7 +87,7 @@ def alone(config, number=0):
 class OneProcess:
     """The engine of a process that is one worker. Each process runs its own coordinator."""
 
-    ahead_s, absent, sites, failures = 0.0, {}, None, ()
+    ahead_s, absent, sites, failures, machines = 0.0, {}, None, (), {}
 
     def __init__(self, worker, workers):
         self._worker, self.members = worker, tuple(range(workers))
