@@ -171,9 +171,10 @@ class Transport:
         exchange = Exchange(self, [], reusable, timeout if self._has_deadlines else None)
         _in_flight.add(exchange)
         if self.in_host_memory:
-            for call, messages in ((self.group.recv, incoming), (self.group.send, outgoing)):
-                for peer, tensor in messages:
-                    exchange.add(0, peer, call, [tensor], peer, 0)
+            for peer, tensor in incoming:
+                exchange.add(0, peer, self.group.recv, [tensor], peer, 0)
+            for peer, tensor in outgoing:
+                exchange.add(0, peer, self.group.send, [tensor], peer, 0)
         elif incoming or outgoing:
             exchange.add(0, None, self._post_together, incoming, outgoing)
         return exchange
