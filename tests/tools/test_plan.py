@@ -139,7 +139,11 @@ BY_HAND = {
 
 @pytest.mark.parametrize("candidate", BY_HAND, ids=str)
 def test_steps_of_three_workers_by_hand(candidate):
-    assert estimate(candidate, toy(), MB).step_s == pytest.approx(BY_HAND[candidate], rel=1e-9)
+    late, early = (estimate(candidate, toy(send_early=each), MB).step_s for each in (False, True))
+    assert late == pytest.approx(BY_HAND[candidate], rel=1e-9)
+    # The link is busy from the first bucket on, so the rest of the backward pass is hidden.
+    hidden = 2 / 3 * 10e-3 * (1 - 2**18 / MB) / (4 if candidate.method == "local_sgd" else 1)
+    assert early == pytest.approx(late - hidden, rel=1e-9)
 
 
 @pytest.mark.parametrize(
