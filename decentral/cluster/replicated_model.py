@@ -65,8 +65,8 @@ class ReplicatedGradient(ModuleGradient):
     def _last_backward(self, loss: Tensor) -> None:
         if not self._has_compared:
             self._compare_modules()
-        # A reduction runs beside the next bucket's layers. On a CPU both need the same cores, so
-        # the bucket had better leave for the other workers at once.
+        # A reduction normally overlaps with the next bucket's backward pass. On a CPU they compete
+        # for the same cores, so wait for the reduction if other workers need its result.
         max_in_flight = 0 if self.value.is_cpu and self._on_range is not None else 1
         in_flight: deque[tuple[slice, Callable[[], None]]] = deque()
 
@@ -84,7 +84,7 @@ class ReplicatedGradient(ModuleGradient):
         finish(keep=0)
 
     def _start_reduction(self, bucket: slice) -> Callable[[], None]:
-        """Send a bucket's gradients to their owners. The returned function adds up those here."""
+        """Start a reduce-scatter of a bucket. Return a function that adds the mean to `value`."""
         gradients = []
         for parameter in self._module.parameters[bucket]:
             gradient, parameter.grad = parameter.grad, None

@@ -262,7 +262,7 @@ class NetworkConfig(Keys):
     stragglers: StragglersConfig | None = None
     """Makes a few steps much slower than the others."""
     overlap: bool | None = None
-    """Whether communication overlaps computation; by default it does where it does on Ray.
+    """Whether communication overlaps computation; the default matches workers on Ray.
     With `parallel_sgd`, true lets any gradient travel during the whole backward pass."""
     all_reduce: Literal["ring", "tree", "hierarchical"] = "ring"
     """The all-reduce algorithm that computes a global average."""

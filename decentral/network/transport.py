@@ -406,7 +406,7 @@ class Transport:
 
     def buffer(self, shape: torch.Size, dtype: torch.dtype) -> Tensor:
         """Return an uninitialized tensor to send from or receive into, reused if possible."""
-        # With room for the count of `start_sum`, gossip and global averages share their memory.
+        # The spare element lets `start_sum`, which appends a count, reuse the same memory.
         return self._memory(shape.numel() + 1, dtype)[:-1].view(shape)
 
     def _memory(self, size: int, dtype: torch.dtype) -> Tensor:

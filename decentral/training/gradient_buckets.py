@@ -15,7 +15,7 @@ from decentral.training.gradients import autograd_nodes, parameters_of
 log = logging.getLogger(__name__)
 
 BUCKETS = 8  # for models between BUCKETS * MIN_BUCKET_BYTES and BUCKETS * MAX_BUCKET_BYTES
-MIN_BUCKET_BYTES = 2**18  # at 10 Gbit/s, starting a smaller message takes longer than sending it
+MIN_BUCKET_BYTES = 2**18  # limits the overhead per message; this size takes 0.2 ms at 10 Gbit/s
 MAX_BUCKET_BYTES = 25 * 2**20  # as in DDP
 
 
