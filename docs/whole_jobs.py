@@ -1,15 +1,14 @@
-"""Draws whole_jobs.png from the results of benchmarks/networks/whole_job.py."""
+"""Draws whole_jobs.png from the results of whole_job.py and beside_ray_train.py."""
 
 import json
 from pathlib import Path
+from typing import Any
 
+from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 DOCS = Path(__file__).parent
-JOBS = {
-    "whole_job": "MiniLM on 2 hosts, 100 Mbit/s",
-    "whole_job_padded": "MLP on 8 hosts, 2.7 Mbit/s, steps padded by sleep",
-}
+PARTS = {"start": "#bbbbbb", "training": "#0077bb", "end": "#555555"}
 CURVES = {
     "gossip_pga": ("Gossip-PGA, 2 bits, overlap", "#882255", "-"),
     "local_sgd": ("Local SGD, 2 bits, overlap", "#ddaa33", "-"),
@@ -18,20 +17,42 @@ CURVES = {
 }
 
 
+def read_runs(benchmark: str) -> dict[str, Any]:
+    file = DOCS.parent / f"benchmarks/results/networks/{benchmark}.json"
+    return {run["method"]: run for run in json.loads(file.read_text())["runs"]}
+
+
+def draw_times(panel: Axes, runs: dict[str, Any]) -> None:
+    left = [0.0] * len(runs)
+    for part, colour in PARTS.items():
+        seconds = [run["parts_s"][part] for run in runs.values()]
+        bars = panel.barh([*runs], seconds, left=left, color=colour, label=part)
+        left = [a + b for a, b in zip(left, seconds, strict=True)]
+    panel.bar_label(bars, [f" loss {run['loss']:.3f}" for run in runs.values()], fontsize=9)
+    panel.set(xlim=(0, 1.3 * max(left)), ylim=(len(runs) - 0.5, -1.4))
+    panel.set_title("ResNet on 4 hosts x 2, padded by sleep", fontsize=10, loc="left")
+    panel.legend(frameon=False, fontsize=9, ncols=len(PARTS), loc="upper left")
+
+
+def draw_curves(panel: Axes, runs: dict[str, Any]) -> None:
+    for method, (label, colour, dashes) in CURVES.items():
+        run = runs[method]
+        panel.plot(*zip(*run["curve"], strict=True), dashes, color=colour, label=label)
+        panel.plot(run["seconds"], run["loss"], "o", color=colour)
+    panel.plot([], [], "o", color="black", label="test loss of the saved model")
+    panel.set(ylabel="training loss", xlim=0)
+    panel.set_title("MiniLM on 2 hosts, 100 Mbit/s", fontsize=10, loc="left")
+    panel.legend(frameon=False, fontsize=9)
+
+
 def main() -> None:
-    figure = Figure(figsize=(9, 3.2), layout="constrained")
-    for panel, (job, title) in zip(figure.subplots(1, 2), JOBS.items(), strict=True):
-        result = json.loads((DOCS.parent / f"benchmarks/results/networks/{job}.json").read_text())
-        runs = {run["method"]: run for run in result["runs"]}
-        for method, (label, colour, dashes) in CURVES.items():
-            run = runs[method]
-            panel.plot(*zip(*run["curve"], strict=True), dashes, color=colour, label=label)
-            panel.plot(run["seconds"], run["loss"], "o", color=colour)
-        panel.plot([], [], "o", color="black", label="test loss of the saved model")
-        panel.set_title(title, fontsize=10, loc="left")
-        panel.set(xlabel="seconds since the command", ylabel="training loss", xlim=0)
+    figure = Figure(figsize=(10, 3.2), layout="constrained")
+    times, curves = figure.subplots(1, 2)
+    draw_times(times, read_runs("beside_ray_train"))
+    draw_curves(curves, read_runs("whole_job"))
+    for panel in figure.axes:
+        panel.set_xlabel("seconds since the command")
         panel.spines[["top", "right"]].set_visible(False)
-    figure.axes[0].legend(frameon=False, fontsize=9)
     figure.savefig(DOCS / "whole_jobs.png", dpi=130)
 
 

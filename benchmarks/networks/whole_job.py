@@ -2,12 +2,9 @@
 
     python -m benchmarks.networks.whole_job --books books.jsonl \
         --out benchmarks/results/networks/whole_job.json
-    python -m benchmarks.networks.whole_job --cifar cifar10.npz \
-        --out benchmarks/results/networks/whole_job_padded.json
 
-With --books, two hosts fine-tune MiniLM to tell eight novels apart; methods/language_models.py
-describes the file. With --cifar, eight hosts train an MLP whose passes are padded by sleep. Hosts
-are network namespaces on which Ray is already running, so this needs root and iproute2.
+Two hosts fine-tune MiniLM to tell eight novels apart; methods/language_models.py describes the
+file. Hosts are network namespaces on which Ray is already running, so this needs root and iproute2.
 """
 
 import json
@@ -56,19 +53,17 @@ class Job(NamedTuple):
     batch_size: int
     steps: int
     lr: float
-    sample_s: float = 0.0
 
 
 FINE_TUNING = Job(hosts=2, mbit=100, batch_size=16, steps=100, lr=2e-4)
-# A step sleeps for 0.2 s, and sending the model takes 16 steps.
-PADDED = Job(hosts=8, mbit=2.67, batch_size=32, steps=1560, lr=1e-3, sample_s=0.2 / BATCH)
+MINILM = "sentence-transformers/all-MiniLM-L6-v2"
 
 
-def prepare_books(file: Path, folder: Path, samples: int) -> None:
-    """Save MiniLM, and passages of 96 tokens from eight long novels, with 16% more for testing."""
+def prepare_books(file: Path, folder: Path, samples: int, name: str) -> None:
+    """Save a model, and passages of 96 tokens from eight long novels, with 16% more to test."""
     from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
-    name, characters = "sentence-transformers/all-MiniLM-L6-v2", 400_000
+    characters = 400_000
     tokenizer, passages = AutoTokenizer.from_pretrained(name), []
     with file.open(encoding="utf-8") as lines:
         texts = (text for line in lines if len(text := json.loads(line)["text"]) > characters)
@@ -84,17 +79,6 @@ def prepare_books(file: Path, folder: Path, samples: int) -> None:
     torch.save([(x[rest], y[rest]), (x[test], y[test])], folder / "data.pt")
 
 
-def prepare_images(file: Path, folder: Path) -> None:
-    """Save the images of an .npz file at half their resolution, as vectors."""
-    sets = []
-    with np.load(file) as arrays:
-        for part in ("train", "test"):
-            images = torch.from_numpy(arrays[f"{part}_x"]).movedim(-1, 1).float()
-            x = torch.nn.functional.avg_pool2d(images, 2).flatten(1) / 64 - 2
-            sets.append((x, torch.from_numpy(arrays[f"{part}_y"]).long()))
-    torch.save(sets, folder / "data.pt")
-
-
 class Runs:
     """Runs the training script, and keeps each result in `folder`."""
 
@@ -104,35 +88,31 @@ class Runs:
         self._cleanup = cleanup
 
     def loss(self, method: str, steps: int, lr: float) -> float:
-        """Return a test loss for tuning. A padded job is tuned in the simulator, without sleep."""
-        return self.result(method, steps, lr, is_timed=not self._job.sample_s)["loss"]
+        """Return the test loss of a run."""
+        return self.result(method, steps, lr)["loss"]
 
-    def result(self, method: str, steps: int, lr: float, is_timed: bool = True) -> dict[str, Any]:
+    def result(self, method: str, steps: int, lr: float) -> dict[str, Any]:
         """Return the result of a run, from the folder if it is there."""
-        file = self._folder / f"{'timed' if is_timed else 'tuned'} {method} {steps} {lr:.3g}.json"
+        file = self._folder / f"timed {method} {steps} {lr:.3g}.json"
         if not file.exists():
             row = {"method": method, "steps": steps, "lr": lr}
-            row |= self._run(method, steps, lr, is_timed)
+            row |= self._run(method, steps, lr)
             console.print(f"{file.stem}: loss {row['loss']:.4f} in {row['seconds']:.0f} s")
             file.write_text(json.dumps(row))
         return json.loads(file.read_text())
 
-    def _run(self, method: str, steps: int, lr: float, is_timed: bool) -> dict[str, Any]:
+    def _run(self, method: str, steps: int, lr: float) -> dict[str, Any]:
         job, keys = self._job, None
         if method != ONE:
             keys = {"workers": job.hosts, "algorithm": METHODS[method]}
             keys |= {"topology": "one_peer_exponential"} if method == "gossip_pga" else {}
-            keys |= {"engine": "ray", "ray": {"address": "auto"}} if is_timed else {}
+            keys |= {"engine": "ray", "ray": {"address": "auto"}}
         arguments = {"keys": keys, "lr": lr, "steps": steps, "folder": str(self._folder)}
         arguments["batch_size"] = BATCH if method == ONE else job.batch_size
-        run = self._on_hosts if is_timed and method != ONE else _on_one_core
+        run = self._on_hosts if method != ONE else _on_one_core
         called = time.time()
-        if is_timed:
-            argument = json.dumps(arguments | {"sample_s": job.sample_s})
-            done = run(sys.executable, "-m", train.MODULE, argument)
-            result = json.loads(done.stdout.splitlines()[-1])
-        else:
-            result = train.train(**arguments, sample_s=0.0)
+        done = run(sys.executable, "-m", train.MODULE, json.dumps(arguments))
+        result = json.loads(done.stdout.splitlines()[-1])
         seconds, parts = time.time() - called, result["parts_s"]
         parts["start"] = result.pop("began") - called
         parts["end"] = seconds - sum(parts.values())
@@ -145,8 +125,7 @@ class Runs:
         """A function that runs a command on the head of a Ray cluster."""
         job = self._job
         made, environment = self._cleanup.enter_context(hosts.ray_hosts(job.hosts))
-        # At a few Mbit/s, the default burst is a whole message, and the queue has too few packets.
-        made.set_rate(job.mbit, *((3200, 400) if job.mbit < 10 else ()))
+        made.set_rate(job.mbit)
         return partial(made.run, 0, timeout_s=3600, environment=environment)
 
 
@@ -188,10 +167,8 @@ def race(runs: Runs, job: Job, methods: list[str]) -> list[dict[str, Any]]:
 
 
 def main(
-    books: Annotated[
-        Path | None, typer.Option(help="A JSON file with a book on each line.")
-    ] = None,
-    cifar: Annotated[Path | None, typer.Option(help="CIFAR-10 as an .npz file.")] = None,
+    books: Annotated[Path, typer.Option(help="A JSON file with a book on each line.")],
+    model: Annotated[str, typer.Option(help="The name or folder of the model.")] = MINILM,
     method: Annotated[list[str] | None, typer.Option(help="Can be repeated.")] = None,
     workers: Annotated[int | None, typer.Option(min=2, help="Number of hosts.")] = None,
     steps: Annotated[int | None, typer.Option(min=10, help="Steps of one machine.")] = None,
@@ -199,20 +176,16 @@ def main(
     out: Out = None,
 ) -> None:
     """Time whole jobs on hosts against a tuned plain loop on one machine."""
-    if (books is None) == (cifar is None):
-        raise typer.BadParameter("give either --books or --cifar")
     ranks.check_hosts()
-    job, load = FINE_TUNING if books else PADDED, os.getloadavg()[0]
+    job, load = FINE_TUNING, os.getloadavg()[0]
     job = job._replace(hosts=workers or job.hosts, steps=steps or job.steps)
     with ExitStack() as cleanup:
         folder = (folder or Path(cleanup.enter_context(tempfile.TemporaryDirectory()))).absolute()
         folder.mkdir(exist_ok=True)
-        if books and not (folder / "data.pt").exists():
-            prepare_books(books, folder, job.steps * BATCH)
-        if cifar and not (folder / "data.pt").exists():
-            prepare_images(cifar, folder)
+        if not (folder / "data.pt").exists():
+            prepare_books(books, folder, job.steps * BATCH, model)
         rows = race(Runs(job, folder, cleanup), job, method or [*METHODS])
-        tried = {f.stem: json.loads(f.read_text()) for f in sorted(folder.glob("t* *.json"))}
+        tried = {f.stem: json.loads(f.read_text()) for f in sorted(folder.glob("timed *.json"))}
     for row in rows:
         parts = ", ".join(f"{name} {seconds:.0f}" for name, seconds in row["parts_s"].items())
         console.print(

@@ -43,6 +43,7 @@ SMALL = {
     "language_models": ["--width", "16", "--steps", "8", "--runs", "14"],
     "lora": ["--averages", "1", "--period", "2", "--length", "16", "--seeds", "1"],
     "map_runs": ["--task", "mlp_long", "--shorten", "4096"],
+    "ray_train_tuning": ["--steps", "1", "--seeds", "1"],
     "race_map": ["--every", "9"],
     "published_diloco": ["--width", "8"],
     "open_rounds": ["--seeds", "1", "--period", "2", "--width", "4"],
@@ -64,7 +65,8 @@ NEEDS_HOSTS = {
         *("--rate", "1000", "--records", "2", "--hidden", "8"),
         *("--method", "gossip_pga, ring", "--method", "streaming_diloco"),
     ],
-    "whole_job": ["--workers", "2", "--steps", "20", "--method", "gossip_pga"],
+    "whole_job": ["--workers", "2", "--steps", "10", "--method", "gossip_pga"],
+    "beside_ray_train": ["--steps", "3", "--method", "DDP, fp16 hook", "--method", "gossip_pga"],
     "exchange": ["--rate", "1000", "--megabytes", "0.01", "--rounds", "1"],
     "sites": [
         *("--seconds", "20", "--step-ms", "10", "--period", "20"),
@@ -98,7 +100,6 @@ MORE_RESULTS = {
     "language_models_million",
     "lost_workers_compared",
     "lost_workers_hosts",
-    "whole_job_padded",
 }
 
 
@@ -127,11 +128,11 @@ class Outputs:
         return self._made[name]
 
 
-def write_books(folder):
+def write_books(folder, length=4000):
     """Write a book of random words for each of eight authors. Returns the option that names it."""
     rng, path = random.Random(0), folder / "books.jsonl"
     words = ["".join(rng.choices("abcdefghij", k=rng.randint(2, 8))) for _ in range(300)]
-    texts = [" ".join(rng.choices(words, k=4000)) for _ in range(8)]
+    texts = [" ".join(rng.choices(words, k=length)) for _ in range(8)]
     books = [{"author": f"{n}", "title": "", "text": text} for n, text in enumerate(texts)]
     path.write_text("".join(json.dumps(book) + "\n" for book in books))
     return ["--texts", str(path)]
@@ -158,6 +159,16 @@ def write_pretrained(folder):
     return ["--text", str(text), "--model", str(write_model(folder / "base", text))]
 
 
+def write_novels_and_encoder(folder):
+    """Write long books and a tiny BERT. Returns the options that name them."""
+    transformers = pytest.importorskip("transformers")
+    model = write_model(folder / "encoder", write_text(folder / "book.txt"))  # for its tokenizer
+    sizes = {"hidden_size": 8, "intermediate_size": 8, "num_attention_heads": 1}
+    config = transformers.BertConfig(vocab_size=300, num_hidden_layers=1, **sizes)
+    transformers.BertModel(config).save_pretrained(model)
+    return ["--books", write_books(folder, 80_000)[1], "--model", str(model)]
+
+
 DATA = {
     "language_models": write_books,
     "lora": write_pretrained,
@@ -168,7 +179,9 @@ DATA = {
     "map_runs": lambda folder: ["--cifar", write_images(folder)[1]],
     "slow_link": lambda folder: ["--cifar", write_images(folder)[1]],
     "unequal_data": write_images,
-    "whole_job": lambda folder: ["--cifar", write_images(folder)[1]],
+    "beside_ray_train": lambda folder: ["--cifar", write_images(folder)[1]],
+    "ray_train_tuning": lambda folder: ["--cifar", write_images(folder)[1]],
+    "whole_job": write_novels_and_encoder,
 }
 
 

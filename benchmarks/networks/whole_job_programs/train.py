@@ -8,13 +8,11 @@ import sys
 import tempfile
 import time
 from itertools import chain, islice, repeat
-from pathlib import Path
 from statistics import fmean
-from types import SimpleNamespace
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import nn
 from torch.utils.data import DataLoader
 
 import decentral
@@ -23,32 +21,16 @@ MODULE = "benchmarks.networks.whole_job_programs.train"
 RECORD_EVERY = 10
 
 
-class PaddedMLP(nn.Sequential):
-    """An MLP that sleeps `sample_s` per training sample, and a third of that per test sample."""
-
-    def __init__(self, sample_s: float):
-        super().__init__(nn.Linear(768, 320), nn.ReLU(), nn.Linear(320, 64), nn.ReLU())
-        self.append(nn.Linear(64, 10))
-        self.sample_s = sample_s
-
-    def forward(self, x: Tensor, labels: Tensor) -> Any:
-        time.sleep(self.sample_s * len(x) / (1 if self.training else 3))
-        logits = super().forward(x)
-        return SimpleNamespace(logits=logits, loss=nn.functional.cross_entropy(logits, labels))
-
-
-def load(folder: str, sample_s: float) -> tuple[nn.Module, Any, Any]:
+def load(folder: str) -> tuple[nn.Module, Any, Any]:
     """Return the model, the training set and the test set that whole_job.py has prepared."""
     train, test = torch.load(f"{folder}/data.pt", mmap=True)
-    if not Path(folder, "config.json").exists():
-        return PaddedMLP(sample_s), train, test
     from transformers import AutoModelForSequenceClassification
 
     return AutoModelForSequenceClassification.from_pretrained(folder), train, test
 
 
-def task(workers: int, seed: int, folder: str, sample_s: float) -> "decentral.Task":
-    model, train, test = load(folder, sample_s)
+def task(workers: int, seed: int, folder: str) -> "decentral.Task":
+    model, train, test = load(folder)
     return decentral.Task(model, train=train, test=test)
 
 
