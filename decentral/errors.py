@@ -112,7 +112,7 @@ def set_existing(owner: Any, **values: Any) -> None:
 def is_connection_loss(error: BaseException) -> bool:
     """Return whether the death of another process may have caused this error of torch."""
     words = "gloo/", "NCCL", "Connection reset", "Connection closed", "Broken pipe", "TCPStore"
-    return any(word in str(error) for word in words)
+    return isinstance(error, RuntimeError) and any(word in str(error) for word in words)
 
 
 def first_line(error: BaseException) -> str:

@@ -304,7 +304,7 @@ class RayEngine(Engine):
         """Raise UserError if a worker cannot read a test file that is written to `storage`."""
         with storage.probe() as name:
             reasons = self.ask(why_unreadable, storage.address, name)
-        for worker, address, reason in zip(self.members, self.addresses, reasons, strict=True):
+        for (worker, address), reason in zip(self.machines.items(), reasons, strict=True):
             if reason is not None:
                 raise UserError(
                     f"worker {worker} on node {address} does not see the files in {storage.url}"
@@ -353,11 +353,6 @@ class RayEngine(Engine):
         """
         answers = self._ask(self.members, on_worker, function, *arguments)
         return [results[0] for results in answers.values()]
-
-    @property
-    def addresses(self) -> list[str]:
-        """The node address of each member."""
-        return [self._worker_group.workers[worker].node for worker in self.members]
 
     def close(self) -> None:
         self._cluster.close()

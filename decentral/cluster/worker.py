@@ -363,12 +363,13 @@ class ClusterWorker:
         return self._joined.has_failed(self.steps)
 
     def on_any_process(self, value: bool) -> bool:
-        """Return whether `value` is true on any process of this worker, by an all-reduce."""
+        """Return whether `value` is true on any process of this worker."""
         if self._processes == 1:
             return value
-        total = torch.tensor(float(value))
-        dist.all_reduce(total)
-        return bool(total > 0)
+        # This runs in each step. gloo's all-to-all has one round, and its all-reduce several.
+        sent = torch.full((self._processes,), float(value))
+        dist.all_to_all_single(received := torch.empty_like(sent), sent)
+        return bool(received.any())
 
     def transfer_state(self, assignment: Assignment, comm: PeerComm) -> None:
         """Switch training to the workers in `assignment`, which `comm` has just connected.

@@ -66,6 +66,7 @@ class WorkerHandle(Participant):
         failure: The time and the description of the first error in one of the processes.
         started_at: The time at which the worker was started.
         is_replacement: Whether the worker replaces a failed worker.
+        is_spread: Whether the worker's processes are on several machines.
         joined_at: The time at which the worker began to train with its peers.
     """
 
@@ -76,6 +77,7 @@ class WorkerHandle(Participant):
     failure: tuple[float, Failure] | None = None
     started_at: float = 0.0
     is_replacement: bool = False
+    is_spread: bool = False
     joined_at: float | None = None
 
     def call(self, function: Callable[..., Any], *arguments: Any) -> None:
@@ -347,6 +349,12 @@ class WorkerGroup:
                 yield handle, message
             elif not handle.node:
                 handle.node, handle.pid = message["node"], message["pid"]
+            elif message["node"] != handle.node and not handle.is_spread:
+                handle.is_spread = True
+                self._notify(
+                    f"{handle} also has a process on {message['node']}, because no machine had room"
+                    " for the whole worker; its gradients cross the network in every step"
+                )
         for worker, description in self.server.complete_rendezvous().items():
             self.drop(self.workers[worker], description)
         for handle, waited_s in self.server.overdue():

@@ -22,6 +22,7 @@ from decentral.tasks.snapshot import restoring
 from decentral.training.asynchronous import AsynchronousRule
 from decentral.training.early_replica import EarlyReplica
 from decentral.training.flat_model import FlatModel, copy_tensors
+from decentral.training.gradient_buckets import MAX_BUCKET_BYTES
 from decentral.training.module_gradient import ModuleGradient
 from decentral.training.segment import Batches
 from decentral.training.synchronous import SynchronousReplica
@@ -56,6 +57,10 @@ class WorkerParts:
     model: FlatModel
     local_rank: tuple[int, int] = (0, 1)
 
+    @property
+    def _sends_early(self) -> bool:
+        return why_not_early(self.experiment.config, self.experiment.algorithm) is None
+
     def sampler(self, members: Sequence[int] | None = None) -> Sampler:
         """Build this process's sampler for a run with `members` (default: the initial workers)."""
         return self.experiment.sampler([self.number], members, self.local_rank)
@@ -78,6 +83,8 @@ class WorkerParts:
             readers=config.ray.readers if readers is None else readers,
             picklable=lambda: picklable_data(self.experiment),
             releases_early=config.ray.send_early,
+            # Small buckets pay only on the network. Within a machine, they only add messages.
+            bucket_bytes=None if self._sends_early else MAX_BUCKET_BYTES,
         )
 
     def replica(
@@ -87,8 +94,7 @@ class WorkerParts:
         experiment, rule = self.experiment, self.experiment.algorithm.rule
         number = torch.tensor(self.number, device=self.model.device)
         if not isinstance(rule, AsynchronousRule):
-            is_plain = why_not_early(experiment.config, experiment.algorithm) is not None
-            kind = SynchronousReplica if is_plain else EarlyReplica
+            kind = EarlyReplica if self._sends_early else SynchronousReplica
             return experiment.replica(gradient, comm, number, kind=kind)
         assert experiment.matchings is not None, "set for asynchronous methods"
         assert store is not None, "set for asynchronous methods"

@@ -70,7 +70,7 @@ def measure(
     experiment = prepare(config)
     engine = RayEngine(experiment, notify)
     try:
-        nodes = engine.addresses
+        nodes = [*engine.machines.values()]
         rounds = rounds_of(nodes)
         round_s = min(ROUND_S, seconds / (len(rounds) + 1))
         notify(f"measuring {math.comb(n, 2)} links, about {round_s * len(rounds):.0f} s")

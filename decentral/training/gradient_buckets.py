@@ -51,13 +51,20 @@ class GradientBuckets:
     releases them at its end, and verifies that they did not change after they seemed final. If they
     did, all passes release at their end. Other processes notice nothing but the delay.
 
+    Args:
+        parameters: The parameters, in the order of the forward pass.
+        releases_early: Whether buckets may be released before the pass has ended.
+        full: The bytes at which a bucket is full. Defaults to `bucket_bytes`.
+
     Attributes:
         buckets: For each bucket, the indices of its `parameters`.
     """
 
-    def __init__(self, parameters: Sequence[Tensor], releases_early: bool = True):
+    def __init__(
+        self, parameters: Sequence[Tensor], releases_early: bool = True, full: float | None = None
+    ):
         self._parameters = parameters
-        self.buckets = split_buckets([p.numel() * p.element_size() for p in parameters])
+        self.buckets = split_buckets([p.numel() * p.element_size() for p in parameters], full)
         self._is_verified = False
         self._releases_at_end = not releases_early or len(self.buckets) == 1
 

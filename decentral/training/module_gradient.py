@@ -39,6 +39,7 @@ class ModuleGradient:
         readers: The number of processes that prefetch batches.
         picklable: Returns the training data in the form that is sent to these processes.
         releases_early: Whether gradient buckets may be used before the backward pass has ended.
+        bucket_bytes: The size of a gradient bucket. By default it follows the model's size.
 
     Attributes:
         ranges: The ranges of `parameters` that `releasing` reports, in that order.
@@ -56,6 +57,7 @@ class ModuleGradient:
         readers: int = 0,
         picklable: Callable[[], Any] | None = None,
         releases_early: bool = True,
+        bucket_bytes: float | None = None,
     ):
         self._model = model
         self._task = task
@@ -83,7 +85,7 @@ class ModuleGradient:
         self._views = [*views.values()]
         self._gradient_views = [*self.layout.views(self.value).values()]
         self.counters = model.counters()
-        self._buckets = GradientBuckets(self._module.parameters, releases_early)
+        self._buckets = GradientBuckets(self._module.parameters, releases_early, bucket_bytes)
         self._all = slice(0, len(self._gradient_views))  # a bucket of all parameters
         self._starts = [0, *itertools.accumulate(view.numel() for view in self._gradient_views)]
         ranges = map(self._range_of, self._buckets.buckets)

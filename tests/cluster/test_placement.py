@@ -207,7 +207,8 @@ def test_neighbours_share_nodes_and_the_records_are_the_same(quick, scattered, p
     engine = RayEngine(experiment, said.append)
     try:
         records = [record for record in Coordinator(experiment, engine).run() if record]
-        nodes, numbers = engine.addresses, engine.ask(lambda worker: worker._number)
+        nodes = [*engine.machines.values()]
+        numbers = engine.ask(lambda worker: worker._number)
     finally:
         engine.close()
     assert numbers == [*range(6)]
