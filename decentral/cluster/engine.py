@@ -375,11 +375,11 @@ class RayEngine(Engine):
         if any(any(handle.answers.values()) for handle in worker_group.workers.values()):
             notify("workers have built other initial weights, so they get those of the driver")
             weights = ray.put(pickled_as_arrays([each.cpu() for each in weights_of(experiment)]))
-        self._start_with = Start(plan_of(experiment), weights)
         addresses = [worker_group.workers[worker].node for worker in range(count)]
         if config.placement != "rank" and len({*addresses}) > 1:
             chosen = placement.choose_actors(algorithm, topology, addresses)
             worker_group.rename({place: worker for worker, place in enumerate(chosen)})
+        self._start_with = Start(plan_of(experiment), weights, len({*addresses}))
         for handle in worker_group.workers.values():
             self._begin(handle)
         self._wait_for(range(count))

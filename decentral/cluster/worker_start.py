@@ -61,10 +61,12 @@ class Start(NamedTuple):
     Attributes:
         plan: How the task is evaluated.
         weights: Ray's reference to the driver's `weights_of`, if any worker had other weights.
+        nodes: The number of machines of the first workers.
     """
 
     plan: EvaluationPlan
     weights: Any
+    nodes: int
 
 
 def weights_of(experiment: Experiment) -> list[Tensor]:
@@ -102,6 +104,11 @@ def join(process: ProcessActor, parts: Shipped, start: Start, number: int, is_la
         load_task(process, parts)
     experiment, other_weights = process.state
     plan = experiment.evaluation = start.plan
+    options = experiment.config.ray
+    if options.send_early == "auto" and start.nodes == 1 and not options.gpus_per_worker:
+        # The cores that compute also move the messages, so buckets would only add overhead.
+        options = options.model_copy(update={"send_early": False})
+        experiment.config = experiment.config.model_copy(update={"ray": options})
     # A late worker gets everything but the frozen parameters from its peers.
     if needed := [name for name in other_weights if not is_late or name.startswith(FROZEN)]:
         if start.weights is None:

@@ -411,8 +411,9 @@ class RayConfig(Keys):
     fsdp: bool = True
     """Whether these processes shard the model with FSDP. If false, each has the whole model, as in
     DDP, and steps and sends one shard of it; see docs/gpu_clusters.md."""
-    send_early: bool = True
-    """Whether to send the model during the backward pass, if that gives the same result."""
+    send_early: bool | Literal["auto"] = "auto"
+    """Whether to send the model during the backward pass, if that gives the same result. `auto`
+    does so unless all workers start on the CPUs of one machine."""
     sizes: list[PositiveInt] | None = None
     """For unequal workers in `decentral launch`: each worker's size, as a multiple of the resources
     and processes above."""

@@ -131,7 +131,7 @@ def test_a_sweep_recognizes_runs_that_could_not_send_early(widths, differs, tmp_
     decentral.run(PARALLEL, out=tmp_path, steps=1, **{"task.widths": widths})
     assert not has_old_clock(tmp_path)
     stored = tmp_path / "config.yaml"
-    stored.write_text(stored.read_text().replace("send_early: true", ""))
+    stored.write_text(stored.read_text().replace("send_early: auto", ""))
     assert has_old_clock(tmp_path) == differs
 
 

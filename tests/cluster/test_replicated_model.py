@@ -37,7 +37,7 @@ CASES = {
 def on_machines(config, **changes):
     processes = max(2, config.ray.processes_per_worker)
     ray = {"processes_per_worker": processes, "fsdp": False}
-    return decentral.run(config, engine="ray", ray=ray, **changes)
+    return decentral.run(config, engine="ray", ray=CONFIG["ray"] | ray, **changes)
 
 
 @pytest.mark.parametrize("name", CASES)

@@ -20,6 +20,7 @@ CONFIG = {
     "algorithm": {"name": "gossip_pga", "period": 4},
     "topology": "ring",
     "network": {"compute_ms": 1},
+    "ray": {"send_early": True},
     "record": {"every": 2},
 }
 MARK = 7.0  # the first feature of the samples of worker 1
