@@ -440,7 +440,7 @@ class StackedGradient:
                 view[where] = part if mode == "set" else view[where] + part
         if self.measures:
             for part in parts:
-                self._squared_norms[where] += squared_norm(part.flatten(1))
+                self._squared_norms[where] += squared_norm(part.reshape(len(part), -1))
         for view, buffer in zip(self._buffers.values(), after, strict=True):
             view[where] = buffer
         return loss.clone()

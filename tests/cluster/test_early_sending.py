@@ -86,7 +86,7 @@ def test_a_random_config_gives_the_same_weights_with_and_without_early_sending(s
     # Most drawn configs have one of these, with which they take the plain path.
     unset |= dict.fromkeys(f"algorithm.{k}" for k in ("bits", "overlap", "wire", "clip_changes"))
     unset |= dict.fromkeys(
-        ["gradient.clip_norm", "norm_test", "weighting", "participation", "pace"]
+        ["gradient.clip_norm", "norm_test", "network.overlap", "weighting", "participation", "pace"]
     )
     methods = ["gossip_pga", "gossip_sgd", "gossip_aga", "local_sgd", "diloco", "parallel_sgd"]
     for attempt in count(1000 * seed):
