@@ -6,6 +6,8 @@ The command line turns these errors into exit codes.
 from types import ModuleType
 from typing import Any
 
+WITHOUT_NCCL = "Set ray.backend=gloo to train without NCCL"
+
 
 class UserError(ValueError):
     """The input is invalid, and nothing was started. The command line exits with code 2.

@@ -26,14 +26,22 @@ from decentral.experiment import build
 from decentral.network.comm import PeerError
 from decentral.network.mixing import Mixing
 from decentral.network.peer import PeerComm
-from decentral.network.tcp.groups import open_group
+from decentral.network.tcp.groups import abort_groups, open_group
 from decentral.network.timeout import FixedTimeout
 from decentral.network.transport import Transport
 from decentral.runs.coordinator import Coordinator
 from decentral.tools.plan.candidates import Candidate
 from decentral.tools.plan.language_models import model_copies
 from decentral.training.segment import Averaging, Segment
-from tests.helpers.pretended_gpu import held_bytes, needs_compiler, peak_bytes, run_on_gpus, waits
+from tests.helpers.bucketed_task import CONFIG
+from tests.helpers.pretended_gpu import (
+    LAUNCHES,
+    held_bytes,
+    needs_compiler,
+    peak_bytes,
+    run_on_gpus,
+    waits,
+)
 from tests.helpers.processes import run_on_ranks
 from tests.helpers.random_configs import draw
 from tests.helpers.rendezvous import OneProcess, hosting, joined_worker
@@ -444,3 +452,55 @@ def test_a_random_config_runs_on_gpus_as_in_the_simulator(workers, seed):
         final = run_on_gpus(workers, records_on_gpus, config, port, backend="gloo")[0]
     assert final["bytes_sent"] == simulated.summary["final"]["bytes_sent"]
     assert final["eval_loss"] == pytest.approx(simulated.summary["final"]["eval_loss"], rel=0.01)
+
+
+def launched_in_buckets(rank, config, port):
+    worker = joined_worker(config, port, rank, "cuda")
+    LAUNCHES.clear()
+    worker.run([Segment(0, 4, Averaging.NEIGHBOURS, True, record=False)])
+    return [*LAUNCHES], worker._trained.x.cpu().numpy()
+
+
+def test_buckets_go_through_nccl_in_one_order_although_workers_use_other_parameters():
+    config = load(CONFIG, {"engine": "ray", "ray.gpus_per_worker": 1})
+    with hosting(3) as (port,):
+        seen = run_on_gpus(3, launched_in_buckets, config, port, backend="gloo")
+    simulated = decentral.run(CONFIG, steps=4).model
+    x = nn.utils.parameters_to_vector(simulated.parameters()).detach()
+    sizes = 34042, 1087
+    gossip = [(name, size) for size in sizes for name in ("recv", "recv", "send", "send")]
+    for launches, actual in seen:
+        assert launches == 3 * gossip + [("allreduce", size) for size in (*sizes, 2)]
+        np.testing.assert_allclose(actual, x, 1e-9, 1e-12)
+
+
+def aborted_in_flight(rank, kind):
+    """Worker 0 aborts after its messages have left, which NCCL does not tell the others."""
+    comm = with_nccl(rank, 2.0)
+    x = torch.full((4,), float(rank), device="cuda")
+    finish = getattr(comm, kind)(x, 0)
+    if rank == 0:
+        abort_groups([comm.transport.group])
+    with pytest.raises(PeerError):
+        finish(x)
+    dist.barrier()
+    return x.tolist()
+
+
+@pytest.mark.parametrize("kind", ["start_mix_", "start_mean"])
+def test_nobody_uses_an_exchange_in_which_a_worker_has_aborted(kind):
+    assert run_on_gpus(2, aborted_in_flight, kind, backend="gloo") == [[0.0] * 4, [1.0] * 4]
+
+
+def refused_batch(rank):
+    comm, x = with_nccl(rank, 60.0), torch.ones(4, device="cuda")
+    dist.barrier()
+    abort_groups([comm.transport.group])
+    with pytest.raises(PeerError, match="aborted"):
+        comm.mix(x, 0)
+    dist.all_reduce(x)
+    return x.tolist()
+
+
+def test_an_error_leaves_no_batch_of_nccl_open():
+    assert run_on_gpus(2, refused_batch) == [[2.0] * 4] * 2

@@ -47,4 +47,4 @@ def early_sending(
         if index in (0, len(sizes) - 1) or not sizes[index - 1] == size == sizes[index + 1]:
             buckets.append((backward_share(config) * (unsent - size) / total, unsent / total))
         unsent -= size
-    return EarlySending(buckets, config.ray.backend == "nccl")
+    return EarlySending(buckets, config.ray.peer_backend == "nccl")

@@ -44,12 +44,14 @@ class Place(NamedTuple):
         process: The index of this process within the worker.
         processes: The number of processes of the worker.
         threads: The number of torch threads of this process.
+        allows_nccl: Whether the worker's processes may communicate through NCCL.
     """
 
     incarnation: str
     process: int
     processes: int
     threads: int
+    allows_nccl: bool = True
 
     @property
     def name(self) -> str:
@@ -127,8 +129,13 @@ class ProcessActor:
         nodes.set(str(place.process), address)
         others = map(str, range(place.processes))
         use_interface_of(address, lambda: all(nodes.get(p).decode() == address for p in others))
+        uses_nccl = self.device == "cuda" and place.allows_nccl
+        if uses_nccl and place.processes > 1:
+            # After an error, torch must end the process without aborting NCCL first. An abort lets
+            # the step continue with memory that never arrived, and send that to other workers.
+            os.environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"] = "3"
         dist.init_process_group(
-            "cpu:gloo,cuda:nccl" if self.device == "cuda" else "gloo",
+            "cpu:gloo,cuda:nccl" if uses_nccl else "gloo",
             store=dist.PrefixStore(place.incarnation, store),
             rank=place.process,
             world_size=place.processes,

@@ -37,7 +37,14 @@ from decentral.cluster.shared_evaluation import SharedEvaluation
 from decentral.cluster.shipping import Shipped
 from decentral.cluster.worker import ClusterWorker
 from decentral.cluster.worker_group import WorkerGroup, WorkerHandle, needs_of
-from decentral.cluster.worker_start import Start, join, load_task, parts_of, weights_of
+from decentral.cluster.worker_start import (
+    Start,
+    join,
+    load_task,
+    parts_of,
+    try_on_worker,
+    weights_of,
+)
 from decentral.errors import UserError, WorkerError
 from decentral.evaluation.probe import plan_of
 from decentral.experiment import Experiment
@@ -62,7 +69,8 @@ class RayEngine(Engine):
         experiment: The experiment to run.
         notify: Receives status messages about the start and about worker failures.
         clock: Measures the timeouts after which a worker is overdue.
-        check: Called once while the workers load, or before waiting for a busy cluster.
+        check: Tries the task while the workers load, or before waiting for a busy cluster. If
+            workers have GPUs, the first worker tries the task instead.
     """
 
     def __init__(
@@ -109,7 +117,9 @@ class RayEngine(Engine):
                 clock,
             )
             self._cluster.callback(self._worker_group.close)
-            self._start(workers, notify, cache(check))
+            self._start(
+                workers, notify, (lambda: None) if config.ray.gpus_per_worker else cache(check)
+            )
             self._step_s = experiment.batch_s * config.gradient.accumulate
         except BaseException:
             self.close()
@@ -379,6 +389,8 @@ class RayEngine(Engine):
         if config.placement != "rank" and len({*addresses}) > 1:
             chosen = placement.choose_actors(algorithm, topology, addresses)
             worker_group.rename({place: worker for worker, place in enumerate(chosen)})
+        if config.gpus_per_worker:
+            self._try_on_first_worker()
         self._start_with = Start(plan_of(experiment), weights, len({*addresses}))
         for handle in worker_group.workers.values():
             self._begin(handle)
@@ -392,7 +404,7 @@ class RayEngine(Engine):
         is_hidden = algorithm.overlap or algorithm.rule.overlaps or algorithm.rule.asynchronous
         if nodes > 1 and not is_hidden and (reason := why_not_early(experiment.config, algorithm)):
             notify(f"messages leave only after the backward pass, because {reason}")
-        if config.gpus_per_worker and config.backend == "gloo":
+        if config.gpus_per_worker and config.peer_backend == "gloo" and config.backend == "auto":
             reason = "some workers share a GPU"
             if config.cpu_workers:
                 reason = "some workers have no GPU"
@@ -400,6 +412,14 @@ class RayEngine(Engine):
                 reason = "workers have several processes"
             notify(f"{reason}, so all exchange through gloo and host memory, not NCCL")
         self._rendezvous(range(count))
+
+    def _try_on_first_worker(self) -> None:
+        """Try the task on a GPU, and keep what the trial has found. Raise UserError if it fails."""
+        while not (answers := self._ask([0], try_on_worker)):
+            self._wait_for([0])  # its replacement
+        if isinstance(answer := answers[0][0], UserError):
+            raise answer
+        self._experiment.evaluation, self._experiment.batch_s = answer
 
     def _begin(self, handle: WorkerHandle) -> None:
         """Send a newly started worker its first remote call, which builds its `ClusterWorker`.

@@ -47,6 +47,7 @@ class Needs:
         min_workers: The run stops when fewer workers are left.
         resources: Custom Ray resources per process.
         variables: The names of the environment variables that workers get from the driver.
+        allows_nccl: Whether the processes of a worker may communicate through NCCL.
     """
 
     workers: int
@@ -58,6 +59,7 @@ class Needs:
     min_workers: int = 1
     resources: Mapping[str, float] = field(default_factory=dict)
     variables: Sequence[str] = ()
+    allows_nccl: bool = True
 
 
 class ProcessDied(Exception):
@@ -195,7 +197,7 @@ class RayProcesses:
         scheduling strategy.
         """
         needs = self._needs
-        place = Place(incarnation, *local_rank, max(1, int(needs.cpus)))
+        place = Place(incarnation, *local_rank, max(1, int(needs.cpus)), needs.allows_nccl)
         return (
             ray.remote(ProcessActor)
             .options(  # pyright: ignore

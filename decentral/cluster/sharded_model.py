@@ -79,6 +79,7 @@ class ShardedModel(FlatModel):
     def _fill(self, parameters: dict[str, Tensor], buffers: dict[str, Tensor]) -> None:
         """Copy `parameters` and `buffers` into the module."""
         module = self.module
+        self._root.reshard()  # a direct call of the module leaves its parameters gathered
         targets = [module.get_parameter(name) for name in parameters]
         copy_tensors(
             [*parameters.values(), *buffers.values()],

@@ -17,6 +17,8 @@ from typing import Any
 
 from ray import cloudpickle
 
+from decentral.cluster.torch_settings import apply_settings, read_settings
+
 log = logging.getLogger(__name__)
 
 # Variables that name folders of downloads. They hold no secrets, so workers get them unasked.
@@ -25,7 +27,7 @@ CACHE_VARIABLES = ("DECENTRAL_CACHE", "HF_HOME", "HF_HUB_CACHE", "HF_DATASETS_CA
 
 @dataclass(frozen=True)
 class DriverContext:
-    """The driver's working directory, import paths and selected environment variables.
+    """The driver's working directory, import paths, torch settings and some environment variables.
 
     Values travel as arguments of a call. Ray would log them if they were part of a `runtime_env`.
     """
@@ -34,6 +36,7 @@ class DriverContext:
     import_paths: list[str]
     caches: dict[str, str]
     variables: dict[str, str] = field(repr=False)
+    torch_settings: dict[str, Any] = field(default_factory=read_settings)
 
     @classmethod
     def of_this_process(cls, variables: Sequence[str] = ()) -> "DriverContext":
@@ -51,6 +54,7 @@ class DriverContext:
             os.chdir(self.folder)
         sys.path += [path for path in self.import_paths if path not in sys.path]
         os.environ |= self.variables
+        apply_settings(self.torch_settings)
         for name, folder in self.caches.items():
             if os.path.isdir(folder):
                 os.environ.setdefault(name, folder)

@@ -79,9 +79,7 @@ class ClusterWorker:
         # The driver reads the results of the first process. Under FSDP, all must compute them.
         self._answers = self._local_rank == 0 or config.uses_fsdp
         plan_of(experiment)  # needs the model before it is moved or sharded
-        self._model = build_model(experiment, device, self._processes)
-        if isinstance(experiment.task.loss, torch.nn.Module):  # it may hold class weights
-            experiment.task.loss.to(device)
+        self._model = build_model(experiment, experiment.task.model, device, self._processes)
         self._parts = WorkerParts(experiment, number, self._model, local_rank)
         # A worker that rejoins by a scripted event reuses its process, but must start afresh.
         averaged = ModulePass(self._model, experiment.task).tensors
@@ -342,7 +340,7 @@ class ClusterWorker:
     def new_comm(self) -> PeerComm:
         """Return a new `PeerComm` that shares this worker's connections but not its buffers."""
         group = self._joined.transport.group
-        backend = self._experiment.config.ray.backend
+        backend = self._experiment.config.ray.peer_backend
         return PeerComm(None, Transport(group, self._model.device, backend=backend))
 
     def round_trips(self) -> dict[str, float]:
@@ -377,7 +375,7 @@ class ClusterWorker:
         The data is divided among these workers, and new workers receive the mean state of the
         others.
         """
-        if self._experiment.config.ray.backend == "nccl":
+        if self._experiment.config.ray.peer_backend == "nccl":
             # NCCL opens its connections at the first collective; point to point needs them.
             comm.mean(torch.zeros(1, device=self._model.device), self.steps, counted=False)
         sampler = self._parts.sampler(assignment.members)
@@ -401,7 +399,7 @@ class ClusterWorker:
                 f"there is no topology for the {len(members)} workers that are left: {error}"
             ) from None
         groups = consecutive_groups(len(members), experiment.algorithm.schedule.groups)
-        backend = experiment.config.ray.backend
+        backend = experiment.config.ray.peer_backend
         device = self._model.device
         connected = self._rendezvous.connect(assignment, self._number, groups, backend)
         if connected is None:

@@ -28,8 +28,10 @@ from decentral.training.segment import Batches
 from decentral.training.synchronous import SynchronousReplica
 
 
-def build_model(experiment: Experiment, device: str, processes: int) -> FlatModel:
-    """Move the task's model to `device`, and divide it and its optimizer among `processes`."""
+def build_model(
+    experiment: Experiment, module: torch.nn.Module, device: str, processes: int
+) -> FlatModel:
+    """Move `module` and the loss to `device`. Divide it and its optimizer among `processes`."""
     config, kind = experiment.config, FlatModel
     if processes > 1 and config.ray.fsdp:
         from decentral.cluster.sharded_model import ShardedModel  # slow to import
@@ -38,7 +40,10 @@ def build_model(experiment: Experiment, device: str, processes: int) -> FlatMode
     elif processes > 1:
         kind = ReplicatedModel
         experiment.shard_optimizer(lambda parameter: own_shard(parameter).numel())
-    return kind(experiment.task.model, experiment.dtype, device, config.gradient.autocast)
+    model = kind(module, experiment.dtype, device, config.gradient.autocast)
+    if isinstance(experiment.task.loss, torch.nn.Module):  # it may hold class weights
+        experiment.task.loss.to(device)
+    return model
 
 
 @dataclass(frozen=True)

@@ -1,24 +1,31 @@
 """Builds the driver's task again in a worker's process, verifies it, and creates the worker."""
 
+import gc
 import logging
 from typing import Any, NamedTuple
 
 import ray
+import torch
+import torch.distributed as dist
 from torch import Tensor
 
 from decentral.cluster.actor import ProcessActor, missing_module
 from decentral.cluster.reader_data import picklable_data
 from decentral.cluster.shipping import Shipped
 from decentral.cluster.worker import ClusterWorker
+from decentral.cluster.worker_parts import build_model
 from decentral.config import own_code
 from decentral.config.schema import Config
 from decentral.config.user_code import user_traceback
-from decentral.errors import NodeError, UserError
+from decentral.errors import WITHOUT_NCCL, NodeError, UserError
+from decentral.evaluation.probe import plan_of
 from decentral.evaluation.scoring import EvaluationPlan
 from decentral.experiment import Experiment, build
+from decentral.runs.preflight import try_task
 from decentral.tasks.fingerprint import CAUSES, FROZEN, INITIAL, Fingerprint, differences, gaps
 from decentral.topology import Topology
 from decentral.training.freed_memory import keep_freed_memory
+from decentral.training.module_copies import copy_module
 
 log = logging.getLogger(__name__)
 
@@ -84,12 +91,36 @@ def load_task(process: ProcessActor, parts: Shipped) -> bool:
         Whether the worker needs the driver's weights.
     """
     process.connect()
+    if process.device == "cuda" and process.place.processes > 1 and process.place.allows_nccl:
+        try:  # NCCL starts at its first collective, whose error would be blamed on the task
+            dist.all_reduce(torch.zeros(1, device="cuda"))
+        except RuntimeError as error:
+            raise NodeError(f"cannot connect its GPUs: {error}\n{WITHOUT_NCCL}") from None
     keep_freed_memory()
     experiment, other_weights = process.state = build_again(parts.unpickle())
     size = experiment.parameters // process.place.processes
     if experiment.algorithm.compiles_codec(size, experiment.config.steps):
         experiment.algorithm.compile_codec(process.device)  # no timeout applies yet
     return bool(other_weights)
+
+
+def try_on_worker(process: ProcessActor) -> tuple[EvaluationPlan, float] | UserError:
+    """Try a copy of the loaded task on this process's device, in place of the driver.
+
+    All processes of the worker take the same samples, so that an error ends the trial in each.
+
+    Returns:
+        The plan of the evaluation and the seconds of a batch, or what is wrong with the task.
+    """
+    experiment, processes = process.state.experiment, process.place.processes
+    model = build_model(experiment, copy_module(experiment.task.model), process.device, processes)
+    try:
+        try_task(experiment, model, processes)
+    except UserError as error:
+        return error
+    del model
+    gc.collect()  # the copy must leave the GPU before the worker is built
+    return plan_of(experiment), experiment.batch_s
 
 
 def join(process: ProcessActor, parts: Shipped, start: Start, number: int, is_late: bool) -> None:

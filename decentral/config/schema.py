@@ -419,6 +419,8 @@ class RayConfig(Keys):
     and processes above."""
     cpu_workers: Count = 0
     """The number of workers without a GPU. The other workers have `gpus_per_worker`."""
+    backend: Literal["auto", "gloo"] = "auto"
+    """`auto` uses NCCL between GPUs where it can; `gloo` sends everything through host memory."""
     compile: bool = False
     """Whether `torch.compile` compiles the model."""
     readers: Annotated[int, Field(ge=0, le=MAX_READERS)] = 0
@@ -434,12 +436,12 @@ class RayConfig(Keys):
     """Seconds between workers' reports to the driver, when no decision depends on the reports."""
 
     @property
-    def backend(self) -> Literal["nccl", "gloo"]:
-        """The communication backend: NCCL if each worker is one process with its own GPU."""
+    def peer_backend(self) -> Literal["nccl", "gloo"]:
+        """The backend between workers: NCCL if each worker is one process with its own GPU."""
         has_own_gpu = (
             self.gpus_per_worker >= 1 and not self.cpu_workers and self.processes_per_worker == 1
         )
-        return "nccl" if has_own_gpu else "gloo"
+        return "nccl" if has_own_gpu and self.backend == "auto" else "gloo"
 
     @property
     def uses_fsdp(self) -> bool:
@@ -551,6 +553,11 @@ class Config(Keys):
             if missing:
                 raise UserError("is required; set it, or epochs", "steps")
             _check_workers(self)
+
+    @property
+    def has_gpu_actors(self) -> bool:
+        """Whether the model trains on GPUs of a cluster, so that the driver should not run it."""
+        return self.engine == "ray" and self.ray.gpus_per_worker > 0
 
     def known(self, exclude: Collection[str] = ()) -> dict[str, Any]:
         """Return the config as a dictionary, without None values and the keys in `exclude`.

@@ -20,7 +20,7 @@ import torch.distributed as dist
 from decentral.elastic.control_channel import ControlChannel
 from decentral.network.peer import Left, PeerComm
 from decentral.network.tcp.gloo_sockets import OwnSockets
-from decentral.network.tcp.groups import for_distance, open_groups
+from decentral.network.tcp.groups import abort_groups, for_distance, open_groups
 from decentral.network.tcp.sockets import LOCAL, listen, why_unreachable
 from decentral.network.wall_clock import REAL_TIME, WallClock
 
@@ -88,6 +88,7 @@ class RendezvousClient:
         self._clock = clock
         self._port: socket.socket | None = None  # peers probe it to test whether they reach us
         self._unreachable: dict[int, str] = {}  # the reason, for each peer that cannot be reached
+        self._connect_error: str | None = None  # of the last attempt
         self._connect_deadline = 0.0  # when the peers give up if not all can connect
         self._connections = OwnSockets()
         self._nccl_groups: list[dist.ProcessGroup] = []
@@ -112,8 +113,7 @@ class RendezvousClient:
     def close(self) -> None:
         """Close the connections of the last rendezvous. The peers notice immediately."""
         self._connections.close()
-        while self._nccl_groups:
-            self._nccl_groups.pop().abort()
+        abort_groups(self._nccl_groups)
 
     def end(self) -> None:
         """Close all connections and the listening socket. No further rendezvous is possible."""
@@ -159,6 +159,7 @@ class RendezvousClient:
             averages=averages,
             may_join=may_join,
             failure=failed,
+            connect_error=self._connect_error,
             unreachable=[*self._unreachable.items()],
             patience_s=patience_s,
             usual_s=usual_s,
@@ -186,7 +187,7 @@ class RendezvousClient:
             Returns None instead of the pair if the members cannot connect.
         """
         rank, n = assignment.members.index(worker), len(assignment.members)
-        self._unreachable = {}
+        self._unreachable, self._connect_error = {}, None
         patience = timedelta(seconds=(CONNECT_S + n / 10) * 2**assignment.attempt)
         limit = GLOO_FACTOR * patience
         self._connect_deadline = self._clock.now() + limit.total_seconds()
@@ -212,6 +213,7 @@ class RendezvousClient:
             return everyone, subgroup
         except (RuntimeError, TimeoutError) as error:
             log.info("Could not connect to the other workers: %s", error)
+            self._connect_error = str(error)
             self._connections.forget()  # gloo closes its sockets when the groups are collected
             self._find_unreachable(assignment, store)
             return None
@@ -265,8 +267,7 @@ class RendezvousClient:
                         break
                     self._clock.sleep(0.2)
                 connections.close()
-                while nccl_groups:
-                    nccl_groups.pop().abort()
+                abort_groups(nccl_groups)
                 if self.number == number:
                     self._alerts.set(leaving_key(number, self._channel.name), "")
 

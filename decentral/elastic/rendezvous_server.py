@@ -8,12 +8,14 @@ import torch.distributed as dist
 
 from decentral.elastic.control_channel import Inbox
 from decentral.elastic.rendezvous import Assignment, ending_key, failure_key, leaving_key
-from decentral.errors import WorkerError
+from decentral.errors import WITHOUT_NCCL, WorkerError
 from decentral.network.agreement import differing
 from decentral.network.wall_clock import REAL_TIME, WallClock
 
 LEAVING_S = 5.0  # timeout for finished workers to stop using the store
 OVERDUE_S = 10.0  # minimum time that a worker gets to join a rendezvous
+# Consecutive attempts of the same workers to connect: at the start of a run, and later.
+MAX_FIRST_ATTEMPTS, MAX_ATTEMPTS = 5, 20
 
 
 @dataclass
@@ -121,6 +123,7 @@ class RendezvousServer(Generic[G]):
         self.has_ended = True
         self.awaited: set[int] = set()
         self._attempt = 0
+        self._failed_attempts, self._max_attempts = 0, MAX_FIRST_ATTEMPTS
         # The first worker that reported its arguments of `wrap`, and those arguments.
         self._same: tuple[int, dict[str, Any]] | None = None
 
@@ -148,6 +151,7 @@ class RendezvousServer(Generic[G]):
                     self._connecting.remove(participant.worker)
                     if not self._connecting:
                         self._failures, self._arrived = [], set()
+                        self._max_attempts = MAX_ATTEMPTS
                         self._on_connected(self._result)
             else:
                 yield participant, message
@@ -158,6 +162,9 @@ class RendezvousServer(Generic[G]):
         Returns:
             {worker: reason} for the workers to drop because two nodes cannot reach each other. If
             it is not empty, the workers have not been answered yet.
+
+        Raises:
+            WorkerError: If the same workers have failed to connect too often.
         """
         if any(not self.participants[worker].is_waiting for worker in self.awaited):
             return {}
@@ -208,6 +215,10 @@ class RendezvousServer(Generic[G]):
         self.awaited = set()
         together = sorted([*active, *new], key=lambda participant: participant.worker)
         members = tuple(participant.worker for participant in together)
+        has_failed = self._connecting and members == self._result.members
+        self._failed_attempts = self._failed_attempts + 1 if has_failed else 0
+        if self._failed_attempts >= self._max_attempts:
+            raise WorkerError(_cannot_connect(together, self._failed_attempts))
         assignment = Assignment(
             step,
             self._generation,
@@ -290,6 +301,7 @@ class RendezvousServer(Generic[G]):
         """Remove a worker. If it was a member, its peers hold a rendezvous immediately."""
         self.participants.pop(participant.worker, None)
         self.awaited.discard(participant.worker)
+        self._failed_attempts = 0
         is_connecting = participant.worker in self._connecting
         if is_connecting or (participant.has_state and not participant.has_finished):
             self.disconnect()
@@ -318,6 +330,22 @@ class RendezvousServer(Generic[G]):
             for participant in late
             if now > (participant.catch_up_deadline or end)
         ]
+
+
+def _cannot_connect(participants: Sequence[Participant], attempts: int) -> str:
+    """Describe why the waiting `participants` could not connect, with the most telling error."""
+    errors = [
+        f"{participant} reports: {error}"
+        for participant in participants
+        for request in participant.requests.values()
+        if (error := request["connect_error"] or (request["failure"] or {}).get("reason"))
+    ]
+    message = f"the workers could not connect to each other in {attempts} attempts"
+    # The peers of the worker at fault see only a closed connection or an abort.
+    for error in errors:
+        if "nccl" in error.lower() and "aborted" not in error:
+            return f"{message}; {error}\n{WITHOUT_NCCL}"
+    return "; ".join([message, *errors[:1]])
 
 
 def require_same(first: int, expected: dict[str, Any], worker: int, same: dict[str, Any]) -> None:

@@ -1,9 +1,10 @@
 """Gathers a model's outputs over batches, for metrics such as F1 that are not a mean."""
 
+import copy
 import logging
 import math
 from collections.abc import Sequence
-from functools import cache
+from functools import cache, partial
 from typing import Any, NamedTuple
 
 import torch
@@ -12,6 +13,7 @@ from torch.nn.functional import pad
 from torch.utils._pytree import tree_flatten, tree_leaves, tree_map, tree_unflatten
 
 from decentral.tasks import Task
+from decentral.tasks.nests import map_leaves
 
 log = logging.getLogger(__name__)
 
@@ -58,6 +60,23 @@ def prediction_of(
     ]
     target = tree_map(lambda leaf: leaf.to("cpu", copy=True), target)
     return Prediction(tree_unflatten(leaves, structure), target, weight)
+
+
+def on_cpu(nest: Any) -> Any:
+    """Return a model's output or a target with all its tensors on the CPU."""
+    return map_leaves(lambda leaf: leaf.detach().cpu() if isinstance(leaf, Tensor) else leaf, nest)
+
+
+def with_cpu_metrics(task: Task, names: Sequence[str]) -> Task:
+    """Return a task whose metric functions `names` get their arguments on the CPU."""
+
+    def score(name: str, output: Any, target: Any) -> Any:
+        return float(task.score(name, *on_cpu((output, target))))
+
+    copied, functions = copy.copy(task), {name: partial(score, name) for name in names}
+    copied.accuracy = functions.get("accuracy", task.accuracy)
+    copied.metrics = {name: functions.get(name, each) for name, each in task.metrics.items()}
+    return copied
 
 
 def can_join(output: Any, target: Any, size: int) -> bool:

@@ -18,17 +18,25 @@ from decentral.evaluation.outputs import (
     REMEDY,
     can_join,
     metric_of_all,
+    on_cpu,
     prediction_of,
     small_leaves,
 )
-from decentral.evaluation.scoring import MAX_PASS_SIZE, EvaluationPlan, Scoring, fresh
+from decentral.evaluation.scoring import (
+    MAX_PASS_SIZE,
+    EvaluationPlan,
+    Scoring,
+    fresh,
+    to_cpu,
+    update,
+)
 from decentral.experiment import Experiment
 from decentral.tasks import Data, Task, fetch, length
 from decentral.tasks.collation import Batch, Collated, require_target, size_of
 from decentral.tasks.generators import forked_generators, seed_generators
 from decentral.tasks.nests import tensors_in
 from decentral.tasks.snapshot import restoring
-from decentral.tasks.task import NoAccuracy, WithLoss, is_stateful, model_loss, scores_of, top1
+from decentral.tasks.task import NoAccuracy, WithLoss, is_stateful, model_loss, top1
 from decentral.training.flat_model import FlatModel
 
 # A small model gets batches of up to BATCH samples while no activation exceeds MAX_TENSOR_BYTES,
@@ -44,7 +52,7 @@ def plan_of(experiment: Experiment, model: FlatModel | None = None) -> Evaluatio
 
     Args:
         experiment: The experiment, which keeps the plan.
-        model: A copy of the task's model on the CPU, if the caller has one.
+        model: A copy of the task's model, if the caller has one.
 
     Raises:
         UserError: If the loss or a metric fails on a batch of the evaluation.
@@ -148,6 +156,8 @@ class _Trial:
         self._task = task
         self._module = model.module
         self._module.eval()
+        self._device = model.device
+        self._on_cpu: list[str] = []
         self.batch = batch
         self.averaged: dict[str, str] = {}
         self._needs_grad = self._loss_trains = False
@@ -168,6 +178,7 @@ class _Trial:
             gathered=tuple(self._gathered),
             kept=self._kept,
             unmergeable=tuple(self._unmergeable),
+            on_cpu=tuple(self._on_cpu),
         )
 
     def attempt(self, function: Callable[[], Any]) -> Any:
@@ -226,7 +237,14 @@ class _Trial:
     def _can_gather(self, name: str) -> bool:
         """Return whether the metric function `name` works on the gathered part of the output."""
         target = self._target
-        _scalar(self._task.score(name, self._output, target))
+        try:
+            value = self._task.score(name, self._output, target)
+        except Exception:
+            if self._device == "cpu":
+                raise
+            value = self._task.score(name, *on_cpu((self._output, target)))
+            self._on_cpu.append(name)
+        _scalar(value)
         try:
             is_loss = self._task.loss is model_loss
             prediction = prediction_of(self._output, target, self._kept, 1, is_loss)
@@ -237,14 +255,15 @@ class _Trial:
 
     def _can_merge(self, metric: Any) -> bool:
         """Return whether merged copies of a metric object give the result of a single one."""
-        single, *copies = (fresh(metric) for _ in range(4))
+        single, *copies = (fresh(metric, self._device) for _ in range(4))
         if not isinstance(self._target, Tensor):  # no other batches can be made from it
-            single.update(scores_of(self._output), self._target)
-            _scalar(single.compute())
+            update(single, self._output, self._target)
+            _scalar(to_cpu(single).compute())
             return False
         for shift, copied in enumerate(copies):
             for state in single, copied:
-                state.update(scores_of(self._output), self._target.roll(shift, 0))
+                update(state, self._output, self._target.roll(shift, 0))
+        single, *copies = map(to_cpu, (single, *copies))  # as the driver gets them
         expected = _scalar(single.compute())
         try:
             for copied in copies[1:]:

@@ -14,12 +14,20 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 from torch.func import vmap
+from torch.nn import Module
 
 from decentral.errors import first_line
-from decentral.evaluation.outputs import Prediction, metric_of_all, prediction_of
+from decentral.evaluation.outputs import (
+    Prediction,
+    metric_of_all,
+    on_cpu,
+    prediction_of,
+    with_cpu_metrics,
+)
 from decentral.tasks import Data, Task, fetch
 from decentral.tasks.data import is_collated
 from decentral.tasks.generators import seed_generators
+from decentral.tasks.nests import tensors_in
 from decentral.tasks.task import is_stateful, model_loss, scores_of
 from decentral.training.flat_model import FlatModel
 
@@ -45,6 +53,7 @@ class EvaluationPlan:
         gathered: The metrics that are computed once, on the outputs of all batches.
         kept: Which leaves of the model's output are gathered.
         unmergeable: The metric objects that must see all batches in one process.
+        on_cpu: The metric functions that fail on the worker's GPU, such as scikit-learn's.
         warnings: Messages about results that may not be what the user expects.
     """
 
@@ -57,6 +66,7 @@ class EvaluationPlan:
     gathered: tuple[str, ...] = ()
     kept: tuple[bool, ...] = ()
     unmergeable: tuple[str, ...] = ()
+    on_cpu: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
 
 
@@ -97,7 +107,7 @@ class Scoring:
         samples: Tensor,
         with_metrics: bool = True,
     ):
-        self._task = task
+        self._task = with_cpu_metrics(task, plan.on_cpu) if plan.on_cpu else task
         self._plan = plan
         self._data = data
         self._samples = samples
@@ -134,7 +144,7 @@ class Scoring:
         def collect(output: Any, target: Any, weight: Tensor) -> None:
             with torch.no_grad():
                 for state in states.values():
-                    state.update(scores_of(output), target)
+                    update(state, output, target)
             if self._gathered:
                 kept, is_loss = self._plan.kept, self._task.loss is model_loss
                 predictions.append(prediction_of(output, target, kept, float(weight), is_loss))
@@ -166,7 +176,7 @@ class Scoring:
                     )
         finally:
             model.module.train()
-        states = {name: _moved(state, "cpu") for name, state in states.items()}
+        states = {name: to_cpu(state) for name, state in states.items()}
         return Scores(self.names, self._averaged, values.cpu(), predictions, states)
 
     def _pass(
@@ -232,10 +242,24 @@ def named_total(task: Task, parts: Sequence[Scores]) -> dict[str, float]:
 
 def fresh(metric: Any, device: str = "cpu") -> Any:
     """Return a copy of a metric object on `device`, without any accumulated state."""
-    copied = _moved(copy.deepcopy(metric), device)
+    copied = copy.deepcopy(metric)
+    if isinstance(copied, Module):
+        copied.to(device)
     copied.reset()
     return copied
 
 
-def _moved(metric: Any, device: str) -> Any:
-    return metric.to(device) if isinstance(metric, torch.nn.Module) else metric
+def update(metric: Any, output: Any, target: Any) -> None:
+    """Add a batch to a metric object. Only a module can be moved, so all others stay on the CPU."""
+    batch = scores_of(output), target
+    needs_copy = any(tensor.is_cuda for tensor in tensors_in(batch))
+    metric.update(*(on_cpu(batch) if needs_copy and not isinstance(metric, Module) else batch))
+
+
+def to_cpu(metric: Any) -> Any:
+    """Move an updated metric object to the CPU, including tensors that are plain attributes."""
+    for module in metric.cpu().modules() if isinstance(metric, Module) else ():
+        for name, value in vars(module).items():
+            if any(tensor.is_cuda for tensor in tensors_in(value)):
+                vars(module)[name] = on_cpu(value)
+    return metric

@@ -187,10 +187,10 @@ class PeerComm(Comm):
         def start(awaited: Sequence[slice], message: Tensor | None = None) -> None:
             incoming = [(peer, whole[part]) for part in awaited for peer, whole in received.items()]
             arguments = incoming, message, targets
-            waits.append(self._start(step, "neighbours", transport.start_messages, *arguments))
+            waits.append(self._start_part(step, "neighbours", transport.start_messages, *arguments))
 
         def finish(local: Tensor) -> None:
-            if all(wait() is not None for wait in waits):
+            if all(wait() is not None for wait in waits) and self._is_confirmed(step, "neighbours"):
                 self._count("neighbours", step, nbytes(x), len(targets) * nbytes(x))
                 self._mix_(local, self_weight, [(sources[p], received[p]) for p in sources])
                 transport.reuse(*received.values())
@@ -213,10 +213,11 @@ class PeerComm(Comm):
 
         def send(part: slice) -> None:
             arguments = x[part], received[part]
-            waits.append(self._start(step, "everyone", transport.start_sum_into, *arguments))
+            waits.append(self._start_part(step, "everyone", transport.start_sum_into, *arguments))
 
         def finish(into: Tensor | None = None) -> Tensor:
             has_arrived = all(wait() is not None for wait in waits)
+            has_arrived = has_arrived and self._is_confirmed(step, "everyone")
             if not (has_arrived and all_finite(total := transport.to_device(received))):
                 # All workers have the same sum, so all repeat it without those that are not finite.
                 return self.start_mean(x, step)(into)
@@ -680,8 +681,34 @@ class PeerComm(Comm):
 
         The function returns the received tensors, or None if this or an earlier exchange has
         failed. It first verifies that `partners` ("neighbours", "group" or "everyone") are at the
-        same step and purpose. With `partners=None` it skips that check.
+        same step and purpose. With `partners=None` it skips that check and `_is_confirmed`.
         """
+        wait = self._start_part(step, partners, start, *args, **kwargs)
+
+        def confirmed() -> list[Tensor] | None:
+            received = wait()
+            return received if partners is None or self._is_confirmed(step, partners) else None
+
+        return confirmed
+
+    def _is_confirmed(self, step: int, partners: Partners) -> bool:
+        """Return whether the results of the exchanges with `partners` so far may be used."""
+        if self.failure is None and self.transport.needs_confirmation:
+            peers = self._own_group if partners == "group" else None
+            if partners == "neighbours":
+                peers = self._partners(step, partners)
+            self._unless_failed(step, self.transport.confirm, peers or self.transport.group)
+        return self.failure is None
+
+    def _start_part(
+        self,
+        step: int,
+        partners: Partners | None,
+        start: Callable[P, Exchange],
+        *args: P.args,
+        **kwargs: P.kwargs,
+    ) -> Callable[[], list[Tensor] | None]:
+        """Do as `_start`, but leave `_is_confirmed` to the caller, who has several exchanges."""
         check = None if partners is None else self._send_header(step, partners)
         exchange = self._unless_failed(step, start, *args, **kwargs)
 

@@ -49,7 +49,7 @@ def relay_mean_(tensors: Sequence[Tensor], is_new: Sequence[bool], rank: int, st
         if (received := incoming.popleft()()) is None:
             return
         message = received[0].to(piece.device, copy=True) if source else _blank_message(piece)
-        mean, count = message[:-1], int(message[-1])
+        mean, count = message[:-1], float(message[-1])
         if is_new[rank]:
             piece.copy_(mean)
         elif count == 0:

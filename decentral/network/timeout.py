@@ -57,7 +57,7 @@ class AdaptiveTimeout:
             self._timeout = timedelta(seconds=self._next_s(self._computed_s))
             self._computed_s = 0.0
         else:  # the worker may have computed since the others started
-            self._timeout = max(self._timeout, self.next())
+            self._timeout = self.longest()
         if size > 2 * self._largest:
             self._largest = size
             self._timeout = max(self._timeout, timedelta(seconds=self._first_s))
@@ -78,6 +78,10 @@ class AdaptiveTimeout:
         """Return the timeout that an exchange would get if it started now."""
         computed_s = self._computed_s + self._clock.now() - self._since
         return timedelta(seconds=self._next_s(computed_s))
+
+    def longest(self) -> timedelta:
+        """Return the longer of the timeouts of the last exchange and of the next one."""
+        return max(self._timeout, self.next())
 
     def start_waiting(self) -> None:
         """Record that the worker stops computing and waits for an exchange."""

@@ -19,8 +19,8 @@ from torch import Tensor
 from decentral.network.comm import accumulation_dtype, all_finite, is_finite
 from decentral.network.stopwatch import Stopwatch
 from decentral.network.tcp import gloo, pipelined
-from decentral.network.tcp.groups import connections_of, sends_from_host
-from decentral.network.tcp.messages import HEADER, cut, first_tag, parts
+from decentral.network.tcp.groups import connections_of, is_aborted, sends_from_host
+from decentral.network.tcp.messages import CONFIRMATION, HEADER, cut, first_tag, parts
 from decentral.network.timeout import AdaptiveTimeout
 
 P = ParamSpec("P")
@@ -99,6 +99,7 @@ class Transport:
         # A timeout makes the host wait for the GPU in each exchange. Only groups from `open_group`
         # need that. In other groups, torch's watchdog ends the process after the group's timeout.
         self._has_deadlines = self.in_host_memory or backend is not None
+        self.needs_confirmation = self._has_deadlines and not self.in_host_memory
         self._copies_from_gpu = on_gpu and self.in_host_memory
         self._unused: dict[tuple[int, torch.dtype], list[Tensor]] = {}  # by size and dtype
         self._posted: dict[tuple[int, _Kind], Exchange] = {}  # receives posted in advance
@@ -252,10 +253,36 @@ class Transport:
         """Post all receives and sends as one coalesced operation, as NCCL requires."""
         group = self.group
         group._start_coalescing(self.device)
-        for call, messages in ((group.recv, incoming), (group.send, outgoing)):
-            for peer, tensor in messages:
-                call([tensor], peer, 0)
+        try:
+            for call, messages in ((group.recv, incoming), (group.send, outgoing)):
+                for peer, tensor in messages:
+                    call([tensor], peer, 0)
+        except BaseException:
+            # An open batch belongs to the thread, and would swallow the calls of later groups.
+            with suppress(RuntimeError):
+                group._end_coalescing(self.device)
+            raise
         return group._end_coalescing(self.device)
+
+    def confirm(self, peers: tuple[Sequence[int], Sequence[int]] | dist.ProcessGroup) -> None:
+        """Verify through gloo that the senders of an NCCL exchange have finished it without error.
+
+        A peer that aborts stops waiting for its inputs, and may pass on memory that never arrived.
+
+        Args:
+            peers: The ranks that were sent to and received from, or the group of a collective.
+        """
+        timeout = self.timeout.longest()
+        exchange = Exchange(self, [], [], timeout, is_header=True)
+        if isinstance(peers, tuple):
+            for call, ranks in zip((self.group.send, self.group.recv), peers, strict=True):
+                for peer in ranks:
+                    exchange.add(0, peer, call, [torch.zeros(1)], peer, CONFIRMATION)
+        else:
+            options = dist.AllreduceOptions()
+            options.timeout = timeout
+            exchange.add(0, None, peers.allreduce, [torch.zeros(1)], options)
+        exchange.wait()
 
     def start_sum(
         self,
@@ -344,6 +371,8 @@ class Transport:
         for part in parts(sent.view(-1).view(torch.uint8), self.connections):
             exchange.add(0, root, self.group.broadcast, [part], options)
         exchange.wait()
+        if self.needs_confirmation:
+            self.confirm(self.group)
         return sent.to(x.device)
 
     def to_device(self, received: Tensor) -> Tensor:
@@ -503,6 +532,8 @@ class Exchange:
             peer, work = self.works[0].pop(0)
             try:
                 work.wait(*([] if self._timeout is None else [self._timeout]))
+                if not transport.in_host_memory and is_aborted(transport.group):
+                    raise RuntimeError("the group was aborted before the exchange had finished")
             except RuntimeError as error:
                 del work
                 raise self._failed(peer, error) from error

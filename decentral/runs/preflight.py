@@ -36,18 +36,25 @@ def prepare(config: Config) -> Experiment:
             memory, or the task fails on its first batch.
     """
     experiment = build(config)
-    try_task(experiment)
+    if not config.has_gpu_actors:  # the engine tries the task on a worker
+        try_task(experiment)
     return experiment
 
 
-def try_task(experiment: Experiment) -> None:
-    """Run one batch of the training and of the evaluation. Raise UserError if either fails."""
-    config = experiment.config
+def try_task(experiment: Experiment, model: FlatModel | None = None, processes: int = 1) -> None:
+    """Run one batch of the training and of the evaluation. Raise UserError if either fails.
+
+    Args:
+        experiment: The experiment, which keeps the plan of its evaluation.
+        model: A copy of the task's model on the device to try. Defaults to one on the CPU.
+        processes: The number of processes that share a batch.
+    """
+    config, device = experiment.config, "cpu" if model is None else model.device
     with forked_generators(), restoring(loss=experiment.task.loss):
         _check_memory(experiment)
-        _try_first_batch(experiment)
+        _try_first_batch(experiment, model or experiment.flat_model(), processes)
         if config.diagnostics is not None and config.diagnostics.curvature:
-            _try_curvature(experiment)
+            _try_curvature(experiment, device)
     experiment.unread_data.restore()
     criterion_of(experiment)
 
@@ -76,12 +83,11 @@ def _check_memory(experiment: Experiment) -> None:
             )
 
 
-def _try_first_batch(experiment: Experiment) -> None:
+def _try_first_batch(experiment: Experiment, model: FlatModel, processes: int) -> None:
     """Compute one gradient and the metrics, and raise UserError if the task misbehaves."""
     name = experiment.config.task.name
-    model = experiment.flat_model()
     module = ModulePass(model, experiment.task, experiment.config.gradient.autocast)
-    sampler = experiment.sampler([0])
+    sampler = experiment.sampler([0], local_rank=(0, processes))
     started = time.perf_counter()
     try:
         with warnings.catch_warnings(), _tracking_gradients(experiment.task.model) as reached:
@@ -91,6 +97,8 @@ def _try_first_batch(experiment: Experiment) -> None:
             with torch.enable_grad():
                 loss = module.loss([part[0] for part in batch], sampler.seed(0))
                 outside = parameters_of(autograd_nodes(loss)) - {*module.parameters}
+                if processes > 1 and experiment.config.ray.fsdp:
+                    outside.clear()  # FSDP computes with temporary parameters
                 gradients = {parameter: parameter.grad for parameter in outside}
                 loss.backward()
             module.store(())
@@ -159,10 +167,10 @@ def _tracking_gradients(module: torch.nn.Module) -> Iterator[list[str]]:
             parameter.grad = before[name]
 
 
-def _try_curvature(experiment: Experiment) -> None:
+def _try_curvature(experiment: Experiment, device: str) -> None:
     """Raise UserError if torch cannot compute a Hessian-vector product for the task."""
     dtype = accumulation_dtype(experiment.dtype)
-    model = FlatModel(copy_module(experiment.task.model), dtype)
+    model = FlatModel(copy_module(experiment.task.model), dtype, device)
     model.module.eval()
     samples = experiment.sampler([0]).indices(0).flatten()
     try:

@@ -341,9 +341,8 @@ class Task:
                 weight = _is_labelled(target, means.ignore_index).sum()
             if not isinstance(value, Tensor):
                 value = samples.new_tensor(value, dtype=torch.float64)
-            pairs.append(
-                torch.stack([value.double(), (samples if weight is None else weight).double()])
-            )
+            pair = value, samples if weight is None else weight  # a metric may have left the GPU
+            pairs.append(torch.stack([each.to(samples.device, torch.float64) for each in pair]))
         if on_output is not None:
             output = self.forward(model, batch) if output is None else output
             on_output(output, given_target, pairs[0][1].detach())

@@ -24,6 +24,7 @@ from decentral.cluster.worker import ClusterWorker
 from decentral.config.reading import load
 from decentral.config.schema import Config
 from decentral.errors import UserError
+from decentral.experiment import build
 from decentral.network.peer import PeerComm
 from decentral.network.tcp.distance import carried, send_buffer
 from decentral.runs.preflight import prepare
@@ -67,7 +68,7 @@ def measure(
     if (processes := config.ray.processes_per_worker) > 1:
         key = "ray.processes_per_worker"
         raise UserError(f"must be 1 to measure; got {processes}", key)
-    experiment = prepare(config)
+    experiment = build(config) if config.ray.gpus_per_worker else prepare(config)
     engine = RayEngine(experiment, notify)
     try:
         nodes = [*engine.machines.values()]
@@ -93,7 +94,7 @@ def measure(
         parameters=sum(p.numel() for p in experiment.task.model.parameters() if p.requires_grad),
         task=config.task.name,
         batch_size=config.task.batch_size,
-        backend=config.ray.backend,
+        backend=config.ray.peer_backend,
         date=datetime.datetime.now(datetime.timezone.utc).isoformat(timespec="seconds"),
         versions={
             "python": platform.python_version(),

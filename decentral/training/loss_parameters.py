@@ -29,15 +29,21 @@ def with_trained_loss(task: Task, shard: Tensor, config: Config) -> Task:
         for name, parameter in loss.named_parameters()
         if parameter.requires_grad and loss.get_submodule(name.rpartition(".")[0]).training
     }
-    unused: set[str] = set()
-    with forked_generators(), suppress(Exception):  # the preflight explains a batch that fails
-        seed_generators(0)
-        indices = torch.arange(config.task.batch_size)  # the shard of a stream is empty
-        batch = fetch(task.train, shard[indices % len(shard)] if len(shard) else indices)
-        trial = FlatModel(copy_module(both), torch.float32, autocast=config.gradient.autocast)
-        with torch.enable_grad(), trial.precision():
-            task.compute(trial.module, trial.cast(batch))[0].backward()
-        unused = {name for name in names if trial.module.get_parameter(f"loss.{name}").grad is None}
+
+    def without_gradient(samples: int) -> set[str] | None:
+        with forked_generators(), suppress(Exception):  # the preflight explains a batch that fails
+            seed_generators(0)
+            indices = torch.arange(samples)  # the shard of a stream is empty
+            batch = fetch(task.train, shard[indices % len(shard)] if len(shard) else indices)
+            trial = FlatModel(copy_module(both), torch.float32, autocast=config.gradient.autocast)
+            with torch.enable_grad(), trial.precision():
+                task.compute(trial.module, trial.cast(batch))[0].backward()
+            return {n for n in names if trial.module.get_parameter(f"loss.{n}").grad is None}
+        return None
+
+    # The driver needs the answer to build the model, but a GPU's batch may not fit into its memory.
+    is_settled = config.has_gpu_actors and (not names or without_gradient(2) == set())
+    unused = set() if is_settled else without_gradient(config.task.batch_size) or set()
     task = copy.copy(task)
     if unused:
         task.warnings = [

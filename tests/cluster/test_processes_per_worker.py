@@ -6,6 +6,7 @@ import signal
 import threading
 import time
 from contextlib import suppress
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -16,7 +17,11 @@ from torch import nn
 
 import decentral
 from decentral.cluster.sharded_model import ShardedModel
+from decentral.cluster.worker_start import Loaded, try_on_worker
+from decentral.config.reading import load
 from decentral.errors import UserError, WorkerError
+from decentral.experiment import build
+from decentral.runs.preflight import prepare
 from tests.helpers.processes import run_on_ranks
 from tests.helpers.runs import assert_same_records
 
@@ -84,6 +89,19 @@ def test_processes_share_nested_lists_of_blocks():
     for shared, plain in run_on_ranks(2, gradients):
         for own, expected in zip(shared, plain, strict=True):
             np.testing.assert_allclose(own, expected, atol=1e-14)
+
+
+def trial(rank, config):
+    experiment = build(load(config, {"engine": "ray", "ray.processes_per_worker": 2}))
+    place = SimpleNamespace(processes=2)
+    return try_on_worker(SimpleNamespace(state=Loaded(experiment, []), place=place, device="cpu"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("more", [{}, TEXT], ids=["mlp", "gpt"])
+def test_a_sharded_trial_gives_the_plan_of_the_driver(quick, more):
+    for plan, _ in run_on_ranks(2, trial, quick | more):
+        assert plan == prepare(load(quick | more)).evaluation
 
 
 def processes():

@@ -124,14 +124,14 @@ def test_each_worker_is_tested_on_its_own_part_of_a_large_test_set(quick):
 
 
 def test_all_workers_choose_one_backend():
-    assert RayConfig(gpus_per_worker=1).backend == "nccl"
-    assert RayConfig(gpus_per_worker=2).backend == "nccl"
+    assert RayConfig(gpus_per_worker=1).peer_backend == "nccl"
+    assert RayConfig(gpus_per_worker=2).peer_backend == "nccl"
     for shared in (
         RayConfig(),
         RayConfig(gpus_per_worker=0.5),
         RayConfig(gpus_per_worker=1, cpu_workers=1),
     ):
-        assert shared.backend == "gloo"
+        assert shared.peer_backend == "gloo"
 
 
 @pytest.mark.parametrize("chosen", [None, "ib0,ib1"])

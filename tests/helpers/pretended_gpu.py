@@ -4,7 +4,12 @@ Torch takes host memory for that of a GPU: see pretended_gpu.cpp. As on a GPU, t
 devices cannot be combined. `waits` counts how often the host waits for the GPU.
 
 NCCL is pretended over gloo. Like NCCL it refuses tensors in host memory, takes the timeout of the
-group instead of an operation's, and lets the host wait only if there is a timeout.
+group instead of an operation's, and lets the host wait only if there is a timeout. Also like NCCL:
+
+- It does not report a dead peer. A wait lasts until its timeout, or until the group is aborted, and
+  then returns normally. Memory that never arrived holds zeros.
+- An aborted group refuses new operations.
+- A batch that is left open belongs to the thread, and makes its later operations fail.
 """
 
 import ctypes
@@ -14,11 +19,13 @@ import shutil
 import subprocess
 import threading
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from datetime import timedelta
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
@@ -72,6 +79,23 @@ def run_on_gpus(
         spawn = processes.multiprocessing.get_context("spawn")  # so that they load SOURCE first
         patch.setattr(processes, "new_context", lambda: spawn)
         return processes.run_on_ranks(n, _run, backend, function, arguments)
+
+
+@contextmanager
+def gpu_cluster(gpus: int = 4, module: str = "tests.helpers.with_gpu") -> Iterator[None]:
+    """Join a new Ray cluster whose workers import `module`. This process gets no GPU."""
+    import ray
+
+    from decentral.cluster import fork_server, local_head
+
+    path = os.pathsep.join(filter(None, [str(SOURCE.parents[2]), os.environ.get("PYTHONPATH")]))
+    with mock.patch.dict(os.environ, PRELOADED, LD_PRELOAD=str(compiled()), PYTHONPATH=path):
+        fork_server.start_early(module)
+    with (
+        mock.patch.object(ray, "init", functools.partial(ray.init, num_gpus=gpus)),
+        local_head.local_cluster(2 * gpus, module, True),
+    ):
+        yield
 
 
 def waits() -> int:
@@ -139,9 +163,19 @@ def pretend() -> None:
     dist.ProcessGroupNCCL = distributed_c10d.ProcessGroupNCCL = Nccl  # pyright: ignore
     group = dist.ProcessGroup
     for name in ("allreduce", "broadcast", "send", "recv"):
-        setattr(group, name, _as_nccl(getattr(group, name)))
-    group._start_coalescing = lambda self, device: setattr(_own, "works", [])
+        setattr(group, name, _as_nccl(name, getattr(group, name)))
+    group._start_coalescing = _start_coalescing
+    group.abort = lambda self: _aborted(self).set()
     group._end_coalescing = _end_coalescing
+
+
+def _aborted(group: dist.ProcessGroup) -> threading.Event:
+    return getattr(group._get_backend(torch.device("cuda")), "aborted", threading.Event())
+
+
+def _start_coalescing(group: dist.ProcessGroup, device: torch.device) -> None:
+    assert not hasattr(_own, "works"), "an open batch swallows this one"
+    _own.works = []
 
 
 def _end_coalescing(group: dist.ProcessGroup, device: torch.device) -> "Work | None":
@@ -209,17 +243,22 @@ class Nccl(dist.ProcessGroupGloo):
     """A backend of gloo that torch takes for NCCL."""
 
     Options = Options
+    error: str | None = None  # with which each operation fails
 
     def __init__(self, store: dist.Store, rank: int, size: int, options: Options):
         own = dist.ProcessGroupGloo._Options()
         own._devices = [dist.ProcessGroupGloo.create_default_device()]
         own._timeout = options._timeout
         super().__init__(store, rank, size, own)
+        self.aborted = threading.Event()
+        _KEPT[:] = [*_KEPT[-7:], self]
         if os.environ.get("TORCH_NCCL_BLOCKING_WAIT") == "1":
             BLOCKING.append(self)
 
 
 BLOCKING: list[Nccl] = []  # those in which the host always waits
+_KEPT: list[Nccl] = []  # the latest ones; torch keeps only their base class alive
+LAUNCHES: list[tuple[str, int]] = []  # the name and the size of each operation on the GPU
 
 
 class Work:
@@ -228,19 +267,34 @@ class Work:
     def __init__(self, works: list[dist.Work], group: dist.ProcessGroup):
         self._works = works
         self._blocks = group._get_backend(torch.device("cuda")) in BLOCKING
+        self._aborted = _aborted(group)
 
     def wait(self, timeout: timedelta | None = None) -> bool:
         if self._blocks or timeout is not None:
             _wait()
-        return all(work.wait(*([] if timeout is None else [timeout])) for work in self._works)
+        try:
+            return all(work.wait(*([] if timeout is None else [timeout])) for work in self._works)
+        except RuntimeError as error:
+            is_quiet = self._blocks and "Timed out" not in str(error)
+            if is_quiet and self._aborted.wait(timeout.total_seconds() if timeout else 10):
+                return True
+            raise
 
 
-def _as_nccl(start: Callable[..., dist.Work]) -> Callable[..., Any]:
+def _as_nccl(name: str, start: Callable[..., dist.Work]) -> Callable[..., Any]:
     """`start` begins an exchange. For tensors on the GPU it is NCCL's."""
 
     def started(group: dist.ProcessGroup, tensors: Any, *arguments: Any, **named: Any) -> Any:
-        if not (tensors[0] if isinstance(tensors, list) else tensors).is_cuda:
+        if not (tensor := tensors[0] if isinstance(tensors, list) else tensors).is_cuda:
             return start(group, tensors, *arguments, **named)
+        if Nccl.error and isinstance(group._get_backend(tensor.device), Nccl):
+            raise dist.DistBackendError(Nccl.error)
+        if _aborted(group).is_set():
+            raise dist.DistBackendError("NCCL communicator was aborted")
+        assert name in ("send", "recv") or not hasattr(_own, "works"), "an open batch swallows it"
+        LAUNCHES.append((name, tensor.numel()))
+        if name == "recv":
+            tensor.zero_()
         options = [*arguments, *named.values()]
         if options and isinstance(options[0], dist.AllreduceOptions):
             without_timeout = dist.AllreduceOptions()

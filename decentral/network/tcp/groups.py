@@ -2,8 +2,10 @@
 
 import os
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from datetime import timedelta
 from typing import Any
+from weakref import WeakSet
 
 import numpy as np
 import torch
@@ -16,6 +18,7 @@ from decentral.network.tcp.sockets import LOCAL
 
 _Gloo: Any = dist.ProcessGroupGloo  # torch's type stubs are incomplete
 BLOCKING_WAIT = "TORCH_NCCL_BLOCKING_WAIT"
+_aborted: WeakSet[dist.ProcessGroup] = WeakSet()
 
 
 def connections_of(group: dist.ProcessGroup) -> int:
@@ -42,7 +45,7 @@ def open_group(
 ) -> dist.ProcessGroup:
     """Open a process group that is independent of the default group, and unknown to torch.
 
-    gloo's connections close when no reference to the group remains. NCCL's need `group.abort()`.
+    gloo's connections close when no reference to the group remains. NCCL's need `abort_groups`.
 
     Args:
         store: The store in which the processes meet.
@@ -77,6 +80,19 @@ def open_group(
             os.environ[BLOCKING_WAIT] = before
         group._register_backend(torch.device("cuda"), kinds.NCCL, nccl)
     return group
+
+
+def abort_groups(groups: list[dist.ProcessGroup]) -> None:
+    """Abort the NCCL `groups`, and remove them from the list. Two threads may do so at once."""
+    _aborted.update([*groups])  # first, because an abort ends the waits of other threads
+    with suppress(IndexError):
+        while True:
+            groups.pop().abort()
+
+
+def is_aborted(group: dist.ProcessGroup) -> bool:
+    """Return whether `group` was aborted. Its waits then return normally, without a result."""
+    return group in _aborted
 
 
 def group_of_one() -> dist.ProcessGroup:

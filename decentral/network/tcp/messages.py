@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from torch import Tensor
 
 HEADER = 2**10  # the tag of headers
+CONFIRMATION = HEADER + 2  # the tag of `Transport.confirm`
 MIN_BYTES = 2**14  # per connection, when a message is split across several
 
 

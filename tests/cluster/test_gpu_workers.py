@@ -1,0 +1,100 @@
+"""Runs on a Ray cluster whose workers have the pretended GPU, and whose driver has none."""
+
+import pytest
+import torch
+from torch import nn
+
+import decentral
+from decentral.config.reading import load
+from decentral.errors import UserError, WorkerError
+from tests.helpers import bucketed_task, pretended_gpu
+from tests.helpers.bucketed_task import CONFIG, assert_same_weights
+
+pytestmark = [pytest.mark.system, pretended_gpu.needs_compiler]
+
+ON_GPUS = load(CONFIG, {"engine": "ray", "ray.gpus_per_worker": 1, "workers": 2})
+MACHINES = {"ray.gpus_per_worker": 2, "ray.processes_per_worker": 2, "ray.fsdp": False}
+
+
+@pytest.fixture(scope="module", autouse=True)
+def gpus(alone):
+    with pretended_gpu.gpu_cluster():
+        yield
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [{"workers": 3, "task.at": 3}, {"workers": 3, "task.at": 4}, MACHINES | {"task.at": 3}],
+    ids=["gossip", "mean", "machines"],
+)
+@pytest.mark.nightly_except("gossip")
+def test_no_weight_moves_at_the_rate_0_if_a_worker_dies_in_an_exchange(tmp_path, changes):
+    config = load(ON_GPUS, changes | {"optimizer.lr": 0, "on_worker_failure": "shrink"})
+    result = decentral.run(config, **{"task.flag": f"{tmp_path}/killed"})
+    assert [each["lost"] for each in result.summary["failures"]] == [[1]]
+    assert_same_weights(result, decentral.run(config, engine="sim", **{"task.at": 0}))
+
+
+class Hits:
+    def reset(self):
+        self.hits = self.seen = 0
+
+    def update(self, scores, target):
+        self.hits = self.hits + (scores.argmax(1) == target).sum()
+        self.seen += len(target)
+
+    def compute(self):
+        return self.hits / self.seen
+
+
+class HitsModule(Hits, nn.Module):
+    pass
+
+
+def hits_by_numpy(output, target):
+    return (output.numpy().argmax(1) == target.numpy()).mean()
+
+
+def require_gpu(module, inputs):
+    assert inputs[0].is_cuda, "this kernel needs CUDA tensors"
+    assert torch.backends.cudnn.benchmark
+
+
+def only_for_gpus(workers, seed):
+    task = bucketed_task.task(workers, seed)
+    task.model.register_forward_pre_hook(require_gpu)
+    metrics = {"numpy": hits_by_numpy, "object": Hits(), "module": HitsModule()}
+    parts = task.model, task.loss, task.train, task.test
+    return decentral.Task(*parts, shards=task.shards, metrics=metrics)
+
+
+@pytest.mark.parametrize("changes", [{}, MACHINES], ids=["workers", "machines"])
+@pytest.mark.nightly_except("machines")
+def test_a_model_that_needs_a_gpu_trains_with_metrics_that_need_a_cpu(changes, monkeypatch):
+    monkeypatch.setattr(torch.backends.cudnn, "benchmark", True)
+    result = decentral.run(ON_GPUS, **changes, **{"task.name": f"{__name__}:only_for_gpus"})
+    assert_same_weights(result, simulated := decentral.run(ON_GPUS, engine="sim"))
+    expected = simulated.summary["final"]["eval_accuracy"]
+    for name in "numpy", "object", "module":
+        assert result.summary["final"][f"eval_{name}"] == pytest.approx(expected)
+
+
+def test_a_task_that_fails_on_the_worker_is_refused_before_anything_is_written(tmp_path):
+    with pytest.raises(UserError, match="fails on its first batch"):  # without cudnn.benchmark
+        decentral.run(ON_GPUS, out=tmp_path / "run", **{"task.name": f"{__name__}:only_for_gpus"})
+    assert not (tmp_path / "run/config.yaml").exists()
+
+
+def without_nccl(workers, seed):
+    pretended_gpu.Nccl.error = "ncclSystemError: no space in /dev/shm"
+    return bucketed_task.task(workers, seed)
+
+
+@pytest.mark.parametrize("changes", [{}, MACHINES], ids=["workers", "machines"])
+@pytest.mark.nightly_except("workers")
+def test_if_nccl_cannot_start_the_run_shows_why_and_gloo_is_a_way_out(changes):
+    config = load(ON_GPUS, changes | {"task.name": f"{__name__}:without_nccl"})
+    with pytest.raises(WorkerError, match=r"(?s)/dev/shm.*ray\.backend=gloo"):
+        decentral.run(config)
+    result = decentral.run(config, **{"ray.backend": "gloo"})
+    assert_same_weights(result, decentral.run(ON_GPUS, engine="sim"))
