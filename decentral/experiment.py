@@ -57,6 +57,7 @@ from decentral.training.interfaces import Gradient
 from decentral.training.keys import Keys
 from decentral.training.local_optimizer import LocalOptimizer
 from decentral.training.loss_parameters import with_trained_loss
+from decentral.training.loss_scaling import LossScaling
 from decentral.training.module_copies import cast_module, copy_module, frozen_base
 from decentral.training.recovery import Repair
 from decentral.training.synchronous import Periods, SynchronousReplica
@@ -269,6 +270,7 @@ class Experiment:
         workers: Tensor,
         members: Sequence[int] | None = None,
         kind: type[SynchronousReplica] = SynchronousReplica,
+        scaling: LossScaling | None = None,
     ) -> SynchronousReplica:
         """Build the replica that holds the optimizer of `workers` and runs a synchronous method.
 
@@ -279,6 +281,7 @@ class Experiment:
                 or the index of a single worker, int64 [].
             members: The workers that are currently present. Defaults to all.
             kind: The class of the replica.
+            scaling: The loss scaling of `gradient`, if it has one.
         """
         algorithm = self.algorithm
         assert not isinstance(algorithm.rule, AsynchronousRule)
@@ -295,7 +298,7 @@ class Experiment:
         )
         return kind(
             algorithm.rule,
-            LocalOptimizer(gradient, self.make_optimizer, self.make_scheduler),
+            LocalOptimizer(gradient, self.make_optimizer, self.make_scheduler, scaling=scaling),
             comm,
             Keys.from_seed(self.config.seed, workers),
             options,
@@ -430,9 +433,13 @@ def build(config: Config, topology: Topology | None = None, *, check: bool = Tru
     clock = {}
     if check:
         refuse(config_errors(config, algorithm, topology))
-        if config.pace == "by_speed" or config.participation < 1:
-            for make in optimizers:
-                check_may_skip(make, from_first_step=config.participation < 1)
+        for make in optimizers:
+            if config.participation < 1:
+                check_may_skip(make, "workers that may be idle", from_first_step=True)
+            elif config.gradient.autocast == "float16":
+                check_may_skip(make, "workers that may overflow in float16", from_first_step=True)
+            elif config.pace == "by_speed":
+                check_may_skip(make, "workers of unequal pace", from_first_step=False)
         if algorithm.rule.asynchronous and any(map(counts_in_groups, optimizers)):
             message = "asynchronous workers need an optimizer that keeps its counters in `state`"
             raise UserError(f"{message}; use another, such as adamw", "optimizer.name")

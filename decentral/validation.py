@@ -270,6 +270,20 @@ def config_errors(config: Config, algorithm: Algorithm, topology: Topology | Non
             f"gradient.autocast: autocast needs dtype=float32, but the run has {config.dtype};"
             " remove it"
         )
+    may_skip = rule.plain_average or rule.has_schedule or rule.averages_gradients
+    for is_chosen, what in (
+        (config.over is not None, "over"),
+        (rule.asynchronous or not may_skip, name),
+        (algorithm.schedule.needs_plain_average, "consensus control"),
+        (norm_test is not None, "norm_test"),
+        (config.participation < 1, "participation"),
+        (config.pace == "by_speed", "pace"),
+    ):
+        if is_chosen and gradient.autocast == "float16":
+            yield (
+                f"gradient.autocast: float16 skips updates that overflow, which {what} does not"
+                " support; use bfloat16, or remove autocast"
+            )
     if rule.needs_precise_losses and config.dtype == "bfloat16":
         yield f"dtype: bfloat16 is not precise enough for {name}; set dtype=float32"
 
@@ -647,12 +661,13 @@ def check_learning_rates(
 
 
 def check_may_skip(
-    make_optimizer: Callable[[list[Any]], torch.optim.Optimizer], from_first_step: bool
+    make_optimizer: Callable[[list[Any]], torch.optim.Optimizer], who: str, from_first_step: bool
 ) -> None:
     """Verify that the optimizer supports workers that skip steps.
 
     Args:
         make_optimizer: Builds the optimizer from parameter groups.
+        who: Describes these workers in the error.
         from_first_step: Whether workers may also skip the first step.
 
     Raises:
@@ -670,7 +685,6 @@ def check_may_skip(
     if from_first_step:
         other += [name for name, value in entries if torch.is_tensor(value) and value.any()]
     if set(other) - {"step"} or counts_in_groups(make_optimizer):
-        who = "workers that may be idle" if from_first_step else "workers of unequal pace"
         raise UserError(f"{who} need another optimizer, such as adamw", "optimizer.name")
 
 

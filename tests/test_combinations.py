@@ -39,6 +39,7 @@ CHOCO = {"consensus_step": 0.4, "compression": {"name": "top_k", "fraction": 0.5
 EXCLUDE = {"optimizer.weight_decay_exclude": "norms_and_biases"}
 ONE_CYCLE = {"name": "one_cycle", "max_lr": 0.1, "total_steps": 50}
 NORM_TEST = {"norm_test": {"tolerance": 1.0, "max_accumulate": 4}}
+FLOAT16 = {"gradient.autocast": "float16"}
 TRACE = {"every": 5, "trace": {}}
 
 
@@ -71,6 +72,8 @@ FULL = {"task.sampling": "full", "task.batch_size": None}
 STREAM = task(train=decentral.Stream(lambda *_: [(torch.ones(2), torch.tensor(0))] * 8))
 
 REFUSED = {
+    "gradient.autocast: float16 skips .* gradient_tracking": gossip("gradient_tracking") | FLOAT16,
+    "optimizer.name: workers that may overflow": {"optimizer": {"name": "nadam"}} | FLOAT16,
     "record.metric_for_best_model: needs evaluations": {
         "record": {"metric_for_best_model": "loss"}
     },

@@ -13,13 +13,18 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
+from torch.utils._python_dispatch import TorchDispatchMode
 
 import decentral
 from decentral import UserError
 from decentral import topology as topologies
 from decentral.algorithms.outer import TorchOptimizer
 from decentral.averaging.encoded import average_in_stages
+from decentral.averaging.models import Models, QuantizedGossip, QuantizedMean
+from decentral.codecs import chunks
+from decentral.codecs import quantization_kernels as kernels
 from decentral.codecs.chunks import split_into_chunks
+from decentral.codecs.encoding import count_pieces, encoding_for_mean
 from decentral.comm_hook.exchanges import MachineExchanges
 from decentral.config.reading import load
 from decentral.experiment import build
@@ -108,10 +113,10 @@ def quantized(rank, device):
     exchanges = MachineExchanges(dist.group.WORLD, [0, 1, 2], torch.device(device))
     for bits in (1, 2, 4, 8) * 2:  # the first call with each copies its tables to the GPU
         flat = torch.randn(3928, generator=torch.Generator().manual_seed(rank)).to(device)
-        chunks = split_into_chunks(shapes, bits, device == "cpu")
+        parts = split_into_chunks(shapes, bits, device == "cpu")
         if device == "cuda":
             waits()
-        for _ in average_in_stages(flat, chunks, exchanges):
+        for _ in average_in_stages(flat, parts, exchanges):
             pass
         seen.append((waits() if device == "cuda" else 0, flat.cpu().tolist()))
     return seen[4:]
@@ -402,6 +407,65 @@ def waits_with_bits(rank):
 
 def test_a_step_with_bits_waits_for_the_gpu_at_most_twice():
     assert max(map(max, run_on_gpus(3, waits_with_bits))) <= 2
+
+
+@pytest.mark.parametrize("workers", [1, 2, 3, 7])
+def test_merged_chunks_give_the_messages_and_the_values_of_a_cpu(workers, monkeypatch):
+    monkeypatch.setattr(chunks, "GPU_CHUNK_SIZE", 4000)
+    shapes = (41, 96), (7,), (30, 90), (13, 96), (50, 27), (700, 2)
+    plain = chunks._split(shapes, 4, 1000, True)
+    merged = chunks.merge_chunks(plain, count_pieces(workers), torch.device("cpu"))
+    assert len(merged) < len(plain) - 4
+    x, seen = torch.randn(sum(map(np.prod, shapes))), []
+    for parts in plain, merged:
+        encoding = encoding_for_mean(parts, workers)
+        message = encoding.encode(x)
+        seen.append((message, encoding.write(encoding.decode(message), torch.zeros_like(x))))
+    torch.testing.assert_close(*seen, rtol=0, atol=0)
+
+
+class Launches(TorchDispatchMode):
+    """Counts the operations that compute on a GPU. A compiled call of the codec counts as one."""
+
+    count = 0
+
+    def __torch_dispatch__(self, function, types, args=(), kwargs=None):
+        self.count += not (function.is_view or "empty" in str(function))
+        return function(*args, **(kwargs or {}))
+
+    def fused(self, function):
+        def call(*arguments):
+            before, result = self.count, function(*arguments)
+            self.count = before + 1
+            return result
+
+        return call
+
+
+def launches_with_bits(rank):
+    """The operations of each step, for GPT-2's tensors and chunks with 1/128 of their rows."""
+    block = [(6, 2304), (18,), (6, 768), (6,), (6, 3072), (24,), (24, 768), *[(6,)] * 5]
+    shapes = [(393, 768), (8, 768), *block * 12]
+    x = torch.randn(sum(map(np.prod, shapes)), device="cuda")
+    comm, counts, launches = with_nccl(rank, 60.0), [], Launches()
+    with pytest.MonkeyPatch.context() as patch:
+        for name in "GPU_CHUNK_SIZE", "MODEL_CHUNK_SIZE":
+            patch.setattr(chunks, name, getattr(chunks, name) // 128)
+        for name in "encode", "decode_mean":
+            patch.setattr(kernels, name, launches.fused(getattr(kernels, name)))
+        flag = torch.tensor(False, device="cuda")
+        averages = [QuantizedGossip(4), QuantizedMean(4, False)]
+        for step, average in enumerate(averages * 2):
+            models = Models(x, x * 0.9, {}, flag, tuple(shapes), None, comm, step, None, None)
+            launches.count = 0
+            with launches:
+                average.run(models)
+            counts.append(launches.count)
+    return counts[2:]
+
+
+def test_an_average_of_gpt2_with_bits_has_at_most_400_operations():
+    assert max(run_on_gpus(3, launches_with_bits, backend="gloo")[0]) <= 400
 
 
 def backends(rank):

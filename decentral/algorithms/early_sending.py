@@ -22,6 +22,7 @@ def why_not_early(config: Config, algorithm: Algorithm) -> str | None:
         "the codec encodes whole messages": algorithm.quantized_bits or algorithm.wire,
         f"{algorithm.name} has its own step rule": not (sends_models or sends_gradients),
         "gradient.clip_norm needs the whole gradient": config.gradient.clip_norm,
+        "loss scaling needs the whole gradient": config.gradient.autocast == "float16",
         "norm_test needs the whole gradient": config.norm_test,
         "consensus control needs the whole gradient": algorithm.schedule.needs_plain_average,
         "algorithm.clip_changes compares whole models": algorithm.clip_changes,

@@ -36,7 +36,7 @@ from decentral.averaging.encoded import (
     mean_stages,
     weighted_mean,
 )
-from decentral.codecs.chunks import split_model
+from decentral.codecs.chunks import model_encoding, split_model
 from decentral.codecs.encoding import Compressor, Encoding, Whole, encoding_for_mean
 from decentral.codecs.quantization import Bits
 from decentral.compat.programs import moved_names
@@ -130,10 +130,10 @@ class QuantizedGossip(ModelAverage):
     bits: Bits
 
     def encode(self, models: Models) -> Tensor:
-        return _encode_difference(models, Encoding(split_model(self.bits, models.shapes, False)))
+        return _encode_difference(models, model_encoding(self.bits, models.shapes, False, models.x))
 
     def apply(self, models: Models, sent: Tensor, received: Mix) -> None:
-        encoding, x = Encoding(split_model(self.bits, models.shapes, False)), models.x
+        encoding, x = model_encoding(self.bits, models.shapes, False, models.x), models.x
         dtype = torch.promote_types(x.dtype, torch.float32)
         markers = received(lambda m: has_marker(m, NOT_FINITE).unsqueeze(-1).to(dtype), False)
         masks, is_replaced = _any(torch.cat(markers), models.is_replaced)
@@ -192,7 +192,7 @@ class QuantizedMean(ModelAverage):
             x.copy_(anchor)
 
     def _encoding(self, models: Models, unbiased: bool = True) -> Encoding:
-        return encoding_for_mean(split_model(self.bits, models.shapes, unbiased), models.comm.n)
+        return model_encoding(self.bits, models.shapes, unbiased, models.x, models.comm.n)
 
 
 def mean_model(models: Models, bits: Bits, step: int) -> Tensor:

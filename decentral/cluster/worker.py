@@ -314,7 +314,7 @@ class ClusterWorker:
         gradient = self._gradient
         began = time.perf_counter()
         comm.transport.timeout.start_segment()
-        for stopwatch in (gradient.stopwatch, comm.transport.stopwatch):
+        for stopwatch in (gradient.stopwatch, gradient.data_stopwatch, comm.transport.stopwatch):
             stopwatch.take()  # discard the time of an evaluation
         try:
             report = self._trained.run(segment.of_workers([self._number]))
@@ -328,6 +328,7 @@ class ClusterWorker:
         report = replace(
             report,
             compute_s=np.array([compute_s]),
+            data_s=np.array([gradient.data_stopwatch.take()]),
             wait_s=np.array([wait_s]),
             # An asynchronous worker waits in one thread while it computes in another.
             busy_s=np.array([max(compute_s, time.perf_counter() - began - wait_s)]),

@@ -100,7 +100,7 @@ class WorkerParts:
         number = torch.tensor(self.number, device=self.model.device)
         if not isinstance(rule, AsynchronousRule):
             kind = EarlyReplica if self._sends_early else SynchronousReplica
-            return experiment.replica(gradient, comm, number, kind=kind)
+            return experiment.replica(gradient, comm, number, kind=kind, scaling=gradient.scaling)
         assert experiment.matchings is not None, "set for asynchronous methods"
         assert store is not None, "set for asynchronous methods"
         return PeerReplica(

@@ -13,7 +13,13 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from decentral.codecs.encoding import concatenate, count_pieces, ordered_mean
+from decentral.codecs.encoding import (
+    Encoding,
+    concatenate,
+    count_pieces,
+    encoding_for_mean,
+    ordered_mean,
+)
 from decentral.codecs.quantization import Bits, Quantizer, round_up
 
 # Biases and the gains of norms are a tiny part of a model, and their numbers differ widely in size.
@@ -107,10 +113,13 @@ class Chunk:
         This is the inverse of `read`, and drops its padding.
         """
         parts = values[..., : sum(self._sizes)].split(self._sizes, dim=-1)
-        for rows, part in zip(self._rows, parts, strict=True):
-            if rows.width % self.codec.size:
-                part = part.unflatten(-1, (rows.height, -1))[..., : rows.width].flatten(-2)
-            rows.of(flat).copy_(part)
+        unpadded = [
+            part.unflatten(-1, (rows.height, -1))[..., : rows.width].flatten(-2)
+            if rows.width % self.codec.size
+            else part
+            for rows, part in zip(self._rows, parts, strict=True)
+        ]
+        torch._foreach_copy_([rows.of(flat) for rows in self._rows], unpadded)
 
     def encode(self, values: Tensor) -> Tensor:
         """Encode [..., M] as a message, uint8 [..., B]."""
@@ -126,6 +135,65 @@ class Chunk:
             return ordered_mean(self.decode(messages))
         records = messages.unflatten(-1, (-1, self.codec.record_bytes))
         return self.codec.decode_mean(*records.unbind(-3)).flatten(-2)
+
+
+class MergedChunk(Chunk):
+    """Consecutive chunks of one `Quantizer`, which a GPU encodes in one call, to the same bytes.
+
+    Each chunk is padded and cut into `pieces` separately, so the groups have to be reordered.
+    """
+
+    def __init__(self, chunks: Sequence[Chunk], pieces: int, device: torch.device):
+        super().__init__(chunks[0].codec)
+        places = []
+        for chunk in chunks:
+            groups = torch.arange(self.groups, self.groups + chunk.groups, device="cpu")
+            places.append(pad(groups, (0, -chunk.groups % pieces), value=-1).view(pieces, -1))
+            for rows in chunk._rows:
+                self.add(rows)
+        order = torch.cat(places, dim=1).flatten()
+        self._pieces = pieces
+        self._order = order.clamp(min=0).to(device)
+        self._padding, self._inverse = order.argsort().to(device).tensor_split([-self.groups])
+
+    def piece_bytes(self, pieces: int) -> int:
+        return len(self._order) // pieces * self.codec.record_bytes
+
+    def read(self, flat: Tensor, pieces: int) -> Tensor:
+        assert pieces == self._pieces, "the order of the groups depends on it"
+        groups = super().read(flat, 1).view(-1, self.codec.size)
+        if pieces > 1:
+            groups = groups.index_select(0, self._order).index_fill_(0, self._padding, 0)
+        return groups.view(pieces, -1)
+
+    def write(self, values: Tensor, flat: Tensor) -> None:
+        if self._pieces > 1:
+            values = values.reshape(-1, self.codec.size).index_select(0, self._inverse).flatten()
+        super().write(values, flat)
+
+
+def model_encoding(
+    bits: Bits, shapes: tuple[tuple[int, ...], ...], unbiased: bool, x: Tensor, workers: int = 1
+) -> Encoding:
+    """Return the encoding of the flat model `x`: for a mean over `workers`, or else for gossip."""
+    chunks = split_model(bits, shapes, unbiased)
+    if not x.is_cpu and x.dim() == 1:  # a chunk of stacked workers is large enough already
+        chunks = merge_chunks(chunks, count_pieces(workers), x.device)
+    return encoding_for_mean(chunks, workers)
+
+
+@lru_cache(maxsize=16)
+def merge_chunks(chunks: tuple[Chunk, ...], pieces: int, device: torch.device) -> tuple[Chunk, ...]:
+    """Merge the chunks of `split_model` to about GPU_CHUNK_SIZE, without changing the messages."""
+    merged: list[list[Chunk]] = []
+    for chunk in chunks:
+        is_alike = merged and merged[-1][0].codec == chunk.codec
+        groups = chunk.groups + sum(each.groups for each in merged[-1]) if is_alike else math.inf
+        if isinstance(chunk.codec, Quantizer) and groups * chunk.codec.size <= GPU_CHUNK_SIZE:
+            merged[-1].append(chunk)
+        else:
+            merged.append([chunk])
+    return tuple(MergedChunk(each, pieces, device) if each[1:] else each[0] for each in merged)
 
 
 @lru_cache(maxsize=1024)

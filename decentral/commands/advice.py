@@ -1,10 +1,11 @@
 """Commands that help to choose a setup: topology, measure, doctor, profile, plan, methods."""
 
+import io
 import sys
 from contextlib import redirect_stdout
 from functools import partial
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 from typer import Argument, Option
@@ -20,6 +21,9 @@ from decentral.commands.shared import (
     print_to_stderr,
 )
 from decentral.records.progress import print_line
+
+if TYPE_CHECKING:
+    from decentral.config.schema import RayConfig
 
 app = typer.Typer()
 
@@ -110,7 +114,12 @@ def doctor(
     ] = None,
     address: Annotated[str | None, Option(help="Address of the cluster, or auto.")] = None,
     seconds: Annotated[float, Option(min=1, help="Approximate time for measuring all links.")] = 20,
-    timeout: Annotated[float, Option(min=1, help="Seconds to wait for a node's response.")] = 60,
+    timeout: Annotated[
+        float, Option(min=1, help="Seconds to wait for a node, or for a check of --gpus.")
+    ] = 60,
+    gpus: Annotated[
+        bool, Option("--gpus", help="Instead, train on the GPUs, kill a worker, and time a step.")
+    ] = False,
     as_json: AsJson = False,
 ) -> None:
     """Check a cluster's versions, network, GPUs and clocks, and explain how to fix problems.
@@ -124,6 +133,8 @@ def doctor(
     cluster = load(words[0], parse_overrides(words[1:])).ray if words else RayConfig()
     if address is not None:
         cluster = cluster.model_copy(update={"address": address})
+    if gpus:
+        raise typer.Exit(0 if _check_gpus(cluster, timeout, as_json, bool(words)) else 1)
     with redirect_stdout(sys.stderr):  # Ray prints there when a node dies, which spoils --json
         observations = probes.diagnose(cluster, print_to_stderr, seconds, timeout)
     diagnosis = findings.findings(observations)
@@ -135,6 +146,29 @@ def doctor(
     )
     if any(finding.wrong for finding in diagnosis):
         raise typer.Exit(1)
+
+
+def _check_gpus(cluster: "RayConfig", timeout_s: float, as_json: bool, has_config: bool) -> bool:
+    """Run the checks of `doctor --gpus`, print the report, and return whether none has failed."""
+    from decentral.cluster.ray_cluster import connect
+    from decentral.tools.doctor.gpus import GpuChecks
+
+    rows = []
+    # Name the cluster only if a file has chosen it. Ray prints addresses when a worker is killed.
+    notify = print_to_stderr if has_config else lambda line: None
+    with redirect_stdout(io.StringIO()), connect(cluster, 1, logs=False, notify=notify):
+        checks = GpuChecks(cluster)
+        for name in checks.checks:
+            print_to_stderr(f"checking: {name}")
+            rows.append(checks.run(name, timeout_s))
+    about, is_well = checks.describe(), all(row.status != "failed" for row in rows)
+    if as_json:
+        print_result(True, about | {"well": is_well, "checks": [row._asdict() for row in rows]})
+        return is_well
+    print("", *(f"- {name}: {value}" for name, value in about.items()), "", sep="\n")
+    for cells in rows[0]._fields, ["---"] * 4, *rows:
+        print("|", " | ".join(map(str, cells)), "|")
+    return is_well
 
 
 app.command(

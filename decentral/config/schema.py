@@ -202,8 +202,9 @@ class GradientConfig(Keys):
     """A gradient with a larger norm is scaled down to this norm."""
     accumulate: Annotated[int, Field(gt=0, le=MAX_BATCHES)] = 1
     """The number of batches that are averaged into the gradient of one step."""
-    autocast: Literal["bfloat16"] | None = None
-    """The precision of matrix products in the forward and backward pass."""
+    autocast: Literal["bfloat16", "float16"] | None = None
+    """The precision of matrix products in the forward and backward pass. `float16` includes loss
+    scaling, and suits GPUs without fast bfloat16, such as the T4 and V100."""
 
 
 class ScaleConfig(Keys):

@@ -4,7 +4,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Literal, get_args
 
-Phase = Literal["start", "computing", "waiting", "evaluation", "checkpoints", "recovery", "end"]
+Phase = Literal[
+    "start", "computing", "data", "waiting", "evaluation", "checkpoints", "recovery", "end"
+]
 
 
 class TimeSplit:

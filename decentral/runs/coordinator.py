@@ -33,7 +33,7 @@ from decentral.runs.engine import Engine
 from decentral.runs.membership import Membership
 from decentral.runs.planner import MeanLoss, Planner
 from decentral.runs.simulated_time import clock_of, queue_of, step_seconds
-from decentral.runs.waiting_advice import WaitingAdvice
+from decentral.runs.waiting_advice import LoadingAdvice, WaitingAdvice
 from decentral.training.measurements import consensus_distance, deviation_of, mean_of_finite
 from decentral.training.pace import pace_of
 from decentral.training.segment import AsyncEvent, Report, Segment
@@ -93,6 +93,7 @@ class Coordinator:
             self._set_pace(pace_of(self._clock.usual_s))
         self._membership = Membership(experiment, engine, self._clock, notify)
         self._waiting = WaitingAdvice(experiment)
+        self._loading = LoadingAdvice(experiment)
         self._segments: deque[Segment] = deque()  # planned, but not yet reported
         self._step_s = math.inf  # seconds per step, measured over the last batch of segments
         self._loss = MeanLoss()  # since the last record
@@ -181,7 +182,9 @@ class Coordinator:
         with self._counting_recoveries():
             report = self._engine.run(segment, tuple(self._segments))
         busy_s = math.inf if report.busy_s is None else float(report.busy_s.mean())
-        self.times.reassign(busy_s, "computing")
+        data_s = 0.0 if report.data_s is None else min(float(report.data_s.mean()), busy_s)
+        self.times.reassign(data_s, "data")
+        self.times.reassign(busy_s - data_s, "computing")
         self._apply_report(segment.start, report)
         return segment, report
 
@@ -213,6 +216,8 @@ class Coordinator:
         self._sent = self._sent_by_absent + report.bytes_sent
         steps = report.stop - start
         if advice := self._waiting.observe(steps, report, self._engine.machines):
+            self._notify(advice)
+        if advice := self._loading.observe(steps, report):
             self._notify(advice)
         loss = mean_of_finite(report.loss)
         self._loss.add(loss, steps)

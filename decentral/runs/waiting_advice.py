@@ -1,6 +1,6 @@
 """Tells the user once that the workers of a run wait too long, and which keys would help.
 
-The coordinator passes each report to `WaitingAdvice`. Only workers on a cluster measure their time.
+The coordinator passes each report to both classes. Only workers on a cluster measure their time.
 """
 
 from collections import Counter
@@ -10,6 +10,7 @@ from typing import Any
 from decentral.algorithms.selection import choose_algorithm, choose_topology
 from decentral.config.reading import load
 from decentral.experiment import Experiment
+from decentral.tasks.data import in_memory
 from decentral.training.segment import Report
 from decentral.validation import config_errors, method_errors, refuse, task_errors, weighting_errors
 
@@ -73,6 +74,34 @@ class WaitingAdvice:
             if _accepts(self._experiment, keys)
         ]
         return ". ".join([waiting, *remedies, "See docs/gpu_clusters.md"])
+
+
+class LoadingAdvice:
+    """Adds up the time that workers wait for their batches, from the end of the warm-up on."""
+
+    def __init__(self, experiment: Experiment):
+        self._experiment = experiment
+        self._is_done = in_memory(experiment.task.train)  # readers would not be faster
+        self._steps = 0
+        self._data_s = self._total_s = 0.0
+
+    def observe(self, steps: int, report: Report) -> str | None:
+        """Count the `report` of all workers on `steps` steps. Return the advice if it is due."""
+        if self._is_done or report.data_s is None or report.wait_s is None or report.busy_s is None:
+            return None
+        if self._steps >= WARM_UP_STEPS:
+            self._data_s += report.data_s.mean()
+            self._total_s += (report.wait_s + report.busy_s).mean()
+        self._steps += steps
+        if self._total_s < MIN_SECONDS or self._data_s <= MAX_WAITING_SHARE * self._total_s:
+            return None
+        self._is_done = True
+        message = f"loading data takes {self._data_s / self._total_s:.0%} of the training time"
+        readers = self._experiment.config.ray.readers
+        for more in max(4, 2 * readers), 1:  # a stream has at most one reader
+            if more > readers and _accepts(self._experiment, {"ray.readers": more}):
+                return f"{message}. To load batches ahead on spare cores, set ray.readers={more}"
+        return message
 
 
 def _remedies(experiment: Experiment, machines: Mapping[int, str]) -> dict[str, dict[str, Any]]:

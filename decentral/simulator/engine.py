@@ -103,7 +103,7 @@ class Simulator(Engine):
             return StackedReplicas(
                 *parts, *factories, **options, loss_scale=experiment.loss_scale(workers)
             )
-        return experiment.replica(gradient, comm, workers, self.members)
+        return experiment.replica(gradient, comm, workers, self.members, scaling=gradient.scaling)
 
     @contextmanager
     def _using_threads(self, threads: int | None = None) -> Iterator[None]:

@@ -28,6 +28,7 @@ from decentral.tasks.generators import seed_torch
 from decentral.tasks.snapshot import Snapshot
 from decentral.training.flat_model import FlatModel, Tensors, copy_tensors
 from decentral.training.gradients import average_and_clip, gradient_variance
+from decentral.training.loss_scaling import LossScaling
 from decentral.training.measurements import squared_norm
 from decentral.training.segment import Batches
 
@@ -87,6 +88,7 @@ class StackedGradient:
         self.variance: Tensor | None = None
         self._squared_norms = torch.zeros(n, dtype=torch.float64, device=model.device)
         self.parameters = model.x.repeat(n, 1)
+        self.scaling = LossScaling(self.parameters) if autocast == "float16" else None
         self.layout = model.parameters
         self.buffers = model.b.repeat(n, 1)
         self.value = torch.zeros_like(self.parameters)
@@ -127,6 +129,8 @@ class StackedGradient:
             model.takes_vmap = True
             if obstacle := find_obstacle(model, self._stacked, first, chunk):
                 self._use_modules(obstacle)
+            elif self.scaling is not None:
+                self._use_modules(Obstacle("float16 needs a loss scale for each worker", False))
             elif autocast is not None:
                 log.warning("autocast rounds differently under vmap, so workers run one by one")
         if self.modules is not None:
@@ -248,6 +252,8 @@ class StackedGradient:
         if self.measures:
             self._squared_norms.zero_()
         losses = [self._pass(micro, mode) for micro, mode in self._micros(step)]
+        if self.scaling is not None:
+            self.scaling.unscale_(self.value, self._model.sum_shards)
         if self.measures:
             self.variance = gradient_variance(self._squared_norms, self.value, len(losses))
         return average_and_clip(losses, self.value, self._clip_norm)
@@ -366,7 +372,8 @@ class StackedGradient:
             where = slice(row, row + 1)
             seed = self.sampler.seed(micro if isinstance(micro, int) else micro[place], row)
             inputs = _rows(self._models, where), _rows(batch, slice(place, place + 1))
-            results = modules(self.sampler.workers[row], *inputs, seed, mode != "none")
+            scale = None if self.scaling is None else self.scaling.scale[row]
+            results = modules(self.sampler.workers[row], *inputs, seed, mode != "none", scale)
             losses.append(self._store_results(results, where, mode))
         return torch.cat(losses)
 

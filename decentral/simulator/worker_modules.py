@@ -2,6 +2,8 @@
 
 from collections.abc import Sequence
 
+from torch import Tensor
+
 from decentral.tasks import Task
 from decentral.tasks.snapshot import Snapshot
 from decentral.training.flat_model import FlatModel, Tensors
@@ -32,16 +34,23 @@ class WorkerModules:
         self._per_worker_names: set[str] = set()  # attributes of the loss that passes have changed
 
     def __call__(
-        self, worker: int, models: Tensors, batch: Tensors, seed: int, differentiates: bool
+        self,
+        worker: int,
+        models: Tensors,
+        batch: Tensors,
+        seed: int,
+        differentiates: bool,
+        scale: Tensor | None,
     ) -> Tensors:
         """Run one pass on the module of `worker`, and return `(loss, *buffers, *gradients)`.
 
         `models` holds the worker's parameters followed by its buffers. All tensors have a leading
-        axis of size 1. Gradients are computed only if `differentiates` is true.
+        axis of size 1. Gradients are computed only if `differentiates` is true, and multiplied by
+        the loss `scale`.
         """
         self._restore_loss_state(worker)
         before = Snapshot(loss=self._task.loss)
-        results = self._pass_of(worker).of_row(models, batch, seed, differentiates)
+        results = self._pass_of(worker).of_row(models, batch, seed, differentiates, scale)
         self._per_worker_names.update(before.changes())
         if self._per_worker_names:
             self._losses[worker] = Snapshot(loss=self._task.loss)

@@ -1,5 +1,6 @@
-"""The local optimizer of a replica, including workers that skip steps (`participation`, `pace`).
+"""The local optimizer of a replica, including workers that skip steps.
 
+They do so with `participation` or `pace`, and when their gradient overflows in float16.
 Each worker must step as its own optimizer would. Adam's bias correction depends on the number of
 steps that this worker has taken, but the optimizer of stacked workers has one counter for all.
 """
@@ -15,6 +16,7 @@ from torch.optim import Optimizer
 
 from decentral.network.comm import Comm
 from decentral.training.interfaces import Gradient
+from decentral.training.loss_scaling import LossScaling
 from decentral.training.passes import Passes
 
 
@@ -26,6 +28,7 @@ class LocalOptimizer:
         make_optimizer: Creates the torch optimizer for a list of tensors.
         make_scheduler: Creates the learning rate scheduler for that optimizer.
         counted: The part of the parameters that counts in norms. See `Passes`.
+        scaling: The loss scaling of `gradient`, if it has one.
 
     Attributes:
         steps_taken: Number of steps of each worker, int64 [...], or None while none has skipped.
@@ -37,7 +40,9 @@ class LocalOptimizer:
         make_optimizer: Callable[[list[Tensor]], Optimizer],
         make_scheduler: Callable[[Optimizer], Any] | None = None,
         counted: slice = slice(None),
+        scaling: LossScaling | None = None,
     ):
+        self.scaling = scaling
         self.passes = Passes(gradient, counted)
         self.optimizer = make_optimizer([gradient.parameters])
         self.scheduler = make_scheduler(self.optimizer) if make_scheduler else None
@@ -47,15 +52,40 @@ class LocalOptimizer:
         self._make_optimizer = make_optimizer
 
     def descend(self, direction: Tensor) -> None:
-        """Step the optimizer with `direction` as the gradient."""
+        """Step the optimizer with `direction` as the gradient, unless that has overflowed."""
+        if self.scaling is None:
+            self._step(direction)
+            return
+        skips, taken, x = self.scaling.overflowed, self._step_counts(), self._x
+        if not any(self.optimizer.state.values()) and skips.any():
+            self._create_state(skips, direction)
+        elif x.dim() > 1 and any(self.optimizer.state.values()):
+            _step_each(self.optimizer, self._make_optimizer, x, direction, taken, ~skips)
+        elif not skips.any():
+            if not taken.any():
+                _forget_blank_state(self.optimizer)
+            self._step(direction)
+        taken.add_(~skips)
+        self.scaling.update()
+
+    def _step(self, direction: Tensor) -> None:
         self._x.grad = direction.contiguous()
         self.optimizer.step()
+
+    def _create_state(self, skips: Tensor, direction: Tensor) -> None:
+        """Take the first step, after which all workers need a state, and undo it for `skips`."""
+        undo = _prepare_undo(skips, [self._x], self.optimizer.state)
+        self._step(direction)
+        undo()
+        for state in self.optimizer.state.values():
+            if isinstance(count := state.get("step"), Tensor) and skips.all():
+                count -= 1
 
     def step_schedule(self) -> None:
         """Advance the learning-rate schedule, also if the optimizer has skipped this step."""
         if self.scheduler is None:
             return
-        if self.passes.weights is None:
+        if self.passes.weights is None and self.scaling is None:
             self.scheduler.step()
             return
         with warnings.catch_warnings():
@@ -95,9 +125,10 @@ class LocalOptimizer:
         `correction`, if given, is added to the gradient.
         """
         self.passes.compute_gradient(step, comm)
-        if correction is None:
+        if correction is None and self.scaling is None:
             return self.optimizer.step
-        return partial(self.descend, self.passes.gradient.value + correction)
+        gradient = self.passes.gradient.value
+        return partial(self.descend, gradient if correction is None else gradient + correction)
 
     def _start_stacked_step(
         self, step: int, comm: Comm, correction: Tensor | None, skips: Tensor
@@ -135,17 +166,7 @@ class LocalOptimizer:
         self.passes.count(torch.zeros_like(skips, dtype=self._x.dtype), step, comm)
         if step > 0:
             return lambda: None
-        undo = _prepare_undo(skips, [self._x, *self._buffers], self.optimizer.state)
-
-        def create_state() -> None:
-            """Let the optimizer create its state, which all workers need after the first step."""
-            self.descend(torch.zeros_like(self._x))
-            undo()
-            for state in self.optimizer.state.values():
-                if isinstance(count := state.get("step"), Tensor):
-                    count -= 1
-
-        return create_state
+        return partial(self._create_state, skips, torch.zeros_like(self._x))
 
     def _step_counts(self) -> Tensor:
         """Return the number of optimizer steps that each worker has taken, int64 [...]."""

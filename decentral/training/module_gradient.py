@@ -15,6 +15,7 @@ from decentral.tasks.task import WithLoss, model_and_loss
 from decentral.training.flat_model import FlatModel, copy_gradients, copy_tensors
 from decentral.training.gradient_buckets import GradientBuckets
 from decentral.training.gradients import average_and_clip, gradient_variance
+from decentral.training.loss_scaling import LossScaling
 from decentral.training.measurements import squared_norm
 from decentral.training.module_pass import ModulePass
 from decentral.training.segment import Batches
@@ -76,7 +77,9 @@ class ModuleGradient:
         self.slowdown: Callable[[int], float] | None = None
         self.variance: Tensor | None = None
         self.stopwatch = Stopwatch(model.device)
+        self.data_stopwatch = Stopwatch(model.device)
         self.parameters = model.x.clone()
+        self.scaling = LossScaling(self.parameters) if autocast == "float16" else None
         self.layout = model.shard
         self.buffers = model.b.clone()
         self.value = torch.empty_like(self.parameters)  # uses no host memory until it is written
@@ -134,7 +137,8 @@ class ModuleGradient:
             before = self.value.clone() if self.measures else None
             with torch.enable_grad():
                 loss = self._loss(micro)
-            losses.append(loss.detach())
+                losses.append(loss.detach())
+                loss = loss if self.scaling is None else loss * self.scaling.scale
             if micro == micros[-1] or self.measures:
                 self._last_backward(loss)
             else:
@@ -145,6 +149,8 @@ class ModuleGradient:
         if self._on_range is not None:
             return torch.stack(losses).mean(0)
         self._store_parameters(self._all)
+        if self.scaling is not None:
+            self.scaling.unscale_(self.value, self._model.sum_shards)
         if self.measures:
             self.variance = gradient_variance(square, self.value, len(losses))
         return average_and_clip(losses, self.value, self._clip_norm, self._model.sum_shards)
@@ -218,5 +224,6 @@ class ModuleGradient:
 
     def _loss(self, micro: int) -> Tensor:
         """Read the micro-batch with index `micro`, and return the model's loss on it."""
-        batch = self._model.cast(self._read(micro))
+        with self.data_stopwatch:
+            batch = self._model.cast(self._read(micro))
         return self._module.loss([part[0] for part in batch], self.sampler.seed(micro))

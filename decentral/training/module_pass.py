@@ -80,11 +80,18 @@ class ModulePass:
                 setattr(model.module.get_submodule(layer), attribute, original)
         copy_tensors(self.tensors[first : len(places)], places[first:])
 
-    def of_row(self, models: Tensors, batch: Tensors, seed: int, differentiates: bool) -> Tensors:
+    def of_row(
+        self,
+        models: Tensors,
+        batch: Tensors,
+        seed: int,
+        differentiates: bool,
+        scale: Tensor | None = None,
+    ) -> Tensors:
         """Run a forward pass for one simulated worker, and a backward pass if `differentiates`.
 
         `models` holds the worker's parameters and then its buffers, and is updated in place. All
-        input and output tensors have a leading axis of size 1.
+        input and output tensors have a leading axis of size 1. `scale` multiplies the gradients.
 
         Returns:
             A flat tuple of the loss, the buffers and, after a backward pass, the gradients.
@@ -94,7 +101,7 @@ class ModulePass:
         with torch.set_grad_enabled(differentiates):
             loss = self.loss([tensor[0] for tensor in batch], seed)
             if differentiates:
-                loss.backward()
+                (loss if scale is None else loss * scale).backward()
         self.store(values)
         gradients = map(_gradient, self.parameters if differentiates else ())
         return loss.detach().unsqueeze(0), *models[len(self.parameters) :], *gradients

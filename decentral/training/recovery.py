@@ -98,6 +98,11 @@ def change_workers(replica: SynchronousReplica, comm: Comm, new: Tensor | None) 
         replica.state.clear()
     if new is not None or replica.rule.one_model:
         take_mean_of_others(replica, is_new)
+    if replica.rule.one_model and replica.scaling is not None and replica.x.dim() == 1:
+        # While they were disconnected, workers may have skipped different updates.
+        for state in replica.optimizer.state.values():
+            if isinstance(count := state.get("step"), Tensor):
+                count.copy_(comm.mean_of_others(count.view(1), is_new)[0].round())
 
 
 def take_mean_of_others(replica: SynchronousReplica, new: Tensor) -> None:

@@ -9,7 +9,8 @@ import numpy as np
 
 from decentral.network.comm import Averaging, Event
 
-PER_WORKER = ("loss", "not_finite_at", "compute_s", "wait_s", "busy_s")  # arrays in a report
+TIMES = ("compute_s", "data_s", "wait_s", "busy_s")
+PER_WORKER = ("loss", "not_finite_at", *TIMES)  # arrays in a report
 # Further arrays in a report: sums of squares, to which each process of a worker adds its part.
 SQUARES = ("deviation", "moved", "gradient_square", "variance", "drift")
 
@@ -105,6 +106,7 @@ class Report:
     drift: np.ndarray | None = None  # ||x_i - anchor_i||^2 before the last averaging, if measured
     sketch: np.ndarray | None = None  # [n, K]: projections of x_i, to estimate `deviation`
     compute_s: np.ndarray | None = None  # seconds in gradients; only on a cluster
+    data_s: np.ndarray | None = None  # the part of `compute_s` in which the device waits for data
     wait_s: np.ndarray | None = None  # seconds in exchanges; only on a cluster
     busy_s: np.ndarray | None = None  # seconds outside exchanges; only on a cluster
     ended: float | None = None  # end of the segment, by the driver's clock; only on a cluster
@@ -112,14 +114,13 @@ class Report:
 
 def combine_reports(first: Report, second: Report) -> Report:
     """Merge the measurements of two consecutive ranges of steps into one report."""
+    times = {name: (getattr(first, name), getattr(second, name)) for name in TIMES}
     return replace(
         second,
         loss=first.loss + second.loss,
         not_finite_at=np.minimum(first.not_finite_at, second.not_finite_at),
         events=[*first.events, *second.events],
-        busy_s=None
-        if first.busy_s is None or second.busy_s is None
-        else first.busy_s + second.busy_s,
+        **{name: None if a is None or b is None else a + b for name, (a, b) in times.items()},
     )
 
 

@@ -71,6 +71,7 @@ class SynchronousReplica(Replica):
         super().__init__(optimizer, comm, keys, options)
         self.rule = rule
         self.optimizer = optimizer.optimizer
+        self.scaling = optimizer.scaling
         self.counters = self.passes.gradient.counters
         self.periods = periods
         self.has_mean_gradient = False
@@ -205,6 +206,8 @@ class SynchronousReplica(Replica):
             state["step"] = self.step  # determines which workers are drawn
         if self._local_optimizer.steps_taken is not None:
             state["steps_taken"] = self._local_optimizer.steps_taken
+        if self.scaling is not None:
+            state["loss_scaling"] = self.scaling.state_dict()
         return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -223,6 +226,8 @@ class SynchronousReplica(Replica):
         method_state = data.method_state(state["state"], state["x"], self)
         self.state = {name: t.to(device, copy=True) for name, t in method_state.items()}
         load_optimizer(self.optimizer, state["optimizer"])
+        if self.scaling is not None:
+            self.scaling.load_state_dict(state["loss_scaling"])
         taken = state.get("steps_taken")
         self._local_optimizer.steps_taken = None if taken is None else taken.to(device, copy=True)
         if (scheduler := self._local_optimizer.scheduler) is not None:
@@ -238,6 +243,9 @@ class SynchronousReplica(Replica):
         if not self.has_mean_gradient:
             self.clip_(gradient)
             self.rule.average_gradient_(self, gradient)
+        if self.scaling is not None:  # as in DDP, all skip the update if one worker has overflowed
+            self.mean_(share := self.scaling.overflowed.unsqueeze(-1).float())
+            self.scaling.overflowed = share.squeeze(-1) > 0
         self.has_mean_gradient = False
 
     def _start_average(self, x: Tensor) -> Callable[[], None]:

@@ -6,7 +6,12 @@ from torch import nn
 
 import decentral
 from decentral.config.reading import load
+from decentral.config.schema import RayConfig
 from decentral.errors import UserError, WorkerError
+from decentral.network import transport
+from decentral.tools.doctor import gpu_task
+from decentral.tools.doctor.gpus import CONFIG as DOCTOR
+from decentral.tools.doctor.gpus import GpuChecks
 from tests.helpers import bucketed_task, pretended_gpu
 from tests.helpers.bucketed_task import CONFIG, assert_same_weights
 
@@ -27,7 +32,7 @@ def gpus(alone):
     [{"workers": 3, "task.at": 3}, {"workers": 3, "task.at": 4}, MACHINES | {"task.at": 3}],
     ids=["gossip", "mean", "machines"],
 )
-@pytest.mark.nightly_except("gossip")
+@pytest.mark.nightly
 def test_no_weight_moves_at_the_rate_0_if_a_worker_dies_in_an_exchange(tmp_path, changes):
     config = load(ON_GPUS, changes | {"optimizer.lr": 0, "on_worker_failure": "shrink"})
     result = decentral.run(config, **{"task.flag": f"{tmp_path}/killed"})
@@ -91,10 +96,39 @@ def without_nccl(workers, seed):
 
 
 @pytest.mark.parametrize("changes", [{}, MACHINES], ids=["workers", "machines"])
-@pytest.mark.nightly_except("workers")
+@pytest.mark.nightly
 def test_if_nccl_cannot_start_the_run_shows_why_and_gloo_is_a_way_out(changes):
     config = load(ON_GPUS, changes | {"task.name": f"{__name__}:without_nccl"})
     with pytest.raises(WorkerError, match=r"(?s)/dev/shm.*ray\.backend=gloo"):
         decentral.run(config)
     result = decentral.run(config, **{"ray.backend": "gloo"})
     assert_same_weights(result, decentral.run(ON_GPUS, engine="sim"))
+
+
+KILL = "a killed worker, then a resume"
+
+
+@pytest.mark.parametrize("only", [[KILL], None], ids=["kill", "all"])
+@pytest.mark.nightly_except("kill")
+def test_the_doctor_passes(only, monkeypatch):
+    monkeypatch.setattr("decentral.tools.doctor.gpus.TIMED_SIZE", {True: (64, 8)})
+    checks = GpuChecks(RayConfig())
+    assert checks.describe()["workers"] == "4, over nccl"
+    rows = [checks.run(name, 200) for name in only or checks.checks]
+    print(*rows, sep="\n")
+    assert {row.status for row in rows} == {"passed"}
+
+
+def trusting_aborted_groups(workers, seed, kill_at: int):
+    if torch.cuda.is_available():  # only on workers
+        transport.is_aborted = lambda group: False
+        transport.Transport.confirm = lambda self, peers: None
+    return gpu_task.task(workers, seed, kill_at=kill_at)
+
+
+@pytest.mark.nightly
+def test_the_doctor_notices_if_workers_use_an_aborted_exchange(monkeypatch):
+    monkeypatch.setitem(DOCTOR["task"], "name", f"{__name__}:trusting_aborted_groups")
+    row = GpuChecks(RayConfig()).run(KILL, 200)
+    assert row.status == "failed"
+    assert "a weight has moved" in row.details

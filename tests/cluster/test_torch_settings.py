@@ -1,4 +1,4 @@
-"""A script's settings for kernels reach another process, whichever of torch's interfaces it uses."""
+"""Settings such as TF32 pass from one process to another."""
 
 import multiprocessing
 

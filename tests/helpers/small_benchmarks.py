@@ -29,12 +29,6 @@ SWEEPS = {"gossip_pga_digits", "heterogeneity", "wire_formats"}  # for `decentra
 SMALL = {
     "codec": ["--bits", "2", "--rows", "8", "--rounds", "1"],
     "gpu_rate": ["--workers", "2", "--models", "mlp", "--models", "gpt", "--rounds", "1"],
-    "on_gpus": [
-        "--processes",
-        "2",
-        *("--only", "gloo", "--only", "hook"),
-        *("--only", "memory", "--only", "pretrain"),
-    ],
     "overhead": ["--hidden", "8", "--rounds", "3"],
     "peers": ["--workers", "2", "--hidden", "8", "--rounds", "1"],
     "papers": ["--only", "deep_digits", "--steps", "6", "--seeds", "1", "--processes", "1"],

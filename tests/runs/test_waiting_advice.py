@@ -1,6 +1,7 @@
 """A run that waits says so once, with keys that it accepts. The reports' seconds are scripted."""
 
 import re
+import time
 from contextlib import closing
 from dataclasses import replace
 
@@ -8,6 +9,7 @@ import numpy as np
 import pytest
 import torch
 
+import decentral
 from decentral import Task
 from decentral.config.reading import load, parse_overrides
 from decentral.experiment import build
@@ -108,3 +110,26 @@ def test_workers_that_share_machines_are_advised_to_merge_with_the_same_batch_an
     assert (config.ray.processes_per_worker, config.ray.fsdp) == (2, False)
     assert advised(nodes="aaab") == [BITS, OVERLAP]
     assert advised(nodes="abab", keys={"ray.gpus_per_worker": 0.5}) == [BITS, OVERLAP]
+
+
+class Slow(torch.utils.data.Dataset):
+    def __len__(self):
+        return 64
+
+    def __getitem__(self, index):
+        time.sleep(0.02)
+        return torch.ones(3), torch.ones(3)
+
+
+def slow_data(workers, seed):
+    return Task(torch.nn.Linear(3, 3), torch.nn.MSELoss(), Slow(), check_data=False)
+
+
+@pytest.mark.system
+def test_a_slow_dataset_has_its_own_part_of_the_time(cluster, monkeypatch, capsys):
+    monkeypatch.setattr(waiting_advice, "MIN_SECONDS", 0)
+    task = {"name": f"{__name__}:slow_data", "batch_size": 1}
+    config = load(CONFIG | {"task": task}, {"workers": 1, "epochs": 0.5, "record.train_samples": 1})
+    parts = decentral.run(config).summary["time"]
+    assert parts["data"] > parts["computing"] > 0
+    assert capsys.readouterr().err.count("set ray.readers=4") == 1

@@ -73,7 +73,10 @@ def train(config: dict[str, Any], out: str, ddp: dict[str, Any] | None) -> None:
     run, called = decentral.run, time.time()
     summary = run(config, out=f"{out}/run", engine="ray", ray=keys).summary
     parts = summary["time"]
-    began, training_s = called + parts["start"], parts["computing"] + parts["waiting"]
+    began, training_s = (
+        called + parts["start"],
+        parts["computing"] + parts["data"] + parts["waiting"],
+    )
     write_result(out, loss=summary["final"]["eval_loss"], began=began, training_s=training_s)
 
 

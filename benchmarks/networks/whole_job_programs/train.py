@@ -76,6 +76,7 @@ def train(keys: dict[str, Any] | None, lr: float, steps: int, **options: Any) ->
         run, called = decentral.run, time.time()
         result = run(config, out=f"{out}/run")
     parts = result.summary["time"]
+    parts["computing"] += parts["data"]
     return {
         "loss": result.summary["final"]["eval_loss"],
         "began": called + parts["start"],

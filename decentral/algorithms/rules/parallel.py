@@ -8,8 +8,7 @@ from decentral.averaging.encoded import (
     is_unsound,
     marked_,
 )
-from decentral.codecs.chunks import split_model
-from decentral.codecs.encoding import encoding_for_mean
+from decentral.codecs.chunks import model_encoding
 from decentral.codecs.quantization import Bits
 from decentral.training.replica import Replica
 from decentral.training.rule import StepRule
@@ -60,7 +59,7 @@ class QuantizedParallel(Parallel):
         if comm.n == 1 or not gradient.numel():
             return
         replica.weigh_(gradient)
-        encoding = encoding_for_mean(split_model(self.bits, replica.shapes, True), comm.n)
+        encoding = model_encoding(self.bits, replica.shapes, True, gradient, comm.n)
         message = marked_(encoding.encode(gradient), is_unsound(gradient), NOT_FINITE)
         means = finite_means(encoding, message, comm, replica.step)
         if comm.failure is None:

@@ -1,0 +1,203 @@
+"""`decentral doctor --gpus`: trains on the GPUs of a Ray cluster, and checks the results."""
+
+import os
+import re
+import signal
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
+from functools import partial
+from typing import Any, Literal, NamedTuple
+
+import ray
+import torch
+from torch import Tensor, nn
+
+import decentral
+from decentral.cluster.ray_processes import Needs
+from decentral.cluster.worker_group import WorkerGroup
+from decentral.config.reading import load
+from decentral.config.schema import RayConfig
+from decentral.records.progress import Watcher
+from decentral.records.signals import handling
+from decentral.tools.doctor.gpu_task import TIMED_STEPS, WARM_UP_STEPS, ddp_step_seconds, task
+
+MAX_WORKERS = 16
+TIMED_SIZE = {True: (2048, 2048), False: (512, 256)}  # width and batch size, with and without GPUs
+CONFIG = {
+    "steps": 10,
+    "dtype": "float64",
+    "task": {"name": f"{task.__module__}:task", "batch_size": 16},
+    "optimizer": {"name": "sgd", "lr": 0.05, "momentum": 0.9},
+    "algorithm": {"name": "gossip_pga", "period": 4},
+    "topology": "one_peer_exponential",
+    "network": {"compute_ms": 1},
+    "record": {"every": 8},
+    "on_worker_failure": "stop",
+}
+# The keys of each option, and the largest difference from the simulator, relative to the distance
+# that the weights travel. With bits, a difference in rounding leads to other quantization errors.
+OPTIONS: dict[str, tuple[dict[str, Any], float]] = {
+    "Gossip-PGA": ({}, 1e-8),
+    "with bits": ({"algorithm.bits": 8}, 0.05),
+    "with overlap": ({"algorithm.overlap": True}, 1e-8),
+    "with float16": ({"dtype": "float32", "gradient.autocast": "float16"}, 0.02),
+}
+ADDRESS = r"\b\d{1,3}(\.\d{1,3}){3}\b|(?<![\w:])([0-9a-f]{0,4}:){2,7}[0-9a-f]{1,4}\b"
+
+Status = Literal["passed", "failed", "not shown"]
+Outcome = tuple[Status, str]
+
+
+class Row(NamedTuple):
+    """The result of one check."""
+
+    check: str
+    status: Status
+    details: str
+    seconds: int
+
+
+class GpuChecks:
+    """The checks for the cluster that this process has joined. `config` selects the backend."""
+
+    def __init__(self, config: RayConfig):
+        self._nodes = [node for node in ray.nodes() if node["Alive"]]
+        self._gpus = [int(node["Resources"].get("GPU", 0)) for node in self._nodes]
+        total = sum(self._gpus)
+        share = {"gpus_per_worker": min(1, total / 2), "cpus_per_worker": 0, "send_early": True}
+        keys = {"workers": min(max(total, 2), MAX_WORKERS), "engine": "ray"}
+        self._config = load(
+            CONFIG | keys | {"ray": share | config.model_dump(include={"backend", "env"})}
+        )
+        self.checks: dict[str, Callable[[], Outcome]] = {
+            **{name: partial(self._compare, *option) for name, option in OPTIONS.items()},
+            "a machine as a worker": self._compare_machines,
+            "a killed worker, then a resume": self._kill_and_resume,
+            "a step beside DDP": self._time_step,
+        }
+
+    def describe(self) -> dict[str, str]:
+        """Return the versions, the hardware, and what the checks cannot show on it."""
+        config, total, prefix = self._config, sum(self._gpus), "accelerator_type:"
+        names = {name for node in self._nodes for name in node["Resources"]}
+        kinds = "".join(f" {n.removeprefix(prefix)}" for n in sorted(names) if prefix in n)
+        missing = {
+            "anything on a GPU": not total,
+            "NCCL": config.ray.peer_backend != "nccl",
+            "GPUs on several machines": sum(map(bool, self._gpus)) < 2
+            or max(self._gpus) >= config.workers,
+            "FSDP, wrap, launch and compress_gradients": True,
+        }
+        return {
+            "versions": ", ".join(f"{m.__name__} {m.__version__}" for m in (decentral, torch, ray)),
+            "cluster": f"machines: {len(self._nodes)}, GPUs: {total}{kinds}",
+            "workers": f"{config.workers}, over {config.ray.peer_backend}",
+            "not shown": "; ".join(what for what, is_missing in missing.items() if is_missing),
+        }
+
+    def run(self, name: str, timeout_s: float) -> Row:
+        """Run one of `checks`. It fails if it raises an error, or takes more than `timeout_s`."""
+        began = time.monotonic()
+        try:
+            with deadline(timeout_s):
+                status, details = self.checks[name]()
+        except Exception as error:
+            hosts = [n[f"NodeManager{key}"] for n in self._nodes for key in ("Address", "Hostname")]
+            status, details = "failed", redact(f"{type(error).__name__}: {error}", hosts)
+        return Row(name, status, details, round(time.monotonic() - began))
+
+    def _train(self, keys: dict[str, Any], **options: Any) -> "decentral.Result":
+        return decentral.run(load(self._config, keys), watcher=Watcher(), **options)
+
+    def _compare(self, keys: dict[str, Any], tolerance: float) -> Outcome:
+        real, simulated = (_change(self._train(keys | {"engine": e}).model) for e in ("ray", "sim"))
+        error = float((real - simulated).norm() / simulated.norm())
+        details = f"differs from the simulator by {error:.0e}; {tolerance:.0e} is allowed"
+        return "passed" if error <= tolerance else "failed", details
+
+    def _compare_machines(self) -> Outcome:
+        keys = {"ray.processes_per_worker": 2, "ray.fsdp": False}
+        if any(self._gpus):
+            if not (pairs := sum(gpus // 2 for gpus in self._gpus)):
+                return "not shown", "needs a machine with two GPUs"
+            keys |= {"workers": min(pairs, MAX_WORKERS // 2), "ray.gpus_per_worker": 2}
+        return self._compare(keys, 1e-8)
+
+    def _kill_and_resume(self) -> Outcome:
+        """Kill a worker at the learning rate 0, at which any change of a weight is corruption."""
+        keys = {"optimizer.lr": 0, "task.kill_at": 5, "on_worker_failure": "shrink"}
+        # The working directory is the most likely one to be shared by all machines.
+        shared = os.getcwd() if len(self._nodes) > 1 and os.access(".", os.W_OK) else None
+        with tempfile.TemporaryDirectory(prefix="decentral-", dir=shared) as out:
+            result = self._train(keys, out=out, callbacks=[lambda progress: progress.stop()])
+            if (lost := [w for each in result.summary["failures"] for w in each["lost"]]) != [1]:
+                return "failed", f"worker 1 should have failed, but the run has lost {lost}"
+            recovery_s = result.summary["failures"][0]["recovery_s"]
+            if has_checkpoint := "checkpoint_error" not in result.summary:
+                result = decentral.resume(out, watcher=Watcher())
+        if not (moved := float(_change(result.model).abs().max())) < 1e-12:
+            return "failed", f"a weight has moved by {moved:.0e} at the learning rate 0"
+        details = f"no weight has moved, and the recovery took {recovery_s:.1f} s"
+        if not has_checkpoint:
+            return "not shown", f"{details}; the resume needs a folder that all machines share"
+        return "passed", details
+
+    def _time_step(self) -> Outcome:
+        config = self._config
+        width, batch_size = TIMED_SIZE[any(self._gpus)]
+        keys = {"task.width": width, "task.batch_size": batch_size, "dtype": "float32"}
+        times = self._train(keys | {"steps": WARM_UP_STEPS + TIMED_STEPS}).metrics["time_s"]
+        step_s = (times.iloc[-1] - times.iloc[0]) / TIMED_STEPS
+        needs = Needs(
+            1,
+            [config.workers],
+            0,
+            config.ray.gpus_per_worker,
+            on_failure="stop",
+            variables=config.ray.env or (),
+            allows_nccl=config.ray.peer_backend == "nccl",
+        )
+        with closing(WorkerGroup(needs, 1, lambda _: None, lambda _: None, stays=True)) as group:
+            group.start(0)
+            (handle := group.workers[0]).call(ddp_step_seconds, width, batch_size)
+            while not handle.has_answered:
+                list(group.poll())
+        details = f"{step_s * 1e3:.1f} ms, and {handle.answers[0] * 1e3:.1f} ms with DDP"
+        return "passed", f"{details}, for an MLP of width {width} and a batch of {batch_size}"
+
+
+def _change(model: nn.Module) -> Tensor:
+    """Return the difference between the parameters of `model` and the initial ones."""
+    pairs = zip(model.parameters(), task(1, 0).model.parameters(), strict=True)
+    return torch.cat([(new - old).detach().flatten() for new, old in pairs])
+
+
+@contextmanager
+def deadline(seconds: float) -> Iterator[None]:
+    """Interrupt the main thread after `seconds`, as Ctrl-C would, and raise TimeoutError."""
+    timer = threading.Timer(seconds, signal.pthread_kill, [threading.get_ident(), signal.SIGUSR1])
+    end = time.monotonic() + seconds
+    with handling([signal.SIGUSR1], signal.default_int_handler):
+        try:
+            timer.start()
+            yield
+        except KeyboardInterrupt:
+            if time.monotonic() < end:
+                raise
+            message = f"not finished after {seconds:g} s; free the GPUs, or raise --timeout"
+            raise TimeoutError(message) from None
+        finally:
+            timer.cancel()
+            timer.join()
+
+
+def redact(text: str, hosts: list[str]) -> str:
+    """Shorten an error to one line, without addresses, `hosts`, secrets or the home directory."""
+    secrets = [v for name, v in os.environ.items() if re.search("TOKEN|SECRET|KEY|PASSW", name)]
+    private = [*hosts, *(each for each in (*secrets, os.path.expanduser("~")) if len(each) > 4)]
+    words = [rf"(?<!\w){re.escape(each)}(?!\w)" for each in sorted(private, key=len, reverse=True)]
+    text = " ".join(re.sub("|".join([ADDRESS, *words, "[0-9a-f]{32,}"]), "(hidden)", text).split())
+    return text if len(text) <= 800 else f"{text[:400]} ... {text[-400:]}"

@@ -1,0 +1,41 @@
+"""`decentral doctor --gpus` without GPUs. cluster/test_gpu_workers.py runs it on pretended ones."""
+
+import subprocess
+import sys
+import threading
+
+import pytest
+
+from decentral.config.schema import RayConfig
+from decentral.tools.doctor import gpu_task, gpus
+
+
+@pytest.mark.nightly
+def test_the_command_passes_on_cpus_and_says_what_it_has_not_shown():
+    command = sys.executable, "-m", "decentral", "doctor", "--gpus", "--timeout", "200"
+    report = subprocess.check_output(command, text=True)
+    assert report.count("| passed |") == 7
+    assert "not shown: anything on a GPU; NCCL" in report
+
+
+def hangs(workers, seed):
+    if gpus.torch.distributed.is_initialized():  # only on workers
+        threading.Event().wait()
+    return gpu_task.task(workers, seed)
+
+
+@pytest.mark.system
+def test_a_check_that_hangs_fails_and_the_next_one_runs(cluster, monkeypatch):
+    checks = gpus.GpuChecks(RayConfig())
+    monkeypatch.setitem(gpus.CONFIG["task"], "name", f"{__name__}:hangs")
+    row = gpus.GpuChecks(RayConfig()).run("Gossip-PGA", 3)
+    assert row.status == "failed"
+    assert "not finished after 3 s" in row.details
+    assert checks.run("Gossip-PGA", 200).status == "passed"
+
+
+def test_a_report_has_no_address_or_token(monkeypatch):
+    monkeypatch.setenv("RAY_AUTH_TOKEN", "open-sesame")
+    error = "c10d::NCCL 2.27.3 on gpu7:\n 10.1.2.3<4711> [fe80::1c:2]:80 token=open-sesame"
+    expected = "c10d::NCCL 2.27.3 on X: X<4711> [X]:80 token=X"
+    assert gpus.redact(error, ["gpu7"]) == expected.replace("X", "(hidden)")
