@@ -87,7 +87,7 @@ class WorkerParts:
             compiled=config.ray.compile,
             readers=config.ray.readers if readers is None else readers,
             picklable=lambda: picklable_data(self.experiment),
-            releases_early=config.ray.send_early,
+            releases_early=bool(config.ray.send_early),
             # Small buckets pay only on the network. Within a machine, they only add messages.
             bucket_bytes=None if self._sends_early else MAX_BUCKET_BYTES,
         )

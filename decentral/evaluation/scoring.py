@@ -243,7 +243,7 @@ def named_total(task: Task, parts: Sequence[Scores]) -> dict[str, float]:
 def fresh(metric: Any, device: str = "cpu") -> Any:
     """Return a copy of a metric object on `device`, without any accumulated state."""
     copied = copy.deepcopy(metric)
-    if isinstance(copied, Module):
+    if isinstance(metric, Module):
         copied.to(device)
     copied.reset()
     return copied

@@ -275,9 +275,10 @@ class Transport:
         timeout = self.timeout.longest()
         exchange = Exchange(self, [], [], timeout, is_header=True)
         if isinstance(peers, tuple):
-            for call, ranks in zip((self.group.send, self.group.recv), peers, strict=True):
-                for peer in ranks:
-                    exchange.add(0, peer, call, [torch.zeros(1)], peer, CONFIRMATION)
+            for peer in peers[0]:
+                exchange.add(0, peer, self.group.send, [torch.zeros(1)], peer, CONFIRMATION)
+            for peer in peers[1]:
+                exchange.add(0, peer, self.group.recv, [torch.zeros(1)], peer, CONFIRMATION)
         else:
             options = dist.AllreduceOptions()
             options.timeout = timeout
