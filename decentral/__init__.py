@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from decentral.compat.programs import add_old_modules
 from decentral.errors import PeerError, RunError, StepError, UserError, WorkerError
+from decentral.version import VERSION
 
 if TYPE_CHECKING:
     from decentral.callbacks import Progress
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
     from decentral.wrapper import wrap
     from decentral.wrapper.checkpoint import load, save
 
-__version__ = "0.7.0"
+__version__ = VERSION
 __all__ = [
     "Bucket",
     "Comparison",

@@ -18,7 +18,7 @@ from decentral.compat import programs
 from decentral.config.epochs import steps_for_samples
 from decentral.config.reading import Source, check_cluster, load
 from decentral.config.schema import Config
-from decentral.errors import UserError
+from decentral.errors import UserError, first_line
 from decentral.evaluation.probe import plan_of
 from decentral.experiment import Experiment, build
 from decentral.imports import without_garbage_collection
@@ -30,8 +30,10 @@ from decentral.records.signals import Interruptible
 from decentral.records.summary import summary_of
 from decentral.records.time_split import TimeSplit
 from decentral.runs import task_file
+from decentral.runs.best_model import BestModel
 from decentral.runs.coordinator import Coordinator
 from decentral.runs.engine import Engine
+from decentral.runs.model_files import read_state
 from decentral.runs.output import Output, WrittenOutput
 from decentral.runs.preflight import try_task
 from decentral.runs.resuming import Resumed, resumed_or_cleared, resumed_run
@@ -172,7 +174,11 @@ def continue_run(
 ) -> Result:
     """Resume the run in `directory` with its stored config and `overrides`."""
     if not os.path.isfile(directory / "config.yaml"):
-        raise UserError(f"{directory} is not a run directory: it has no config.yaml", "--resume")
+        raise UserError(
+            f"{directory} is not a run directory: it has no config.yaml. To continue from a"
+            " checkpoint.path, repeat the first command with --auto-resume",
+            "--resume",
+        )
     run_directory.check_format(directory)
     with run_directory.locked(directory):
         config = load(directory / "config.yaml", overrides)
@@ -256,6 +262,9 @@ def _execute(
     notify = _recording_warnings(watcher.say, warnings)
     if resumed is not None:
         experiment = resumed.adopt(experiment, notify)
+        if (summary := resumed.finished_summary()) is not None:
+            notify(f"the run in {out} has already finished")
+            return _stored_result(experiment, resumed.directory, summary, notify)
     config = experiment.config
     _announce(experiment, notify)
     advice = against_defaults(config.algorithm.model_dump(), config.steps, config.workers)
@@ -268,9 +277,15 @@ def _execute(
     if out is None:
         output = Output(config, notify)
     else:
-        output = WrittenOutput(config, notify, out, resumes, auto_resume)
+        output = WrittenOutput(
+            config, notify, out, None if resumed is None else resumed.checkpoint.step, auto_resume
+        )
     output.writer.warnings = warnings
-    with forked_generators(config.sim.device), closing(_engine(experiment, notify)) as engine:
+    with (
+        closing(output),
+        forked_generators(config.sim.device),
+        closing(_engine(experiment, notify)) as engine,
+    ):
         for warning in plan_of(experiment).warnings:
             notify(f"warning: {warning}")
         coordinator = Coordinator(experiment, engine, notify, programs.evaluate_of(watcher), times)
@@ -290,19 +305,49 @@ def _execute(
             watcher.end()
             output.writer.close_loggers(status)
     summary = output.writer.finish(_summary(experiment, coordinator, output, status))
+    rows = output.writer.records, output.worker_rows
+    return _result(experiment.config, out, summary, model, output.best, *rows)
+
+
+def _stored_result(
+    experiment: Experiment, out: Path, summary: dict[str, Any], notify: Callable[[str], None]
+) -> Result:
+    """Read the result of the finished run in `out`, without writing anything."""
+    (best := BestModel(out, notify)).start(experiment, summary["final"]["step"])
+    try:
+        model = experiment.module_with(read_state(out, experiment.task.model))
+        rows = run_directory.read(out / "metrics.jsonl"), run_directory.read_workers(out)
+    except Exception as error:  # torch does not document what damaged files raise
+        raise UserError(
+            f"cannot read the finished run: {first_line(error)}; to finish it again from its"
+            f" checkpoint, delete {out / 'summary.json'}",
+            "--resume",
+        ) from None
+    return _result(experiment.config, out, summary, model, best, *rows)
+
+
+def _result(
+    config: Config,
+    out: Path | None,
+    summary: dict[str, Any],
+    model: torch.nn.Module,
+    best: BestModel,
+    records: Sequence[Mapping[str, Any]],
+    worker_rows: Sequence[dict[str, Any]],
+) -> Result:
     import pandas  # slow to import
 
-    frames = [pandas.DataFrame(row) for row in output.worker_rows]  # one row per worker in each
+    frames = [pandas.DataFrame(row) for row in worker_rows]  # one row per worker in each
     workers = pandas.concat(frames, ignore_index=True) if frames else pandas.DataFrame()
     model, loss_module = model_and_loss(model)
     return Result(
-        experiment.config,
-        pandas.DataFrame(output.writer.records),
+        config,
+        pandas.DataFrame(records),
         model,
         summary,
         out,
         workers.rename(columns={"workers": "worker"}),
-        model_and_loss(output.best.module)[0],
+        model_and_loss(best.module)[0],
         loss_module,
     )
 
@@ -351,6 +396,8 @@ def _summary(
     )
     if experiment.task.description is not None:
         summary["data"] = experiment.task.description
+    if status == "done" and coordinator.step < experiment.config.steps:
+        summary["stopped_early"] = True
     if output.best.info is not None:
         summary["best"] = output.best.info
     if coordinator.not_finite is not None:

@@ -4,6 +4,7 @@ Whatever is due to be saved at a step is saved before that step's evaluation, wh
 """
 
 from collections.abc import Sequence
+from contextlib import suppress
 
 from torch import nn
 
@@ -11,6 +12,7 @@ from decentral.callbacks import Callback, call_callbacks
 from decentral.errors import RunError, WorkerError
 from decentral.records.progress import Watcher
 from decentral.records.run_directory import Record
+from decentral.records.time_split import UploadDelay
 from decentral.runs.coordinator import Coordinator
 from decentral.runs.engine import Engine
 from decentral.runs.output import Output
@@ -36,8 +38,10 @@ class TrainingLoop:
         self._config = coordinator.config
         self._times = coordinator.times
         self._saved_at = coordinator.step  # of the newest checkpoint
+        self._savers = 0  # the number of workers that began to write it
         self._has_evaluated = coordinator.step == 0 and coordinator.evaluates
         self._model: nn.Module | None = None
+        self._uploads = UploadDelay(self._times, coordinator.step)
 
     def run(self) -> tuple[str, nn.Module]:
         """Train, and return the status, "done" or "stopped", and the averaged model."""
@@ -48,8 +52,10 @@ class TrainingLoop:
             if not isinstance(error, WorkerError):
                 self._complete_checkpoint()
             raise
+        finally:
+            self._times.reassign(self._uploads.seconds(), "checkpoints")
         self._times.switch("end")
-        self._complete_checkpoint()
+        self._complete_last_checkpoint()
         if status == "stopped":
             step = self._coordinator.step
             self._watcher.say(f"stopped at step {step}; {self._output.describe_checkpoint()}")
@@ -60,20 +66,65 @@ class TrainingLoop:
         callback_stops = False
         if self._callbacks:
             coordinator.pause_at_records()
+        if stops_early := self._has_lost_patience():  # it was killed before it could finish
+            return "done"
         for record in coordinator.run(self._before_evaluation):
             if record is not None:
                 callback_stops = self._add(record)
+                stops_early = coordinator.evaluates and self._has_lost_patience()
             self._watcher.advance(coordinator.step, record)
             self._complete_checkpoint(wait=False)
             if self._has_diverged:
                 raise RunError(f"{coordinator.not_finite}; stopped after {coordinator.step} steps")
             wants_stop = callback_stops or self._watcher.wants_stop()
             stops = coordinator.may_stop and wants_stop and not self._is_done
-            if stops or self._is_checkpoint_due:
+            if stops or self._is_checkpoint_due or (stops_early and self._output.is_resumable):
                 self._save_checkpoint()
-            if stops:
-                return "stopped"
+            if coordinator.may_stop:
+                self._uploads.observe(coordinator.step, self._output.is_writing)
+                self._raise_deferred_failure()
+            if stops or stops_early:
+                return "done" if stops_early else "stopped"
         return "done"
+
+    def _has_lost_patience(self) -> bool:
+        """Return whether `record.early_stopping_patience` finishes the run now, and say so."""
+        record, output = self._config.record, self._output
+        if (patience := record.early_stopping_patience) is None or self._is_done:
+            return False
+        count = output.best.evaluations_since(output.writer.records, record.evaluate_every)
+        if count >= patience:
+            self._watcher.say(f"finishing early, after {count} evaluations without a better model")
+        return count >= patience
+
+    def _raise_deferred_failure(self) -> None:
+        """If a failure ends the run, keep what the healthy workers have, and raise WorkerError."""
+        reason = self._engine.stop_reason
+        if reason is not None:
+            self._keep_work()
+            step, checkpoint = self._coordinator.step, self._output.describe_checkpoint()
+            raise WorkerError(f"{reason}; stopped after {step} steps; {checkpoint}")
+
+    def _keep_work(self) -> None:
+        """Before an error ends the run, save a checkpoint, or else the model."""
+        with suppress(RunError):  # the first error is the one to report
+            self._save_checkpoint()
+            self._complete_last_checkpoint()
+            if self._output.checkpoint_error is not None:
+                self._final_model()
+
+    def _complete_last_checkpoint(self) -> None:
+        """Wait for the last checkpoint. If a worker fails meanwhile, the others repeat it."""
+        self._complete_checkpoint()
+        is_last = self._saved_at == self._coordinator.step
+        while (
+            is_last
+            and self._output.checkpoint_error
+            and 0 < len(self._engine.members) < self._savers
+        ):
+            self._saved_at = -1
+            self._save_checkpoint()
+            self._complete_checkpoint()
 
     def _add(self, record: Record) -> bool:
         """Pass `record` to the callbacks, and write it. Return whether they stop the run."""
@@ -84,8 +135,15 @@ class TrainingLoop:
             raise self._evaluation_error()
         if self._callbacks:
             model = self._final_model if has_failed else coordinator.average_model
-            with coordinator.evaluation():
-                stops = call_callbacks(self._callbacks, record, lambda: model_and_loss(model())[0])
+            try:
+                with coordinator.evaluation():
+                    stops = call_callbacks(
+                        self._callbacks, record, lambda: model_and_loss(model())[0]
+                    )
+            except (Exception, SystemExit) as error:
+                if not isinstance(error, WorkerError) and not self._has_diverged:
+                    self._keep_work()
+                raise
         if stops and not coordinator.evaluates:
             self._save_checkpoint()
             self._complete_checkpoint()
@@ -134,6 +192,7 @@ class TrainingLoop:
 
     def _save_checkpoint(self) -> None:
         if self._saved_at != self._coordinator.step:
+            self._savers = len(self._engine.members)
             with self._times.counting("checkpoints"):
                 self._output.save_checkpoint(self._coordinator, self._engine)
             self._saved_at = self._coordinator.step

@@ -312,8 +312,9 @@ def config_errors(config: Config, algorithm: Algorithm, topology: Topology | Non
             "record.metric_for_best_model: needs evaluations to choose from; set"
             " record.evaluate_every=epoch, or a number of steps"
         )
-    if record.greater_is_better is not None and record.metric_for_best_model is None:
-        yield "record.greater_is_better: needs record.metric_for_best_model; set that, or remove it"
+    for key in "greater_is_better", "early_stopping_patience":
+        if getattr(record, key) is not None and record.metric_for_best_model is None:
+            yield f"record.{key}: needs record.metric_for_best_model; set that, or remove it"
 
     if diagnostics is not None and not (diagnostics.of_the_model or diagnostics.drift):
         yield (

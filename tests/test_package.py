@@ -13,6 +13,7 @@ import pytest
 import yaml
 
 from decentral.imports import install_command
+from decentral.version import VERSION
 
 ROOT = Path(__file__).parents[1]
 
@@ -67,7 +68,7 @@ def test_the_installed_package_finds_its_configs_and_graphs_by_name(installed):
 def test_all_files_name_the_same_version():
     version = importlib.metadata.version("decentral")
     citation = yaml.safe_load((ROOT / "CITATION.cff").read_text())
-    assert citation["version"] == version
+    assert citation["version"] == version == VERSION
     assert f"\n## {version}, " in (ROOT / "CHANGELOG.md").read_text()
 
 

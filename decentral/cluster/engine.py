@@ -9,6 +9,7 @@ the remaining workers finish the segments together.
     actor.py           one process, as a Ray actor
     shipping.py        gives that process the driver's paths, variables and script
     worker.py          the worker in that process: trains, and joins a rendezvous after a failure
+    worker_files.py    writes and reads its checkpoint files
     worker_start.py    builds the task and the worker in that process
     poison_samples.py  finds samples that kill every process that reads them
 """
@@ -18,7 +19,8 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
-from functools import cache
+from functools import cache, partial
+from itertools import chain
 from typing import Any
 
 import numpy as np
@@ -51,15 +53,16 @@ from decentral.experiment import Experiment
 from decentral.network.wall_clock import REAL_TIME, WallClock
 from decentral.records.storage import Storage, StorageError, Written
 from decentral.runs.engine import Engine
-from decentral.runs.state_files import all_written
+from decentral.runs.shared_tensors import in_common
 from decentral.states import pickled_as_arrays
 from decentral.training.segment import Batches, Report, Segment, joined, of_worker
 
 log = logging.getLogger(__name__)
 
 OVERDUE_S = 30.0  # minimum time that a worker gets to answer after the first worker has answered
-# Evaluating or loading a checkpoint may take this multiple of ray.timeout_s: an hour by default.
+# An evaluation, or a pause in a transfer, may take this multiple of ray.timeout_s.
 LONG_CALL_FACTOR = 12
+TRANSFER_POLL_S = 0.02
 
 
 class RayEngine(Engine):
@@ -87,6 +90,7 @@ class RayEngine(Engine):
         self._notify = notify
         self._reports: deque[Report] = deque()  # received, but not yet returned by `run`
         self._error: WorkerError | None = None  # raised after those reports have been returned
+        self._last_members: tuple[int, ...] = ()  # the workers of those reports, after an error
         self._sent: dict[int, int] = {}  # bytes, by worker
         self._sent_before = 0  # bytes sent by workers that have since been replaced
         self._step = 0  # steps that the workers have finished
@@ -98,7 +102,7 @@ class RayEngine(Engine):
         self._poison_samples = PoisonSamples(experiment, self._replay_steps)
         self._evaluation = SharedEvaluation(
             experiment,
-            lambda *call: self._call_members(*call, overdue_s=self._evaluation_s),
+            self._call_evaluation,
             lambda: self.members,
             notify,
         )
@@ -129,12 +133,15 @@ class RayEngine(Engine):
     def members(self) -> tuple[int, ...]:
         """The sorted ids of the workers that are training, without those still starting."""
         workers = self._worker_group.workers
-        return tuple(worker for worker in sorted(workers) if workers[worker].has_state)
+        return self._last_members or tuple(
+            worker for worker in sorted(workers) if workers[worker].has_state
+        )
 
     @property
     def machines(self) -> dict[int, str]:
         """The address of each member's machine."""
-        return {worker: self._worker_group.workers[worker].node for worker in self.members}
+        workers = self._worker_group.workers
+        return {worker: workers[worker].node for worker in self.members if worker in workers}
 
     @property
     def failures(self) -> list[dict[str, Any]]:
@@ -158,6 +165,15 @@ class RayEngine(Engine):
                 "workers_waiting": waiting,
             }
         return absent
+
+    @property
+    def stop_reason(self) -> str | None:
+        """The failure because of which the run must end, if healthy workers can still save."""
+        return None if self._error is not None else self._worker_group.stop_reason
+
+    def defer_stops(self) -> None:
+        """Let healthy workers finish a call despite a fatal failure, so that they can save."""
+        self._worker_group.defers_stops = not self._experiment.algorithm.rule.asynchronous
 
     def bytes_sent(self) -> int:
         """Return the total bytes that all workers have sent, including failed workers."""
@@ -203,7 +219,15 @@ class RayEngine(Engine):
         while lost:
             worker, step, has_died = lost.pop(0)
             if has_died:  # otherwise Ray might start the check on a machine that has vanished
-                self._poison_samples.check(worker, step, plan, members)
+                try:
+                    self._poison_samples.check(worker, step, plan, members)
+                except WorkerError as error:
+                    if not self._worker_group.defers_stops:
+                        raise
+                    self._worker_group.stop_reason = str(error)
+        survivors = {worker: answers[worker] for worker in self.members if worker in answers}
+        if survivors and all(error is None for each in survivors.values() for _, error in each):
+            answers = survivors  # without those that were dropped after an error in their step
         self._step = plan[-1].stop
         if steps:
             seconds = time.perf_counter() - began
@@ -214,7 +238,7 @@ class RayEngine(Engine):
         ]
         for error in errors[:1]:
             message = f"worker {error.rank} failed at step {error.step}: {error.reason}"
-            self._error = WorkerError(message)
+            self._error, self._last_members = WorkerError(message), tuple(answers)
         finished = min(len(reports) for results in answers.values() for reports, _ in results)
         for number in range(finished):
             reports = {
@@ -284,7 +308,7 @@ class RayEngine(Engine):
 
     def replacements(self, absent: Sequence[int]) -> list[int]:
         """Start any `absent` workers that are not running, and return those ready to join."""
-        if self._error is not None:
+        if self._error is not None or self.stop_reason is not None:
             return []
         workers = self._worker_group.workers
         for worker in absent:
@@ -300,6 +324,12 @@ class RayEngine(Engine):
         seconds = (self._clock.now() - began) * len(self.members)
         self._evaluation_s = max(OVERDUE_S, self._experiment.config.ray.patience * seconds)
         return metrics
+
+    def _call_evaluation(self, method: str, *arguments: Any) -> dict[int, list[Any]]:
+        """Call all members. The one that sends the model may need long, over a slow link."""
+        long_s = LONG_CALL_FACTOR * self._experiment.config.ray.timeout_s
+        overdue_s = long_s if method == "model_for_driver" else self._evaluation_s
+        return self._call_members(method, *arguments, overdue_s=overdue_s)
 
     def diagnose(self, step: int) -> dict[str, float]:
         """Return the configured diagnostics of the averaged model after `step` steps."""
@@ -325,35 +355,67 @@ class RayEngine(Engine):
 
     def save(self, storage: Storage, folder: str) -> None:
         """Make each worker start writing its state to `folder` in the background."""
-        self._call_members("save", storage, folder)
+        # Copying a large state takes longer on some disks.
+        call = partial(self._call_members, overdue_s=self._experiment.config.ray.timeout_s)
+        shared = None
+        for _ in "samples", "whole tensors":
+            if shared is None or any(shared):
+                shared = [*map(in_common, zip(*call("digests", shared).values(), strict=True))]
         self._saving = self.members
+        call("save", storage, folder, shared, self._saving)
 
     def saved(self, wait: bool) -> list[Written] | None:
         """Return the files that the last `save` wrote, or None while writing is in progress.
 
         If `wait` is true, block until writing ends. Raise StorageError if a file was not written.
         """
-        answers = {}
-        if {*self._saving} <= {*self.members}:
-            try:
-                answers = self._ask(self._saving, call_worker, "saved", wait)
-            except WorkerError as error:
-                self._error = error  # the caller only warns, but the run must not train any further
-                raise
-        if gone := sorted({*self._saving} - {*self.members}):
+        try:
+            files = self._transferred(self._saving, wait)
+        except WorkerError as error:
+            self._error = error  # the caller only warns, but the run must not train any further
+            raise
+        if files is not None and (gone := sorted({*self._saving} - {*self.machines})):
             raise StorageError(f"worker {gone[0]} failed before it had written its file")
-        return all_written([file for results in answers.values() for file in results])
+        return files
 
-    def load(self, storage: Storage, folder: str, files: Mapping[str, Written]) -> None:
-        """Make each worker load its state from the checkpoint in `folder`.
+    def load(
+        self,
+        storage: Storage,
+        folder: str,
+        files: Mapping[str, Written],
+        sources: Mapping[int, int],
+    ) -> None:
+        """Make each worker w load the state of the worker `sources[w]` from `folder`.
 
         `files` holds the expected size and hash of each file. Raise StorageError if reading fails.
         """
         self._evaluation.forget_mean()
-        for results in self._call_members("load", storage, folder, files).values():
-            for error in results:
-                if error is not None:
-                    raise error
+        self._call_members("load", storage, folder, files, sources)
+        self._transferred(self.members, wait=True)
+
+    def _transferred(self, workers: Sequence[int], wait: bool) -> list[Written] | None:
+        """Poll the transfers of the surviving `workers`. If all have ended, return their files.
+
+        Raises:
+            StorageError: If a transfer has failed, or if none makes progress.
+        """
+        limit_s = LONG_CALL_FACTOR * self._experiment.config.ray.timeout_s
+        before, since = None, self._clock.now()
+        while True:
+            present = sorted({*workers} & {*self.machines})
+            states = [*chain(*self._ask(present, call_worker, "transferred").values())]
+            if not (progress := [state for state in states if isinstance(state, int)]):
+                break
+            if not wait:
+                return None
+            if progress != before:
+                before, since = progress, self._clock.now()
+            elif self._clock.now() - since > limit_s:
+                raise StorageError(f"a transfer has made no progress for {limit_s:.0f} s")
+            time.sleep(TRANSFER_POLL_S)
+        for error in (state for state in states if isinstance(state, StorageError)):
+            raise error
+        return [*chain(*states)]
 
     def ask(self, function: Callable[..., Any], *arguments: Any) -> list[Any]:
         """Run `function(worker, *arguments)` on every `ClusterWorker` concurrently.
@@ -448,7 +510,7 @@ class RayEngine(Engine):
         `limits` holds timeouts for `_ask`. The result maps each surviving worker to the return
         values of its processes.
         """
-        if self._error is not None and not self.members:
+        if self._error is not None and not 0 < len(self.members) == len(self.machines):
             raise self._error
         if self._worker_group.server.has_ended:
             self._rendezvous(self.members)

@@ -15,6 +15,7 @@ import torch.distributed as dist
 
 from decentral.cluster.asynchronous_peer import PeerReplica
 from decentral.cluster.worker_evaluation import Share, WorkerEvaluation
+from decentral.cluster.worker_files import WorkerFiles
 from decentral.cluster.worker_parts import WorkerParts, build_model
 from decentral.config.user_code import user_traceback
 from decentral.elastic.group import ElasticGroup
@@ -30,10 +31,12 @@ from decentral.network.tcp.groups import group_of_one
 from decentral.network.timeout import AdaptiveTimeout
 from decentral.network.transport import Transport
 from decentral.records.storage import Storage, StorageError, Written
-from decentral.runs.state_files import Writing
+from decentral.runs.shared_tensors import Digests, digests
+from decentral.runs.state_files import CHANGED
 from decentral.states import pickled_as_arrays
 from decentral.tasks import Sampler
 from decentral.tasks.snapshot import Snapshot
+from decentral.training.changed_tensors import ChangedTensors
 from decentral.training.freed_memory import release_freed_memory
 from decentral.training.module_pass import ModulePass
 from decentral.training.recovery import blank_state, change_workers, with_zeros
@@ -98,9 +101,8 @@ class ClusterWorker:
         self._has_begun = False
         self._plan: Sequence[Segment] = ()  # the segments that the driver requested last
         self._reports: list[Report] = []  # of the finished segments of that plan
-        self._writing: Writing | None = None
-        suffix = f"-{self._local_rank}" if self._local_rank else ""
-        self._file = f"worker-{number}{suffix}.pt"  # this process's file in a checkpoint
+        self._files = WorkerFiles(number, self._local_rank)
+        self._changed = ChangedTensors(self._model.module, experiment.task.loss)
         self._gauges = None
         if any(logger.name == "ray" for logger in experiment.config.loggers):
             # Imported here because the fork server, which imports this module, must not import Ray.
@@ -152,31 +154,38 @@ class ClusterWorker:
         self._gradient.slowdown = self._experiment.faults.slowdown_of(self._number)
         self._replica = self._parts.replica(self._gradient, comm, store)
 
-    def save(self, storage: Storage, folder: str) -> None:
-        """Copy this process's state, and write it to a file in `folder` in the background."""
-        if self._writing is not None:
-            self._writing.result(wait=True)
-        self._writing = Writing(storage, f"{folder}/{self._file}", self._trained.state_dict())
+    def digests(self, only: Sequence[Digests] | None) -> Digests:
+        """Hash a sample of each large tensor of the replica, or `only` some, by process, whole."""
+        return digests(self._trained.state_dict(), None if only is None else only[self._local_rank])
 
-    def saved(self, wait: bool) -> Written | StorageError | None:
-        """Return the result of the last `save`: the written file, or the error that occurred.
-
-        If writing is still in progress, block if `wait` is true, and return None otherwise.
-        """
-        if self._writing is None:
-            return StorageError(f"{self._file} is not being written by this process")
-        return self._writing.result(wait)
+    def save(
+        self, storage: Storage, folder: str, shared: Sequence[Digests], members: Sequence[int]
+    ) -> None:
+        """Copy this process's state, and start writing it. See `WorkerFiles.save`."""
+        state = self._trained.state_dict()
+        state[CHANGED] = self._changed.state_dict(self._model.module, self._experiment.task.loss)
+        self._files.save(storage, folder, state, shared[self._local_rank], members)
 
     def load(
-        self, storage: Storage, folder: str, files: Mapping[str, Written]
-    ) -> StorageError | None:
-        """Load the state that `save` wrote to `folder`. Return the error if reading fails."""
-        try:
-            storage.load(folder, self._file, files, self._trained.load_state_dict)
+        self,
+        storage: Storage,
+        folder: str,
+        files: Mapping[str, Written],
+        sources: Mapping[int, int],
+    ) -> None:
+        """Start loading the state that this worker's entry in `sources` has saved to `folder`."""
+
+        def apply(state: dict[str, Any]) -> None:
+            changed = state.pop(CHANGED, {})
+            self._changed.load_state_dict(self._model.module, self._experiment.task.loss, changed)
+            self._trained.load_state_dict(state)
             self._has_begun = True
-        except StorageError as error:
-            return error
-        return None
+
+        self._files.load(storage, folder, files, sources[self._number], apply)
+
+    def transferred(self) -> int | list[Written] | StorageError:
+        """Return the progress or the result of the last `save` or `load`, without waiting."""
+        return self._files.poll()
 
     def bytes_sent(self) -> int:
         return self._trained.comm.bytes_sent

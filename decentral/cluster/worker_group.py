@@ -99,9 +99,15 @@ class WorkerHandle(Participant):
 
         After such an error the other processes block on the failed process and never return.
         """
-        answers = self.answers.values()
-        failed = any(isinstance(a, tuple) and isinstance(a[-1], StepError) for a in answers)
-        return self.has_answered or failed
+        return self.has_answered or self.step_error is not None
+
+    @property
+    def step_error(self) -> StepError | None:
+        """The error that a process has returned from its steps, or None."""
+        lasts = (
+            answer[-1] for answer in self.answers.values() if isinstance(answer, tuple) and answer
+        )
+        return next((last for last in lasts if isinstance(last, StepError)), None)
 
 
 @dataclass
@@ -167,6 +173,8 @@ class WorkerGroup:
     Attributes:
         failures: One record per recovery, with its cause and duration.
         missed: The workers that have failed.
+        defers_stops: Whether a failure that ends the run sets `stop_reason` instead of raising
+            WorkerError, as long as a healthy worker is left.
     """
 
     def __init__(
@@ -190,6 +198,8 @@ class WorkerGroup:
         self.server = RendezvousServer[WorkerHandle](store, expected, self._on_connected, clock)
         self.failures: list[dict[str, Any]] = []
         self.missed: list[LostWorker] = []
+        self.defers_stops = False
+        self.stop_reason: str | None = None
         self._failed: FailedWorkers | None = None  # since the last rendezvous
         self._incarnations = count()
         self._expected = expected
@@ -385,6 +395,12 @@ class WorkerGroup:
                 handle.answers[process] = answer
                 handle.has_finished = handle.is_last and handle.has_answered
                 handle.is_idle = handle.has_answered and not handle.is_last
+                has_peers = sum(each.has_state for each in self.workers.values()) > 1
+                if self.defers_stops and has_peers and (error := handle.step_error):
+                    description = f"failed at step {error.step}: {error.reason}"
+                    self.stop_reason = self.stop_reason or f"worker {handle.worker} {description}"
+                    self.drop(handle, "has raised an error")
+                    return
             elif handle.failure is None:
                 handle.failure = self._clock.now(), answer
         for handle in list(self.workers.values()):
@@ -448,8 +464,13 @@ class WorkerGroup:
         elif self._failures_in_a_row > MAX_RETRIES:
             reasons = [f"{MAX_RETRIES} workers failed without a step: {'; '.join(self._reasons)}"]
         if reasons or needs.on_failure == "stop":
-            raise WorkerError("; ".join(filter(None, [description, *reasons, self._ending()])))
-        if not self.server.stops and (needs.on_failure == "replace" or not handle.has_state):
+            reason = "; ".join([description, *reasons])
+            if not (self.defers_stops and left):
+                parts = self.stop_reason, reason, self._ending()
+                raise WorkerError("; ".join(filter(None, parts)))
+            self.stop_reason = self.stop_reason or reason
+        ends = self.server.stops or self.stop_reason is not None
+        if not ends and (needs.on_failure == "replace" or not handle.has_state):
             self._replace(handle, description)
 
     def _replace(self, handle: WorkerHandle, description: str) -> None:

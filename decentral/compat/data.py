@@ -57,22 +57,22 @@ def kept_rounds(stored: Mapping[str, Any]) -> dict[str, int]:
     return {"over.format": 1} if isinstance(over, Mapping) and "format" not in over else {}
 
 
-def kept_reading(task: Any, version: str) -> dict[str, int]:
+def kept_reading(task: Any, stored_format: int) -> dict[str, int]:
     """Return config overrides that keep the table parsing of the release that began a run.
 
     Args:
         task: The `task` section of the run's config.
-        version: The version that wrote the checkpoint.
+        stored_format: The format number of the checkpoint.
     """
     has_file = task.name == "table" and task.options.get("file") is not None
-    if not (has_file and is_before_0_6(version)):
+    if not (has_file and is_before_0_6(stored_format)):
         return {}
-    return {"task.reading": 1 if version == "0.3.0" else task.options.get("reading", 2)}
+    return {"task.reading": 1 if stored_format <= 4 else task.options.get("reading", 2)}
 
 
-def is_before_0_6(version: str) -> bool:
-    """Return whether the `version` of a checkpoint is 0.5 or earlier. The first ones have none."""
-    return re.match(r"0\.([6-9]|\d\d)|[1-9]", version) is None
+def is_before_0_6(stored_format: int) -> bool:
+    """Return whether release 0.5 or an earlier one wrote checkpoints of this format."""
+    return stored_format < 7
 
 
 def is_same_object_name(stored: str, given: str) -> bool:
@@ -82,14 +82,14 @@ def is_same_object_name(stored: str, given: str) -> bool:
     return old == new or (len(stored) > 300 and new.startswith(old))  # long names are cut
 
 
-def kept_extras(experiment: Any, version: str) -> dict[str, int]:
+def kept_extras(experiment: Any, stored_format: int) -> dict[str, int]:
     """Return config overrides that keep a large model's evaluation as it was up to 0.5.0.
 
     Args:
         experiment: The experiment that is resumed.
-        version: The version that wrote the checkpoint.
+        stored_format: The format number of the checkpoint.
     """
-    if not (experiment.is_large and is_before_0_6(version)):
+    if not (experiment.is_large and is_before_0_6(stored_format)):
         return {}
     train, own = experiment.extra_samples(is_large=False)
     task = experiment.task

@@ -307,6 +307,8 @@ class RecordConfig(Keys):
     value on the validation set, or else on the test set."""
     greater_is_better: bool | None = None
     """Whether that metric should be high; by default the metric object or its name says so."""
+    early_stopping_patience: PositiveInt | None = None
+    """The run finishes after this many evaluations in a row without a better model."""
     batch_size: PositiveInt | None = None
     """Samples in one batch of an evaluation; by default `task.batch_size`, or more if the model is
     small."""

@@ -21,7 +21,6 @@ links are not followed and oversized files are not read.
 
 import errno
 import fcntl
-import importlib.metadata
 import json
 import logging
 import math
@@ -44,6 +43,7 @@ from decentral.config import own_code
 from decentral.config.reading import dump, load
 from decentral.config.schema import Config, as_name
 from decentral.errors import RunError, UserError
+from decentral.version import VERSION
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -87,7 +87,7 @@ def write_format(path: Path, files: Mapping[str, str] | None = None) -> None:
 
     `files` maps the paths of the run's data files to their content hashes, and is stored too.
     """
-    info = {"format": FORMAT, "version": importlib.metadata.version("decentral")}
+    info = {"format": FORMAT, "version": VERSION}
     info |= {"files": dict(files)} if files else {}
     write_atomically(path / "format.json", json.dumps(info).encode())
 
@@ -112,6 +112,14 @@ def check_format(path: Path) -> dict[str, str]:
     except (OSError, ValueError, RecursionError, KeyError, TypeError):
         raise UserError(f"format.json in {path} is damaged") from None
     raise UserError(f"{path} was written by {writer}, which is newer; use that version")
+
+
+def read_summary(path: Path) -> dict[str, Any]:
+    """Read a run's summary.json. Return an empty dict if the run was killed or has not started."""
+    with suppress(OSError, ValueError, RecursionError), open_file(path / "summary.json") as file:
+        if isinstance(summary := json.loads(file.read()), dict):
+            return summary
+    return {}
 
 
 def is_run(path: Path) -> bool:

@@ -5,8 +5,11 @@ are never renamed, because object stores do not support renaming.
 """
 
 import hashlib
+import io
 import os
+import shutil
 import sys
+import tempfile
 import threading
 import uuid
 from collections.abc import Callable, Iterator, Mapping
@@ -23,6 +26,7 @@ from decentral.records.run_directory import open_file
 from decentral.states import load_safely
 
 KEY = "checkpoint.path"
+MAX_COPY_BYTES = 2**26  # a larger state is copied to a temporary file instead of memory
 BLOCK = 1 << 20  # bytes to read at once
 T = TypeVar("T")
 
@@ -50,6 +54,7 @@ class Storage:
     Attributes:
         url: The path or URL as the user wrote it.
         address: An equivalent URL that does not depend on the working directory.
+        transferred_bytes: The bytes of all writes and downloads so far, which show their progress.
 
     Raises:
         UserError: If fsspec does not know the protocol, or if the package for it is missing.
@@ -58,6 +63,7 @@ class Storage:
     def __init__(self, url: str | Path, key: str = KEY, **options: Any):
         self.url = str(url)
         self._key = key
+        self.transferred_bytes = 0
         if "::" in self.url:  # chained file systems may run code from a file
             raise UserError(f"must be one URL, without ::; got {self.url!r}", key)
         try:
@@ -93,7 +99,7 @@ class Storage:
         """
         try:
             with self._create(name) as file:
-                sink = _HashingWriter(file)
+                sink = _HashingWriter(file, self)
                 fill(cast("IO[bytes]", sink))  # it has the methods that writers call
                 if self._is_local:
                     file.flush()
@@ -121,41 +127,36 @@ class Storage:
             raise StorageError(f"{written.name} is not what was written")
         return content
 
-    def load(
-        self, folder: str, name: str, files: Mapping[str, Written], apply: Callable[[Any], object]
-    ) -> None:
-        """Verify a state file, load it onto the CPU, and pass the state to `apply`.
+    def download(self, name: str, written: Written, into: IO[bytes] | None) -> None:
+        """Copy the file `name` to `into`, if given. Raise StorageError unless it is `written`."""
+        sink = _HashingWriter(into, self)
+        with self._open(name) as file:
+            while block := _reading(name, lambda: file.read(BLOCK)):
+                sink.write(block)
+        if sink.digest.hexdigest() != written.sha256:
+            raise StorageError(f"{written.name} is not what was written")
 
-        Only data is loaded, never code.
+    def load(self, folder: str, name: str, files: Mapping[str, Written]) -> Any:
+        """Verify a state file, and load it onto the CPU. Only data is loaded, never code.
 
         Args:
             folder: The folder of the file.
             name: The name of the file within `folder`.
             files: The expected hashes by file name.
-            apply: Called with the loaded state.
 
         Raises:
-            StorageError: If the file is not in `files`, does not match its hash, cannot be loaded
-                safely, or if `apply` raises.
+            StorageError: If the file is not in `files`, does not match its hash, or cannot be
+                loaded safely.
         """
         if name not in files:
             raise StorageError(f"{name} is missing")
         path = f"{folder}/{name}"
-        digest = hashlib.sha256()
-        with self._open(path) as file:
-            while block := _reading(name, lambda: file.read(BLOCK)):
-                digest.update(block)
-        if digest.hexdigest() != files[name].sha256:
-            raise StorageError(f"{name} is not what was written")
-        with self._open(path) as file:
+        with self._open(path) if self._is_local else _temporary(files[name].size) as file:
+            self.download(path, files[name], None if self._is_local else file)
             try:
-                state = load_safely(file)
+                return load_safely(file)
             except Exception as error:  # torch does not document its errors for invalid files
                 raise StorageError(f"{name} holds no state that is safe to load") from error
-        try:
-            apply(state)
-        except Exception as error:  # a state can be wrong in many ways
-            raise StorageError(f"{name} is not a valid state for this run") from error
 
     def files(self, folder: str = "") -> dict[str, int]:
         """Return the sizes of a folder's entries by name, or an empty dict if it does not exist."""
@@ -258,17 +259,29 @@ def background(function: Callable[[], T]) -> "Future[T]":
     return future
 
 
+def _temporary(size: int) -> IO[bytes]:
+    """Open a file for `size` bytes: in memory, unless it is large and the disk has ample room."""
+    with suppress(OSError):
+        # Up to eight processes of a machine may download at the same time.
+        if MAX_COPY_BYTES < size < shutil.disk_usage(tempfile.gettempdir()).free / 8:
+            return tempfile.TemporaryFile()
+    return io.BytesIO()
+
+
 class _HashingWriter:
     """A file wrapper that tracks the size and SHA-256 of the written data."""
 
-    def __init__(self, file: IO[bytes]):
+    def __init__(self, file: IO[bytes] | None, storage: Storage):
         self._file = file
+        self._storage = storage
         self.size = 0
         self.digest = hashlib.sha256()
 
     def write(self, data: Any) -> int:
         """Write `data` to the file, update the hash and the size, and return `len(data)`."""
-        self._file.write(data)
+        if self._file is not None:
+            self._file.write(data)
+        self._storage.transferred_bytes += len(data)
         self.digest.update(data)
         self.size += len(data)
         return len(data)

@@ -8,8 +8,9 @@ from typing import Any
 
 from decentral.config.schema import Config
 from decentral.records.run_directory import Record
+from decentral.version import VERSION
 
-PACKAGES = ("decentral", "torch", "ray", "networkx", "numpy")
+PACKAGES = ("torch", "ray", "networkx", "numpy")
 
 
 def summary_of(
@@ -48,6 +49,7 @@ def summary_of(
         "evaluation_s": time.get("evaluation", 0.0),
         "versions": {
             "python": platform.python_version(),
+            "decentral": VERSION,
             **{package: importlib.metadata.version(package) for package in PACKAGES},
         },
         "machine": {"system": platform.system(), "cpus": os.cpu_count()},

@@ -48,3 +48,25 @@ class TimeSplit:
         """Return the seconds of each part so far."""
         self.switch(self._part)
         return dict(self._seconds)
+
+
+class UploadDelay:
+    """Estimates how much longer workers have waited because uploads shared their links."""
+
+    def __init__(self, times: TimeSplit, step: int):
+        self._times = times
+        self._last = step, 0.0, False
+        self._steps, self._waiting_s = [0, 0], [0.0, 0.0]  # without and with an upload
+
+    def observe(self, step: int, is_uploading: bool) -> None:
+        """Count the steps up to `step`, and note whether an upload runs beside the next ones."""
+        last_step, last_s, was_uploading = self._last
+        waiting_s = self._times.seconds()["waiting"]
+        self._steps[was_uploading] += step - last_step
+        self._waiting_s[was_uploading] += waiting_s - last_s
+        self._last = step, waiting_s, is_uploading
+
+    def seconds(self) -> float:
+        """Return the waiting time beside uploads, minus that of as many other steps."""
+        usual_s = self._waiting_s[False] / max(1, self._steps[False])
+        return max(0.0, self._waiting_s[True] - usual_s * self._steps[True])

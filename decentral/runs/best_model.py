@@ -7,8 +7,9 @@ run never pairs a model with the value of another.
 import json
 import math
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
+from itertools import takewhile
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -104,6 +105,13 @@ class BestModel:
                 self._save(self._directory)
             except (OSError, RuntimeError) as error:  # the next evaluation tries again
                 self._notify(f"warning: cannot write the best model: {error}")
+
+    def evaluations_since(self, records: Sequence[Any], every: Any) -> int:
+        """Count the evaluations after the best one, without extra ones such as that of a stop."""
+        if (info := self.info) is None:
+            return 0
+        later = takewhile(lambda record: record["step"] > info["step"], reversed(records))
+        return sum(info["metric"] in record and record["step"] % every == 0 for record in later)
 
     def _save(self, directory: Path) -> None:
         assert self.module is not None

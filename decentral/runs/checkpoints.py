@@ -5,6 +5,8 @@ A checkpoint is a folder, such as `step-00000400`, in the run directory or in an
 | file | content |
 |---|---|
 | `workers.pt`, or `worker-0.pt`, ... | parameters, optimizer and method state |
+| `shared-0.pt`, ... | tensors that all workers have, if any: see shared_tensors.py |
+| `run.zip` | the records, only at a `checkpoint.path`: see run_archive.py |
 | `coordinator.json` | schedule, simulated time, config and version |
 | `checksums.json` | size and SHA-256 of all other files |
 
@@ -13,13 +15,14 @@ never loaded. Workers continue training as soon as their state is copied, while 
 written in the background.
 """
 
-import importlib.metadata
 import json
 import re
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
+from copy import deepcopy
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -27,8 +30,11 @@ from decentral.compat import data
 from decentral.config.schema import CheckpointConfig
 from decentral.errors import UserError, WorkerError
 from decentral.records.storage import KEY, Storage, StorageError, Written, background
+from decentral.runs import run_archive
 from decentral.runs.coordinator import Coordinator
 from decentral.runs.engine import Engine
+from decentral.runs.lease import Lease
+from decentral.version import VERSION
 
 CHECKSUMS = "checksums.json"
 COORDINATOR = "coordinator.json"
@@ -49,16 +55,16 @@ class Checkpoint(NamedTuple):
         config: The config of the run that wrote it. Empty for old checkpoints, whose config is only
             in the run directory.
         state: The coordinator's state.
-        version: The version of decentral that wrote it.
         format: The format number with which it was written; 0 if it has none.
+        run: The name of the run directory and its best model, if the checkpoint has run.zip.
     """
 
     folder: str
     files: dict[str, Written]
     config: dict[str, Any]
     state: dict[str, Any]
-    version: str
     format: int
+    run: dict[str, Any]
 
     @property
     def step(self) -> int:
@@ -74,7 +80,8 @@ class _Unfinished:
     """
 
     folder: str
-    state: bytes
+    state: dict[str, Any]
+    snapshot: run_archive.Snapshot | None
     completion: "Future[None] | None" = None
 
 
@@ -82,17 +89,24 @@ class Checkpoints:
     """Writes the checkpoints of a run one at a time, and keeps the newest `keep` of them.
 
     If a checkpoint cannot be written or its model is not finite, a warning goes to `notify` and the
-    older checkpoints are kept.
+    older checkpoints are kept. If `storage` is outside of the run's `directory`, pass that too.
+    Checkpoints then include its records, and require a `Lease`.
 
     Attributes:
         storage: Where the checkpoints are stored.
         failure: The reason for the last failure, until a later checkpoint succeeds.
-        last: The URL of the newest checkpoint that this object has completed.
+        last: The URL of the newest checkpoint that this object has completed or loaded.
     """
 
     def __init__(
-        self, storage: Storage, keep: int, notify: Callable[[str], None] = lambda line: None
+        self,
+        storage: Storage,
+        keep: int,
+        notify: Callable[[str], None] = lambda line: None,
+        directory: Path | None = None,
     ) -> None:
+        self._directory = directory
+        self._lease = None if directory is None else Lease(storage, directory.resolve().name)
         self.storage = storage
         self.failure: str | None = None
         self.last: str | None = None
@@ -110,22 +124,35 @@ class Checkpoints:
         # In an untrusted directory, a link could point to the checkpoints of any other run.
         if config.path is None and default_path.is_symlink():
             raise UserError(f"{default_path} is a link; name the folder that it leads to", KEY)
-        return cls(Storage(config.path or default_path), config.keep, notify)
+        return cls(
+            Storage(config.path or default_path), config.keep, notify, run if config.path else None
+        )
 
-    def check(self, new: bool) -> None:
-        """Raise UserError if the storage is not writable.
-
-        For a `new` (not resumed) run, also raise UserError if the storage already holds
-        checkpoints.
-        """
-        if new and self._listed():
+    def open(self, resumes: bool, auto_resume: bool) -> None:
+        """Claim the storage. Raise UserError if it is not writable, or belongs to another run."""
+        if not resumes and (self.has_any() if auto_resume else self._listed()):
             raise UserError(
                 f"{self.storage.url} holds checkpoints of a run; use one location for each run,"
-                " or continue that run with --resume",
+                " or continue that run with --resume, or with its command and --auto-resume",
                 KEY,
             )
         with self.storage.probe():
             pass
+        if self._lease is not None:
+            self._lease.acquire(resumes, auto_resume)
+        for folder in [] if resumes else self._listed():  # a killed run was still writing it
+            self.storage.remove(folder)
+
+    def close(self) -> None:
+        """Release the storage."""
+        self._forget_unfinished()
+        if self._lease is not None:
+            self._lease.release()
+
+    @property
+    def is_writing(self) -> bool:
+        """Whether a checkpoint has begun, and is not yet known to be complete."""
+        return self._unfinished is not None
 
     def begin(self, coordinator: Coordinator, engine: Engine) -> None:
         """Start writing a checkpoint of the current step. Workers may continue once this returns.
@@ -142,12 +169,17 @@ class Checkpoints:
         folder = _folder(coordinator.step)
         metadata = {
             "format": FORMAT,
-            "version": importlib.metadata.version("decentral"),
+            "version": VERSION,
             "config": coordinator.config.model_dump(mode="json", exclude_none=True),
         }
-        state = json.dumps(metadata | coordinator.state()).encode()
-        engine.save(self.storage, folder)
-        self._unfinished = _Unfinished(folder, state)
+        try:
+            self._verify_lease()
+        except StorageError as error:
+            self._report_failure(folder, error)
+            return
+        engine.save(self.storage, folder)  # first, because it may find that a worker has failed
+        snapshot = self._directory and run_archive.Snapshot(self._directory)
+        self._unfinished = _Unfinished(folder, metadata | deepcopy(coordinator.state()), snapshot)
 
     def finish(self, engine: Engine, wait: bool = True) -> None:
         """Finalize the pending checkpoint. With `wait=False`, do so only if its files are ready."""
@@ -162,37 +194,45 @@ class Checkpoints:
                 unfinished.completion = background(lambda: self._complete(unfinished, parts))
             if wait or unfinished.completion.done():
                 unfinished.completion.result()
-                self._unfinished = self.failure = None
+                self._forget_unfinished()
+                self.failure = None
                 self.last = self.storage.at(unfinished.folder)
         except (StorageError, WorkerError) as error:
-            self._unfinished = None
-            is_repeated = self.failure is not None and self.failure.endswith(f": {error}")
-            self.failure = f"no checkpoint {unfinished.folder}: {error}"
-            if not is_repeated:
-                self._notify(f"warning: {self.failure}")
+            self._forget_unfinished()
+            self._report_failure(unfinished.folder, error)
             with suppress(StorageError):  # make room for the next one
+                self._verify_lease()
                 self.storage.remove(unfinished.folder)
+
+    def _report_failure(self, folder: str, error: Exception) -> None:
+        is_repeated = self.failure is not None and self.failure.endswith(f": {error}")
+        self.failure = f"no checkpoint {folder}: {error}"
+        if not is_repeated:
+            self._notify(f"warning: {self.failure}")
+
+    def _forget_unfinished(self) -> None:
+        if self._unfinished is not None and self._unfinished.snapshot is not None:
+            self._unfinished.snapshot.close()
+        self._unfinished = None
+
+    def _verify_lease(self) -> None:
+        if self._lease is not None:
+            self._lease.verify()
 
     def has_any(self) -> bool:
         """Return whether any checkpoint was completed, even if it has been damaged since."""
         return any(map(self._is_complete, self._listed()))
 
-    def remove_incomplete(self) -> None:
-        """Remove the checkpoints that a killed run was still writing."""
-        for folder in self._listed():
-            if not self._is_complete(folder):
-                self.storage.remove(folder)
-
-    def newest(self) -> Checkpoint:
-        """Return the newest complete checkpoint, without reading the workers' files.
+    def newest(self, use: Callable[[Checkpoint], None] = lambda checkpoint: None) -> Checkpoint:
+        """Return the newest complete checkpoint for which `use` raises no StorageError.
 
         Raises:
             UserError: If there is no such checkpoint, or if its format is incompatible.
         """
-        return self._newest_usable(lambda checkpoint: None)
+        return self._newest_usable(use)
 
-    def restore(self, coordinator: Coordinator, engine: Engine) -> None:
-        """Load the newest intact checkpoint, and report damaged newer checkpoints to `notify`.
+    def restore(self, coordinator: Coordinator, engine: Engine, step: int) -> None:
+        """Load the newest intact checkpoint up to `step`, and report damaged ones to `notify`.
 
         Raises:
             UserError: If there is no intact checkpoint, or if its format is incompatible. The
@@ -200,6 +240,8 @@ class Checkpoints:
         """
 
         def load(checkpoint: Checkpoint) -> None:
+            if checkpoint.step > step:
+                raise StorageError("its records or its best model cannot be restored")
             if (
                 not _is_valid_state(checkpoint.state, coordinator)
                 or checkpoint.state["step"] != checkpoint.step
@@ -207,8 +249,9 @@ class Checkpoints:
                 raise StorageError(NO_STATE)
             coordinator.restore(
                 checkpoint.state,
-                lambda: engine.load(self.storage, checkpoint.folder, checkpoint.files),
+                partial(engine.load, self.storage, checkpoint.folder, checkpoint.files),
             )
+            self.last = self.storage.at(checkpoint.folder)
 
         self._newest_usable(load, self._notify)
 
@@ -243,9 +286,13 @@ class Checkpoints:
         Write coordinator.json and checksums.json, then remove old checkpoints.
         """
         folder, storage = unfinished.folder, self.storage
-        state_file = storage.write(
-            f"{folder}/{COORDINATOR}", lambda file: file.write(unfinished.state)
-        )
+        self._verify_lease()
+        state = unfinished.state
+        if unfinished.snapshot is not None:
+            archive, state["run"] = unfinished.snapshot.upload(storage, folder)
+            parts = [*parts, archive]
+        content = json.dumps(state).encode()
+        state_file = storage.write(f"{folder}/{COORDINATOR}", lambda file: file.write(content))
         files = {
             part.name: {"size": part.size, "sha256": part.sha256} for part in (state_file, *parts)
         }
@@ -257,12 +304,24 @@ class Checkpoints:
         others = [other for other in self._folders() if other != folder]
         older = [o for o in others if _step(o) < _step(folder) and self._is_complete(o)]
         try:
+            self._verify_lease()
             for other in others:
                 if other not in older[: self._keep - 1]:
                     storage.remove(f"{other}/{CHECKSUMS}")
                     storage.remove(other)
+            self._remove_unused_models([folder, *older[: self._keep - 1]])
         except StorageError as error:
             self._notify(f"warning: an old checkpoint stays: {error}")
+
+    def _remove_unused_models(self, kept: list[str]) -> None:
+        """Remove the best models that none of the checkpoints in the folders `kept` needs."""
+        unused = {*filter(run_archive.STORED_MODEL.fullmatch, self.storage.files())}
+        for folder in kept:
+            if unused:
+                models = run_archive.stored_models(self._read(folder).run)
+                unused -= {file.name for file in models.values()}
+        for name in unused:
+            self.storage.remove(name)
 
     def _folders(self) -> list[str]:
         """List the folders of all checkpoints, complete or not, newest first."""
@@ -313,15 +372,17 @@ class Checkpoints:
                 writer = f"decentral {content['version']!r:.40}"
             raise UserError(
                 f"checkpoint {folder} was written by {writer}, and decentral"
-                f" {importlib.metadata.version('decentral')} cannot read it. Resume the run with"
+                f" {VERSION} cannot read it. Resume the run with"
                 " that version, or start it again",
                 "--resume",
             )
-        if not isinstance(content.get("config"), dict) or "version" not in content:
+        config, run = content.get("config"), content.pop("run", {})
+        # No run stores `scale_lr`. Loading a config with it would import the optimizer.
+        is_valid = isinstance(config, dict) and isinstance(run, dict) and "scale_lr" not in config
+        if not is_valid or "version" not in content:
             raise StorageError(NO_STATE)
         state = {key: content[key] for key in content.keys() - {"format", "version", "config"}}
-        version = str(content["version"])
-        return Checkpoint(folder, files, content["config"], state, version, stored_format)
+        return Checkpoint(folder, files, content["config"], state, stored_format, run)
 
 
 def _folder(step: int) -> str:

@@ -373,8 +373,8 @@ class Coordinator:
             "unwritten": [[*item] for item in (self.unwritten or {}).items()],
         }
 
-    def restore(self, state: dict[str, Any], load: Callable[[], None]) -> None:
-        """Resume from `state`. `load` is called to load the workers' states into the engine."""
+    def restore(self, state: dict[str, Any], load: Callable[[dict[int, int]], None]) -> None:
+        """Resume from `state`. See `Membership.restore` for `load`."""
         self._membership.restore(state, load)
         self._planner.restore(state)
         if self._queue is not None:

@@ -46,6 +46,13 @@ class Engine(Protocol):
         """The machine of each member. Empty in the simulator."""
         return {}
 
+    @property
+    def stop_reason(self) -> str | None:
+        """The failure because of which the run must end, after `defer_stops`; otherwise None."""
+
+    def defer_stops(self) -> None:
+        """Let healthy workers finish a call despite a fatal failure, so that they can save."""
+
     def bytes_sent(self) -> int:
         """Return the total bytes that the workers have sent so far, as in `Report.bytes_sent`."""
         ...
@@ -117,8 +124,14 @@ class Engine(Protocol):
             StorageError: If a file could not be written.
         """
 
-    def load(self, storage: Storage, folder: str, files: Mapping[str, Written]) -> None:
-        """Restore the workers from the files that `save` wrote.
+    def load(
+        self,
+        storage: Storage,
+        folder: str,
+        files: Mapping[str, Written],
+        sources: Mapping[int, int],
+    ) -> None:
+        """Restore each worker w from the files that `save` wrote for the worker `sources[w]`.
 
         Raises:
             StorageError: If a file is missing, damaged, or from another run. The engine is then

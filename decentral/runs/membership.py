@@ -92,21 +92,27 @@ class Membership:
             **self._clock.state(),
         }
 
-    def restore(self, state: dict[str, Any], load: Callable[[], None]) -> None:
-        """Restore the membership from `state`. `load` is called to load the workers' states.
+    def restore(self, state: dict[str, Any], load: Callable[[dict[int, int]], None]) -> None:
+        """Restore the membership from `state`.
 
         If the run now has more workers, new workers join. If it has fewer, the workers with the
-        highest ids leave. Workers that were absent remain absent.
+        highest ids take the places of absent workers, or leave.
+
+        Args:
+            state: The result of the method `state`.
+            load: Loads the workers' states, given the id under which each was saved.
         """
-        workers = self._experiment.config.workers
-        before = len(state["clock"])
-        members = [worker for worker in state["members"] if worker < workers]
-        members = members[: len(self._engine.members)]
+        config, started = self._experiment.config, len(self._engine.members)
+        workers, before, saved = config.workers, len(state["clock"]), state["members"][:started]
+        free = iter(sorted({*range(workers)} - {*saved}))
+        sources = {old if old < workers else next(free): old for old in saved}
+        members = sorted(sources)
         if list(self._engine.members) != members:
             self._engine.renumber(members)
-        load()
-        self._away = {worker for worker in state["away"] if worker < workers}
-        self._clock.restore(state)
+        load(sources)
+        self._away = {worker for worker in state["away"] if worker < workers} - {*members}
+        times = [state["clock"][sources.get(worker, worker)] for worker in range(before)]
+        self._clock.restore(state | {"clock": times})
         self._sync_clock()
         if before != workers or len(members) < len(state["members"]):
             self._notify(f"{len(members)} of {len(state['members'])} workers continue")
@@ -115,10 +121,13 @@ class Membership:
                 self._clock.restore_links(state["links"])
             except (TypeError, ValueError, OverflowError):
                 raise StorageError("the state of the simulated clock is invalid") from None
-        if before < workers:
-            self._regroup([*members, *range(before, workers)], range(before, workers))
-            self._notify(f"{workers - before} new workers start from their mean")
-        elif len(members) < len(state["members"]):
+        # Other policies replace failed workers later, or continue without them.
+        first = 0 if config.on_worker_failure == "stop" else before
+        absent = sorted({*range(first, workers)} - {*members} - self._away)
+        if new := absent[: started - len(members)]:
+            self._regroup(sorted([*members, *new]), new)
+            self._notify(f"{len(new)} new workers start from their mean")
+        elif members != state["members"]:
             self._regroup(members)  # reset the state that depends on the set of members
 
 

@@ -69,9 +69,19 @@ class Output:
     def save(self, model: nn.Module, timeline: Timeline | None) -> None:
         """Write the averaged model, and the timeline if one was recorded."""
 
+    @property
+    def is_writing(self) -> bool:
+        """Whether a checkpoint is being written in the background."""
+        return False
+
+    def close(self) -> None:
+        """Release the storage of the checkpoints."""
+
 
 class WrittenOutput(Output):
     """The output of a run that is written to the run directory `path`.
+
+    `resumes_at` is the step of the newest checkpoint from which the run may continue, or None.
 
     Raises:
         UserError: If the checkpoint storage is not writable, or if a new run would overwrite an
@@ -83,18 +93,19 @@ class WrittenOutput(Output):
         config: Config,
         notify: Callable[[str], None],
         path: Path,
-        resumes: bool,
+        resumes_at: int | None,
         auto_resume: bool,
     ):
         super().__init__(config, notify, path)
         self._checkpoints = Checkpoints.of(config.checkpoint, path, notify)
-        self.resumes = resumes
+        self._resumes_at = resumes_at
+        self.resumes = resumes = resumes_at is not None
         self.is_resumable = resumes or auto_resume or config.checkpoint.every is not None
         self._is_shared = True  # whether all workers see the storage of the checkpoints
         self._notify = notify
         if not resumes:
             run_directory.check(path)
-        self._checkpoints.check(new=not resumes)
+        self._checkpoints.open(resumes, auto_resume)
         assert self.writer.directory is not None, "it has a path"
         self._directory = self.writer.directory
 
@@ -102,6 +113,13 @@ class WrittenOutput(Output):
     def checkpoint_error(self) -> str | None:
         """Why the newest checkpoint could not be written, or None."""
         return self._checkpoints.failure
+
+    @property
+    def is_writing(self) -> bool:
+        return self._checkpoints.is_writing
+
+    def close(self) -> None:
+        self._checkpoints.close()
 
     def start(self, experiment: Experiment, coordinator: Coordinator, engine: Engine) -> None:
         """Prepare the run directory before the first step. A resumed run loads its checkpoint."""
@@ -112,8 +130,12 @@ class WrittenOutput(Output):
                 raise
             self._is_shared = False
             self._notify(f"warning: a stop will save the model, but no checkpoint: {error.message}")
-        if self.resumes:
-            self._checkpoints.restore(coordinator, engine)
+        if self._resumes_at is not None:
+            self._checkpoints.restore(coordinator, engine, self._resumes_at)
+        config = experiment.config
+        # With `stop`, periodic checkpoints let a resume repeat the lost steps with all workers.
+        if config.on_worker_failure != "stop" or config.checkpoint.every is None:
+            engine.defer_stops()
         super().start(experiment, coordinator, engine)
         # Keep the earlier hashes, because a checkpoint may refer to a moved file by its old path.
         earlier = run_directory.check_format(self._directory.path) if self.resumes else {}

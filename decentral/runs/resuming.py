@@ -1,21 +1,23 @@
 """Decides from which checkpoint, and with which config, a run continues."""
 
 import os
+import tempfile
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from decentral.compat import data
 from decentral.config.epochs import lacks_epoch, with_samples
 from decentral.config.keys import changed_keys
-from decentral.config.reading import load
+from decentral.config.reading import dump, load
 from decentral.config.schema import Config
 from decentral.errors import UserError
 from decentral.experiment import Experiment, build, split_task
 from decentral.optim.lr_schedules import check_schedule, length_option, warmup_steps
 from decentral.records import data_files, run_directory
-from decentral.runs import task_file
-from decentral.runs.checkpoints import Checkpoint, Checkpoints
+from decentral.runs import run_archive, task_file
+from decentral.runs.checkpoints import FORMAT, Checkpoint, Checkpoints
 from decentral.tasks.task import WithLoss
 
 # The config keys that may change when a run is resumed.
@@ -48,15 +50,33 @@ class Resumed(NamedTuple):
     def adopt(self, experiment: Experiment, notify: Callable[[str], None]) -> Experiment:
         """Verify the rebuilt `experiment`, and return it with the rules that the run began with."""
         if isinstance(experiment.task.model, WithLoss) and data.is_before_0_6(
-            self.checkpoint.version
+            self.checkpoint.format
         ):
             experiment = build(load(self.config, {"optimizer.train_loss_module": False}))
         task_file.check_unchanged(self.directory, experiment, notify)
-        kept = data.kept_extras(experiment, self.checkpoint.version)
+        kept = data.kept_extras(experiment, self.checkpoint.format)
         if kept := kept | data.kept_consensus(experiment, self.checkpoint.format):
             experiment.config = load(experiment.config, kept)
         self._announce_schedule(experiment, notify)
         return experiment
+
+    def finished_summary(self) -> dict[str, Any] | None:
+        """Return the run's summary if it has finished, and the config asks for no further steps."""
+        summary, config = run_directory.read_summary(self.directory), self.config
+        final = summary.get("final")
+        if summary.get("status") != "done" or not isinstance(final, dict):
+            return None
+        patience = config.record.early_stopping_patience
+        stays_stopped = patience is not None and patience <= (
+            self.before.record.early_stopping_patience or 0
+        )
+        is_over = final.get("step") == config.steps or (
+            "stopped_early" in summary and stays_stopped
+        )
+        # A user who deletes the last checkpoint wants to repeat the steps after the previous one.
+        had_no_last = "checkpoint_error" in summary or data.is_before_0_6(self.checkpoint.format)
+        is_whole = had_no_last or self.checkpoint.step == final.get("step")
+        return summary if is_over and is_whole and (self.directory / "model.pt").exists() else None
 
     def _announce_schedule(self, experiment: Experiment, notify: Callable[[str], None]) -> None:
         """Tell the user what added steps mean for the learning rate."""
@@ -74,14 +94,50 @@ class Resumed(NamedTuple):
 
 
 def resumed_run(directory: Path, config: Config) -> Resumed:
-    """Find the newest checkpoint in `directory`. Raise UserError if `config` cannot continue it."""
+    """Find the run's newest checkpoint. Raise UserError if `config` cannot continue it.
+
+    If `directory` lacks that checkpoint's records, restore them from `checkpoint.path`.
+    """
+    checkpoints = Checkpoints.of(config.checkpoint, directory)
+    storage = checkpoints.storage
+
+    def restore_directory(checkpoint: Checkpoint) -> None:
+        if (archive := checkpoint.files.get(run_archive.ARCHIVE)) is None:
+            return
+        contents = run_archive.read_archive(storage, checkpoint.folder, archive)
+        if run_archive.has_records(directory, contents):
+            return
+        if (name := checkpoint.run.get("name")) != directory.resolve().name:
+            raise UserError(
+                f"{storage.url} holds checkpoints of a run in a directory named {name!r:.80}; use"
+                " one location for each run, or continue that run in a directory of the same name",
+                "checkpoint.path",
+            )
+        with tempfile.TemporaryDirectory() as folder:  # a refusal must leave `directory` as it is
+            run_archive.restore(Path(folder), contents, storage, {})
+            resumed = _resumed_from(Path(folder), config, checkpoint)
+        run_directory.write_atomically(directory / "config.yaml", dump(resumed.config).encode())
+        run_archive.restore(directory, contents, storage, run_archive.stored_models(checkpoint.run))
+
+    run_directory.check_format(directory)
+    newest = checkpoints.newest(restore_directory)
+    if not os.path.isfile(directory / "config.yaml"):
+        raise UserError(
+            f"{storage.url} holds checkpoints of a run, but not its records; restore its directory,"
+            " or use one location for each run",
+            "checkpoint.path",
+        )
+    return _resumed_from(directory, config, newest)
+
+
+def _resumed_from(directory: Path, config: Config, newest: Checkpoint) -> Resumed:
+    """Continue from the checkpoint `newest`. Raise UserError if `config` does not match it."""
     files = run_directory.check_format(directory)
-    newest = Checkpoints.of(config.checkpoint, directory).newest()
     stored = newest.config
     before = load(stored or directory / "config.yaml")
     config = _with_stored_keys(before, config)
     changes = data.kept_rounds(stored) if stored else data.kept_split(config.task.partition)
-    changes = {**changes, **data.kept_reading(config.task, newest.version)}
+    changes = {**changes, **data.kept_reading(config.task, newest.format)}
     changes |= _kept_warmup(before, config) | _longer_schedule(before, config)
     if changes:
         config = load(config, changes)
@@ -98,20 +154,29 @@ def resumed_or_cleared(directory: Path, config: Config) -> Resumed | None:
     Raises:
         UserError: If `directory` holds a different run, or a model but no checkpoint.
     """
-    if not os.path.isfile(directory / "config.yaml"):
-        return None
     checkpoints = Checkpoints.of(config.checkpoint, directory)
     if checkpoints.has_any():
         return resumed_run(directory, config)
-    before = load(directory / "config.yaml")
+    if not os.path.isfile(directory / "config.yaml"):
+        return None
+    before, summary = load(directory / "config.yaml"), run_directory.read_summary(directory)
     _check_unchanged(before, config, {})
+    could_not_save = "checkpoint_error" in summary
+    if could_not_save and summary.get("status") == "done":
+        missing = Checkpoint("step-0", {}, {}, {}, FORMAT, {})
+        resumed = Resumed(directory, missing, before, _with_stored_keys(before, config))
+        if resumed.finished_summary() is not None:
+            return resumed
+    elif could_not_save and before.checkpoint.path == config.checkpoint.path:
+        for name in "model.pt", "loss.pt":  # the run starts again
+            with suppress(FileNotFoundError):
+                (directory / name).replace(directory / f"interrupted_{name}")
     if (directory / "model.pt").exists() or before.checkpoint.path != config.checkpoint.path:
         raise UserError(
             f"{directory} holds the results of a run, but {checkpoints.storage.url} has no"
             " checkpoint; use another folder",
             "--out",
         )
-    checkpoints.remove_incomplete()
     for name in ("metrics.jsonl", "config.yaml"):
         (directory / name).unlink(missing_ok=True)
     return None

@@ -2,7 +2,8 @@
 
 import shutil
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping
+from concurrent.futures import Future
 from contextlib import ExitStack, suppress
 from functools import partial
 from typing import IO, Any
@@ -11,44 +12,43 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_leaves, tree_map_only
 
-from decentral.records.storage import Storage, StorageError, Written, background
+from decentral.records.storage import MAX_COPY_BYTES, Storage, StorageError, Written, background
 from decentral.states import copy_to_host, save_state
 
-MAX_COPY_BYTES = 2**26  # a larger state is copied to a temporary file instead of memory
+CHANGED = "changed_tensors"  # the key of those in a state: see training/changed_tensors.py
 
 
-class Writing:
-    """Copies a replica's state immediately, and writes the copy to a file in a background thread.
+def start_writing(
+    storage: Storage, folder: str, state: Any, contents: Mapping[str, Any]
+) -> "Future[list[Written]]":
+    """Copy the `contents` of some files now, and write them to `folder` in a background thread.
 
-    A non-finite state is not written, so that it cannot replace an earlier checkpoint.
+    The files hold a replica's `state`. If it is not finite, the future raises StorageError instead,
+    so that it cannot replace an earlier checkpoint.
     """
+    is_finite, spools = is_resumable(state), ExitStack()
+    fills: dict[str, Callable[[IO[bytes]], None]] = {}
+    for name, content in contents.items() if is_finite else ():
+        if (spooled := _spool(content)) is None:
+            fills[name] = partial(save_state, copy_to_host(content))
+        else:
+            fills[name] = partial(shutil.copyfileobj, spools.enter_context(spooled))
 
-    def __init__(self, storage: Storage, name: str, state: Any):
-        is_finite = is_resumable(state)
-        spooled = _spool(state) if is_finite else None
-        snapshot = copy_to_host(state) if is_finite and spooled is None else None
+    def write() -> list[Written]:
+        if not is_finite:
+            raise StorageError("the model is not finite")
+        with spools:
+            return [storage.write(f"{folder}/{name}", fill) for name, fill in fills.items()]
 
-        def write() -> Written:
-            if not is_finite:
-                raise StorageError("the model is not finite")
-            if spooled is None:
-                return storage.write(name, lambda file: save_state(snapshot, file))
-            with spooled:
-                return storage.write(name, partial(shutil.copyfileobj, spooled))
+    return background(write)
 
-        self._future = background(write)
 
-    def result(self, wait: bool) -> Written | StorageError | None:
-        """Return the written file, or the error that prevented writing it.
-
-        If writing is still in progress, block if `wait` is true, and return None otherwise.
-        """
-        if not wait and not self._future.done():
-            return None
-        try:
-            return self._future.result()
-        except StorageError as error:
-            return error
+def apply_state(name: str, state: Any, apply: Callable[[Any], object]) -> None:
+    """Pass the `state` in the file `name` to `apply`, and raise StorageError if that fails."""
+    try:
+        apply(state)
+    except Exception as error:  # a state can be wrong in many ways
+        raise StorageError(f"{name} is not a valid state for this run") from error
 
 
 def _spool(state: Any) -> IO[bytes] | None:
@@ -72,20 +72,6 @@ def _spool(state: Any) -> IO[bytes] | None:
     return None
 
 
-def all_written(parts: Sequence[Written | StorageError | None]) -> list[Written] | None:
-    """Combine the results of several writes: return all files, or None if any is unfinished.
-
-    Raises:
-        StorageError: If all writes have ended and one of them failed.
-    """
-    if None in parts:
-        return None
-    for part in parts:
-        if isinstance(part, StorageError):
-            raise part
-    return [part for part in parts if isinstance(part, Written)]
-
-
 def is_resumable(state: dict[str, Any]) -> bool:
     """Return whether training can continue from a replica's state.
 
@@ -94,6 +80,8 @@ def is_resumable(state: dict[str, Any]) -> bool:
     """
     if not torch.stack(state["x"].aminmax()).isfinite().all():
         return False
-    leaves = tree_leaves({name: value for name, value in state.items() if name != "buffers"})
+    leaves = tree_leaves(
+        {name: value for name, value in state.items() if name not in ("buffers", CHANGED)}
+    )
     floats = [t for t in leaves if isinstance(t, Tensor) and t.is_floating_point() and t.numel()]
     return not any(t.amax().isnan() for t in floats)

@@ -3,7 +3,9 @@
 import logging
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import Future
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -19,7 +21,7 @@ from decentral.network.comm import consecutive_groups
 from decentral.network.stacked import StackedComm
 from decentral.records.storage import Storage, Written
 from decentral.runs.engine import Engine
-from decentral.runs.state_files import Writing, all_written
+from decentral.runs.state_files import CHANGED, apply_state, start_writing
 from decentral.runs.timing import step_seconds
 from decentral.simulator.stacked_gradient import StackedGradient
 from decentral.simulator.worker_modules import WorkerModules
@@ -45,7 +47,7 @@ class Simulator(Engine):
         self._experiment = experiment
         self._model = experiment.flat_model(experiment.config.sim.device)
         self._diagnostics = diagnostics_of(experiment, experiment.config.sim.device)
-        self._writing: Writing | None = None
+        self._writing: Future[list[Written]] | None = None
         self._members = tuple(range(experiment.config.workers))
         self.replica = self._replicas(None)
         if experiment.algorithm.compiles_codec(self.replica.x.numel(), experiment.config.steps):
@@ -198,7 +200,9 @@ class Simulator(Engine):
     def save(self, storage: Storage, folder: str) -> None:
         """Start writing the state of all workers to one file in `folder`, in the background."""
         state = self.replica.state_dict() | {"members": list(self.members)}
-        self._writing = Writing(storage, f"{folder}/{FILE}", state)
+        if (modules := self._gradient.modules) is not None:
+            state[CHANGED] = {worker: modules.changed_tensors(worker) for worker in self.members}
+        self._writing = start_writing(storage, folder, state, {FILE: state})
 
     def saved(self, wait: bool) -> list[Written] | None:
         """Return the file that the last `save` wrote, or None while writing is in progress.
@@ -206,17 +210,26 @@ class Simulator(Engine):
         If `wait` is true, block until writing ends. Raise StorageError if writing failed.
         """
         assert self._writing is not None, "save() must be called first"
-        return all_written([self._writing.result(wait)])
+        return self._writing.result() if wait or self._writing.done() else None
 
-    def load(self, storage: Storage, folder: str, files: Mapping[str, Written]) -> None:
+    def load(
+        self,
+        storage: Storage,
+        folder: str,
+        files: Mapping[str, Written],
+        sources: Mapping[int, int],
+    ) -> None:
         """Load the workers' state from `folder`, verified against the checksums in `files`."""
-        storage.load(folder, FILE, files, self._load)
+        apply_state(FILE, storage.load(folder, FILE, files), partial(self._load, sources))
 
-    def _load(self, state: dict[str, Any]) -> None:
-        """Load a checkpoint's `state`, keeping only the rows of the current workers."""
-        saved = state.pop("members")
-        if saved != list(self.members):
-            rows = torch.tensor([saved.index(worker) for worker in self.members])
+    def _load(self, sources: Mapping[int, int], state: dict[str, Any]) -> None:
+        """Load a checkpoint's `state`, keeping only the rows of the workers' `sources`."""
+        saved, changed = state.pop("members"), state.pop(CHANGED, {})
+        for worker in self.members:
+            if tensors := changed.get(sources[worker]):
+                self._gradient.separate_modules().load_tensors(worker, tensors)
+        if saved != (wanted := [sources[worker] for worker in self.members]):
+            rows = torch.tensor([*map(saved.index, wanted)])
             state = rows_of(state, rows, len(saved))
         self.replica.load_state_dict(state)
 

@@ -189,9 +189,16 @@ class StackedGradient:
         if self._passes_read:
             self._stacked = replace(self._stacked, least_target=least_target(train))
 
+    def separate_modules(self) -> WorkerModules:
+        """Give each worker its own module, to load tensors in which they differ."""
+        if self.modules is None:
+            self._use_modules(Obstacle("training has changed the state of the model", True))
+        assert self.modules is not None
+        return self.modules
+
     def _use_modules(self, obstacle: Obstacle) -> None:
         """Stop using vmap, and give each worker its own module. Log `obstacle` as the reason."""
-        note = ". Checkpoints have only parameters and buffers" if obstacle.has_state else ""
+        note = ". Checkpoints have only its tensors" if obstacle.has_state else ""
         log.warning("workers run one by one, each with its own module: %s%s", obstacle.reason, note)
         self._model.takes_vmap = False
         self.chunk = 1

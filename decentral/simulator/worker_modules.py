@@ -1,11 +1,14 @@
 """One module per simulated worker: the fallback for models that cannot be stacked."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 
 from torch import Tensor
 
+from decentral.states import copy_to_host
 from decentral.tasks import Task
 from decentral.tasks.snapshot import Snapshot
+from decentral.training.changed_tensors import ChangedTensors
 from decentral.training.flat_model import FlatModel, Tensors
 from decentral.training.module_pass import ModulePass
 
@@ -30,6 +33,7 @@ class WorkerModules:
         self._shared = [*ModulePass(model, task).tensors, *frozen]
         self._passes: dict[int, ModulePass] = {}  # by worker
         self._losses: dict[int, Snapshot] = {}  # the state of each worker's loss
+        self._changed = ChangedTensors(model.module, task.loss)
         self._initial_loss = Snapshot(loss=task.loss)
         self._per_worker_names: set[str] = set()  # attributes of the loss that passes have changed
 
@@ -48,13 +52,27 @@ class WorkerModules:
         axis of size 1. Gradients are computed only if `differentiates` is true, and multiplied by
         the loss `scale`.
         """
+        with self._changing_loss(worker):
+            return self._pass_of(worker).of_row(models, batch, seed, differentiates, scale)
+
+    def changed_tensors(self, worker: int) -> dict[str, Tensor]:
+        """Return copies of the tensors that the passes of `worker` have changed."""
+        return copy_to_host(self._changed.state_dict(self.model_of(worker).module, self._task.loss))
+
+    def load_tensors(self, worker: int, tensors: Mapping[str, Tensor]) -> None:
+        """Load the result of `changed_tensors`."""
+        with self._changing_loss(worker):
+            self._changed.load_state_dict(self.model_of(worker).module, self._task.loss, tensors)
+
+    @contextmanager
+    def _changing_loss(self, worker: int) -> Iterator[None]:
+        """Give the shared loss the state of `worker`, and keep its changes for that worker."""
         self._restore_loss_state(worker)
         before = Snapshot(loss=self._task.loss)
-        results = self._pass_of(worker).of_row(models, batch, seed, differentiates, scale)
+        yield
         self._per_worker_names.update(before.changes())
         if self._per_worker_names:
             self._losses[worker] = Snapshot(loss=self._task.loss)
-        return results
 
     def model_of(self, worker: int) -> FlatModel:
         """Return the model of `worker`, and load that worker's state into the shared loss."""

@@ -21,9 +21,11 @@ from decentral.config.schema import Config
 from decentral.errors import UserError
 from decentral.evaluation.averaged_model import recalibrated, recalibration_batches, scorings_of
 from decentral.records.storage import StorageError
+from decentral.runs import shared_tensors
 from decentral.runs.checkpoints import Checkpoints
 from decentral.runs.model_files import read_state
 from decentral.runs.preflight import prepare
+from decentral.runs.state_files import apply_state
 from decentral.simulator.engine import FILE
 from decentral.tasks.generators import forked_generators
 from decentral.tools.matching import chain_of
@@ -184,7 +186,11 @@ def _two_workers(
     def read(name: str) -> dict[str, Any]:
         state: dict[str, Any] = {}
         try:
-            checkpoints.storage.load(folder, name, files, state.update)
+            apply_state(
+                name,
+                shared_tensors.read_state(checkpoints.storage, folder, name, files),
+                state.update,
+            )
         except StorageError as error:
             raise UserError(f"checkpoint {folder} is damaged: {error}", "DIR") from None
         return state

@@ -1,7 +1,6 @@
 """Validates the arguments of `wrap`, on each process and across processes."""
 
 import hashlib
-import importlib.metadata
 import inspect
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -27,6 +26,7 @@ from decentral.network.agreement import find_disagreement, gather
 from decentral.topology import Topology
 from decentral.training.flat_model import local
 from decentral.validation import method_errors, refuse, site_errors, wrap_errors
+from decentral.version import VERSION
 from decentral.wrapper.core.collectives import Collectives
 from decentral.wrapper.core.ddp import DataParallel
 from decentral.wrapper.core.model import averaged_buffers, plain_name, trained_parameters
@@ -236,7 +236,7 @@ def _unknown_argument(error: UnknownOption, options: Mapping[str, Any]) -> UserE
 def _common_settings(choices: Choices, topology: Topology | None) -> dict[str, Any]:
     """Return the settings that must be equal on all processes, keyed by a label for errors."""
     settings: dict[str, Any] = {
-        "decentral's version": importlib.metadata.version("decentral"),
+        "decentral's version": VERSION,
         "seed": choices.seed,
     }
     for section in ("algorithm", "topology"):

@@ -8,7 +8,9 @@ spec:
   # Knob: the run.
   entrypoint: >-
     decentral run /decentral/configs/quickstart.yaml ray.address=auto --out /shared/runs/first
-    --auto-resume
+    --auto-resume checkpoint.every=100
+  # Time for the last checkpoint when the job is stopped. Ray's default is 3 seconds.
+  runtimeEnvYAML: 'env_vars: {RAY_JOB_STOP_WAIT_TIME_S: "600"}'
   shutdownAfterJobFinishes: true
   ttlSecondsAfterFinished: 3600 # time to fetch the results
   rayClusterSpec:

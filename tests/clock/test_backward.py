@@ -14,7 +14,7 @@ from decentral.network.comm import Event
 from decentral.tools.compare.places import has_old_clock
 from decentral.tools.compare.spec import identify
 from tests.helpers.command_line import call
-from tests.helpers.layered import LAYERED, as_format_7
+from tests.helpers.layered import LAYERED, as_format
 from tests.helpers.runs import rows_of
 
 pytestmark = pytest.mark.slow
@@ -102,7 +102,7 @@ def test_a_resumed_run_keeps_its_clock(is_old, tmp_path):
     config = PARALLEL | {"checkpoint": {"every": 2}}
     decentral.run(config, out=tmp_path, steps=2)
     if is_old:
-        as_format_7(tmp_path)
+        as_format(tmp_path, 7)
     for steps in (4, 6):
         decentral.run(config, out=tmp_path, steps=steps, auto_resume=True)
     steps_s = np.diff([row["sim_time_s"] for row in rows_of(tmp_path)])[-4:]

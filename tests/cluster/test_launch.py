@@ -197,7 +197,7 @@ def test_the_readmes_job_runs_and_strangers_are_refused(config, by_hand):
     (made.shared / "config.yaml").write_text(dump(config))
     here = f"cp {made.shared}/config.yaml .\n{TOKEN}"
     submit = block("Run", "job submit")
-    address, submitted = submit.splitlines()
+    address, submitted = submit.split("\n", 1)
     submitted = submitted.replace("/shared/runs/first", f"{made.shared}/runs/job")
     submitted = submitted.replace("configs/quickstart.yaml", "config.yaml")
     folder = f"mkdir {made.shared}/project\ncd {made.shared}/project\n"

@@ -428,7 +428,7 @@ def test_a_run_stops_below_the_minimum_of_workers(cluster, quick, monkeypatch, t
     saved = RayEngine.saved
 
     def killing(engine, wait):
-        if engine._step > 3:
+        if (engine._step, len(engine.members)) in ((6, 3), (9, 2), (6, 1)):
             os.kill(engine._worker_group.workers[engine.members[-1]].pid, signal.SIGKILL)
         return saved(engine, True)
 
@@ -440,7 +440,7 @@ def test_a_run_stops_below_the_minimum_of_workers(cluster, quick, monkeypatch, t
     out = tmp_path / "run"
     told = call(capsys, "run", str(tmp_path / "config.yaml"), "--out", str(out), code=1)
     assert "1 workers are left, and it needs 2" in " ".join(told.split())
-    assert Checkpoints(Storage(out / "checkpoints"), keep=1).newest().step == 3
+    assert Checkpoints(Storage(out / "checkpoints"), keep=1).newest().step == 9
     summary = json.loads((out / "summary.json").read_text())
     assert summary["status"] == "failed"
     assert "stopped after 9 steps" in summary["error"]

@@ -14,6 +14,7 @@ import decentral
 from decentral.config.reading import load
 from decentral.evaluation.probe import plan_of
 from decentral.runs.preflight import prepare
+from tests.helpers.layered import as_format
 from tests.helpers.runs import Diary, rows_of, same_model, saved, summary_of
 
 pytestmark = pytest.mark.slow
@@ -283,9 +284,8 @@ def test_a_large_model_has_fewer_extras_unless_an_earlier_release_began_the_run(
     quick, tmp_path, monkeypatch
 ):
     expected = decentral.run(quick).summary["final"]
-    with monkeypatch.context() as earlier:
-        earlier.setattr("importlib.metadata.version", lambda name: "0.5.0")
-        decentral.run(quick, out=tmp_path, watcher=Diary(stop_at=6))
+    decentral.run(quick, out=tmp_path, watcher=Diary(stop_at=6))
+    as_format(tmp_path, 6)
     monkeypatch.setattr("decentral.experiment.MIN_LARGE_PARAMETERS", 100)
     experiment = prepare(load(quick))
     assert len(experiment.train_samples) == experiment.worker_test_size == 100

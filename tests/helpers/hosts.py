@@ -97,14 +97,20 @@ class Hosts:
         for name in self.names:
             _do("ip", "netns", "exec", name, "sysctl", "-qw", setting)
 
-    def set_rate(self, rate_mbit: float, burst: int | None = None, queue_ms: float = 100) -> None:
-        """Limit every card to `rate_mbit` in each direction.
+    def set_rate(
+        self,
+        rate_mbit: float,
+        burst: int | None = None,
+        queue_ms: float = 100,
+        only: int | None = None,
+    ) -> None:
+        """Limit every card, or that of `only` one host, to `rate_mbit` in each direction.
 
         burst: bytes that an idle card sends at once. Set it to time messages smaller than BURST.
         queue_ms: the length of a card's queue. Raise it for a few Mbit/s, where it has few packets.
         """
         bucket = _bucket(rate_mbit, burst, queue_ms)
-        for i, name in enumerate(self.names):
+        for i, name in enumerate(self.names) if only is None else [(only, self.names[only])]:
             for namespace, device in ((name, "eth0"), (self._switch, f"port{i}")):
                 where = ("dev", device, "root")
                 _do("tc", "-n", namespace, "qdisc", "replace", *where, *bucket)

@@ -30,10 +30,10 @@ LAYERED = {
 }
 
 
-def as_format_7(run):
-    """Rewrite the checkpoints of a run as release 0.6.0 stored them, except for their version."""
+def as_format(run, number):
+    """Rewrite the checkpoints of a run in an earlier format, except for their version."""
     for file in run.glob("checkpoints/*/coordinator.json"):
-        state = json.loads(file.read_text()) | {"format": 7}
+        state = json.loads(file.read_text()) | {"format": number}
         del state["sends_early"]
         file.write_text(json.dumps(state))
         sign(file.parent)

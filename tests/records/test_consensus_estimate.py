@@ -8,7 +8,7 @@ import decentral
 from decentral.counter_random import hash64, signs
 from decentral.training import measurements
 from decentral.training.measurements import SKETCH_SIZE, sketch
-from tests.helpers.layered import LAYERED, as_format_7
+from tests.helpers.layered import LAYERED, as_format
 from tests.helpers.runs import assert_same_records, rows_of
 
 pytestmark = pytest.mark.slow
@@ -56,7 +56,7 @@ def test_a_resumed_run_records_as_it_began(method, is_old, tmp_path):
     config = LAYERED | METHODS[method] | {"checkpoint": {"every": 2}}
     decentral.run(config, out=tmp_path, steps=2)
     if is_old:
-        as_format_7(tmp_path)
+        as_format(tmp_path, 7)
     for steps in (4, 6):  # the second resume reads a checkpoint of the current format
         decentral.run(config, out=tmp_path, steps=steps, auto_resume=True)
     expected = distances(config, **(EXACT if is_old and method != "bits" else {}))

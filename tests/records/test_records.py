@@ -626,7 +626,7 @@ def test_a_damaged_checkpoint_is_refused_by_name_and_the_one_before_is_taken(
     for checkpoint in (crashed / "checkpoints").iterdir():
         damage(checkpoint, name, change, forged)
     with pytest.raises(UserError, match="holds no intact checkpoint: checkpoint step-00000020 is"):
-        decentral.resume(crashed)
+        decentral.resume(crashed, steps=25)
     assert not (crashed / "exploded").exists()
 
 

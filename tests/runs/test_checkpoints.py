@@ -382,6 +382,7 @@ def test_a_failed_last_checkpoint_leaves_the_one_before(
     assert "no checkpoint step-00000020: cannot write" in summary_of(tmp_path)["checkpoint_error"]
     monkeypatch.undo()
     assert saved(tmp_path) == ["step-00000005", "step-00000010"]
+    (tmp_path / "summary.json").unlink()
     assert_same_run(whole, decentral.resume(tmp_path))
 
 
@@ -486,7 +487,7 @@ def test_a_run_can_be_resumed_if_its_storage_fails_at_any_operation(
 
     def until_gone(operation):
         def wrapped(storage, name, *arguments):
-            if "probe" not in name:
+            if name.startswith("step"):
                 if len(done) == operations:
                     raise StorageError("the store is gone")
                 done.append((operation.__name__, name))
@@ -502,10 +503,11 @@ def test_a_run_can_be_resumed_if_its_storage_fails_at_any_operation(
     if written:
         newest = Checkpoints(Storage(bucket), keep=1).newest().step
         assert f"step-{newest:08d}/checksums.json" == written[-1]
+        (tmp_path / "run/summary.json").unlink()  # or the run would count as finished
         assert_same_run(whole, decentral.resume(tmp_path / "run"))
         assert names_in(bucket) == ["step-00000020"]
     else:
-        assert operations < 3  # workers.pt, coordinator.json, and then it counts
+        assert operations < 4  # workers.pt, run.zip, coordinator.json, and then it counts
         with pytest.raises(UserError, match=r"holds no (intact )?checkpoint"):
             decentral.resume(tmp_path / "run")
 
@@ -589,8 +591,8 @@ def test_a_large_state_is_copied_to_a_temporary_file_if_possible(
     x = torch.arange(8.0)
     state = {"x": x, "bytes": x.view(torch.uint8), "part": x[2:4]}
     expected = {name: tensor.clone() for name, tensor in state.items()}
-    writing = state_files.Writing(Storage(tmp_path), "state.pt", state)
+    writing = state_files.start_writing(Storage(tmp_path), ".", state, {"state.pt": state})
     x += 1  # training continues
-    writing.result(wait=True)
+    writing.result()
     torch.testing.assert_close(torch.load(tmp_path / "state.pt"), expected)
     assert any(call.args[0] is state for call in copy.call_args_list) == disk_is_full

@@ -20,6 +20,7 @@ from decentral.records.progress import Watcher
 from decentral.tasks import convex, table_files
 from decentral.tasks.table import table
 from decentral.tasks.table_text import Hints, layout_of
+from tests.helpers.layered import as_format
 
 FEATURES = [[34, 1250.5, 0], [51, 0, -1.8], [29, 980.25, 1.5], [44, 0.125, 0]]
 CLASSES = [1, 0, 1, 0]
@@ -496,9 +497,9 @@ def test_a_run_of_version_0_3_resumes_with_its_own_reading(content, saved, tmp_p
     keys["task"] = {"name": "table", "file": saved(content), "batch_size": 1}
     with monkeypatch.context() as old:
         old.setitem(table.__kwdefaults__, "reading", 1)
-        old.setattr("importlib.metadata.version", lambda name: "0.3.0")
         whole = decentral.run(keys).model.weight
         decentral.run(keys, steps=4, out=tmp_path / "run")
+    as_format(tmp_path / "run", 4)
     assert whole.shape[1] == 3
     for steps in 4, 8, 12:
         resumed = decentral.resume(tmp_path / "run", steps=steps)

@@ -96,6 +96,11 @@ def test_a_resumed_run_equals_loops_with_grad_scaler(request, tmp_path, engine, 
 @pytest.mark.parametrize("method", [CONFIG["algorithm"], "parallel_sgd"])
 def test_a_worker_joins_while_the_others_still_overflow(cluster, method):
     faults = [{"kind": "kill", "worker": 0, "step": 1}, {"kind": "join", "worker": 0, "step": 3}]
-    config = CONFIG | {"algorithm": method, "optimizer": "adam", "faults": faults, "checkpoint": {}}
+    config = CONFIG | {
+        "algorithm": method,
+        "optimizer": {"name": "adam", "lr": 0.01},
+        "faults": faults,
+        "checkpoint": {},
+    }
     models = [decentral.run(config, engine=each).model.state_dict() for each in ("sim", "ray")]
     torch.testing.assert_close(*models, rtol=0, atol=1e-5)

@@ -3,14 +3,14 @@
 import json
 import time
 import traceback
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
 
 import torch
 
 from decentral.records.progress import Watcher
-from decentral.records.run_directory import open_file, read, remove, write_atomically
+from decentral.records.run_directory import read, read_summary, remove, write_atomically
 from decentral.tools.compare.observer import Observer
 from decentral.tools.compare.spec import Point
 
@@ -76,7 +76,7 @@ def run(job: Job, threads: int) -> str | None:
             execute(job.point.config, directory, job.watcher)
     except Exception as error:
         message = " ".join(f"{type(error).__name__}: {error}".split())
-        if not summary_of(directory):
+        if not read_summary(directory):
             record_failure(job, message, started)
         (directory / "error.txt").write_text(traceback.format_exc(), encoding="utf-8")
         return message
@@ -103,16 +103,6 @@ def record_failure(job: Job, error: str, started: float) -> None:
         "error": error,
     }
     write_atomically(directory / "summary.json", (json.dumps(summary, indent=2) + "\n").encode())
-
-
-def summary_of(directory: Path) -> Mapping[str, Any]:
-    """Read a run's summary.json. Return an empty dict if the run was killed or has not started."""
-    try:
-        with open_file(directory / "summary.json") as file:
-            summary = json.loads(file.read())
-    except (FileNotFoundError, ValueError):
-        return {}
-    return summary if isinstance(summary, dict) else {}
 
 
 def run_jobs(runner: Runner, jobs: Sequence[Job], done_before: int, observer: Observer) -> None:

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 import pandas as pd
 
-from decentral.tools.compare.job import summary_of
+from decentral.records.run_directory import read_summary
 from decentral.tools.compare.spec import CompareConfig, Point
 from decentral.tools.units import in_words
 
@@ -43,7 +43,7 @@ def results(
     rows = []
     for point in points:
         directory = directories[point.identity]
-        summary = summary_of(directory)
+        summary = read_summary(directory)
         row = {"method": point.method, **{key: in_words(point.values.get(key)) for key in keys}}
         row |= {"seed": point.config.seed, "status": summary.get("status", "missing")}
         row |= summary.get("final") or {}

@@ -22,9 +22,15 @@ from decentral.config.schema import Config
 from decentral.errors import UserError
 from decentral.records import data_files
 from decentral.records.budget import Budget, read_budget
-from decentral.records.run_directory import OUTDATED, open_file, remove, write_atomically
+from decentral.records.run_directory import (
+    OUTDATED,
+    open_file,
+    read_summary,
+    remove,
+    write_atomically,
+)
 from decentral.tools.compare import one_machine
-from decentral.tools.compare.job import Job, summary_of
+from decentral.tools.compare.job import Job
 from decentral.tools.compare.length import with_steps
 from decentral.tools.compare.spec import (
     NOT_IN_IDENTITY,
@@ -111,7 +117,7 @@ def _match_as_written(sweep: Sweep, directory: Path, unmatched: dict[str, Path])
 
 
 def is_finished(path: Path) -> bool:
-    return summary_of(path).get("status") == "done"
+    return read_summary(path).get("status") == "done"
 
 
 def has_old_clock(path: Path) -> bool:
@@ -119,7 +125,7 @@ def has_old_clock(path: Path) -> bool:
 
     These are the releases before 0.5, and those before 0.7 if the model can fill several buckets.
     """
-    max_bytes = 8 * summary_of(path).get("parameters", 0)  # in float64
+    max_bytes = 8 * read_summary(path).get("parameters", 0)  # in float64
     new_key = b"send_early" if max_bytes > MIN_BUCKET_BYTES else b"codec_ms"
     try:
         with open_file(path / "config.yaml") as file:

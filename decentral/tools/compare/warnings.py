@@ -7,8 +7,8 @@ from typing import Any
 
 from decentral.experiment import MIN_LARGE_PARAMETERS
 from decentral.records.budget import read_budget
+from decentral.records.run_directory import read_summary
 from decentral.tools.compare.comparison import Comparison
-from decentral.tools.compare.job import summary_of
 from decentral.tools.compare.pick import never_averaged
 from decentral.tools.compare.places import has_old_clock
 from decentral.tools.compare.spec import Sweep, unreached_keys
@@ -56,7 +56,7 @@ def validity_warnings(comparison: Comparison) -> Iterator[str]:
             f"{old} runs are from a release whose simulated times have been corrected since; to"
             " compare times, run the sweep in a new directory"
         )
-    summaries = [summary_of(Path(directory)) for directory in done]
+    summaries = [read_summary(Path(directory)) for directory in done]
     large = [each for each in summaries if each.get("parameters", 0) >= MIN_LARGE_PARAMETERS]
     # Summaries have had `time` since large models have been evaluated on fewer samples.
     if 0 < (old := sum("time" not in each for each in large)) < len(large):

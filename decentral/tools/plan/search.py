@@ -18,8 +18,8 @@ from decentral.config.reading import load
 from decentral.config.schema import CheckpointConfig, Config
 from decentral.errors import RunError, UserError
 from decentral.records.progress import Watcher
-from decentral.records.run_directory import Record
-from decentral.tools.compare.job import Job, run_jobs, summary_of
+from decentral.records.run_directory import Record, read_summary
+from decentral.tools.compare.job import Job, run_jobs
 from decentral.tools.compare.observer import Observer
 from decentral.tools.compare.processes import Processes
 from decentral.tools.compare.spec import Point
@@ -265,7 +265,7 @@ class Search:
 
     def _progress(self, directory: Path) -> ArmProgress:
         """Read the progress of the run in `directory`. Raise RunError if it cannot resume."""
-        summary = summary_of(directory)
+        summary = read_summary(directory)
         if not summary:
             return ArmProgress()
         checkpoint_error = summary.get("checkpoint_error", "")

@@ -7,7 +7,6 @@ The content security policy allows only the page's own script, identified by its
 import base64
 import datetime
 import hashlib
-import importlib.metadata
 import json
 from collections.abc import Sequence
 from dataclasses import asdict
@@ -24,6 +23,7 @@ from decentral.tools.report.looks import DASHES
 from decentral.tools.report.networks import Network
 from decentral.tools.report.tables import Results, Table, attendance, differences, for_page
 from decentral.topology.draw import FRAME
+from decentral.version import VERSION
 
 
 def html(
@@ -98,7 +98,7 @@ def html(
         crossed=crossed,
         chosen=chosen,
         date=datetime.datetime.now(datetime.timezone.utc).strftime("%Y-%m-%d %H:%M UTC"),
-        version=importlib.metadata.version("decentral"),
+        version=VERSION,
         dashes=DASHES,
     )
 

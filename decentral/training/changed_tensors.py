@@ -1,0 +1,67 @@
+"""Finds the tensors that training has changed outside of the flat parameters and buffers.
+
+Examples are a moving average in frozen parameters, and the buffers of a loss. Checkpoints include
+them, but not the tensors that are unchanged, such as the frozen base of a fine-tuned model.
+"""
+
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from decentral.training.flat_model import local
+
+BLOCK_SIZE = 2**22  # elements
+
+
+class ChangedTensors:
+    """Compares a model and its loss, or copies of them, with their state before training."""
+
+    def __init__(self, model: nn.Module, loss: Any):
+        tensors = _tensors(model, loss)
+        self._shapes = {name: tensor.shape for name, tensor in tensors.items()}
+        self._sums = {name: _sum_of_bits(tensor) for name, tensor in tensors.items()}
+
+    def state_dict(self, model: nn.Module, loss: Any) -> dict[str, Tensor]:
+        """Return the changed tensors. Those that are new or have another shape count as caches."""
+        return {
+            name: tensor
+            for name, tensor in _tensors(model, loss).items()
+            if tensor.shape == self._shapes.get(name)
+            and _sum_of_bits(tensor) != self._sums.get(name)
+        }
+
+    def load_state_dict(self, model: nn.Module, loss: Any, state: Mapping[str, Tensor]) -> None:
+        """Copy the result of `state_dict` into the model and the loss."""
+        tensors = _tensors(model, loss)
+        for name, value in state.items():
+            tensors[name].copy_(value)
+            self._sums.pop(name, None)
+
+
+def _tensors(model: nn.Module, loss: Any) -> dict[str, Tensor]:
+    """Return the frozen parameters and tensor attributes of both, and the buffers of `loss`."""
+    found: dict[str, Any] = dict(model.named_parameters("model"))
+    owners: dict[str, Any] = dict(model.named_modules(prefix="model")) | {"loss": loss}
+    if isinstance(loss, nn.Module):
+        found |= dict(loss.named_parameters("loss")) | dict(loss.named_buffers("loss"))
+        owners |= dict(loss.named_modules(prefix="loss"))
+    for prefix, owner in owners.items():
+        found |= {f"{prefix}.{name}": v for name, v in getattr(owner, "__dict__", {}).items()}
+    frozen = {
+        n: local(v) for n, v in found.items() if isinstance(v, Tensor) and not v.requires_grad
+    }
+    return {
+        name: t
+        for name, t in frozen.items()
+        if type(t) is Tensor and t.layout is torch.strided and not (t.is_meta or t.is_quantized)
+    }
+
+
+def _sum_of_bits(tensor: Tensor) -> int:
+    """Return a checksum that needs few operations. torch's version counter misses `.data`."""
+    dtype = {1: torch.uint8, 2: torch.int16}.get(tensor.itemsize, torch.int32)
+    blocks = tensor.flatten().split(BLOCK_SIZE) if tensor.numel() else ()
+    copies = (block.clone(memory_format=torch.contiguous_format) for block in blocks)
+    return int(sum(copy.view(dtype).sum() for copy in copies))
