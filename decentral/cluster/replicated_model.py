@@ -19,6 +19,7 @@ from decentral.errors import UserError
 from decentral.network.checksums import checksum
 from decentral.network.comm import accumulation_dtype
 from decentral.training.flat_model import FlatModel, Layout, copy_tensors
+from decentral.training.freed_memory import release_freed_memory
 from decentral.training.gradient_buckets import MAX_BUCKET_BYTES, split_buckets
 from decentral.training.module_gradient import ModuleGradient
 
@@ -40,6 +41,7 @@ class ReplicatedModel(FlatModel):
 
     def gather(self, x: Tensor) -> Tensor:
         """Return the whole flat parameters, given this process's shard `x`."""
+        release_freed_memory()  # a tensor of this size cannot reuse the memory of the buckets
         whole = x.new_empty(self.parameters.size)
         _gather_into(x, [*self.parameters.views(whole).values()])
         return whole
