@@ -15,6 +15,7 @@ from pathlib import Path
 from types import FunctionType, ModuleType
 from typing import Any
 
+import ray
 from ray import cloudpickle
 
 from decentral.cluster.torch_settings import apply_settings, read_settings
@@ -23,6 +24,9 @@ log = logging.getLogger(__name__)
 
 # Variables that name folders of downloads. They hold no secrets, so workers get them unasked.
 CACHE_VARIABLES = ("DECENTRAL_CACHE", "HF_HOME", "HF_HUB_CACHE", "HF_DATASETS_CACHE", "TORCH_HOME")
+# Ray requests an object again, often from another node, if it has not arrived after 10 seconds. On
+# a slow link a large value would arrive several times, so workers fetch it piece by piece.
+MIN_PIECE_BYTES, MAX_PIECES = 2**19, 256
 
 
 @dataclass(frozen=True)
@@ -80,14 +84,21 @@ class Shipped:
         pickler = _ScriptPickler(file := io.BytesIO())
         pickler.dump(value)
         pickler.dump([*pickler.definitions])  # as references into the first pickle
-        self._pickled = file.getvalue()
+        pickled = file.getvalue()
+        size = max(MIN_PIECE_BYTES, len(pickled) // MAX_PIECES + 1)
+        self._pickled: bytes | list[Any] = pickled
+        if len(pickled) > size and len(ray.nodes()) > 1:
+            self._pickled = [ray.put(pickled[i : i + size]) for i in range(0, len(pickled), size)]
         self._sources: dict[str, tuple[str, bytes]] = {}
         for module, path in pickler.files.items():
             with suppress(OSError):
                 self._sources[module] = os.path.abspath(path), Path(path).read_bytes()
 
     def unpickle(self) -> Any:
-        unpickler = pickle.Unpickler(io.BytesIO(self._pickled))
+        pickled = self._pickled
+        if isinstance(pickled, list):
+            pickled = b"".join(ray.get([piece])[0] for piece in pickled)
+        unpickler = pickle.Unpickler(io.BytesIO(pickled))
         value = unpickler.load()
         for definition in unpickler.load():
             name = definition.__module__

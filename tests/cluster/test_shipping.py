@@ -1,14 +1,17 @@
 """What workers get from the driver: environment variables, and the definitions of a script."""
 
 import os
+import random
 import sys
 
 import pytest
+import ray
 import torch
 
 import decentral
 from decentral import UserError, WorkerError
 from decentral.cli import main
+from decentral.cluster.shipping import Shipped
 from decentral.tools.bucket_models import export
 from tests.helpers.pages import ROOT
 from tests.helpers.pretrained import write_text
@@ -113,3 +116,11 @@ def test_a_launched_script_has_its_classes_and_settings_and_can_save_afterwards(
     launch("--resume=out")
     assert torch.load("found.pt") == [42, torch.float64, SECRET]
     assert "own_script" not in sys.modules, "results do not make the driver run the script again"
+
+
+def test_a_large_value_reaches_other_nodes_in_pieces(cluster, monkeypatch):
+    monkeypatch.setattr(ray, "nodes", lambda: [{}, {}])
+    value = random.Random(0).randbytes(2**20)
+    shipped = Shipped(value)
+    assert len(shipped._pickled) == 3
+    assert ray.get(ray.remote(lambda each: each.unpickle()).remote(ray.put(shipped))) == value
