@@ -91,13 +91,13 @@ def load_task(process: ProcessActor, parts: Shipped) -> bool:
         Whether the worker needs the driver's weights.
     """
     process.connect()
+    keep_freed_memory()
+    experiment, other_weights = process.state = build_again(parts.unpickle())
     if process.device == "cuda" and process.place.processes > 1 and process.place.allows_nccl:
         try:  # NCCL starts at its first collective, whose error would be blamed on the task
             dist.all_reduce(torch.zeros(1, device="cuda"))
         except RuntimeError as error:
             raise NodeError(f"cannot connect its GPUs: {error}\n{WITHOUT_NCCL}") from None
-    keep_freed_memory()
-    experiment, other_weights = process.state = build_again(parts.unpickle())
     size = experiment.parameters // process.place.processes
     if experiment.algorithm.compiles_codec(size, experiment.config.steps):
         experiment.algorithm.compile_codec(process.device)  # no timeout applies yet

@@ -6,6 +6,7 @@ import signal
 import threading
 import time
 from contextlib import suppress
+from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
 
@@ -101,7 +102,9 @@ def trial(rank, config):
 @pytest.mark.parametrize("more", [{}, TEXT], ids=["mlp", "gpt"])
 def test_a_sharded_trial_gives_the_plan_of_the_driver(quick, more):
     for plan, _ in run_on_ranks(2, trial, quick | more):
-        assert plan == prepare(load(quick | more)).evaluation
+        expected = prepare(load(quick | more)).evaluation
+        assert plan.batch_size <= expected.batch_size  # gathered parameters count as activations
+        assert replace(plan, batch_size=expected.batch_size) == expected
 
 
 def processes():
