@@ -25,7 +25,7 @@ from decentral.records.signals import handling
 from decentral.tools.doctor.gpu_task import TIMED_STEPS, WARM_UP_STEPS, ddp_step_seconds, task
 
 MAX_WORKERS = 16
-TIMED_SIZE = {True: (2048, 2048), False: (512, 256)}  # width and batch size, with and without GPUs
+TIMED_SIZE = {True: (2048, 2048), False: (256, 64)}  # width and batch size, with and without GPUs
 CONFIG = {
     "steps": 10,
     "dtype": "float64",
