@@ -144,6 +144,8 @@ def _parse_gml(text: str) -> nx.Graph:
     _check_size(len(re.findall(r"\bnode\s*\[", text)))
     # networkx refuses parallel links and equal labels, which the Internet Topology Zoo has.
     text = re.sub(r"(?m)^([^#\"\n]*\bgraph\s*\[)", r"\1 multigraph 1 ", text, count=1)
+    # From NumPy 2 on, networkx writes NP.FLOAT64(1E-05). A real number of GML needs a point.
+    text = re.sub(r"\bNP\.FLOAT\d+\(([^()]*)\)", lambda real: f"{float(real[1]):.17E}", text)
     graph = nx.parse_gml(text, label="id")
     labels = nx.get_node_attributes(graph, "label")
     return nx.relabel_nodes(graph, labels) if len({*labels.values()}) == len(graph) else graph
@@ -219,6 +221,7 @@ PARSERS: dict[str, Callable[[str], nx.Graph]] = {
     ".gexf": partial(_parse_xml, nx.read_gexf),
     ".json": _parse_json,
     ".edgelist": parse_links,
+    ".edges": parse_links,
     ".txt": parse_links,
     ".csv": PARSE_TABLE,
     ".tsv": PARSE_TABLE,

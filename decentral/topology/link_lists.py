@@ -14,6 +14,8 @@ LINK_COLUMNS = ("latency_ms", "bandwidth_gbps")
 KNOWN_COLUMNS = {*LINK_COLUMNS, "mixing", "weight"}
 MAX_HEADER_ROW = 5  # the header may follow some title rows
 FAILED_FORMULA = re.compile(r"#(N/A|REF!|NAME\?|VALUE!|DIV/0!|NUM!|NULL!)")
+# How networkx writes NumPy's scalars, such as np.float64(0.5) and np.True_.
+NUMPY_SCALAR = re.compile(r"\bnp\.(?:(?:float\d+|u?int\d+|str_)\(([^()]*)\)|(True|False)_)")
 
 Row = tuple[int, list[str], dict[str, Any]]  # line, columns, and attributes in braces
 
@@ -22,7 +24,8 @@ def parse_links(text: str, spaces: bool = True) -> nx.MultiGraph:
     """Parse a text with one link per line into an undirected multigraph.
 
     A line has two node names, optionally followed by a weight or by attributes as a Python
-    dictionary. A header such as source,target,latency_ms may name the columns.
+    dictionary. A header such as source,target,latency_ms may name the columns. Without a header,
+    the first line may be the number of nodes, as in decentralizepy.
 
     Args:
         text: the lines, with columns separated by tabs, semicolons, commas or whitespace.
@@ -38,6 +41,9 @@ def parse_links(text: str, spaces: bool = True) -> nx.MultiGraph:
         ValueError: if a line does not describe a link.
     """
     named, rows = _named_columns(_rows(text, spaces))
+    has_count = named is None and len(rows) > 1 and len(rows[0][1]) == 1
+    count = whole_number(rows[0][1][0]) if has_count else None
+    rows = rows if count is None else rows[1:]
     columns = named or ["source", "target", "weight"]
     check_commas([field for _, fields, _ in rows for field in fields])
     links = []
@@ -62,6 +68,8 @@ def parse_links(text: str, spaces: bool = True) -> nx.MultiGraph:
         graph.add_nodes_from(sorted({*numbers.values()}))
         links = [(numbers[u], numbers[v], data) for u, v, data in links]
     graph.add_edges_from(links)
+    if count not in (None, len(graph)):
+        raise ValueError(f"its first line declares {count} nodes, but its links have {len(graph)}")
     return graph
 
 
@@ -104,7 +112,7 @@ def _rows(text: str, spaces: bool) -> list[Row]:
             raise ValueError(f"line {number} has a formula that failed: {line.strip():.80}")
         if not line.lstrip().startswith(("#", "%", "sep=")):  # Excel declares its separator
             columns, brace, attributes = line.partition("{")
-            lines.append((number, columns, brace + attributes))
+            lines.append((number, columns, brace + NUMPY_SCALAR.sub(r"\1\2", attributes)))
     mark = _separator([columns for _, columns, _ in lines if columns.strip()], spaces)
     rows = []
     for number, columns, attributes in lines:

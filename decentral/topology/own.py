@@ -48,32 +48,38 @@ def of_workers(graph: nx.Graph, numbers: Sequence[int | None]) -> nx.Graph:
     ordered.add_nodes_from(range(n))
     ordered.add_nodes_from((number[name], data) for name, data in graph.nodes(data=True))
     ordered.add_edges_from((number[u], number[v], data) for u, v, data in graph.edges(data=True))
-    _keep_mixing(ordered)
+    if _keep_mixing(ordered) and ordered.is_directed():
+        links = ordered.edges(data=True)
+        if all(ordered.get_edge_data(v, u) == data for u, v, data in links):
+            ordered = ordered.to_undirected()
     ordered.remove_edges_from(list(nx.selfloop_edges(ordered)))
     return ordered
 
 
-def _keep_mixing(graph: nx.Graph) -> None:
-    """Copy the edge attribute `weight` to `mixing` if the weights form a mixing matrix.
+def _keep_mixing(graph: nx.Graph) -> bool:
+    """Return whether the edges' `weight` is a mixing matrix, and if so, copy it to `mixing`.
 
-    This supports undirected graphs from networkx.from_numpy_array(W), which stores W in `weight`.
-    Each row must sum to 1, including self-loops. Weights that are all 1 are taken to be an
-    adjacency matrix, and are not copied.
+    This supports graphs from networkx.from_numpy_array, such as BlueFog's. The weights that each
+    node receives must sum to 1, including self-loops, which a directed graph must have. Weights
+    that are all 1 are taken to be an adjacency matrix.
     """
     weights = [weight for *_, weight in graph.edges(data="weight")]
-    if graph.is_directed() or not all(isinstance(w, NUMBER) and w >= 0 for w in weights):
-        return
+    lacks_loops = graph.is_directed() and not nx.number_of_selfloops(graph)
+    if lacks_loops or not all(isinstance(w, NUMBER) and w >= 0 for w in weights):
+        return False
     sums, loops = dict.fromkeys(graph, 0.0), dict.fromkeys(graph, 0.0)
     for u, v, weight in graph.edges(data="weight"):
         if u == v:
             loops[u] = weight
         else:
-            sums[u] += weight
+            sums[u] += 0 if graph.is_directed() else weight
             sums[v] += weight
-    if {*weights} != {1} and all(abs(sums[u] + loops[u] - 1) <= ROW_SUM_TOLERANCE for u in graph):
-        max_sum = max([1.0, *sums.values()])  # it can be above 1 by round-off
-        for *_, data in graph.edges(data=True):
-            data.setdefault("mixing", data["weight"] / max_sum)
+    if {*weights} == {1} or any(abs(sums[u] + loops[u] - 1) > ROW_SUM_TOLERANCE for u in graph):
+        return False
+    max_sum = max([1.0, *sums.values()])  # it can be above 1 by round-off
+    for *_, data in graph.edges(data=True):
+        data.setdefault("mixing", data["weight"] / max_sum)
+    return True
 
 
 def _from_graph(graph: Any, n: int, name: str) -> nx.Graph:
@@ -99,8 +105,8 @@ def _from_graph(graph: Any, n: int, name: str) -> nx.Graph:
     is_matrix = any(isinstance(weight, NUMBER) and 0 < weight < 1 for weight in loops)
     if is_matrix and not all("mixing" in data for *_, data in graph.edges(data=True)):
         raise UserError(
-            f"the weights of {name}, with its self-loops, look like a mixing matrix, but networkx"
-            " keeps only a symmetric one whose rows sum to 1; give the array itself",
+            f"the weights of {name}, with its self-loops, look like a mixing matrix, but the"
+            " weights that a node receives do not sum to 1; give the array itself",
             key="topology.name",
         )
     return graph

@@ -180,6 +180,7 @@ GRAPHS = {
     ".graphml": written(nx.write_graphml),
     ".gexf": written(nx.write_gexf),
     ".edgelist": written(nx.write_edgelist),
+    ".edges": written(nx.write_edgelist),
     ".adjlist": written(nx.write_adjlist),
     ".net": written(nx.write_pajek),
     ".graph6": written(nx.write_graph6),
