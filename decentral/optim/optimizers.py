@@ -14,6 +14,7 @@ from torch import Tensor
 
 from decentral.config.options import bind, choose, keep_results
 from decentral.errors import UserError
+from decentral.optim.element_wise import NOT_ELEMENT_WISE, OptimizerProbe
 from decentral.optim.lion import Lion
 from decentral.optim.muon import Muon
 from decentral.optim.own_optimizer import own_class, own_factory
@@ -83,9 +84,8 @@ def optimizer(name: str, options: dict[str, Any], key: str = "optimizer") -> Mak
         ) from None
     if not element_wise:
         raise UserError(
-            f"{name} is not element-wise (an element's update depends on others), but all"
-            " parameters of a worker are one flat vector; use sgd or adamw, for example, or your"
-            " own training loop with decentral launch",
+            f"{name} {NOT_ELEMENT_WISE}; use sgd or adamw, for example, or your own training loop"
+            " with decentral launch",
             f"{key}.name",
         )
     return _factory(kind, bound)
@@ -145,27 +145,6 @@ def fuses(
 def _is_element_wise(
     kind: type[torch.optim.Optimizer], options: tuple[tuple[str, Any], ...]
 ) -> bool:
-    """Return whether the optimizer `kind` updates each element independently of the others.
-
-    The test compares three steps on a matrix with three steps on each element separately.
-    """
-    make = _factory(kind, dict(options))
-    generator = torch.Generator().manual_seed(0)
-    start = torch.randn(3, 4, dtype=torch.float64, generator=generator)
-    gradients = torch.randn(3, 3, 4, dtype=torch.float64, generator=generator)
-
-    def steps(x: Tensor, path: Tensor) -> Tensor:
-        x = x.clone()
-        stepper = make([x])
-        for gradient in path:
-            x.grad = gradient.clone()
-            stepper.step()
-        return x
-
-    together = steps(start, gradients)
-    alone = [
-        steps(start[i, j].reshape(1), gradients[:, i, j].reshape(3, 1))
-        for i in range(3)
-        for j in range(4)
-    ]
-    return torch.allclose(together.flatten(), torch.cat(alone), rtol=1e-10, atol=1e-12)
+    """Return whether the optimizer `kind` updates each element independently of the others."""
+    probe = OptimizerProbe(lambda x, **given: _factory(kind, given)(x), dict(options))
+    return probe.is_element_wise()

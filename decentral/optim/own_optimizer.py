@@ -5,8 +5,7 @@ holds a model, or the models of all simulated workers, and averages change that 
 """
 
 import io
-import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -17,12 +16,10 @@ from decentral.config.objects import ObjectName
 from decentral.config.options import keep_results
 from decentral.config.user_code import error_with_line, import_function
 from decentral.errors import UserError
+from decentral.optim.element_wise import NOT_ELEMENT_WISE, OptimizerProbe, take_steps
 from decentral.states import load_safely
 from decentral.tasks.generators import forked_generators
 
-SHAPES = ((130, 130), (3, 2, 2, 2), (5,))  # some optimizers treat only large matrices differently
-SIZES = [math.prod(shape) for shape in SHAPES]
-STEPS = 12  # some change their rule after a few steps
 SHIFT = 1000.0
 
 
@@ -86,50 +83,22 @@ def own_factory(
 @keep_results
 def _obstacle(kind: Any, options: tuple[tuple[str, Any], ...]) -> str | None:
     """Return why `kind` cannot be used, from a few steps in each of the ways that a run takes."""
-    generator = torch.Generator().manual_seed(0)
-    start = torch.randn(2, sum(SIZES), generator=generator)
-    gradients = torch.randn(STEPS, *start.shape, generator=generator) + 0.5
-    gradients[:, 1] *= 100
-    # AdamP, for example, changes its rule if the gradient is orthogonal to the weights.
-    start[:, ::2] = gradients[0, :, 1::2] = 0
-
-    def make(parameter: Tensor) -> Optimizer:
-        # Rounding would hide the steps of a tiny rate.
-        optimizer = kind([parameter], **dict(options) | {"lr": 0.01})
-        if optimizer.defaults.get("weight_decay") == 0:  # a parameter group may turn it on
-            optimizer.param_groups[0]["weight_decay"] = 0.01
-        return optimizer
-
-    def steps(optimizer: Optimizer, path: Sequence[Tensor] | Tensor) -> Tensor:
-        x = optimizer.param_groups[0]["params"][0]
-        for gradient in path:
-            x.grad = gradient.reshape(x.shape).clone()
-            optimizer.step()
-        return x.detach().flatten()[: sum(SIZES)]  # the first worker
-
-    parts = zip(SHAPES, start[0].split(SIZES), gradients[:, 0].split(SIZES, 1), strict=True)
-    plain = torch.cat([steps(make(nn.Parameter(x.reshape(s).clone())), g) for s, x, g in parts])
-
-    def is_plain(x: Tensor) -> bool:
-        pairs = zip((x - plain).split(SIZES), (plain - start[0]).split(SIZES), strict=True)
-        return all(error.norm() <= 1e-3 * change.norm() for error, change in pairs)
-
-    for x, path in (start[0], gradients[:, 0]), (start, gradients):
-        if not is_plain(steps(OwnOptimizer(make(x.clone())), path)):
-            return "is not element-wise, but all parameters of a worker are one flat vector"
-    first = OwnOptimizer(make(start[0].clone()))
-    x = steps(first, gradients[:2, 0])
+    probe = OptimizerProbe(lambda x, **given: OwnOptimizer(kind(x, **given)), dict(options))
+    if not probe.is_element_wise():
+        return NOT_ELEMENT_WISE
+    first, gradients = probe.make(probe.start[0]), probe.gradients[:, 0]
+    x = take_steps(first, gradients[:2])
     torch.save(first.state_dict(), file := io.BytesIO())
-    resumed = OwnOptimizer(make(x.clone()))
+    resumed = probe.make(x)
     resumed.load_state_dict(load_safely(io.BytesIO(file.getvalue())))
     is_usual = all(
         isinstance(p, Tensor) and all(_is_usual(value, p) for value in state.values())
         for p, state in first.state.items()
     )
-    if not (is_usual and is_plain(steps(resumed, gradients[2:, 0]))):
+    if not (is_usual and probe.is_plain(take_steps(resumed, gradients[2:]))):
         return "has other state than numbers and tensors like the parameter in `self.state`"
     x += SHIFT
-    if (steps(first, gradients[2:, 0]) - plain).mean() < 0.6 * SHIFT:
+    if (take_steps(first, gradients[2:]) - probe.plain).mean() < 0.6 * SHIFT:
         return "keeps its own copy of the parameters, which would undo the workers' averages"
     return None
 

@@ -27,6 +27,11 @@ class TrustRatio(OldStyle):
         return p.grad * (p.norm() / p.grad.norm() if p.ndim > 1 else 1)
 
 
+class MatrixDecay(OldStyle):
+    def direction(self, p, state):
+        return p.grad + 1e-4 * p * (p.ndim > 1)
+
+
 class Lookahead(OldStyle):
     def direction(self, p, state):
         return p.grad + 20 * (p - state.setdefault("slow", p.detach().clone()))

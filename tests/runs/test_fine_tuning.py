@@ -13,7 +13,7 @@ from decentral import Task, UserError
 from decentral.config.reading import load
 from decentral.experiment import build
 from decentral.tools.compare.spec import read_sweep
-from tests.helpers.own_optimizers import Lookahead, OldStyle, Secretive, TrustRatio
+from tests.helpers.own_optimizers import Lookahead, MatrixDecay, OldStyle, Secretive, TrustRatio
 from tests.helpers.runs import CrashAt, Diary, PowerCut
 
 pytestmark = pytest.mark.slow
@@ -195,6 +195,7 @@ REFUSED = {
         "algorithm": {"name": "slowmo", "period": 2},
     },
     "not element-wise.*decentral launch": {"optimizer.name": TrustRatio},
+    "MatrixDecay is not element-wise": {"optimizer.name": MatrixDecay},
     "undo the workers' averages": {"optimizer.name": Lookahead},
     "has other state": {"optimizer.name": Secretive},
     "refuses its options": {"optimizer.name": OldStyle, "optimizer.beta": 1},
