@@ -1,8 +1,10 @@
 """What a script does between two steps, while a message is in flight or an anchor is kept."""
 
 import copy
+import pickle
 import subprocess
 import sys
+import warnings
 from unittest import TestCase
 
 import pytest
@@ -108,9 +110,50 @@ def warned(rank):
 
 
 def test_what_cannot_be_right_is_reported():
-    for pruned, replaced in run_on_ranks(3, warned):
+    for pruned, exact, replaced in run_on_ranks(3, warned):
+        assert "whole model despite bits" in exact
         assert "0.weight looks pruned" in pruned
         assert "before step 3" in replaced
+
+
+def editing(rank):
+    def sent(options, edit):
+        torch.manual_seed(rank)
+        table = nn.Embedding(400, 16, max_norm=1.0 if edit == "max_norm" else None)
+        model, optimizer = wrapped(options, nn.Sequential(table, nn.Linear(16, 4)))
+        for step in range(8):
+            optimizer.zero_grad()
+            model(torch.randint(400, (8,))).square().mean().backward()
+            for p in model.parameters() if edit == "sam" else ():
+                p.data.add_(p.grad).sub_(p.grad)
+            optimizer.step()
+            if edit == "rows" and step % 4 == 1:
+                table.weight.data[step : step + 8].normal_()
+        assert optimizer.consensus_distance() < 1e-4  # the anchors were equal
+        return optimizer.bytes_sent
+
+    for options in {"algorithm": "local_sgd", "period": 4, "bits": 2}, METHODS[2]:
+        assert len({sent(options, edit) for edit in (None, "rows", "max_norm", "sam")}) == 1
+
+
+def test_reset_rows_renormed_embeddings_and_sam_count_as_training():
+    run_on_ranks(3, editing)
+
+
+def scripting(rank):
+    expected, x = train(*wrapped(BOTH), 4), torch.ones(32)
+    model, optimizer = wrapped(BOTH)
+    train(model, optimizer, 2)
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", DeprecationWarning)
+        traced = torch.jit.trace(model, x)
+        for each in copy.deepcopy(model), pickle.loads(pickle.dumps(model)), model:
+            assert torch.jit.script(each)(x).equal(traced(x))
+    assert train(model, optimizer, 2).equal(expected)
+
+
+def test_a_model_and_its_copies_can_be_scripted_between_two_steps():
+    run_on_ranks(3, scripting)
 
 
 def acting(rank):

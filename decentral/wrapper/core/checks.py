@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import torch
@@ -51,10 +52,41 @@ def check_first_step(model: UserModel, comm: PeerComm) -> None:
             " or all workers train on the same batches (give each worker its own data)"
         )
     if not same_weights:
+        _average_first_weights(model, comm)
+
+
+@torch.no_grad()
+def _average_first_weights(model: UserModel, comm: PeerComm) -> None:
+    """Average the weights that the first pass has changed, since methods need a common start.
+
+    An embedding with `max_norm` rescales the rows of its batch, and SAM leaves rounding errors.
+
+    Raises:
+        UserError: If the workers' weights differ in any other way.
+    """
+    renormed = {
+        layer.weight
+        for layer in model.module.modules()
+        if isinstance(layer, nn.Embedding | nn.EmbeddingBag) and layer.max_norm is not None
+    }
+    mean_of_workers = partial(comm.mean, step=0, counted=False)
+    mismatches, means = torch.zeros((), device=model.parameters.device), []
+    for parameter in find_different([*model.named.values()], comm, model, 0):
+        shards = model.replica_groups.shards([parameter])
+        own = shards.collect([parameter], shards.empty())
+        means.append((shards, mean := mean_of_workers(own.clone()), parameter))
+        if parameter not in renormed:
+            mismatches += ~(own.dist(mean) <= torch.finfo(parameter.dtype).eps ** 0.5 * own.norm())
+    mismatches = model.replica_groups.mean_of_all(mismatches, mean_of_workers)
+    if comm.failure is not None:
+        return
+    if mismatches > 0:
         raise UserError(
             "the workers start from different weights; load the same weights on all workers, or"
             " load them before wrap, which broadcasts the first worker's weights"
         )
+    for shards, mean, parameter in means:
+        shards.distribute(mean, [parameter])
 
 
 def lacks_gradient_sync(model: UserModel, replica_groups: ReplicaGroups) -> bool:

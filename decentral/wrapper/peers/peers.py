@@ -66,6 +66,7 @@ class Peers(Strategy):
         self._started_segment: Segment | None = None  # the next step, if its averaging is in flight
         self._has_lost_average = False  # whether a loaded state had an average in flight
         self._deferred = DeferredSend(model.module)
+        self._has_reported_replacement = False
         self._timer = StepTimer(algorithm.rule.delay)
         self._announce_batch: Callable[[], None] | None = None  # set inside `uneven_inputs`
         self._hooks: list[RemovableHandle] = []  # detect a `backward` after `average_gradients`
@@ -153,6 +154,12 @@ class Peers(Strategy):
                 " Call optimizer.restart() on all workers after such a change.",
                 self.steps + 1,
                 self.algorithm.name,
+            )
+        elif is_replaced and self.algorithm.bits and not self._has_reported_replacement:
+            self._has_reported_replacement = True
+            log.warning(
+                "Weights were replaced. After each such change, one global average sends the whole"
+                " model despite bits."
             )
 
     def _restart_outer_if_replaced(self) -> None:

@@ -1,7 +1,8 @@
 """Notices that a script has replaced weights between two steps, by whichever means.
 
 Writes through `.data` leave no trace, so a sample of the weights is compared. Small changes, such
-as clamping, count as part of the local step. The comparison does not wait for the GPU.
+as clamping, and changes of a few rows count as part of the local step. The comparison does not wait
+for the GPU.
 """
 
 import logging
@@ -18,6 +19,7 @@ log = logging.getLogger(__name__)
 SAMPLES = 256  # of each parameter
 # A change is a replacement if it exceeds that many recent steps, or that share of the norm.
 MAX_STEPS, MAX_SHARE = 4.0, 0.5
+MIN_CHANGED = 0.25  # the share of a parameter's elements that a replacement changes
 DECAY = 0.9  # of the size of recent steps
 
 
@@ -36,20 +38,25 @@ class ReplacedWeights:
         self._step_size = torch.zeros((), device=model.parameters.device)
         self._addresses: list[int] = []
         self._views: list[Tensor] = []
+        self._lengths: list[int] = []
+        self._owners = self._sizes = torch.empty(0)  # each sample's view, and each view's length
         self._last: Tensor | None = None
 
     def before_step(self) -> None:
         """Set `found` if the weights have been replaced since `after_step`."""
-        change, norm = self._measure()
-        self.found |= change > torch.minimum(MAX_STEPS * self._step_size, MAX_SHARE * norm)
+        last, now = self._sample()
+        is_changed = ~torch.isclose(now, last)
+        counts = torch.zeros_like(self._sizes).index_add_(0, self._owners, is_changed.long())
+        change = ((now - last) * (counts > MIN_CHANGED * self._sizes)[self._owners]).norm()
+        self.found |= change > torch.minimum(MAX_STEPS * self._step_size, MAX_SHARE * now.norm())
 
     def after_step(self) -> None:
         """Accept the change since `before_step` as the method's own."""
-        self._step_size = torch.maximum(self._measure()[0], DECAY * self._step_size)
+        self._step_size = torch.maximum(torch.dist(*self._sample()), DECAY * self._step_size)
 
     def accept(self) -> None:
         """Accept the current weights."""
-        self._measure()
+        self._sample()
 
     def peek(self) -> bool:
         """Return `found`. On a GPU it is that of an earlier call, so the host need not wait."""
@@ -70,14 +77,17 @@ class ReplacedWeights:
         """Accept any weights at the next step."""
         self._last = None
 
-    def _measure(self) -> tuple[Tensor, Tensor]:
-        """Take a new sample. Return its distance from the last one, and its norm."""
+    def _sample(self) -> tuple[Tensor, Tensor]:
+        """Take a new sample of the weights. Return the previous sample and the new one."""
         shards = [*map(local, self._model.named.values())]
         if (addresses := [shard.data_ptr() for shard in shards]) != self._addresses:
             self._addresses, self._views = addresses, [*map(_evenly_spaced, shards)]
+            if (lengths := [*map(len, self._views)]) != self._lengths:
+                self._lengths, self._sizes = lengths, torch.tensor(lengths, device=shards[0].device)
+                self._owners = torch.repeat_interleave(self._sizes)
         now = torch.cat(self._views).float().nan_to_num_(0.0).clamp_(-1e15, 1e15)
         last, self._last = now if self._last is None else self._last, now
-        return torch.dist(now, last), now.norm()
+        return last, now
 
 
 def _evenly_spaced(tensor: Tensor) -> Tensor:
