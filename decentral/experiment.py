@@ -429,7 +429,13 @@ def build(config: Config, topology: Topology | None = None, *, check: bool = Tru
     make_scheduler = None
     if config.lr_schedule is not None:
         schedule = config.lr_schedule
-        make_scheduler = lr_schedule(schedule.name, schedule.options, config.steps)
+        make_scheduler = lr_schedule(
+            schedule.name,
+            schedule.options,
+            config.steps,
+            config.steps_per_epoch,
+            config.optimizer.lrs,
+        )
     clock = {}
     if check:
         refuse(config_errors(config, algorithm, topology))

@@ -23,6 +23,7 @@ from decentral.evaluation.probe import plan_of
 from decentral.experiment import Experiment, build
 from decentral.imports import without_garbage_collection
 from decentral.network.wall_clock import REAL_TIME
+from decentral.optim.schedule_preview import preview
 from decentral.records import run_directory
 from decentral.records.notebook import default_watcher, result_of
 from decentral.records.progress import Watcher, summary_rows, summary_title
@@ -221,6 +222,9 @@ def _announce(experiment: Experiment, notify: Callable[[str], None]) -> None:
                 f"warning: steps_per_epoch is {config.steps_per_epoch}, but a pass over the data"
                 f" takes {needed} steps"
             )
+    if experiment.make_scheduler is not None:
+        for line in preview(config, experiment.make_scheduler, experiment.make_optimizer):
+            notify(line)
     steps = config.algorithm.options.get("steps") if config.algorithm.name in PRESETS else None
     if steps not in (None, config.steps):
         notify(

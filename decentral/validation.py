@@ -300,7 +300,7 @@ def config_errors(config: Config, algorithm: Algorithm, topology: Topology | Non
                     " the option"
                 )
     lr_schedule = config.lr_schedule and config.lr_schedule.name
-    if not config.optimizer.has_one_lr and lr_schedule in ("cyclic", "one_cycle"):
+    if not config.optimizer.has_one_lr and lr_schedule == "cyclic":
         yield (
             f"lr_schedule.name: {lr_schedule} would give all parameters the same learning rate;"
             " use another schedule, such as cosine"

@@ -38,6 +38,7 @@ HIERARCHICAL = {"name": "hierarchical", **GROUPS}
 CHOCO = {"consensus_step": 0.4, "compression": {"name": "top_k", "fraction": 0.5}}
 EXCLUDE = {"optimizer.weight_decay_exclude": "norms_and_biases"}
 ONE_CYCLE = {"name": "one_cycle", "max_lr": 0.1, "total_steps": 50}
+CYCLIC = {"name": "cyclic", "base_lr": 0.01, "max_lr": 0.1}
 NORM_TEST = {"norm_test": {"tolerance": 1.0, "max_accumulate": 4}}
 FLOAT16 = {"gradient.autocast": "float16"}
 TRACE = {"every": 5, "trace": {}}
@@ -148,7 +149,8 @@ REFUSED = {
     "optimizer.fused: .* dtype: bfloat16": {"optimizer.fused": True, "dtype": "bfloat16"},
     "optimizer.fused: .* weight_decay_exclude": EXCLUDE | {"optimizer.fused": True},
     "optimizer.others.fused: .* parts": TWO | {"optimizer.others.fused": True},
-    "lr_schedule.name: one_cycle would give all": TWO | {"lr_schedule": ONE_CYCLE},
+    "lr_schedule.max_lr: needs one value for each": TWO | {"lr_schedule": ONE_CYCLE},
+    "lr_schedule.name: cyclic would give all": TWO | {"lr_schedule": CYCLIC},
     # The gradient.
     "task.batch_size: with task.sampling=full": FULL | {"task.batch_size": 32},
     "norm_test: with task.sampling=full": FULL | NORM_TEST,

@@ -11,7 +11,20 @@ from decentral.errors import UserError
 def lacks_epoch(config: Config) -> bool:
     """Return whether `config` counts epochs whose length only the task's data can tell."""
     every = config.record.evaluate_every, config.checkpoint.every
-    return config.steps_per_epoch is None and (config.epochs is not None or EPOCH in every)
+    counts_epochs = config.epochs is not None or EPOCH in every or schedules_epochs(config)
+    return config.steps_per_epoch is None and counts_epochs
+
+
+def schedules_epochs(config: Config) -> bool:
+    """Return whether the options of the learning-rate schedule count epochs instead of steps."""
+    return config.lr_schedule is not None and config.lr_schedule.options.get("interval") == EPOCH
+
+
+def schedule_length(config: Config) -> int:
+    """Return the length of the run in the unit of its schedule. A partial epoch counts as one."""
+    unit = config.steps_per_epoch if schedules_epochs(config) else 1
+    assert unit is not None, "`with_samples` comes first"
+    return -(-config.steps // unit)
 
 
 def steps_for_samples(config: Config, samples: int) -> int | None:

@@ -49,7 +49,7 @@ def scale_learning_rate(config: Config) -> Config:
         raise UserError(
             "works with one optimizer only; change both learning rates by hand", "scale_lr"
         )
-    if schedule is not None and schedule.name in ("cyclic", "one_cycle"):
+    if schedule is not None and (schedule.name == "cyclic" or "max_lr" in schedule.options):
         raise UserError(
             f"{schedule.name} sets the learning rate itself; scale lr_schedule.max_lr by hand",
             "scale_lr",

@@ -122,6 +122,13 @@ class OptimizerConfig(Choice):
         return self.name is not None and all(group.lr is None for group in groups)
 
     @property
+    def lrs(self) -> list[float]:
+        """The learning rate of each optimizer, and then of each group that has its own."""
+        of_groups = [group.lr for group in (self.param_groups or {}).values()]
+        of_optimizers = [part.options["lr"] for part in self.each.values()]
+        return [lr for lr in (*of_optimizers, *of_groups) if lr is not None]
+
+    @property
     def each(self) -> dict[str, OptimizerPart]:
         """The one or two configured optimizers, by their config key."""
         if self.matrices is None or self.others is None:

@@ -4,14 +4,16 @@ import copy
 import inspect
 import math
 import warnings
-from collections.abc import Callable
-from typing import Annotated, Any
+from collections.abc import Callable, Sequence
+from fractions import Fraction
+from typing import Annotated, Any, Literal, NamedTuple
 
 import torch
 from pydantic import Field
 from torch.optim import lr_scheduler
 
 from decentral.config.options import bind, choose
+from decentral.config.types import EPOCH
 from decentral.errors import UserError
 from decentral.optim.optimizers import MakeOptimizer
 
@@ -93,14 +95,48 @@ def length_option(name: str, options: dict[str, Any]) -> str | None:
     return option if is_number and "stretched_from" not in options else None
 
 
-def warmup_steps(options: dict[str, Any], steps: int) -> int:
-    """Return the length of the warm-up in a run of `steps` steps."""
-    share = math.ceil(round(options.get("warmup_ratio", 0) * steps, 6))
-    return options.get("warmup", min(share, steps - 1))
+def warmup_length(options: dict[str, Any], total: int) -> int:
+    """Return the length of the warm-up in a run of `total` steps or epochs, in the same unit."""
+    share = math.ceil(round(options.get("warmup_ratio", 0) * total, 6))
+    return options.get("warmup", min(share, total - 1))
+
+
+class Timing(NamedTuple):
+    """How a schedule fits into a run. An interval is a step or an epoch.
+
+    Attributes:
+        unit: The number of steps in an interval.
+        warmup: The number of intervals of the warm-up.
+        length: The number of intervals after the warm-up.
+    """
+
+    unit: Fraction
+    warmup: int
+    length: int
+
+    @property
+    def warmup_steps(self) -> int:
+        return int(self.warmup * self.unit)
+
+
+def timing_of(options: dict[str, Any], steps: int, steps_per_epoch: int | None) -> Timing:
+    """Return the timing of a schedule with `options` in a run of `steps` steps."""
+    unit = Fraction(1)
+    if options.get("interval") == EPOCH:
+        assert steps_per_epoch is not None, "config/epochs.py sets it"
+        epochs = options.get("stretched_from")
+        unit = Fraction(steps, epochs) if epochs else Fraction(steps_per_epoch)
+    total = math.ceil(steps / unit)
+    warmup = warmup_length(options, total)
+    return Timing(unit, warmup, total - warmup)
 
 
 def stretch_options(
-    name: str, options: dict[str, Any], steps: int, new_steps: int
+    name: str,
+    options: dict[str, Any],
+    steps: int,
+    new_steps: int,
+    steps_per_epoch: int | None = None,
 ) -> dict[str, Any]:
     """Rescale a learning-rate schedule's `options` from a run of `steps` to one of `new_steps`.
 
@@ -108,17 +144,20 @@ def stretch_options(
     ends at the last step of the new run.
 
     Raises:
-        UserError: If the schedule is invalid, or if its length is given in epochs.
+        UserError: If the schedule is invalid, or if it has its own `steps_per_epoch`.
     """
-    lr_schedule(name, options, steps)
+    lr_schedule(name, options, steps, steps_per_epoch)
+    _, warmup, length = timing_of(options, steps, steps_per_epoch)
+    if options.get("interval") == EPOCH:
+        original = warmup + length if new_steps != steps else None
+        return {"stretched_from": options.get("stretched_from", original)}
     if "steps_per_epoch" in options:
         raise UserError(
             "cannot be stretched to another length; set total_steps instead",
             "lr_schedule.steps_per_epoch",
         )
-    warmup = warmup_steps(options, steps)
     new_warmup = warmup * new_steps // steps  # rounded down, because it must end before the run
-    new_warmup = warmup_steps(options, new_steps) if "warmup_ratio" in options else new_warmup
+    new_warmup = warmup_length(options, new_steps) if "warmup_ratio" in options else new_warmup
     ratio = (new_steps - new_warmup) / (steps - warmup)
 
     def stretch(count: float) -> int:
@@ -189,6 +228,34 @@ class Extensible:
                 self.step()
 
 
+class PerEpoch:
+    """Advances `schedule` once in every `unit` steps, up to its epoch `last`."""
+
+    def __init__(self, schedule: lr_scheduler.LRScheduler | Extensible, unit: Fraction, last: int):
+        self._schedule = schedule
+        self._steps, self._epochs = unit.as_integer_ratio()
+        self._last = last
+        self._finished = 0
+
+    @property
+    def _epoch(self) -> int:
+        return min(self._last, self._finished * self._epochs // self._steps)
+
+    def step(self) -> None:
+        """Count a step, and advance the wrapped schedule if an epoch ends."""
+        before = self._epoch
+        self._finished += 1
+        for _ in range(before, self._epoch):
+            self._schedule.step()
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"finished": self._finished, "schedule": self._schedule.state_dict()}
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        self._finished = state_dict["finished"]
+        self._schedule.load_state_dict(state_dict["schedule"])
+
+
 class WarmUp:
     """A linear warm-up, lr (k+1)/steps at steps k = 0 .. steps-1, followed by `schedule`.
 
@@ -199,7 +266,7 @@ class WarmUp:
 
     def __init__(
         self,
-        schedule: lr_scheduler.LRScheduler | Stretched | Extensible,
+        schedule: lr_scheduler.LRScheduler | Stretched | Extensible | PerEpoch,
         optimizer: torch.optim.Optimizer,
         steps: int,
     ):
@@ -235,65 +302,102 @@ class WarmUp:
             group["lr"] = lr * factor
 
 
-Scheduler = lr_scheduler.LRScheduler | Stretched | Extensible | WarmUp
+Scheduler = lr_scheduler.LRScheduler | Stretched | Extensible | PerEpoch | WarmUp
 MakeScheduler = Callable[[torch.optim.Optimizer], Scheduler]
 
 
-def lr_schedule(name: str, options: dict[str, Any], steps: int) -> MakeScheduler:
+def lr_schedule(
+    name: str,
+    options: dict[str, Any],
+    steps: int,
+    steps_per_epoch: int | None = None,
+    lrs: Sequence[float] = (),
+) -> MakeScheduler:
     """Validate a learning-rate schedule, and return a function that creates it for an optimizer.
 
     Args:
         name: a key of `LR_SCHEDULES`.
-        options: the scheduler's arguments, which count steps rather than epochs. Every schedule
-            also accepts `warmup`, the number of linear warm-up steps before it starts, or
-            `warmup_ratio`, and `stretched_from`, the number of its own steps that fill the rest of
-            the run. A length of "auto" follows the run; that is the default where torch has none.
+        options: the scheduler's arguments. They count steps, or epochs if `interval` is "epoch".
+            Every schedule also accepts `warmup`, the length of a linear warm-up before it starts,
+            or `warmup_ratio`. `stretched_from` is the number of its own steps that fill the rest of
+            the run, or of epochs that fill the whole run. A length of "auto" follows the run; that
+            is the default where torch has none.
         steps: the length of the run, including the warm-up.
+        steps_per_epoch: the length of an epoch, if `options` count epochs.
+        lrs: the configured learning rates, in the order of a list in `max_lr`.
 
     Raises:
         UserError: if the name or an option is invalid, or the warm-up does not end before the run.
     """
     kind = choose(LR_SCHEDULES, name, "lr_schedule.name", "learning-rate schedule")
-    common = "warmup", "warmup_ratio", "stretched_from"
+    common = "warmup", "warmup_ratio", "stretched_from", "interval"
     bind(_common_schema, {key: options[key] for key in common if key in options}, "lr_schedule")
     if "warmup" in options and "warmup_ratio" in options:
         raise UserError("cannot be combined with warmup; remove one", "lr_schedule.warmup_ratio")
-    original = options.get("stretched_from")
-    warmup = warmup_steps(options, steps)
+    in_epochs = options.get("interval") == EPOCH
+    if in_epochs and "steps_per_epoch" in options:
+        message = "is for a schedule that advances at each step; remove it, or interval"
+        raise UserError(message, "lr_schedule.steps_per_epoch")
+    original = None if in_epochs else options.get("stretched_from")
+    unit, warmup, length = timing = timing_of(options, steps, steps_per_epoch)
     own = {key: value for key, value in options.items() if key not in common}
     if name in ("cosine", "one_cycle") and not {"epochs", "steps_per_epoch"} & {*own}:
         own.setdefault(LENGTHS[name], AUTO)
-    own |= {key: original or steps - warmup for key in LENGTHS.values() if own.get(key) == AUTO}
+    own |= {key: original or length for key in LENGTHS.values() if own.get(key) == AUTO}
+    if name == "one_cycle":
+        own.setdefault("max_lr", [*lrs])
     bound = bind(kind, own, "lr_schedule", ("optimizer", "steps"), name, common)
-    if warmup >= steps:
+    if length <= 0:
         raise UserError(
-            f"must be below steps, which is {steps}: the schedule follows it; got {warmup}",
+            f"must be below {'epochs' if in_epochs else 'steps'}, which is {warmup + length}: the"
+            f" schedule follows it; got {warmup}",
             "lr_schedule.warmup",
         )
     if "steps" in inspect.signature(kind).parameters:
-        bound["steps"] = original or steps - warmup
+        bound["steps"] = original or length
+    peaks = _peaks(bound["max_lr"], lrs) if name == "one_cycle" and lrs else None
 
     def make(optimizer: torch.optim.Optimizer) -> Scheduler:
-        schedule = kind(optimizer, **bound)
+        of_groups = {"max_lr": [peaks[g["lr"]] for g in optimizer.param_groups]} if peaks else {}
+        schedule = kind(optimizer, **bound | of_groups)
         if original is not None:
-            schedule = Stretched(schedule, original, steps - warmup)
-        elif (option := length_option(name, bound)) is not None:
-            schedule = Extensible(schedule, option)
-        return WarmUp(schedule, optimizer, warmup) if warmup else schedule
+            schedule = Stretched(schedule, original, length)
+        else:
+            if (option := length_option(name, bound)) is not None:
+                schedule = Extensible(schedule, option)
+            if in_epochs:
+                schedule = PerEpoch(schedule, unit, length)
+        return WarmUp(schedule, optimizer, timing.warmup_steps) if timing.warmup_steps else schedule
 
     return make
+
+
+def _peaks(max_lr: float | list[float], lrs: Sequence[float]) -> dict[float, float]:
+    """Map each configured learning rate to its peak in a one-cycle schedule."""
+    given: list[float] = max_lr if isinstance(max_lr, list) else [max_lr]
+    peaks = dict(zip(lrs, given, strict=False))
+    if [*map(peaks.get, lrs)] != given:
+        raise UserError(
+            f"needs one value for each of the learning rates {[*lrs]}, and equal values for equal"
+            f" rates; got {max_lr}. Remove it, and each group peaks at its own lr",
+            "lr_schedule.max_lr",
+        )
+    return peaks
 
 
 def _common_schema(
     warmup: Annotated[int, Field(ge=0)] = 0,
     warmup_ratio: Annotated[float, Field(ge=0, lt=1)] = 0.0,
     stretched_from: Annotated[int, Field(ge=1, le=10**7)] = 1,
+    interval: Literal["step", "epoch"] = "step",
 ) -> None:
     """Declare the types of the options of all schedules, so that `bind` can validate them."""
 
 
-def check_schedule(make: MakeScheduler, make_optimizer: MakeOptimizer, steps: int) -> list[float]:
-    """Run a schedule on a dummy parameter, and return its rates for up to 100,000 steps.
+def check_schedule(
+    make: MakeScheduler, make_optimizer: MakeOptimizer, steps: int, max_steps: int = 100_000
+) -> list[float]:
+    """Run a schedule on a dummy parameter, and return its rates for up to `max_steps` steps.
 
     Raises:
         UserError: if torch rejects the schedule for this optimizer or this number of steps.
@@ -303,7 +407,7 @@ def check_schedule(make: MakeScheduler, make_optimizer: MakeOptimizer, steps: in
     try:
         scheduler = make(optimizer)
         optimizer.step()  # torch warns if the scheduler steps before the optimizer
-        for _ in range(min(steps, 100_000)):
+        for _ in range(min(steps, max_steps)):
             rates.append(float(optimizer.param_groups[0]["lr"]))
             scheduler.step()
     except Exception as error:  # torch validates only some options; others fail in any way

@@ -8,13 +8,13 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from decentral.compat import data
-from decentral.config.epochs import lacks_epoch, with_samples
+from decentral.config.epochs import lacks_epoch, schedule_length, schedules_epochs, with_samples
 from decentral.config.keys import changed_keys
 from decentral.config.reading import dump, load
 from decentral.config.schema import Config
 from decentral.errors import UserError
 from decentral.experiment import Experiment, build, split_task
-from decentral.optim.lr_schedules import check_schedule, length_option, warmup_steps
+from decentral.optim.lr_schedules import check_schedule, length_option, warmup_length
 from decentral.records import data_files, run_directory
 from decentral.runs import run_archive, task_file
 from decentral.runs.checkpoints import FORMAT, Checkpoint, Checkpoints
@@ -142,6 +142,9 @@ def _resumed_from(directory: Path, config: Config, newest: Checkpoint) -> Resume
     if changes:
         config = load(config, changes)
     _check_unchanged(load(before, changes), config, data_files.check_unchanged(files, config))
+    if schedules_epochs(config) and config.steps_per_epoch != before.steps_per_epoch:
+        message = f"must stay {before.steps_per_epoch}, because lr_schedule counts epochs"
+        raise UserError(f"{message}; got {config.steps_per_epoch}", "steps_per_epoch")
     if config.steps < newest.step:
         message = f"a resumed run needs at least the {newest.step} steps that it has taken"
         raise UserError(f"{message}; got {config.steps}", "steps")
@@ -205,8 +208,8 @@ def _kept_warmup(before: Config, config: Config) -> dict[str, Any]:
     is_resized = old.options.get("warmup_ratio") == ratio and before.steps != config.steps
     if not (is_resized or "warmup" in old.options):
         return {}
-    steps = warmup_steps(old.options, before.steps)
-    return {"lr_schedule.warmup": steps, "lr_schedule.warmup_ratio": None}
+    warmup = warmup_length(old.options, schedule_length(before))
+    return {"lr_schedule.warmup": warmup, "lr_schedule.warmup_ratio": None}
 
 
 def _longer_schedule(before: Config, config: Config) -> dict[str, Any]:
@@ -214,10 +217,11 @@ def _longer_schedule(before: Config, config: Config) -> dict[str, Any]:
     old, new = before.lr_schedule, config.lr_schedule
     if old is None or new is None or (option := length_option(old.name, old.options)) is None:
         return {}
-    warmup, given = warmup_steps(old.options, before.steps), new.options.get(option)
-    ended_with_run = old.options[option] + warmup == before.steps <= config.steps
-    if ended_with_run and isinstance(given, int) and given + warmup <= config.steps:
-        return {f"lr_schedule.{option}": config.steps - warmup}
+    old_length, length = schedule_length(before), schedule_length(config)
+    warmup, given = warmup_length(old.options, old_length), new.options.get(option)
+    ended_with_run = old.options[option] + warmup == old_length <= length
+    if ended_with_run and isinstance(given, int) and given + warmup <= length:
+        return {f"lr_schedule.{option}": length - warmup}
     return {}
 
 

@@ -31,7 +31,9 @@ def length_keys(config: Config, steps: int) -> dict[str, Any]:
     """Return the overrides that change `config` to `steps` steps and stretch its schedules."""
     keys: dict[str, Any] = {"steps": steps}
     if (schedule := config.lr_schedule) is not None:
-        options = stretch_options(schedule.name, schedule.options, config.steps, steps)
+        options = stretch_options(
+            schedule.name, schedule.options, config.steps, steps, config.steps_per_epoch
+        )
         keys |= {f"lr_schedule.{name}": value for name, value in options.items()}
     if config.algorithm.name in ("dpa", "dpa_1g"):
         for name in ("steps", "b_steps"):

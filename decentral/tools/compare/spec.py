@@ -20,6 +20,7 @@ from pydantic import BeforeValidator, Field, ValidationError
 from decentral.algorithms.selection import choose_algorithm
 from decentral.clock.options import describes_network
 from decentral.config import reading as configs
+from decentral.config.epochs import schedules_epochs
 from decentral.config.keys import check_keys
 from decentral.config.objects import ObjectName
 from decentral.config.options import validation_error
@@ -395,6 +396,7 @@ def _load(raw: Mapping[str, Any], changes: Mapping[str, Any], compare: CompareCo
     counting += [
         k for k in length_keys(config, 1) if k not in ("steps", "lr_schedule.stretched_from")
     ]
+    counting += ["lr_schedule.interval"] if schedules_epochs(config) else []
     if counting:
         raise UserError(
             f"{counting[0]} depends on the length of the run; set steps to the length that it is"

@@ -1,0 +1,74 @@
+"""Computes a run's learning rates before its first step, to show them and to warn of mistakes."""
+
+from collections.abc import Iterator
+
+import numpy as np
+
+from decentral.config.epochs import schedules_epochs
+from decentral.config.schema import Config
+from decentral.optim.lr_schedules import MakeScheduler, Timing, check_schedule, timing_of
+from decentral.optim.optimizers import MakeOptimizer
+
+MAX_STEPS = 10**6  # torch computes one rate at a time
+MAX_LISTED_CHANGES = 5
+# The rate has vanished if it stays below a fraction of its peak for more than a share of the run.
+VANISHED = ((1e-5, 0.1), (0.02, 0.9))
+
+
+def preview(config: Config, make: MakeScheduler, make_optimizer: MakeOptimizer) -> Iterator[str]:
+    """Yield a line that describes the schedule of `config`, and then any warnings."""
+    assert config.lr_schedule is not None
+    rates = np.array(check_schedule(make, make_optimizer, config.steps, MAX_STEPS))
+    timing = timing_of(config.lr_schedule.options, config.steps, config.steps_per_epoch)
+    yield _description(config, rates, timing.warmup_steps)
+    unit = "epochs" if schedules_epochs(config) else "steps (interval=epoch counts epochs)"
+    for mistake in _mistakes(config, rates, timing):
+        yield f"warning: {mistake}; lr_schedule counts {unit}, from the end of any warm-up"
+    if config.lr_schedule.name == "linear" and 0 < timing.warmup_steps < rates.argmax():
+        yield (
+            "warning: lr_schedule linear is torch's LinearLR, which only rises after this warm-up;"
+            " for a linear decay, use linear_to_zero"
+        )
+
+
+def _description(config: Config, rates: np.ndarray, warmup: int) -> str:
+    """List the rate after the warm-up and at each change, or at a few points of a smooth curve."""
+    last = len(rates) - 1
+    warmup = min(warmup, last)
+    changes = (warmup + 1 + np.flatnonzero(np.diff(rates[warmup:]))).tolist()
+    if len(changes) > MAX_LISTED_CHANGES:
+        changes = [warmup + int(rates[warmup:].argmax()), (warmup + len(rates)) // 2]
+    points = {step: _moment(config, step) for step in sorted({0, warmup, *changes, last})}
+    if len(rates) == config.steps:
+        points[last] = "at the end"
+    return "learning rate: " + ", ".join(f"{rates[k]:.3g} {when}" for k, when in points.items())
+
+
+def _moment(config: Config, step: int) -> str:
+    """Describe the time at which `step` steps are complete, in epochs if the run has any."""
+    if not step:
+        return "at the start"
+    epoch = config.steps_per_epoch
+    return f"after epoch {step / epoch:.4g}" if epoch else f"after step {step:,}"
+
+
+def _mistakes(config: Config, rates: np.ndarray, timing: Timing) -> Iterator[str]:
+    """Yield the signs that the schedule was written for another unit or another length."""
+    assert config.lr_schedule is not None
+    options, length = config.lr_schedule.options, timing.length
+    if not schedules_epochs(config):
+        length = options.get("stretched_from", length)
+    milestones = [options["step_size"]] if "step_size" in options else options.get("milestones", ())
+    whole = [each for each in milestones if isinstance(each, int | float) and not each % 1]
+    if missed := [each for each in milestones if each not in whole or not 0 <= each < length]:
+        yield f"the learning rate never drops at {missed}: that takes whole numbers below {length}"
+    if isinstance(period := options.get("T_max"), int) and period < length - 1:
+        yield f"the learning rate rises again after T_max={period}"
+    for fraction, share in VANISHED:
+        tail = int((rates[::-1] >= fraction * rates.max()).argmax())
+        if tail > max(1, share * len(rates)):
+            yield (
+                f"the learning rate stays below {fraction * rates.max():.3g}"
+                f" {_moment(config, len(rates) - tail)}, and falls to {rates[-1]:.3g}"
+            )
+            break
