@@ -10,7 +10,7 @@ import logging
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, partial
 from typing import Any, TypeAlias
 
 import numpy as np
@@ -48,12 +48,18 @@ class Collator:
         collate: A function from a list of samples to a nest. None stacks the entries `keys`.
         keys: The entries of a sample to use, if it is a dict. By default, the first batch shows
             whether `collate` accepts all entries or only the numeric ones.
+
+    Attributes:
+        stacked_keys: Without `collate`, the names of a batch's tensors, in the engines' order.
+        convert: What the user's code needs applied to a batch. None until earlier_batches.py knows.
     """
 
     def __init__(self, collate: Collate | None, keys: Sequence[str] | None = None):
         self.collate = collate
         self.keys = keys
         self._is_tried = keys is not None
+        self.stacked_keys = ordered_keys(dict.fromkeys(keys or (), 0))
+        self.convert: Callable[[Any], Any] | None = None
 
     @classmethod
     def for_samples(cls, sample: Any, names: Sequence[str], is_open: bool) -> "Collator | None":
@@ -73,18 +79,21 @@ class Collator:
             is_named = key in names and key not in TARGET_KEYS and value is not None
             return is_numeric(value) or holds_tensors(value) or is_named
 
-        keys = ordered_keys({key: value for key, value in sample.items() if is_used(key, value)})
+        keys = [key for key, value in sample.items() if is_used(key, value)]
         if not {*keys} - {target_key(sample)}:
             raise UserError(
                 f"a batch needs inputs that are numbers, but among {[*sample]} only {keys} are;"
                 " tokenize the texts or convert the images, or pass a `collate` function that does"
                 " so"
             )
-        return cls(None if all(is_flat(sample[key]) for key in keys) else stack_nests, keys)
+        if all(is_flat(sample[key]) for key in keys):
+            return cls(None, keys)
+        optional = {key for key in keys if not is_numeric(sample[key])} - {*names, *TARGET_KEYS}
+        return cls(partial(_stack_columns, optional), keys)
 
     def __call__(self, samples: Sequence[Any]) -> Batch:
         if self.collate is None:
-            return tuple(stack([sample[key] for sample in samples]) for key in self.keys or ())
+            return tuple(stack([sample[key] for sample in samples]) for key in self.stacked_keys)
         if self._is_tried or not isinstance(samples[0], Mapping):
             return self._collated(samples, self.keys)
         states = generator_states()
@@ -130,6 +139,28 @@ class Collated(Dataset[Any]):
 
     def __getitem__(self, index: int) -> Any:
         return self.dataset[index]
+
+
+def _stack_columns(optional: set[str], samples: list[Any]) -> dict[str, Any]:
+    """Stack dicts. Leave out the `optional` columns that cannot be stacked, such as raw audio."""
+    batch = {}
+    for key in samples[0]:
+        try:
+            batch |= stack_nests([{key: sample[key]} for sample in samples])
+        except (UserError, TypeError, RuntimeError):  # other shapes, or missing values
+            if key not in optional:
+                raise
+            _warn_of_ragged(key)
+    return batch
+
+
+@cache
+def _warn_of_ragged(key: str) -> None:
+    log.warning(
+        "Batches lack the column %r, because it cannot be stacked. If the model or the loss needs"
+        " it, give the Task a `collate` function that pads it.",
+        key,
+    )
 
 
 def _as_tensor(part: Any) -> Any:

@@ -70,7 +70,7 @@ def collator_of(data: Data) -> Collator | None:
 def keys_of(data: Data) -> Sequence[str] | None:
     """Return the names of a batch's tensors if samples are flat dicts, and otherwise None."""
     collator = collator_of(data)
-    return None if collator is None or is_collated(data) else collator.keys
+    return None if collator is None or is_collated(data) else collator.stacked_keys
 
 
 def with_collator(data: Any, collator: Collator | None) -> Dataset[Any]:

@@ -25,12 +25,14 @@ from decentral.tasks.collation import (
 from decentral.tasks.data import (
     Data,
     as_dataset,
+    collator_of,
     is_collated,
     is_integer,
     keys_of,
     tensors_of,
     with_collator,
 )
+from decentral.tasks.earlier_batches import find_form
 from decentral.tasks.generators import forked_generators
 from decentral.tasks.nests import is_flat, map_leaves
 from decentral.tasks.snapshot import DataSnapshot
@@ -184,10 +186,7 @@ class Task:
         if collate is not None:
             return with_collator(data, Collator(collate)), None
         sample = data[0]
-        names = (
-            [*inspect.signature(self._signature).parameters] if isinstance(sample, Mapping) else []
-        )
-        collator = Collator.for_samples(sample, names, bool(self.take_model))
+        collator = Collator.for_samples(sample, self._keywords(sample), bool(self.take_model))
         data = with_collator(data, collator)
         metrics = {"loss": self.loss, **self.all_metrics}
         if any(f is not model_loss for name, f in metrics.items() if name not in self.take_model):
@@ -211,6 +210,11 @@ class Task:
     def _signature(self) -> Callable[..., Any]:
         """The function whose parameters name the model's inputs."""
         return model_and_loss(self.model)[0].forward
+
+    def _keywords(self, batch: Any) -> list[str]:
+        """Return the names of the model's inputs if a sample or a `batch` is a dict."""
+        is_dict = isinstance(batch, Mapping)
+        return [*inspect.signature(self._signature).parameters] if is_dict else []
 
     @property
     def all_metrics(self) -> dict[str, Metric]:
@@ -248,6 +252,11 @@ class Task:
         overrides: Mapping[str, Metric],
     ) -> tuple[list[Tensor], Any]:
         """Return the result of `compute`, and the model's output or None if nothing needed it."""
+        if (collator := collator_of(self.train)) is not None and collator.convert is None:
+            given, arguments = self.unpacked(batch), (model, batch, names, overrides)
+            return find_form(
+                collator, given, self._keywords(given), lambda: self._compute(*arguments)
+            )
         output = None
         values = []
         for name in names:
@@ -267,10 +276,14 @@ class Task:
 
     def unpacked(self, batch: Sequence[Any]) -> Any:
         """Return a batch of the engines in the user's form, as a DataLoader would give it."""
+        collator, keys = collator_of(self.train), keys_of(self.train)
         if isinstance(batch[0], Nested):
-            return map_leaves(lambda leaf: leaf, batch[0].value)  # a loss may pop its entries
-        keys = keys_of(self.train)
-        return tuple(batch) if keys is None else dict(zip(keys, batch, strict=True))
+            given = map_leaves(lambda leaf: leaf, batch[0].value)  # a loss may pop its entries
+        elif collator is None or keys is None:
+            return tuple(batch)
+        else:
+            given = {key: batch[keys.index(key)] for key in collator.keys or ()}
+        return collator.convert(given) if collator and collator.convert else given
 
     def score(self, name: str, output: Any, target: Any) -> Tensor:
         """Compute the metric function `name` from the model's output."""
