@@ -9,6 +9,7 @@ from torch import Tensor, nn
 
 from decentral.errors import UserError
 from decentral.records.run_directory import OF_TRAINING, ROUNDS, Record
+from decentral.training.module_copies import with_one_dtype
 
 RESERVED_PREFIXES = ("eval_", "validation_")  # of columns that only some records have
 AXES = ("bytes", "time", "wall")  # aliases of other columns in figures and reports
@@ -33,7 +34,7 @@ class Progress:
     @cached_property
     def model(self) -> nn.Module:
         """The mean of the workers' models, computed on first access."""
-        return self._average_model()
+        return with_one_dtype(self._average_model())
 
     def stop(self) -> None:
         """End the run after this record, with an evaluation, a checkpoint and a summary."""

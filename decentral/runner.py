@@ -2,7 +2,7 @@
 
 import os
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import closing, nullcontext
+from contextlib import AbstractContextManager, closing, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -38,9 +38,11 @@ from decentral.runs.model_files import read_state
 from decentral.runs.output import Output, WrittenOutput
 from decentral.runs.preflight import try_task
 from decentral.runs.resuming import Resumed, resumed_or_cleared, resumed_run
+from decentral.runs.threads import exclusive_generators
 from decentral.simulator.engine import Simulator
 from decentral.tasks.generators import forked_generators
 from decentral.tasks.task import model_and_loss
+from decentral.training.module_copies import with_one_dtype
 from decentral.training_loop import TrainingLoop
 from decentral.validation import engine_errors, refuse
 
@@ -114,7 +116,7 @@ def run(
         WorkerError: If a worker fails.
         RunError: If the run cannot continue for another reason.
         KeyboardInterrupt: After Ctrl-C has stopped the run, with a checkpoint in `out`.
-        SystemExit: Likewise after SIGTERM or SIGHUP.
+        SystemExit: Likewise after SIGTERM, or a SIGHUP that the script does not handle.
     """
     checked = load(config, overrides)
     if out:
@@ -186,8 +188,9 @@ def continue_run(
         refuse(engine_errors(config))
         if config.engine == "ray":
             check_cluster(config.ray.address, overrides)
-        resumed = resumed_run(directory, config)
-        return _execute(resumed.config, directory, watcher, callbacks, resumed)
+        with _turn(config, watcher):
+            resumed = resumed_run(directory, config)
+            return _execute(resumed.config, directory, watcher, callbacks, resumed)
 
 
 def execute(
@@ -198,10 +201,15 @@ def execute(
     auto_resume: bool = False,
 ) -> Result:
     """Run a validated config, and write to the run directory `out` unless it is None."""
-    with nullcontext() if out is None else run_directory.locked(out):
+    with nullcontext() if out is None else run_directory.locked(out), _turn(config, watcher):
         resumed = resumed_or_cleared(out, config) if out and auto_resume else None
         config = config if resumed is None else resumed.config
         return _execute(config, out, watcher, callbacks, resumed, auto_resume)
+
+
+def _turn(config: Config, watcher: Watcher) -> AbstractContextManager[None]:
+    """Reserve the generators for a simulated run. Workers on Ray have generators of their own."""
+    return exclusive_generators(watcher.say) if config.engine == "sim" else nullcontext()
 
 
 def _announce(experiment: Experiment, notify: Callable[[str], None]) -> None:
@@ -211,9 +219,13 @@ def _announce(experiment: Experiment, notify: Callable[[str], None]) -> None:
         notify(experiment.task.description)
     for warning in experiment.task.warnings:
         notify(f"warning: {warning}")
-    if (loss := model_and_loss(experiment.task.model)[1]) is not None:
+    loss = model_and_loss(experiment.task.model)[1]
+    if loss is not None and config.optimizer.train_loss_module is None:
         count = sum(p.numel() for p in loss.parameters() if p.requires_grad)
-        notify(f"the loss has {count:,} parameters, which are trained with the model")
+        notify(
+            f"warning: the loss has {count:,} parameters, which are trained with the model; set"
+            " optimizer.train_loss_module to true, or to false if they are a fixed network"
+        )
     if config.steps_per_epoch is not None:
         notify(f"an epoch has {config.steps_per_epoch} steps, and the run has {config.steps}")
         needed = steps_for_samples(config, sum(map(len, experiment.shards)))
@@ -261,7 +273,8 @@ def _execute(
     """Validate the run, start its engine, train, and write the results to `out`, if given."""
     times, resumes = TimeSplit(REAL_TIME.now), resumed is not None
     check_callbacks(callbacks)
-    experiment = build(config)
+    with exclusive_generators(watcher.say):
+        experiment = build(config)
     warnings: list[str] = []
     notify = _recording_warnings(watcher.say, warnings)
     if resumed is not None:
@@ -343,7 +356,7 @@ def _result(
 
     frames = [pandas.DataFrame(row) for row in worker_rows]  # one row per worker in each
     workers = pandas.concat(frames, ignore_index=True) if frames else pandas.DataFrame()
-    model, loss_module = model_and_loss(model)
+    model, loss_module = model_and_loss(with_one_dtype(model))
     return Result(
         config,
         pandas.DataFrame(records),
@@ -351,7 +364,7 @@ def _result(
         summary,
         out,
         workers.rename(columns={"workers": "worker"}),
-        model_and_loss(best.module)[0],
+        None if best.module is None else model_and_loss(with_one_dtype(best.module))[0],
         loss_module,
     )
 

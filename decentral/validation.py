@@ -16,6 +16,7 @@ import torch
 from torch.nn.modules.batchnorm import _NormBase
 
 from decentral.algorithms import Algorithm, Averaging
+from decentral.algorithms.rules.outer_steps import OuterSteps
 from decentral.algorithms.schedules import Every
 from decentral.config.choices import Choices
 from decentral.config.faults import (
@@ -424,7 +425,10 @@ def _fault_errors(config: Config, algorithm: Algorithm, topology: Topology | Non
                     f"{key}: {name} goes wrong if messages are {happens}; remove {what}, or use"
                     " gossip_sgd"
                 )
-        for option in _sending_keys(algorithm) if isinstance(fault, DelayFault) else ():
+        punctual = _sending_keys(algorithm)
+        if isinstance(rule, OuterSteps) and rule.fragments > 1:  # it would mix different fragments
+            punctual.append("algorithm.fragments")
+        for option in punctual if isinstance(fault, DelayFault) else ():
             yield (
                 f"{key}: {option} requires messages that arrive in their own round; remove it, or"
                 " use the fault lose"

@@ -34,6 +34,7 @@ ALLOWED = {
     "network/transport.py": "starts messages together, as NCCL needs",
     "records/loggers/tensorboard.py": "hyperparameters in the run's own file",
     "tasks/nests.py": "the documented `_make` of named tuples",
+    "tasks/sampler.py": "hides a DataLoader's worker from a stream",
     "states.py": "pytree",
     "tools/profile/hooks.py": "the parameters of the older FSDP",
     "training/flat_model.py": "copies many tensors at once, also shards",

@@ -150,6 +150,7 @@ def recalibrated(
 
     def losses() -> Iterator[Callable[[nn.Module], object]]:
         for number, indices in enumerate(batches):
+            seed_generators(number, model.device)  # the data may be augmented at random
             batch = model.cast(fetch(task.train, indices))
             seed_generators(number, model.device)
             yield partial(torch.enable_grad()(task.compute), batch=batch)  # a loss may need it

@@ -72,8 +72,9 @@ class Objective:
             The parameters as autograd leaves, and the batch's loss multiplied by its weight.
         """
         for number, (samples, weight) in enumerate(self.parts):
+            # If the data or the model draw random numbers, they are the same for each product.
+            seed_generators(number, self.model.device)
             batch = self.model.cast(fetch(self.task.train, samples))
-            # If the model draws random numbers, they are the same for each product.
             seed_generators(number, self.model.device)
             views = self.model.parameters.views(x)
             leaves = {name: view.detach().requires_grad_() for name, view in views.items()}

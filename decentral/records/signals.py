@@ -32,7 +32,8 @@ class Interruptible(Watcher):
     Args:
         watcher: Displays the run.
         in_script: Whether to pass the signal on. The script's own handler is then called at once,
-            and the context ends with that handler's exception, or else with SystemExit.
+            and the context ends with that handler's exception, or else with SystemExit. If a
+            handler of SIGHUP returns, as one that reopens a log does, the run continues.
     """
 
     def __init__(self, watcher: Watcher, in_script: bool = False):
@@ -109,6 +110,8 @@ class Interruptible(Watcher):
             return
         if self._in_script and self._exception is None:
             self._pass_on(signal.Signals(number), frame)
+            if self._exception is None:
+                return
         if not self._has_begun or (self._stop and number == signal.SIGINT):
             raise KeyboardInterrupt
         if not self._stop:  # closing a terminal sends several signals
@@ -122,7 +125,10 @@ class Interruptible(Watcher):
         if callable(handler := self._before[number]):
             try:
                 handler(number, frame)
-                self._is_handled, self._awaits_callbacks = True, self._has_callbacks
+                if number == signal.SIGHUP:
+                    self._exception = None
+                else:
+                    self._is_handled, self._awaits_callbacks = True, self._has_callbacks
             except BaseException as exception:
                 self._exception = exception
 

@@ -139,6 +139,8 @@ def _resumed_from(directory: Path, config: Config, newest: Checkpoint) -> Resume
     changes = data.kept_rounds(stored) if stored else data.kept_split(config.task.partition)
     changes = {**changes, **data.kept_reading(config.task, newest.format)}
     changes |= _kept_warmup(before, config) | _longer_schedule(before, config)
+    if config.optimizer.train_loss_module and before.optimizer.train_loss_module is None:
+        changes["optimizer.train_loss_module"] = True  # this only confirms the default
     if changes:
         config = load(config, changes)
     _check_unchanged(load(before, changes), config, data_files.check_unchanged(files, config))

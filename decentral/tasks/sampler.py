@@ -14,14 +14,15 @@ import torch
 from torch import Tensor
 from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import DataLoader, Dataset
+from torch.utils.data._utils import worker as loader_worker
 
 from decentral.counter_random import SHUFFLE_BLOCK, hash64, shuffled, uniform_index
-from decentral.errors import UserError
+from decentral.errors import UserError, set_existing
 from decentral.tasks.collation import Batch
 from decentral.tasks.data import Data, fetch, in_memory, is_collated
 from decentral.tasks.generators import seed_generators
 from decentral.tasks.nests import pinned, stack
-from decentral.tasks.stream import MAX_SAMPLES
+from decentral.tasks.stream import MAX_SAMPLES, Stream
 
 # These keep draws independent of other uses of the same seed.
 _STREAM = int.from_bytes(b"batches", "little")
@@ -268,6 +269,9 @@ class Reader:
         self._processes = processes
         self._for_processes = lambda: _Batches(picklable() if picklable else data, sampler)
         self._pin = pin
+        self._start_process = (
+            _start_stream_reader if isinstance(data, Stream) else _skip_finalization
+        )
         self._prefetched: Iterator[Batch] | None = None
         self._next = 0  # the step whose batch the prefetching iterator yields next
 
@@ -293,9 +297,15 @@ class Reader:
                 prefetch_factor=PREFETCH_BATCHES,
                 pin_memory=self._pin,
                 multiprocessing_context="spawn",  # after a fork, locks may stay locked for ever
-                worker_init_fn=_skip_finalization,
+                worker_init_fn=self._start_process,
             )
         )
+
+
+def _start_stream_reader(index: int) -> None:
+    """Hide the DataLoader from a stream. Hugging Face's would otherwise shuffle differently."""
+    set_existing(loader_worker, _worker_info=None)
+    _skip_finalization(index)
 
 
 def _skip_finalization(_index: int) -> None:

@@ -56,6 +56,11 @@ def cast_module(module: nn.Module, dtype: torch.dtype, kept: Iterable[Tensor] = 
     return casts[dtype]()
 
 
+def with_one_dtype(module: nn.Module) -> nn.Module:
+    """Cast a frozen base in place to the trained parameters' dtype, so it needs no autocast."""
+    return cast_module(module, next(p.dtype for p in module.parameters() if p.requires_grad))
+
+
 def frozen_base(module: nn.Module, autocast: str | None, with_norms: bool = False) -> list[Tensor]:
     """Return the frozen parameters that already have the dtype of `autocast`, and such buffers.
 

@@ -11,6 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from pydantic import TypeAdapter
 
+import decentral
 from decentral import topology as topologies
 from decentral.algorithms import PRESETS
 from decentral.clock.clock import Clock
@@ -527,3 +528,12 @@ def test_a_script_survives_writing_and_reading(quick):
     assert load(yaml.safe_load(dump(config))) == config
     assert load(config.model_dump()) == config
     assert getattr(config.faults[2], "return") == 0.25
+
+
+@pytest.mark.parametrize("option", ["fragments", "delay"])
+def test_late_messages_are_refused_where_they_would_mix_different_tensors(small, option):
+    task = decentral.Task(torch.nn.BatchNorm1d(2), torch.dist, (torch.randn(200, 2),) * 2)
+    method = {"name": "gasloc", "period": 4, option: 2}
+    late = [{"kind": "delay", "probability": 0.5, "steps": 1}]
+    with pytest.raises(decentral.UserError, match=f"algorithm.{option} .* use the fault lose"):
+        decentral.run(small, task=task, algorithm=method, topology="ring", faults=late)

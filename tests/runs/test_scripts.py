@@ -29,7 +29,8 @@ def sending(number, step=6):
         (signal.SIGINT, signal.default_int_handler, KeyboardInterrupt, ()),
         (signal.SIGTERM, signal.SIG_DFL, SystemExit, (143,)),
         (signal.SIGTERM, lambda *_: sys.exit(7), SystemExit, (7,)),
-        (signal.SIGHUP, lambda *_: None, SystemExit, (129,)),
+        (signal.SIGTERM, lambda *_: None, SystemExit, (143,)),
+        (signal.SIGHUP, signal.SIG_DFL, SystemExit, (129,)),
     ],
 )
 def test_a_signal_saves_a_checkpoint_and_reaches_the_caller(
@@ -66,6 +67,25 @@ def test_a_process_that_a_callback_forks_still_ends_at_sigterm(small, tmp_path):
     with handling([signal.SIGTERM], signal.SIG_DFL):
         result = decentral.run(small, steps=3, out=tmp_path, callbacks=[fork])
     assert [*result.metrics.code] == [-signal.SIGTERM]
+
+
+def test_a_run_continues_after_a_sighup_that_the_script_handles(small, tmp_path):
+    received = []
+    with handling([signal.SIGHUP], lambda *_: received.append(True)):
+        result = decentral.run(small, out=tmp_path, callbacks=[sending(signal.SIGHUP)])
+    assert (result.summary["status"], received) == ("done", [True])
+
+
+def with_dropout(workers, seed):
+    model = torch.nn.Sequential(torch.nn.Dropout(), torch.nn.Linear(3, 3))
+    return decentral.Task(model, torch.nn.functional.mse_loss, (torch.randn(200, 3),) * 2)
+
+
+def test_runs_in_threads_have_the_result_of_their_seed(small):
+    expected = decentral.run(small, task=with_dropout)
+    with ThreadPoolExecutor(3) as pool:
+        for result in pool.map(lambda _: decentral.run(small, task=with_dropout), range(3)):
+            assert same_model(result, expected)
 
 
 def test_a_run_works_in_a_thread(small, tmp_path):

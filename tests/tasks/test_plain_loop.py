@@ -171,6 +171,7 @@ CASES = {
     "values in order": lambda: whole(
         lambda model, batch: nn.functional.triplet_margin_loss(*map(model, batch.values())),
         [{"y": x, "positive": x.sin(), "negative": x.cos()} for x in X],
+        nn.Linear(4, 3, bias=False),
     ),
     "popped target": lambda: whole(by_keywords, rows(), Conditioned(4, 3), test=rows()),
     "text for the loss": lambda: whole(
@@ -322,7 +323,7 @@ def test_evaluations_use_the_test_collator_or_warn():
     assert "warnings" not in result.summary
     mixed = run(Task(**case(collate=Mixup(), test=PAIRS[:24])[0]))
     assert "`test_collate`" in mixed.summary["warnings"][0]
-    with pytest.raises(UserError, match=r"(?s)batch of 11 samples.*`test_collate`"):
+    with pytest.raises(UserError, match=r"(?s)batch of 3 samples.*`test_collate`"):
         run(Task(**case(collate=Mixup(), test=PAIRS)[0]))
 
 
@@ -339,6 +340,15 @@ def test_a_trained_loss_is_saved_beside_the_model_and_resumes(tmp_path):
     assert_plain("loss with parameters", result)
     for file, module in ("model.pt", result.model), ("loss.pt", result.loss_module):
         torch.testing.assert_close(torch.load(tmp_path / file), module.state_dict())
+
+
+@pytest.mark.slow
+def test_training_a_loss_causes_a_warning_until_the_config_confirms_it(tmp_path):
+    keys, confirmed = {"task.case": "loss with parameters"}, {"optimizer.train_loss_module": True}
+    (warning,) = run(task, out=tmp_path, auto_resume=True, steps=2, **keys).summary["warnings"]
+    assert "set optimizer.train_loss_module" in warning
+    assert "warnings" not in run(task, **keys, **confirmed).summary
+    assert_plain("loss with parameters", decentral.resume(tmp_path, steps=STEPS, **confirmed))
 
 
 @pytest.mark.slow

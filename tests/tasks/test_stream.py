@@ -163,3 +163,13 @@ def test_a_stream_cannot_be_the_test_set():
         decentral.Task(nn.Linear(1, 1), nn.functional.mse_loss, (x, x), test=Stream(counted))
     with pytest.raises(decentral.UserError, match=r"Wrap .* in a decentral\.Stream"):
         decentral.Task(nn.Linear(1, 1), nn.functional.mse_loss, itertools.repeat((x, x)))  # pyright: ignore[reportArgumentType]
+
+
+def knows_of_loaders(worker, epoch):
+    return [(torch.utils.data.get_worker_info() is not None,)] * 3
+
+
+@pytest.mark.slow
+def test_a_stream_gives_a_reader_process_the_same_samples():
+    (batch,) = Reader(decentral.Stream(knows_of_loaders), StreamSampler(2, 0, [0]), processes=1)(0)
+    assert not batch.any()
