@@ -35,6 +35,7 @@ from decentral.sites import Bucket
 from decentral.sites.plan import Plan, plan_of
 from decentral.sites.stacked import Alone, through_bucket
 from decentral.tasks import (
+    Data,
     FullSampler,
     Sampler,
     Stream,
@@ -47,6 +48,7 @@ from decentral.tasks import (
 )
 from decentral.tasks.build import build_task, split_data
 from decentral.tasks.fingerprint import Fingerprint, data_fingerprint, model_fingerprint
+from decentral.tasks.images import Augmented
 from decentral.tasks.own_test import extra_samples, select_worker_test_samples
 from decentral.tasks.snapshot import DataSnapshot
 from decentral.topology import Topology
@@ -195,6 +197,19 @@ class Experiment:
         size = None if test is None else length(test)
         train, own = extra_samples(self.config.workers, size, is_large)
         return record.train_samples or train, record.worker_test_samples or own
+
+    @property
+    def held_out(self) -> dict[str, tuple[Data, Tensor]]:
+        """The data and indices of the test and validation sets, by the prefix of their columns."""
+        sets = {
+            "eval" if name == "test" else name: (data, torch.arange(length(data)))
+            for name, data in self.task.held_out.items()
+        }
+        if self.validation is not None:
+            train = self.task.evaluated_train
+            data = train.originals if isinstance(train, Augmented) else train
+            sets["validation"] = data, self.validation
+        return sets
 
     @property
     def worker_test_size(self) -> int:

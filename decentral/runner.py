@@ -19,6 +19,7 @@ from decentral.config.epochs import steps_for_samples
 from decentral.config.reading import Source, check_cluster, load
 from decentral.config.schema import Config
 from decentral.errors import UserError, first_line
+from decentral.evaluation.directions import direction_warnings
 from decentral.evaluation.probe import plan_of
 from decentral.experiment import Experiment, build
 from decentral.imports import without_garbage_collection
@@ -303,7 +304,7 @@ def _execute(
         forked_generators(config.sim.device),
         closing(_engine(experiment, notify)) as engine,
     ):
-        for warning in plan_of(experiment).warnings:
+        for warning in (*plan_of(experiment).warnings, *direction_warnings(experiment)):
             notify(f"warning: {warning}")
         coordinator = Coordinator(experiment, engine, notify, programs.evaluate_of(watcher), times)
         status = "failed"

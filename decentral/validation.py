@@ -314,7 +314,7 @@ def config_errors(config: Config, algorithm: Algorithm, topology: Topology | Non
             " record.evaluate_every=epoch, or a number of steps"
         )
     for key in "greater_is_better", "early_stopping_patience":
-        if getattr(record, key) is not None and record.metric_for_best_model is None:
+        if isinstance(getattr(record, key), bool | int) and record.metric_for_best_model is None:
             yield f"record.{key}: needs record.metric_for_best_model; set that, or remove it"
 
     if diagnostics is not None and not (diagnostics.of_the_model or diagnostics.drift):
@@ -468,7 +468,7 @@ def pace_errors(algorithm: Algorithm) -> Iterator[str]:
 
 def task_errors(config: Config, task: Task) -> Iterator[str]:
     """Yield conflicts between the config and the task's model and data."""
-    if task.metrics and task.test is None and config.task.validation is None:
+    if task.metrics and not task.held_out and config.task.validation is None:
         yield (
             f"task: the task's metrics ({', '.join(task.metrics)}) need samples to be computed on;"
             " give the Task `test`, or set task.validation"
@@ -476,8 +476,16 @@ def task_errors(config: Config, task: Task) -> Iterator[str]:
     if config.record.train_samples is not None and (task.solve or task.optimum is not None):
         yield "record.train_samples: the gap to the task's optimum needs all samples; remove it"
     averages = config.over is not None and config.buffers != "local"
-    if averages and any(buffer.is_floating_point() for buffer in task.model.buffers()):
+    has_buffers = any(buffer.is_floating_point() for buffer in task.model.buffers())
+    if averages and has_buffers:
         yield "buffers: stay at each worker in a run with a bucket (over); set buffers=local"
+    is_late = any(isinstance(fault, DelayFault) for fault in config.faults)
+    sends_buffers = has_buffers and config.buffers == "average"
+    if is_late and sends_buffers and config.algorithm.options.get("delay"):
+        yield (
+            "buffers: cannot be averaged with both algorithm.delay and the fault delay; set"
+            " buffers=local, or use the fault lose"
+        )
     if isinstance(task.train, Stream):
         in_order = "does not work with a stream, which is read in order"
         if config.task.sampling != "shuffle":

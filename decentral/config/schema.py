@@ -14,6 +14,7 @@ from pydantic import (
     Field,
     SerializerFunctionWrapHandler,
     ValidationError,
+    WrapValidator,
     model_serializer,
     model_validator,
 )
@@ -299,6 +300,14 @@ class OverConfig(Keys):
     """The version of the round protocol; 1 appears in resumed runs that release 0.2 started."""
 
 
+def _one_error(value: Any, validate: Callable[[Any], Any]) -> Any:
+    """Validate `greater_is_better`, without a separate error for each of its two forms."""
+    try:
+        return validate(value)
+    except ValidationError:
+        raise ValueError("must be true, false, or a mapping such as {dice: true}") from None
+
+
 class RecordConfig(Keys):
     """How often the run records and evaluates."""
 
@@ -312,8 +321,9 @@ class RecordConfig(Keys):
     metric_for_best_model: str | None = None
     """`loss`, `accuracy` or one of the task's metrics. The run also keeps the model with the best
     value on the validation set, or else on the test set."""
-    greater_is_better: bool | None = None
-    """Whether that metric should be high; by default the metric object or its name says so."""
+    greater_is_better: Annotated[bool | dict[str, bool], WrapValidator(_one_error)] | None = None
+    """Whether that metric should be high, or the same for any metrics, as in `{dice: true}`. By
+    default a metric's `higher_is_better` decides, or else its name, with a warning."""
     early_stopping_patience: PositiveInt | None = None
     """The run finishes after this many evaluations in a row without a better model."""
     batch_size: PositiveInt | None = None

@@ -16,7 +16,7 @@ from decentral.evaluation.scoring import Scores, Scoring, named_total
 from decentral.experiment import Experiment
 from decentral.network.checksums import is_equal
 from decentral.records.run_directory import TRAIN_LOSS
-from decentral.tasks import Task, fetch, length
+from decentral.tasks import Task, fetch
 from decentral.tasks.generators import seed_generators
 from decentral.training.asynchronous import AsynchronousReplica
 from decentral.training.flat_model import FlatModel
@@ -66,11 +66,7 @@ def mean_of_workers(
 def scorings_of(experiment: Experiment) -> dict[str, Scoring]:
     """Return the sets on which the averaged model is evaluated, by the prefix of their columns."""
     task, plan = experiment.task, plan_of(experiment)
-    scorings = {}
-    if task.test is not None:
-        scorings["eval"] = Scoring(task, plan, task.test, torch.arange(length(task.test)))
-    if experiment.validation is not None:
-        scorings["validation"] = Scoring(task, plan, task.evaluated_train, experiment.validation)
+    scorings = {prefix: Scoring(task, plan, *each) for prefix, each in experiment.held_out.items()}
     samples = experiment.train_samples
     if plan.drops_last:
         samples = samples[: len(samples) - len(samples) % plan.batch_size]

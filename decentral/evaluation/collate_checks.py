@@ -1,4 +1,4 @@
-"""Checks that a `collate` function which was written for training also suits the evaluation."""
+"""Checks that data and collators which were written for training also suit the evaluation."""
 
 import copy
 import math
@@ -12,9 +12,9 @@ from decentral.config.user_code import error_with_line
 from decentral.errors import UserError
 from decentral.experiment import Experiment
 from decentral.tasks import Data, Task, fetch, length
-from decentral.tasks.data import collator_of, is_collated, samples_at
+from decentral.tasks.data import collator_of, in_memory, is_collated, samples_at
 from decentral.tasks.generators import seed_generators
-from decentral.tasks.nests import tensors_in
+from decentral.tasks.nests import nodes, tensors_in
 
 TRIALS = 4  # an augmentation may apply to only some batches
 
@@ -43,6 +43,27 @@ def augmentation_warnings(task: Task, data: Data, indices: Tensor) -> list[str]:
     return []
 
 
+def validation_warnings(experiment: Experiment) -> list[str]:
+    """Return a warning if the held-out training samples change from one read to the next."""
+    if experiment.validation is None:
+        return []
+    data, indices = experiment.held_out["validation"]
+
+    def read(seed: int) -> list[bytes]:
+        seed_generators(seed)
+        leaves = nodes(samples_at(data, indices[:TRIALS].tolist()))
+        arrays = (leaf.double().numpy() if isinstance(leaf, Tensor) else leaf for leaf in leaves)
+        return [array.tobytes() for array in arrays if hasattr(array, "tobytes")]
+
+    with suppress(Exception):  # the samples may be on another machine
+        if not in_memory(data) and any(read(seed + 1) != read(seed) for seed in range(TRIALS)):
+            return [
+                "task.validation holds out training samples, which are augmented at random; give"
+                " the Task a `validation` set without augmentation instead"
+            ]
+    return []
+
+
 def drops_last(experiment: Experiment, size: int) -> bool:
     """Return whether `collate` refuses the last batch of the training samples to evaluate.
 
@@ -51,6 +72,8 @@ def drops_last(experiment: Experiment, size: int) -> bool:
     """
     task, train, own = experiment.task, experiment.task.evaluated_train, experiment.shards[0]
     sets = [] if experiment.validation is None else [(train, own, len(experiment.validation))]
+    if task.validation is not None:
+        sets.append((*experiment.held_out["validation"], length(task.validation)))
     if task.test is not None and is_collated(task.test):
         total = length(task.test)
         share = total / math.ceil(total / experiment.worker_test_size)

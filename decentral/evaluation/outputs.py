@@ -3,16 +3,18 @@
 import copy
 import logging
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import cache, partial
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
 from torch.nn.functional import pad
 from torch.utils._pytree import tree_flatten, tree_leaves, tree_map, tree_unflatten
 
 from decentral.tasks import Task
+from decentral.tasks.metrics import numbers_of
 from decentral.tasks.nests import map_leaves
 
 log = logging.getLogger(__name__)
@@ -71,7 +73,8 @@ def with_cpu_metrics(task: Task, names: Sequence[str]) -> Task:
     """Return a task whose metric functions `names` get their arguments on the CPU."""
 
     def score(name: str, output: Any, target: Any) -> Any:
-        return float(task.score(name, *on_cpu((output, target))))
+        result = task.score(name, *on_cpu((output, target)))
+        return result if isinstance(result, Mapping) else float(result)
 
     copied, functions = copy.copy(task), {name: partial(score, name) for name in names}
     copied.accuracy = functions.get("accuracy", task.accuracy)
@@ -92,8 +95,8 @@ def _size(target: Any) -> int:
     return len(tree_leaves(target)[0])
 
 
-def metric_of_all(task: Task, name: str, predictions: Sequence[Prediction]) -> float:
-    """Compute the metric `name` on all `predictions` as one batch.
+def metric_of_all(task: Task, name: str, predictions: Sequence[Prediction]) -> dict[str, float]:
+    """Compute the entries of the metric `name` on all `predictions` as one batch.
 
     Sequences of different lengths are padded, provided that this changes the metric of no batch.
     Otherwise the result is the mean over the batches, with a warning.
@@ -103,12 +106,15 @@ def metric_of_all(task: Task, name: str, predictions: Sequence[Prediction]) -> f
     padded = [tree_map(_padded, batch, blank) for batch in batches]
     if all(_is_unchanged(task, name, *pair) for pair in zip(batches, padded, strict=True)):
         weights = torch.tensor([each.weight for each in predictions], dtype=torch.float64)
-        return float(task.score(name, *tree_map(lambda *parts: _joined(parts, weights), *padded)))
+        joined = tree_map(lambda *parts: _joined(parts, weights), *padded)
+        return numbers_of(name, task.score(name, *joined))
     _warn_of_shapes(name)
-    total = sum(
-        float(task.score(name, output, target)) * _size(target) for output, target in batches
-    )
-    return total / sum(_size(target) for _, target in batches)
+    results = [(numbers_of(name, task.score(name, *batch)), _size(batch[1])) for batch in batches]
+    samples = sum(size for _, size in results)
+    return {
+        key: sum(numbers.get(key, math.nan) * size for numbers, size in results) / samples
+        for key in results[0][0]
+    }
 
 
 def _largest(*leaves: Tensor | None) -> Tensor | None:
@@ -131,10 +137,15 @@ def _is_unchanged(task: Task, name: str, batch: Any, padded: Any) -> bool:
     if all(a is b for a, b in zip(tree_leaves(batch), tree_leaves(padded), strict=True)):
         return True
     try:
-        before, after = (float(task.score(name, *each)) for each in (batch, padded))
+        before, after = (numbers_of(name, task.score(name, *each)) for each in (batch, padded))
     except Exception:  # the user's function rejects the padding
         return False
-    return math.isclose(before, after, rel_tol=1e-5) or (math.isnan(before) and math.isnan(after))
+    return are_close(before, after, equal_nan=True)
+
+
+def are_close(a: Mapping[str, float], b: Mapping[str, float], equal_nan: bool = False) -> bool:
+    """Return whether two results of a metric are equal up to rounding."""
+    return a.keys() == b.keys() and all(np.isclose(a[k], b[k], 1e-5, 0, equal_nan) for k in a)
 
 
 def _joined(parts: Sequence[Any], weights: Tensor) -> Tensor | None:

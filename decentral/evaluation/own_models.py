@@ -13,7 +13,7 @@ from torch import Tensor
 from decentral.evaluation.probe import plan_of
 from decentral.evaluation.scoring import EvaluationPlan, Scoring
 from decentral.experiment import Experiment
-from decentral.records.run_directory import higher_is_better
+from decentral.records.directions import Directions, direction_of
 from decentral.tasks import Task, length
 from decentral.training.flat_model import FlatModel
 
@@ -34,7 +34,7 @@ def own_metrics(
     if task.test is None:
         return {}
     plan = plan_of(experiment)
-    names = ["loss", *plan.metrics]
+    names = plan.names
     every = math.ceil(length(task.test) / experiment.worker_test_size)
     values = evaluate_workers(model, task, plan, x, buffers, workers, every)
     metrics: dict[str, list[float]] = {"workers": [*workers]}
@@ -46,7 +46,7 @@ def own_metrics(
     return metrics
 
 
-def columns(metrics: Mapping[str, Sequence[float]]) -> dict[str, float]:
+def columns(metrics: Mapping[str, Sequence[float]], directions: Directions) -> dict[str, float]:
     """Summarize each per-worker metric as its mean, `NAME_workers`, and its worst, `NAME_worst`.
 
     Losses are included only if there are no other metrics.
@@ -56,7 +56,7 @@ def columns(metrics: Mapping[str, Sequence[float]]) -> dict[str, float]:
     result = {}
     for name in names:
         values = metrics[name]
-        worst = min(values) if higher_is_better(name) else max(values)
+        worst = min(values) if direction_of(name, directions) else max(values)
         if any(map(math.isnan, values)):  # min and max skip a NaN, unless it comes first
             worst = math.nan
         result |= {f"{name}_workers": math.fsum(values) / len(values), f"{name}_worst": worst}
@@ -80,7 +80,7 @@ def evaluate_workers(
     assert task.test is not None, "the caller has checked it"
     samples = length(task.test)
     first = torch.tensor(workers) % every
-    values = torch.empty(1 + len(plan.metrics), len(x), dtype=torch.float64)
+    values = torch.empty(len(plan.names), len(x), dtype=torch.float64)
     for start in first.unique().tolist():
         rows = (first == start).nonzero().flatten().to(x.device)
         models = (x, buffers) if len(rows) == len(x) else (x[rows], buffers[rows])

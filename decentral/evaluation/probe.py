@@ -2,7 +2,7 @@
 
 import math
 import warnings
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import Any
@@ -13,9 +13,14 @@ from torch.overrides import TorchFunctionMode
 
 from decentral.config.user_code import error_with_line
 from decentral.errors import UserError
-from decentral.evaluation.collate_checks import augmentation_warnings, drops_last
+from decentral.evaluation.collate_checks import (
+    augmentation_warnings,
+    drops_last,
+    validation_warnings,
+)
 from decentral.evaluation.outputs import (
     REMEDY,
+    are_close,
     can_join,
     metric_of_all,
     on_cpu,
@@ -27,16 +32,20 @@ from decentral.evaluation.scoring import (
     EvaluationPlan,
     Scoring,
     fresh,
+    gets_aligned,
     to_cpu,
     update,
 )
 from decentral.experiment import Experiment
 from decentral.tasks import Data, Task, fetch, length
-from decentral.tasks.collation import Batch, Collated, require_target, size_of
+from decentral.tasks.collation import Batch, Collated, require_target, size_of, target_of
+from decentral.tasks.data import is_integer
 from decentral.tasks.generators import forked_generators, seed_generators
+from decentral.tasks.metrics import check_distinct, entries_of, is_scalar, numbers_of
 from decentral.tasks.nests import tensors_in
 from decentral.tasks.snapshot import restoring
-from decentral.tasks.task import NoAccuracy, WithLoss, is_stateful, model_loss, top1
+from decentral.tasks.task import NoAccuracy, WithLoss, is_stateful, model_loss, scores_of, top1
+from decentral.tasks.weights import Alignment, Compared, WeightedMeans, find_alignment
 from decentral.training.flat_model import FlatModel
 
 # A small model gets batches of up to BATCH samples while no activation exceeds MAX_TENSOR_BYTES,
@@ -79,8 +88,8 @@ def _spread_samples(experiment: Experiment, count: int) -> tuple[Data, Tensor]:
     """Return up to `count` evenly spaced samples to evaluate: a set may be sorted by class."""
     task = experiment.task
     # Without a test set, this machine may have only the training data of the first worker.
-    data = task.evaluated_train if task.test is None else task.test
-    samples = experiment.shards[0] if task.test is None else torch.arange(length(data))
+    data = next(iter(task.held_out.values()), task.evaluated_train)
+    samples = torch.arange(length(data)) if task.held_out else experiment.shards[0]
     return data, samples[:: max(1, len(samples) // count)][:count]
 
 
@@ -96,18 +105,22 @@ def _probe(experiment: Experiment, model: FlatModel) -> EvaluationPlan:
         trial = _Trial(task, model, model.cast(fetch(data, samples)))
         with _LargestTensor(model, trial.batch) as largest:
             trial.try_loss(may_train=not (config.diagnostics and config.diagnostics.of_the_model))
-    held_out = () if experiment.validation is None else experiment.validation
-    count = max(len(held_out), 0 if task.test is None else length(task.test))
+    count = max((len(indices) for _, indices in experiment.held_out.values()), default=0)
     for name in task.all_metrics if count else ():
         with _blaming(f"the metric {name} of {config.task.name} fails"), _RefusingOriginals(task):
             trial.try_metric(name, count)
+    is_in_batch = trial.try_joining(
+        lambda indices: model.cast(fetch(data, samples[indices])), len(samples)
+    )
     plan = trial.plan(size)
-    if not (config.record.batch_size or experiment.is_large):
+    check_distinct(plan.names)
+    if not (config.record.batch_size or experiment.is_large or is_in_batch):
         larger = _batch_size(size, largest.nbytes // len(samples), data)
         try:
             with _blaming(f"{config.task.name} fails on {larger} samples of its evaluation"):
-                try_batch(experiment, replace(plan, batch_size=larger), model)
-            plan = replace(plan, batch_size=larger, limits_memory=False)
+                if not _depends_on_batch(experiment, plan, model, min(larger, 2 * size)):
+                    try_batch(experiment, replace(plan, batch_size=larger), model)
+                    plan = replace(plan, batch_size=larger, limits_memory=False)
         except UserError as error:  # keep the training batch, unless a sample is unreadable
             if isinstance(error.__cause__, OSError):
                 raise
@@ -123,8 +136,25 @@ def _probe(experiment: Experiment, model: FlatModel) -> EvaluationPlan:
             " layers such as dropout and norms"
         )
     messages += augmentation_warnings(task, data, samples) if count else ()
+    messages += [*trial.warnings(), *validation_warnings(experiment)]
     plan = replace(plan, drops_last=drops_last(experiment, plan.batch_size))
     return replace(plan, warnings=tuple(messages))
+
+
+def _depends_on_batch(
+    experiment: Experiment, plan: EvaluationPlan, model: FlatModel, other: int
+) -> bool:
+    """Return whether the loss changes with batches of `other` samples, as contrastive losses do."""
+    count = max(plan.batch_size, other)
+    data, samples = _spread_samples(experiment, count)
+    samples, x = samples[torch.arange(count) % len(samples)], model.gather(model.x)
+
+    def loss(size: int) -> float:
+        scoring = Scoring(experiment.task, replace(plan, batch_size=size), data, samples, False)
+        return scoring.of_model(model, x, model.b)["loss"]
+
+    rounding = max(1e-4, 2 * torch.finfo(model.base_dtype or model.dtype).eps)
+    return not math.isclose(loss(plan.batch_size), loss(other), rel_tol=rounding)
 
 
 def _batch_size(training: int, sample_bytes: int, data: Data) -> int:
@@ -166,6 +196,11 @@ class _Trial:
         self._unmergeable: list[str] = []
         self._kept: tuple[bool, ...] = ()
         self._output: Any = None
+        self._entries: dict[str, tuple[str, ...]] = {}
+        self._compared: list[Compared] = []
+        self._alignment: Alignment | None = None
+        self._is_sequence = False  # whether the output has scores for each of a sample's targets
+        self._warnings: list[str] = []
 
     def plan(self, batch_size: int) -> EvaluationPlan:
         """Return the plan for the metrics that have been tried."""
@@ -179,7 +214,33 @@ class _Trial:
             kept=self._kept,
             unmergeable=tuple(self._unmergeable),
             on_cpu=tuple(self._on_cpu),
+            entries=self._entries,
+            alignment=self._alignment,
         )
+
+    def warnings(self) -> Iterator[str]:
+        """Yield warnings about results that are left out, or may pair the wrong targets."""
+        yield from self._warnings
+        task, alignment = self._task, self._alignment
+        for name in (name for name in self._metrics if name not in task.take_model):
+            metric = task.all_metrics[name]
+            if metric is top1 and self._target.ndim == 1:
+                seen = [c.target for c in self._compared if c.target.shape == self._target.shape]
+                is_unclear = bool(seen) and not any(t.equal(self._target.to(t)) for t in seen)
+            elif metric is top1:
+                is_unclear = alignment is None and len(self._compared) != 1
+            else:
+                is_unclear = alignment is None and self._is_sequence and gets_aligned(metric)
+                if alignment is not None and alignment.shift and not gets_aligned(metric):
+                    yield (
+                        f"the loss predicts the next token, but the metric {name} gets unshifted"
+                        " targets; it must compare logits[:, :-1] with target[:, 1:]"
+                    )
+            if is_unclear:
+                yield (
+                    f"the metric {name} gets the unchanged targets, but the loss may shift or"
+                    " change them; if so, pass your own function for that metric"
+                )
 
     def attempt(self, function: Callable[[], Any]) -> Any:
         """Call `function` without autograd, or with autograd if it fails without."""
@@ -204,7 +265,64 @@ class _Trial:
 
     def _evaluate(self, names: list[str]) -> None:
         arguments = self._module, self.batch, names
-        self.attempt(lambda: self._task.evaluate(*arguments, loss_trains=self._loss_trains))
+        self.attempt(
+            lambda: self._task.evaluate(*arguments, None, self._loss_trains, self._alignment)
+        )
+
+    def _observe_output(self, samples: int) -> None:
+        """Keep the model's output, and find out which targets the loss compares it with."""
+
+        def keep(output: Any, *_: Any) -> None:
+            self._output = output
+
+        with WeightedMeans() as means:
+            arguments = self._module, self.batch, ["loss"], keep, self._loss_trains
+            self.attempt(lambda: self._task.evaluate(*arguments))
+        self._compared = means.compared
+        self._kept = small_leaves(self._output, size_of(self.batch), samples)
+        scores, target = scores_of(self._output), target_of(self._task.unpacked(self.batch))
+        if isinstance(scores, Tensor) and isinstance(target, Tensor) and is_integer(target):
+            self._is_sequence = target.ndim > 1 and scores.shape[:-1] == target.shape
+            if self._is_sequence:
+                self._alignment = find_alignment(scores, target, self._compared)
+
+    def try_joining(self, read: Callable[[Tensor], Batch], size: int) -> bool:
+        """Return whether a sample's output grows with the batch, and if so, gather no outputs.
+
+        In-batch scores, [batch, batch], do so. `read` makes a batch from some of `size` samples.
+        """
+
+        def shapes(indices: Tensor) -> list[torch.Size]:
+            seed_generators(0)
+            output = self.attempt(lambda: self._task.forward(self._module, read(indices)))
+            return [tensor.shape[1:] for tensor in tensors_in(output)]
+
+        # Repeating the samples keeps their padding. A model may squeeze a batch of one.
+        half, needs_grad = torch.arange(max(2, size // 2)) % size, self._needs_grad
+        try:
+            if not self._gathered or shapes(half) == shapes(half.repeat(2)):
+                return False
+        except Exception:  # the model or the collator takes only some sizes
+            self._needs_grad = needs_grad
+            return False
+        self.averaged |= dict.fromkeys(self._gathered, "a sample's output depends on its batch")
+        self._gathered = []
+        return True
+
+    def _checked(self, name: str, result: Any) -> dict[str, float]:
+        """Note the entries of a metric's `result`, and return them. They must be numbers."""
+        entries = entries_of(name, result)
+        if not (entries and all(map(is_scalar, entries.values()))):
+            raise UserError(
+                f"it must return a scalar tensor, a number or a dict of these; got {result!r:.80}"
+            )
+        if isinstance(result, Mapping):
+            self._entries[name] = (*entries,)
+            if others := [key for key, value in result.items() if not is_scalar(value)]:
+                self._warnings.append(
+                    f"only scalars are recorded, so the metric {name} lacks {others}"
+                )
+        return numbers_of(name, result)
 
     @property
     def _target(self) -> Any:
@@ -213,21 +331,22 @@ class _Trial:
     def try_metric(self, name: str, samples: int) -> None:
         """Try the metric `name`, which will be computed on sets of up to `samples` samples."""
         task, metric = self._task, self._task.all_metrics[name]
+        if self._output is None and name not in task.take_model:
+            self._observe_output(samples)
         if name == "accuracy" and metric is top1:
             try:
                 self._evaluate(["loss", name])
             except NoAccuracy:
                 return
         elif name in task.take_model:
-            _scalar(self.attempt(lambda: task.compute(self._module, self.batch, [name])[0]))
+            self._checked(
+                name, self.attempt(lambda: task.compute(self._module, self.batch, [name])[0])
+            )
             self.averaged[name] = "it calls the model itself"
         else:
-            if self._output is None:
-                self._output = self.attempt(lambda: task.forward(self._module, self.batch))
-                self._kept = small_leaves(self._output, size_of(self.batch), samples)
             with torch.no_grad():
                 if is_stateful(metric):
-                    self._unmergeable += [] if self._can_merge(metric) else [name]
+                    self._unmergeable += [] if self._can_merge(name, metric) else [name]
                 elif self._can_gather(name):
                     self._gathered.append(name)
                 else:
@@ -244,7 +363,7 @@ class _Trial:
                 raise
             value = self._task.score(name, *on_cpu((self._output, target)))
             self._on_cpu.append(name)
-        _scalar(value)
+        self._checked(name, value)
         try:
             is_loss = self._task.loss is model_loss
             prediction = prediction_of(self._output, target, self._kept, 1, is_loss)
@@ -253,31 +372,24 @@ class _Trial:
             return False
         return can_join(self._output, target, size_of(self.batch))
 
-    def _can_merge(self, metric: Any) -> bool:
+    def _can_merge(self, name: str, metric: Any) -> bool:
         """Return whether merged copies of a metric object give the result of a single one."""
         single, *copies = (fresh(metric, self._device) for _ in range(4))
         if not isinstance(self._target, Tensor):  # no other batches can be made from it
-            update(single, self._output, self._target)
-            _scalar(to_cpu(single).compute())
+            update(single, self._output, self._target, None)
+            self._checked(name, to_cpu(single).compute())
             return False
         for shift, copied in enumerate(copies):
             for state in single, copied:
-                update(state, self._output, self._target.roll(shift, 0))
+                update(state, self._output, self._target.roll(shift, 0), self._alignment)
         single, *copies = map(to_cpu, (single, *copies))  # as the driver gets them
-        expected = _scalar(single.compute())
+        expected = self._checked(name, single.compute())
         try:
             for copied in copies[1:]:
                 copies[0].merge_state(copied)
-            return math.isclose(float(copies[0].compute()), expected, rel_tol=1e-5)
+            return are_close(numbers_of(name, copies[0].compute()), expected)
         except Exception:  # the method is missing, or refuses this kind of state
             return False
-
-
-def _scalar(value: Any) -> float:
-    """Return a metric's `value` as a float. Raise UserError unless it is a single number."""
-    if not isinstance(value, int | float) and getattr(value, "ndim", None) != 0:
-        raise UserError(f"it must return a scalar tensor or a number; got {value!r:.80}")
-    return float(value)
 
 
 class _LargestTensor(TorchFunctionMode):

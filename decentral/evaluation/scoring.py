@@ -6,8 +6,9 @@ any batch, and the result does not depend on how the batches are dealt out.
 
 import copy
 import logging
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+import math
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -27,8 +28,10 @@ from decentral.evaluation.outputs import (
 from decentral.tasks import Data, Task, fetch
 from decentral.tasks.data import is_collated
 from decentral.tasks.generators import seed_generators
+from decentral.tasks.metrics import numbers_of
 from decentral.tasks.nests import tensors_in
 from decentral.tasks.task import is_stateful, model_loss, scores_of
+from decentral.tasks.weights import Alignment
 from decentral.training.flat_model import FlatModel
 
 log = logging.getLogger(__name__)
@@ -54,6 +57,8 @@ class EvaluationPlan:
         kept: Which leaves of the model's output are gathered.
         unmergeable: The metric objects that must see all batches in one process.
         on_cpu: The metric functions that fail on the worker's GPU, such as scikit-learn's.
+        entries: For each metric that returns a dict, the names of its recorded entries.
+        alignment: How the loss pairs a sequence's scores with its targets, if that is known.
         warnings: Messages about results that may not be what the user expects.
     """
 
@@ -67,7 +72,18 @@ class EvaluationPlan:
     kept: tuple[bool, ...] = ()
     unmergeable: tuple[str, ...] = ()
     on_cpu: tuple[str, ...] = ()
+    entries: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    alignment: Alignment | None = None
     warnings: tuple[str, ...] = ()
+
+    def expanded(self, metrics: Iterable[str]) -> list[str]:
+        """Return the names of `metrics`, with its entries in place of each that returns a dict."""
+        return [entry for name in metrics for entry in self.entries.get(name, [name])]
+
+    @property
+    def names(self) -> list[str]:
+        """The names of all values of an evaluation, beginning with the loss."""
+        return self.expanded(["loss", *self.metrics])
 
 
 class Scores(NamedTuple):
@@ -76,13 +92,15 @@ class Scores(NamedTuple):
     Attributes:
         names: `loss` and the names of all metrics.
         averaged: The names that are averaged over batches.
-        values: Their values and their weights, float64 [batches, 2, averaged, m].
+        gathered: The metrics that are computed from `predictions`.
+        values: The averaged values and their weights, float64 [batches, 2, averaged, m].
         predictions: The outputs for the gathered metrics. This requires m = 1.
         states: The updated metric objects, by name. This requires m = 1.
     """
 
     names: Sequence[str]
     averaged: Sequence[str]
+    gathered: Sequence[str]
     values: Tensor
     predictions: list[Prediction]
     states: dict[str, Any]
@@ -144,7 +162,7 @@ class Scoring:
         def collect(output: Any, target: Any, weight: Tensor) -> None:
             with torch.no_grad():
                 for state in states.values():
-                    update(state, output, target)
+                    update(state, output, target, self._plan.alignment)
             if self._gathered:
                 kept, is_loss = self._plan.kept, self._task.loss is model_loss
                 predictions.append(prediction_of(output, target, kept, float(weight), is_loss))
@@ -154,10 +172,13 @@ class Scoring:
             names=self._averaged,
             on_output=None if self._averaged == self.names else collect,
             loss_trains=self._plan.loss_trains,
+            alignment=self._plan.alignment,
+            entries=self._plan.entries,
         )
+        names, averaged = map(self._plan.expanded, (self.names, self._averaged))
         size, is_shared = self._plan.batch_size, samples.dim() == 1
         capacity = min(MAX_PASS_SIZE, PASS_BYTES // (model.sample_bytes or PASS_BYTES))
-        values = x.new_empty(len(batches), 2, len(self._averaged), len(x), dtype=torch.float64)
+        values = x.new_empty(len(batches), 2, len(averaged), len(x), dtype=torch.float64)
         model.module.eval()
         try:
             for place, number in enumerate(batches):
@@ -177,7 +198,7 @@ class Scoring:
         finally:
             model.module.train()
         states = {name: to_cpu(state) for name, state in states.items()}
-        return Scores(self.names, self._averaged, values.cpu(), predictions, states)
+        return Scores(names, averaged, self._gathered, values.cpu(), predictions, states)
 
     def _pass(
         self,
@@ -223,15 +244,17 @@ def total(task: Task, parts: Sequence[Scores]) -> Tensor:
     values, weights = torch.cat([part.values for part in parts]).unbind(1)
     means = torch.where(weights > 0, values * weights, 0).sum(0) / weights.sum(0)
     results = dict(zip(first.averaged, means, strict=True))
+    numbers: dict[str, float] = {}
     for name, state in first.states.items():
         for part in parts[1:]:
             state.merge_state(part.states[name])
-        results[name] = means.new_tensor([float(state.compute())])
+        numbers |= numbers_of(name, state.compute())
     predictions = [each for part in parts for each in part.predictions]
-    for name in first.names:
-        if name not in results:
-            seed_generators(0)
-            results[name] = means.new_tensor([metric_of_all(task, name, predictions)])
+    for name in first.gathered:
+        seed_generators(0)
+        numbers |= metric_of_all(task, name, predictions)
+    for name in first.names - results.keys():
+        results[name] = means.new_tensor([numbers.get(name, math.nan)])
     return torch.stack([results[name] for name in first.names])
 
 
@@ -249,11 +272,21 @@ def fresh(metric: Any, device: str = "cpu") -> Any:
     return copied
 
 
-def update(metric: Any, output: Any, target: Any) -> None:
+def gets_aligned(metric: Any) -> bool:
+    """Return whether torchmetrics implements `update`. A user's code may shift targets itself."""
+    return is_stateful(metric) and str(getattr(metric.update, "__module__", "")).startswith(
+        "torchmetrics."
+    )
+
+
+def update(metric: Any, output: Any, target: Any, alignment: Alignment | None) -> None:
     """Add a batch to a metric object. Only a module can be moved, so all others stay on the CPU."""
     batch = scores_of(output), target
+    if alignment is not None and gets_aligned(metric):
+        batch = alignment.of(*batch)
     needs_copy = any(tensor.is_cuda for tensor in tensors_in(batch))
-    metric.update(*(on_cpu(batch) if needs_copy and not isinstance(metric, Module) else batch))
+    is_on_cpu = not issubclass(type(metric), Module)
+    metric.update(*(on_cpu(batch) if needs_copy and is_on_cpu else batch))
 
 
 def to_cpu(metric: Any) -> Any:

@@ -2,7 +2,7 @@
 
 | file | content | written |
 |---|---|---|
-| `format.json` | the format of these files, and the version that wrote them | at the start |
+| `format.json` | the format and version, hashes of data, directions of metrics | at the start |
 | `config.yaml` | the config with all defaults | at the start |
 | `split.npz` | which training samples each worker has | at the start |
 | `code/` | the user code that the config refers to | at the start |
@@ -43,6 +43,7 @@ from decentral.config import own_code
 from decentral.config.reading import dump, load
 from decentral.config.schema import Config, as_name
 from decentral.errors import RunError, UserError
+from decentral.records.directions import Directions, metric_of
 from decentral.version import VERSION
 
 if TYPE_CHECKING:
@@ -82,14 +83,29 @@ def check(path: Path) -> None:
         )
 
 
-def write_format(path: Path, files: Mapping[str, str] | None = None) -> None:
+def write_format(
+    path: Path, files: Mapping[str, str] | None = None, directions: Directions | None = None
+) -> None:
     """Write format.json in the run directory `path`, with the format and package versions.
 
-    `files` maps the paths of the run's data files to their content hashes, and is stored too.
+    `files` maps the paths of the run's data files to their content hashes, and is stored too, as
+    are the `directions` of its metrics.
     """
     info = {"format": FORMAT, "version": VERSION}
     info |= {"files": dict(files)} if files else {}
+    info |= {"greater_is_better": dict(directions)} if directions else {}
     write_atomically(path / "format.json", json.dumps(info).encode())
+
+
+def read_directions(path: Path) -> Directions:
+    """Read the directions of a run's metrics. Up to 0.6.0, only the best model's was stored."""
+    errors = OSError, ValueError, RecursionError, KeyError, TypeError, AttributeError
+    with suppress(*errors), open_file(path / "format.json") as file:
+        return {k: v is True for k, v in json.loads(file.read())["greater_is_better"].items()}
+    with suppress(*errors):
+        best = read_summary(path)["best"]
+        return {metric_of(best["metric"]): best["greater_is_better"] is True}
+    return {}
 
 
 def check_format(path: Path) -> dict[str, str]:
@@ -287,6 +303,7 @@ class RunDirectory:
         shards: "Sequence[Tensor]" = (),
         labels: "tuple[Tensor, Tensor] | None" = None,
         files: Mapping[str, str] | None = None,
+        directions: Directions | None = None,
     ) -> list[Record]:
         """Write the config, the data split and the user code, and open metrics.jsonl.
 
@@ -298,6 +315,7 @@ class RunDirectory:
             shards: The sample indices of each worker, if known.
             labels: The classes, and each worker's number of samples per class, if known.
             files: The hashes returned by `data_files.contents`.
+            directions: Whether higher values of each metric are better.
 
         Returns:
             The existing records up to `step`.
@@ -321,7 +339,7 @@ class RunDirectory:
             (self.path / "summary.json").unlink(missing_ok=True)
             for partial in self.path.glob(".*.partial"):  # left behind by a killed process
                 partial.unlink()
-            write_format(self.path, files)
+            write_format(self.path, files, directions)
             self.save_config(config)
             if shards:
                 self._save_split(shards, labels)
@@ -525,12 +543,6 @@ def _is_workers_row(row: Any) -> bool:
         and all(isinstance(values, list) and len(values) == len(workers) for values in lists)
         and all(value is None or _is_number(value) for values in lists for value in values)
     )
-
-
-def higher_is_better(column: str) -> bool:
-    """Return whether the metric named `column` is an accuracy or a score, judging by its name."""
-    scores = r"accuracy|score|(^|_)(f1|auc|auroc|precision|recall)($|_(?!loss|error))"
-    return re.search(scores, column) is not None
 
 
 def parse(file: IO[bytes]) -> Iterator[dict[str, Any]]:

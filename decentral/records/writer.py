@@ -46,7 +46,7 @@ class RecordWriter:
     def start(self, config: Config, step: int, *details: Any) -> None:
         """Open the run directory and start the loggers, for a run that has finished `step` steps.
 
-        `details` are the `shards`, `labels` and `files` arguments of `RunDirectory.start`.
+        `details` are the remaining arguments of `RunDirectory.start`.
         """
         self._variables = config.ray.env or []
         if self.directory is not None:

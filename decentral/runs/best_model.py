@@ -6,7 +6,6 @@ run never pairs a model with the value of another.
 
 import json
 import math
-import re
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from itertools import takewhile
@@ -18,15 +17,15 @@ from torch import nn
 
 from decentral.config.options import allowed
 from decentral.errors import UserError
+from decentral.evaluation.directions import directions_of
 from decentral.evaluation.probe import plan_of
 from decentral.experiment import Experiment
 from decentral.records import run_directory
-from decentral.records.run_directory import Record, higher_is_better
+from decentral.records.run_directory import Record
 from decentral.runs.model_files import modules_by_file, read_state
 
 KEY = "record.metric_for_best_model"
 INFO, PREFIX = "best.json", "best_"
-ERRORS = re.compile(r"(^|_)(loss|error|r?mse|mae|perplexity|[wc]er)($|_)")
 
 
 class Criterion(NamedTuple):
@@ -38,24 +37,21 @@ class Criterion(NamedTuple):
 
 def criterion_of(experiment: Experiment) -> Criterion | None:
     """Return the run's criterion. Raise UserError if its metric or its direction is unknown."""
-    record, task = experiment.config.record, experiment.task
-    if (given := record.metric_for_best_model) is None:
+    if (given := experiment.config.record.metric_for_best_model) is None:
         return None
-    sets = ["validation"] * (experiment.validation is not None) + ["eval"] * (task.test is not None)
+    sets = [prefix for prefix in ("validation", "eval") if prefix in experiment.held_out]
     if not sets:
         raise UserError("needs held-out samples; give the Task `test`, or set task.validation", KEY)
-    names = "loss", *plan_of(experiment).metrics
+    names = plan_of(experiment).names
     columns = {f"{prefix}_{name}": name for prefix in sets for name in names}
     column = f"{sets[0]}_{given}" if given in names else given
     if column not in columns:
         raise UserError(f"the task has no metric {given!r}; {allowed(given, names)}", KEY)
-    name, greater = columns[column], record.greater_is_better
-    if greater is None:
-        greater = getattr(task.all_metrics.get(name), "higher_is_better", None)
-    if greater is None and higher_is_better(name) == bool(ERRORS.search(name)):
+    name = columns[column]
+    if (greater := directions_of(experiment).get(name)) is None:
         message = f"the name {name} does not say which direction is better; set true or false"
         raise UserError(message, "record.greater_is_better")
-    return Criterion(column, higher_is_better(name) if greater is None else greater)
+    return Criterion(column, greater)
 
 
 class BestModel:

@@ -23,6 +23,7 @@ from decentral.config.schema import Config, DiagnosticsConfig
 from decentral.config.user_code import user_traceback
 from decentral.errors import RunError, WorkerError
 from decentral.evaluation import own_models
+from decentral.evaluation.directions import directions_of
 from decentral.evaluation.optimality import optimality_of
 from decentral.experiment import Experiment
 from decentral.network.wall_clock import REAL_TIME
@@ -326,8 +327,9 @@ class Coordinator:
             return
         self.evaluation_error = None
         last = {name: columns.pop(name) for name in OF_TRAINING if name in columns}
+        of_workers = own_models.columns(per_worker, directions_of(self._experiment))
         # `columns` comes last too, so that a user-defined metric wins if names collide.
-        record.update(columns | own_models.columns(per_worker) | columns)
+        record.update(columns | of_workers | columns)
         record.update({name: value for name, value in last.items() if name not in record})
         self.worker_metrics = {"step": self.step, **per_worker} if per_worker else None
 

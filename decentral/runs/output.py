@@ -10,6 +10,7 @@ from torch import nn
 from decentral.clock.timeline import Timeline
 from decentral.config.schema import Config
 from decentral.errors import UserError
+from decentral.evaluation.directions import directions_of
 from decentral.experiment import Experiment
 from decentral.records import data_files, run_directory
 from decentral.records.run_directory import Record
@@ -142,12 +143,14 @@ class WrittenOutput(Output):
         self._files = earlier | data_files.contents(experiment.config)
         user_paths = data_files.of_own_code(experiment.config)
         self._marks = data_files.marks(user_paths)
+        self._directions = directions_of(experiment)
         self.writer.start(
             experiment.config,
             coordinator.step,
             experiment.shards,
             experiment.label_counts,
             self._files,
+            self._directions,
         )
         if any(record["step"] == coordinator.step for record in self.writer.records[-1:]):
             coordinator.unwritten = None
@@ -183,7 +186,7 @@ class WrittenOutput(Output):
             del self._marks[path], self._files[path]
         if written:
             with suppress(OSError):  # writing the checkpoint will report the disk error
-                run_directory.write_format(self._directory.path, self._files)
+                run_directory.write_format(self._directory.path, self._files, self._directions)
 
     def complete_checkpoint(self, engine: Engine, wait: bool = True) -> None:
         """Finalize the pending checkpoint. With `wait=False`, do so only if its files are ready."""

@@ -76,6 +76,8 @@ def split_data(
         The shards of a Stream are empty, because its samples cannot be indexed freely.
     """
     partition, fraction = chosen.partition, chosen.validation
+    if fraction is not None and task.validation is not None:
+        raise UserError(f"{chosen.name} has its own validation set; remove it", "task.validation")
     if isinstance(task.train, Stream):
         task.train.begin(seed)
         _refuse_split(chosen, f"the stream of {chosen.name} says itself what each worker reads")

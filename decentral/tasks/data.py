@@ -197,8 +197,8 @@ def as_dataset(data: Data, name: str) -> Dataset[Any]:
     is_indexed = getattr(type(data), "__getitem__", Dataset.__getitem__) is not Dataset.__getitem__
     if not (is_indexed and hasattr(data, "__len__")):
         hint = "Wrap a function that reads samples in order in a decentral.Stream"
-        if name == "test":
-            hint = "A stream cannot be the test set: read some of its samples into tensors"
+        if name != "train":
+            hint = f"A stream cannot be the {name} set: read some of its samples into tensors"
         if hasattr(data, "collate_fn"):
             hint = "Pass the loader's `dataset`, and its `collate_fn` as `collate`"
         raise UserError(

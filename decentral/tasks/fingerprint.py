@@ -75,10 +75,10 @@ def data_fingerprint(task: Task, batch_size: int = 1) -> Fingerprint:
     entries: Fingerprint = {}
     if task.check_data is False:
         return entries
-    for name, data in {"train": task.train, "test": task.test}.items():
+    for name, data in {"train": task.train, **task.held_out}.items():
         if isinstance(data, Stream):
             entries[f"{name} is a stream"] = None
-        elif data is not None:
+        else:
             entries |= dict(_data_entries(data, name, batch_size if is_collated(data) else 1))
     if task.shards is not None:
         entries["the list of shards"] = _summary(torch.cat([*task.shards]), MAX_DATA_VALUES)

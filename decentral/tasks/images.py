@@ -90,6 +90,7 @@ class Augmented(Dataset[tuple[Tensor, Tensor]]):
 
     def __init__(self, x: Tensor, y: Tensor, pad: int):
         self.targets = y
+        self.originals = x, y
         self._x = x
         self._pad = pad
 

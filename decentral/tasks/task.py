@@ -1,6 +1,7 @@
 """The `Task` class: a model, a loss and data, and how they are called on a batch."""
 
 import inspect
+import math
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -34,10 +35,11 @@ from decentral.tasks.data import (
 )
 from decentral.tasks.earlier_batches import find_form
 from decentral.tasks.generators import forked_generators
+from decentral.tasks.metrics import entries_of, named_metrics
 from decentral.tasks.nests import is_flat, map_leaves
 from decentral.tasks.snapshot import DataSnapshot
 from decentral.tasks.stream import Stream
-from decentral.tasks.weights import WeightedMeans
+from decentral.tasks.weights import Alignment, WeightedMeans
 
 Metric: TypeAlias = Callable[..., Tensor]
 """A loss or metric that returns the mean over a batch as a scalar. Its signature is
@@ -110,7 +112,8 @@ class Task:
         optimum: the parameters that minimize the mean loss on `train`, flattened to shape [D]. If
             given, a run records its distance from them, unless it holds out validation samples.
         metrics: further functions like `loss`, or torchmetrics objects, by name. They are computed
-            on the whole test set. `{"error": f}` adds the columns `eval_error` and so on.
+            on the whole test set. `{"error": f}` adds the columns `eval_error` and so on. A
+            MetricCollection works too, and so does a metric that returns a dict.
         test_shards: the test samples of each worker, as indices into `test`, shape [m_i]. The
             worker's local model is also evaluated on them. If the workers' data differ, the default
             is a sample with the class proportions of the worker's training data.
@@ -124,6 +127,8 @@ class Task:
         check_data: False allows the data to differ between workers, and after a resume.
         test_collate: the function that evaluations use in place of `collate`, for example without
             Mixup. It gets samples of both `test` and `train`.
+        validation: held-out data in the same form as `test`, which choose the best model. Use this
+            instead of the config's `task.validation` if `train` is augmented.
 
     Raises:
         UserError: if the data or the metrics do not have the form described above.
@@ -144,14 +149,17 @@ class Task:
     collate: Collate | None = None
     check_data: bool | None = None  # not True: stored runs name a Task by what is not None
     test_collate: Collate | None = None
+    validation: Data | None = None
     take_model: frozenset[str] = field(init=False, repr=False)
     """The names of the metrics, including `loss` and `accuracy`, that take the model itself."""
 
     def __post_init__(self):
         """Validate the data and metrics, and default to top-1 accuracy for integer targets."""
         self.loss = model_loss if self.loss is None else self.loss
-        if not isinstance(self.metrics, Mapping):
-            raise UserError(f"`metrics` must be {{name: function}}; got {self.metrics!r:.80}")
+        named = named_metrics(self.metrics)
+        if isinstance(self.metrics, nn.ModuleDict) and self.accuracy is None:
+            self.accuracy = named.pop("accuracy", None)
+        self.metrics = named
         for name in self.metrics:
             is_valid = re.fullmatch("[a-z][a-z0-9_]*(?<!_workers)", str(name))
             if not is_valid or name in ("loss", "accuracy"):
@@ -163,18 +171,20 @@ class Task:
         metrics = {"loss": self.loss, **self.all_metrics}
         self.take_model = frozenset(name for name in metrics if _takes_model(metrics[name]))
         self.train = as_dataset(self.train, "train")
-        self.test = None if self.test is None else as_dataset(self.test, "test")
+        for name, data in self.held_out.items():
+            setattr(self, name, as_dataset(data, name))
         before = self.data_snapshot()
         with forked_generators():
             self.train, sample = self._with_collator(self.train, self.collate)
-            if self.test is not None:
-                self.test, _ = self._with_collator(self.test, self.test_collate or self.collate)
+            for name, data in self.held_out.items():
+                setattr(self, name, self._with_collator(data, self.test_collate or self.collate)[0])
         before.restore()
         keys = keys_of(self.train)
-        if self.test is not None and not is_collated(self.test) and keys_of(self.test) != keys:
-            raise UserError(
-                f"`test` must have the keys of `train`, {keys}; got {keys_of(self.test)}"
-            )
+        for name, data in self.held_out.items():
+            if not is_collated(data) and keys_of(data) != keys:
+                raise UserError(
+                    f"`{name}` must have the keys of `train`, {keys}; got {keys_of(data)}"
+                )
         target = target_of(sample)
         has_classes = is_flat(target) and is_integer(torch.as_tensor(target))
         # With a collator, only the first batch of the evaluation shows whether there are classes.
@@ -193,9 +203,16 @@ class Task:
             require_target(collator([sample])[0].value if collator and collator.collate else sample)
         return data, sample
 
+    @property
+    def held_out(self) -> dict[str, Data]:
+        """The sets `test` and `validation` by name, as far as the task has them."""
+        sets = {"test": self.test, "validation": self.validation}
+        return {name: data for name, data in sets.items() if data is not None}
+
     def data_snapshot(self) -> DataSnapshot:
         """Save the state of the data sets and collators, in order to undo a trial read."""
-        sets = [d.dataset if isinstance(d, Collated) else d for d in (self.train, self.test)]
+        sets = [self.train, *self.held_out.values()]
+        sets = [data.dataset if isinstance(data, Collated) else data for data in sets]
         sets = [data for data in sets if not isinstance(data, Stream | list)]
         return DataSnapshot(*sets, self.collate, self.test_collate)
 
@@ -307,6 +324,8 @@ class Task:
         names: Sequence[str],
         on_output: Callable[[Any, Any, Tensor], None] | None = None,
         loss_trains: bool = False,
+        alignment: Alignment | None = None,
+        entries: Mapping[str, Sequence[str]] | None = None,
     ) -> Tensor:
         """Compute metrics on a batch, with the weights needed to average them over batches.
 
@@ -320,23 +339,29 @@ class Task:
                 skips the targets that the loss ignores.
             on_output: called with the model's output, the target and the weight of the loss.
             loss_trains: whether the loss needs the outputs of the training mode.
+            alignment: how the loss pairs a sequence's scores with its targets, if that is known.
+            entries: for each metric that returns a dict, the entries that replace its name.
 
         Returns:
             The values in row 0 and their weights in row 1, float64 [2, names].
         """
         means = WeightedMeans()
+        ignored = means.ignore_index
         target = given_target = target_of(self.unpacked(batch))
 
         def accuracy(output: Any, _: Tensor) -> Tensor:
-            nonlocal target
+            nonlocal target, ignored
             if not (isinstance(target, Tensor) and is_integer(target)):
                 raise NoAccuracy("top-1 accuracy needs classes as targets")
-            if target.ndim > 1 and not isinstance(output, Tensor):
-                # A language model may shift its targets, so use what its loss has compared.
-                if means.compared is None:
-                    raise NoAccuracy("the accuracy of a sequence requires a cross entropy as loss")
-                output, target = means.compared[0].movedim(1, -1), means.compared[1]
-            return top1(output, target, means.ignore_index)
+            ignored = means.ignore_index
+            if alignment is not None:
+                output, target = alignment.of(scores_of(output), target)
+                ignored = alignment.ignore_index
+            elif target.ndim > 1 and len(means.compared) == 1:
+                output, target, ignored = means.compared[0]
+            elif target.ndim > 1 and not isinstance(output, Tensor):
+                raise NoAccuracy("the loss does not show which scores belong to the targets")
+            return top1(output, target, ignored)
 
         overrides = {"accuracy": accuracy} if self.accuracy is top1 else {}
         with means:
@@ -348,10 +373,14 @@ class Task:
         values = [*first, *values]
         samples = torch.tensor(size_of(tuple(batch)), device=values[0].device)
         pairs = []
-        for name, value in zip(names, values, strict=True):
+        results = {}
+        for name, result in zip(names, values, strict=True):
+            found = entries_of(name, result)
+            results |= {key: found.get(key, math.nan) for key in (entries or {}).get(name, [name])}
+        for name, value in results.items():
             weight = means.weight_of(value)
             if name in overrides:
-                weight = _is_labelled(target, means.ignore_index).sum()
+                weight = _is_labelled(target, ignored).sum()
             if not isinstance(value, Tensor):
                 value = samples.new_tensor(value, dtype=torch.float64)
             pair = value, samples if weight is None else weight  # a metric may have left the GPU
@@ -451,4 +480,4 @@ def narrowed(task: Task, dtype: torch.dtype) -> Task:
 
     train = narrow(task.train)
     assert train is not None, "a task has training data"
-    return replace(task, train=train, test=narrow(task.test))
+    return replace(task, train=train, test=narrow(task.test), validation=narrow(task.validation))

@@ -5,7 +5,7 @@ mean of its values on several batches therefore differs from its value on all sa
 """
 
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -15,18 +15,54 @@ from torch.overrides import TorchFunctionMode
 WEIGHTED_MEANS = (functional.cross_entropy, functional.nll_loss)
 
 
+class Compared(NamedTuple):
+    """The arguments of a cross entropy: `scores` [..., classes] and `target` [...]."""
+
+    scores: Tensor
+    target: Tensor
+    ignore_index: int
+
+
+class Alignment(NamedTuple):
+    """The loss compares the scores at position t with the target at position t + `shift`."""
+
+    shift: int
+    ignore_index: int
+
+    def of(self, scores: Tensor, target: Tensor) -> tuple[Tensor, Tensor]:
+        """Return the scores and the targets that belong together."""
+        return scores[:, : scores.shape[1] - self.shift], target[:, self.shift :]
+
+
+def find_alignment(scores: Tensor, target: Tensor, calls: Sequence[Compared]) -> Alignment | None:
+    """Return how one of `calls` pairs `scores`, [batch, length, ..., classes], with `target`."""
+    predicted = scores.argmax(-1)
+    for call in calls:
+        # transformers pads the shifted labels, instead of cutting the logits.
+        end = torch.full_like(target[:, :1], call.ignore_index, dtype=torch.int64)
+        for shift, *pair in (
+            (0, predicted, target),
+            (1, predicted[:, :-1], target[:, 1:]),
+            (1, predicted, torch.cat([target[:, 1:], end], dim=1)),
+        ):
+            seen = zip(pair, (call.scores.argmax(-1), call.target), strict=True)
+            if all(a.flatten().long().equal(b.flatten().long()) for a, b in seen):
+                return Alignment(shift, call.ignore_index)
+    return None
+
+
 class WeightedMeans(TorchFunctionMode):
     """A context manager that records the denominator of each `cross_entropy` or `nll_loss` call.
 
     Attributes:
         ignore_index: the `ignore_index` of the most recent call.
-        compared: the scores, [batch, classes, ...], and the targets of the most recent call.
+        compared: the arguments of each call.
     """
 
     def __init__(self) -> None:
         super().__init__()
         self.ignore_index = -100
-        self.compared: tuple[Tensor, Tensor] | None = None
+        self.compared: list[Compared] = []
         self._totals: list[tuple[Tensor, Tensor]] = []  # each mean and its denominator
 
     def weight_of(self, value: Tensor) -> Tensor | None:
@@ -48,7 +84,8 @@ class WeightedMeans(TorchFunctionMode):
         result = func(*args, **options)
         if func in WEIGHTED_MEANS and not args[1].is_floating_point():
             target, self.ignore_index = args[1], options["ignore_index"]
-            self.compared = args[0], target
+            scores = args[0].movedim(1, -1) if args[0].ndim > 2 else args[0]
+            self.compared.append(Compared(scores, target, self.ignore_index))
             if options["reduction"] == "mean":
                 weights = counts = target != self.ignore_index
                 if options["weight"] is not None:

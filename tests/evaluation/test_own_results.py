@@ -111,4 +111,4 @@ def test_lines_of_strangers_are_ignored(tmp_path):
 
 @pytest.mark.parametrize("name", ["eval_loss", "eval_accuracy"])
 def test_a_worker_that_has_diverged_is_the_worst(name):
-    assert np.isnan(columns({"workers": [0, 1, 2], name: [0.5, np.nan, 0.7]})[f"{name}_worst"])
+    assert np.isnan(columns({"workers": [0, 1, 2], name: [0.5, np.nan, 0.7]}, {})[f"{name}_worst"])

@@ -117,7 +117,7 @@ def test_the_logits_of_a_language_model_are_not_gathered():
     plan = plan_of(prepare(load(config)))
     assert (plan.kept, plan.gathered) == ((True, False), ("perplexity",))
     summary = decentral.run(config, steps=1).summary
-    final, (warning,) = summary["final"], summary["warnings"]
+    final, warning = summary["final"], summary["warnings"][0]
     assert final["eval_perplexity"] == pytest.approx(math.exp(final["eval_loss"]))
     assert warning.startswith("the metric peak is averaged over batches of 7 samples")
 

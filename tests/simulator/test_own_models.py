@@ -132,7 +132,7 @@ def plain_loop(config, make_model, make_loss):
 def assert_as_a_plain_loop(layers, loss="cross entropy", **keys):
     task = decentral.Task(model_of(layers), LOSSES[loss](), (X, Y), (X, Y))
     config = config_of(task, **keys)
-    result = decentral.run(config)
+    result = decentral.run(config, **{"record.batch_size": len(X)})
     history, state, eval_loss = plain_loop(config, partial(model_of, layers), LOSSES[loss])
     np.testing.assert_allclose(result.metrics.loss, history, rtol=1e-9)
     torch.testing.assert_close(result.model.state_dict(), state, rtol=1e-9, atol=1e-9)

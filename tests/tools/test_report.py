@@ -244,7 +244,7 @@ def test_targets_are_reached_or_not(fake, tmp_path):
     a, b = made[0].runs
     assert tables.first_at(a, "loss", 2.0, "step") == 10
     assert tables.first_at(b, "loss", 2.0, "sim_time_s") == math.inf
-    assert tables.first_at(b, "eval_accuracy", 0.9, "bytes_sent") == 5000
+    assert tables.first_at(b, "eval_accuracy", 0.9, "bytes_sent", higher=True) == 5000
     found = tables.finals(
         tables.final_results(made, made[0], [("loss", 3.0), ("eval_accuracy", 0.9)])
     )

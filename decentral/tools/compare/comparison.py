@@ -10,7 +10,8 @@ from rich import box
 from rich.markup import escape
 from rich.table import Table
 
-from decentral.records.run_directory import GAP, TRAIN_LOSS, higher_is_better
+from decentral.records.directions import direction_of
+from decentral.records.run_directory import GAP, TRAIN_LOSS
 from decentral.tools.compare.pick import Picked, never_averaged
 from decentral.tools.compare.spec import Sweep
 from decentral.tools.compare.worth import loss_column
@@ -165,7 +166,7 @@ def _describe_winner(comparison: Comparison) -> str | None:
     means = scores.groupby(labels).agg(lambda seeds: seeds.mean(skipna=False)).dropna()
     if len(means) < 2:
         return None
-    best = means.idxmax() if higher_is_better(column) else means.idxmin()
+    best = means.idxmax() if direction_of(column, {}) else means.idxmin()
     row = rows.iloc[labels.index(best)]
     worth = f"; worth {written_worth(row.worth, row.worth_bound)}" if "worth" in rows else ""
     return f"Best by {column}: {best}{worth}"

@@ -30,6 +30,7 @@ from decentral.errors import UserError
 from decentral.optim.lr_schedules import AUTO, STEP_OPTIONS
 from decentral.records import data_files
 from decentral.records.budget import Budget, applies_to_one_machine
+from decentral.tasks.build import build_task
 from decentral.tools.compare import one_machine
 from decentral.tools.compare.length import counted_in_steps, forget_samples, length_keys, with_steps
 
@@ -457,6 +458,9 @@ def _one_machine_points(
     if keys.get("epochs") is not None:  # lengths are multiples of the workers' steps
         keys = configs.override(keys, {"steps": compared.steps})
     config = _load(one_machine.without_other_workers(keys), {}, compare)
+    if schedules_epochs(config) and compared.steps_per_epoch:  # one machine has longer epochs
+        epochs = -(-compared.steps // compared.steps_per_epoch)
+        config = configs.load(config, {"lr_schedule.stretched_from": epochs})
     if config.task.sampling == "full":
         raise UserError(
             "takes one worker's batch, and task.sampling=full has none; remove one of them",
@@ -592,11 +596,14 @@ def _check_points(points: Sequence[Point], compare: CompareConfig) -> None:
                 f"compare.grid.{key}",
             )
     if compare.one_machine and any(point.config.steps_per_epoch for point in compared):
-        lengths = {(point.reference, point.config.steps) for point in compared}
+        lengths = {
+            (p.reference, (p.config.steps, schedules_epochs(p.config) and p.config.steps_per_epoch))
+            for p in compared
+        }
         if len(lengths) > len(dict(lengths)):
             raise UserError(
                 "the worth of a method requires the same steps for all, but the epochs of these"
-                " runs differ; set steps, or remove compare.one_machine",
+                " runs differ; count steps, also in lr_schedule, or remove compare.one_machine",
                 "epochs",
             )
     methods = sorted({point.method for point in points})
@@ -612,13 +619,20 @@ def _check_points(points: Sequence[Point], compare: CompareConfig) -> None:
             raise UserError(
                 f"must be keys of the grid: {allowed}; got {key!r}", "compare.pick.keys"
             )
-    validated = all(point.config.task.validation is not None for point in points)
-    if compare.pick.by.startswith("validation") and not validated:
+    by_task = {repr(point.config.task): point.config for point in points}
+    if compare.pick.by.startswith("validation") and not all(map(_has_validation, by_task.values())):
         raise UserError(
             "needs samples that are held out; set task.validation=0.1, or choose by the training"
             " loss: compare.pick.by=train_loss_of_mean",
             "compare.pick.by",
         )
+
+
+def _has_validation(config: Config) -> bool:
+    """Return whether a run has a validation set. This may build a user's task."""
+    if config.task.validation is not None or ":" not in config.task.name:
+        return config.task.validation is not None
+    return build_task(config.task, config.workers, config.seed).validation is not None
 
 
 def _lookup(raw: Mapping[str, Any], key: str) -> Any:

@@ -257,7 +257,9 @@ def figure(
     if not means:
         raise UserError(f"no run has a finite {y_axis.title}", "--y")
     if log_y is None:
-        log_y = curves.is_log(y_axis.column, means) and (x in keys or y_axis not in columns.AXES)
+        log_y = curves.is_log(y_axis.column, means, run_groups) and (
+            x in keys or y_axis not in columns.AXES
+        )
 
     if isinstance(labels, Mapping):
         labels = [f"{text}={new}" for text, new in labels.items()]

@@ -8,7 +8,6 @@ from typing import NamedTuple
 
 from decentral.compat.programs import OLD_TITLES
 from decentral.errors import UserError
-from decentral.records.run_directory import higher_is_better
 from decentral.tools.report import choice, columns, curves, groups, runs, sweeps, tables
 from decentral.tools.report.columns import Axis
 from decentral.tools.report.groups import Group
@@ -115,11 +114,11 @@ def result_of(axis: Axis, target: str | None, run_groups: Sequence[Group]) -> Co
     """
     if target is None:
         value = partial(Run.final, column=axis.column)
-        higher = higher_is_better(axis.column)
+        higher = columns.higher_is_better(axis.column, run_groups)
         return Column(axis.column, axis.title, value, axis.unit, higher)
     if axis not in columns.AXES:
         raise UserError("needs step, bytes, rounds, time or wall as --y", "--target")
-    return tables.cost(axis, *columns.parse_targets([target], run_groups)[0])
+    return tables.cost(axis, *columns.parse_targets([target], run_groups)[0], run_groups)
 
 
 def known_columns(run_groups: Sequence[Group]) -> dict[str, Axis]:

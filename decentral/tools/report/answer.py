@@ -21,7 +21,7 @@ def answers(results: Results) -> Iterator[str]:
         rows = [
             row for row in rows if math.isfinite(cells[row].mean) and results.groups[row].may_win
         ]
-        if len(rows) < 2:
+        if len(rows) < 2 or main.higher is None:
             continue
         best, second, *_ = sorted(rows, key=lambda row: cells[row].mean, reverse=main.higher)
         test = compare(cells[best].values, cells[second].values)

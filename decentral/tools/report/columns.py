@@ -10,6 +10,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from decentral.errors import UserError
+from decentral.records.directions import direction_of
 from decentral.records.run_directory import DISTANCE, GAP, ROUNDS, TRAIN_LOSS
 from decentral.tools.report.groups import Group
 from decentral.tools.report.runs import Run
@@ -76,6 +77,15 @@ def title(column: str) -> str:
     if suffix in SUFFIX_TITLES and f"{metric}_workers" in TITLES:
         return f"{TITLES.get(metric, TITLES[f'{metric}_workers'])}, {SUFFIX_TITLES[suffix]}"
     return column.replace("_", " ")
+
+
+def higher_is_better(column: str, groups: Sequence[Group]) -> bool | None:
+    """Return the direction of a column. None if it is unknown, or if the runs disagree on it."""
+    if column in (GAP, DISTANCE, "consensus_distance", *(axis.column for axis in AXES)):
+        return False
+    runs = [run for group in groups for run in group.runs if column in run.columns]
+    stored = {direction_of(column, run.directions) for run in runs if run.directions} - {None}
+    return None if len(stored) > 1 else next(iter(stored), direction_of(column, {}))
 
 
 def is_local_model_metric(column: str) -> bool:

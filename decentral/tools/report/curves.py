@@ -5,7 +5,6 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
-from decentral.records.run_directory import higher_is_better
 from decentral.tools.report import columns as names
 from decentral.tools.report.groups import Group
 from decentral.tools.report.runs import Run
@@ -61,7 +60,7 @@ def charts(groups: Sequence[Group]) -> list[Chart]:
         candidates = [curve(number, group, column) for number, group in enumerate(groups)]
         curves = [line for line in candidates if line is not None]
         if curves:
-            log = is_log(column, [line.mean for line in curves])
+            log = is_log(column, [line.mean for line in curves], groups)
             about = names.moment(column), names.quantity(column)
             result.append(
                 Chart(column, names.title(column), log, column in settings, curves, *about)
@@ -70,11 +69,11 @@ def charts(groups: Sequence[Group]) -> list[Chart]:
     return [replace(chart, log=chart.quantity in logs) for chart in result]
 
 
-def is_log(column: str, curves: Sequence[np.ndarray]) -> bool:
+def is_log(column: str, curves: Sequence[np.ndarray], groups: Sequence[Group]) -> bool:
     """Return whether a column defaults to a logarithmic axis, based on the span of its curves."""
     positive = [values[values > 0] for values in curves]
     spans = any(len(values) and values.max() > LOG_RATIO * values.min() for values in positive)
-    return spans and column not in names.SETTINGS and not higher_is_better(column)
+    return spans and column not in names.SETTINGS and not names.higher_is_better(column, groups)
 
 
 def curve(number: int, group: Group, column: str) -> Curve | None:

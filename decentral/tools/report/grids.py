@@ -59,7 +59,7 @@ def table(
             texts[row].append(format_cell(result, values, typical))
         means = [np.mean(values) if values else np.nan for values in column_cells]
         finite = [mean for mean in means if np.isfinite(mean)]
-        if len({*finite}) > 1:
+        if len({*finite}) > 1 and result.higher is not None:
             top = max(finite) if result.higher else min(finite)
             best |= {(row, column + 1) for row, mean in enumerate(means) if mean == top}
     title = f"{result.title[0].upper()}{result.title[1:]}"

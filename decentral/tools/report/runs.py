@@ -19,6 +19,7 @@ from decentral.config.schema import Config
 from decentral.errors import UserError
 from decentral.records import run_directory as records
 from decentral.records.budget import Budget, read_budget
+from decentral.records.directions import Directions
 from decentral.tools.report import workers
 from decentral.tools.watch import is_bucket
 
@@ -53,6 +54,7 @@ class Run:
         warnings: The warnings that the run printed.
         budget: The run's budget, in a sweep with `compare.budget`.
         planned: With a budget, the config before `steps` was fitted to the budget.
+        directions: The stored directions of the run's metrics.
     """
 
     path: Path
@@ -70,6 +72,7 @@ class Run:
     warnings: Sequence[str] = ()
     budget: Budget | None = None
     planned: Config | None = None
+    directions: Directions = field(default_factory=dict)
 
     @property
     def finished(self) -> bool:
@@ -153,20 +156,22 @@ def read(path: Path) -> Run:
     except OSError as error:
         reason = error.strerror or str(error)
         raise UserError(f"cannot read {Path(error.filename or path).name}: {reason}") from None
-    worker_columns = workers.columns([*initial_worker_rows, *worker_rows], columns["step"])
+    directions = records.read_directions(path)
+    derived = workers.columns([*initial_worker_rows, *worker_rows], columns["step"], directions)
     run = Run(
         path,
         config,
-        worker_columns | columns,
+        derived | columns,
         status,
         labels,
         _code(path, config),
-        frozenset(worker_columns.keys() - columns.keys()),
+        frozenset(derived.keys() - columns.keys()),
         workers.per_worker_metrics(worker_rows[-1]) if worker_rows else {},
         data=data,
         warnings=warnings,
         budget=fitted.budget if fitted else None,
         planned=fitted.planned_config(config) if fitted else None,
+        directions=directions,
     )
     if run.finished and run.steps != config.steps:
         raise UserError(

@@ -13,7 +13,7 @@ import numpy as np
 import pandas as pd
 
 from decentral.config.options import choose
-from decentral.records.run_directory import GAP, OF_TRAINING, TRAIN_LOSS, higher_is_better
+from decentral.records.run_directory import GAP, OF_TRAINING, TRAIN_LOSS
 from decentral.tools.report import columns as names
 from decentral.tools.report import conditions, sweeps
 from decentral.tools.report.comparison import MAX_SEEDS, Comparison, compare, holm
@@ -36,7 +36,7 @@ class Column:
         title: Display title.
         value: Returns the result of a run: NaN if it is missing, inf if it is not finite.
         unit: Kind of unit, such as `number`, `bytes` or `seconds`.
-        higher: Whether higher values are better.
+        higher: Whether higher values are better. If None, no value is marked as the best.
         missing: The last words of a cell in which some values are not finite: "1 of 3 finite".
         is_target: Whether the result is the cost of reaching a target.
     """
@@ -45,7 +45,7 @@ class Column:
     title: str
     value: Callable[[Run], float]
     unit: str = "number"
-    higher: bool = False
+    higher: bool | None = False
     missing: str = "finite"
     is_target: bool = False
 
@@ -157,7 +157,7 @@ def ranked(groups: Sequence[Group]) -> list[Group]:
     Groups whose mean is not finite come last.
     """
     main = main_column(groups) or "loss"
-    sign = -1 if higher_is_better(main) else 1
+    sign = -1 if names.higher_is_better(main, groups) else 1
 
     def place(group: Group) -> tuple[float, str]:
         mean = float(np.mean([run.final(main) for run in group.finished] or [math.nan]))
@@ -184,14 +184,14 @@ def final_results(
     """
 
     def final(column: str, title: str, unit: str = "number") -> Column:
-        higher = higher_is_better(column)
+        higher = names.higher_is_better(column, groups)
         return Column(column, title, partial(Run.final, column=column), unit, higher)
 
     columns = [final(column, names.title(column)) for column in names.measured(groups, asked)]
     main = next((column for column in columns if column.name == main_column(groups)), None)
     columns += [final(axis.column, axis.title, axis.unit) for axis in names.AXES[1:3]]
     for goal in targets:
-        columns += [cost(axis, *goal) for axis in names.AXES[:3]]
+        columns += [cost(axis, *goal, groups) for axis in names.AXES[:3]]
     main = main or columns[0]
     baselines = conditions.baselines(groups, baseline, picked)
     cells = _corrected([_compared(column, groups, baselines) for column in columns], columns, main)
@@ -213,22 +213,23 @@ def _value(group: Group, key: str) -> str:
     return "–" if value is None else short(value)
 
 
-def cost(axis: names.Axis, column: str, target: float) -> Column:
+def cost(axis: names.Axis, column: str, target: float, groups: Sequence[Group]) -> Column:
     """Build a table column for the cost until the metric `column` reaches `target`.
 
     `axis` selects the kind of cost, such as steps, bytes or time.
     """
-    goal = f"{names.title(column)} {'≥' if higher_is_better(column) else '≤'} {target:g}"
+    higher = bool(names.higher_is_better(column, groups))
+    goal = f"{names.title(column)} {'≥' if higher else '≤'} {target:g}"
     name = f"{axis.column} to {column} {target:g}"
     title = f"{axis.title} to {goal}"
-    value = partial(first_at, column=column, target=target, axis=axis.column)
+    value = partial(first_at, column=column, target=target, axis=axis.column, higher=higher)
     return Column(name, title, value, axis.unit, missing="reach it", is_target=True)
 
 
-def first_at(run: Run, column: str, target: float, axis: str) -> float:
+def first_at(run: Run, column: str, target: float, axis: str, higher: bool = False) -> float:
     """Return the value of `axis` when `column` first reaches `target`, or inf if it never does."""
     values = run.columns.get(column, np.empty(0))
-    reached = values >= target if higher_is_better(column) else values <= target
+    reached = values >= target if higher else values <= target
     reached &= np.isfinite(values)
     return float(run.columns[axis][np.argmax(reached)]) if reached.any() else math.inf
 
@@ -311,7 +312,7 @@ def finals(results: Results, columns: Sequence[Column] | None = None) -> Table:
     for column, cells in shown:
         # Workers that agree less fit their local data better, so the lowest `loss` is not the best.
         is_ranked = column.name != "loss" or column is results.main
-        is_ranked = is_ranked and column.name not in budgeted
+        is_ranked = is_ranked and column.name not in budgeted and column.higher is not None
         for _, rows in results.contests if is_ranked else ():
             rows = [r for r in rows if math.isfinite(cells[r].mean) and results.groups[r].may_win]
             if len(means := {cells[row].mean for row in rows}) > 1:

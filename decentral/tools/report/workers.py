@@ -5,12 +5,14 @@ from typing import Any
 
 import numpy as np
 
-from decentral.records.run_directory import higher_is_better
+from decentral.records.directions import Directions, direction_of
 
 QUANTILES = {"p10": 0.1, "median": 0.5, "p90": 0.9}  # the fraction of workers with a lower value
 
 
-def columns(rows: Sequence[Mapping[str, Any]], steps: np.ndarray) -> dict[str, np.ndarray]:
+def columns(
+    rows: Sequence[Mapping[str, Any]], steps: np.ndarray, directions: Directions
+) -> dict[str, np.ndarray]:
     """Compute statistics over the workers for each per-worker metric of a run.
 
     For `eval_accuracy`, the columns are `eval_accuracy_SUFFIX` with the suffixes `workers` (the
@@ -19,6 +21,7 @@ def columns(rows: Sequence[Mapping[str, Any]], steps: np.ndarray) -> dict[str, n
     Args:
         rows: One mapping per evaluation, with its `step` and a list of worker values per metric.
         steps: The step of each record, shape [records].
+        directions: The directions of the run's metrics.
 
     Returns:
         Arrays of shape [records] by column name, with NaN at steps without an evaluation.
@@ -27,7 +30,7 @@ def columns(rows: Sequence[Mapping[str, Any]], steps: np.ndarray) -> dict[str, n
     for row in rows:
         for name, values in per_worker_metrics(row).items():
             ends = [values.min(), values.max()]
-            worst, best = ends if higher_is_better(name) else reversed(ends)
+            worst, best = ends if direction_of(name, directions) else reversed(ends)
             statistics = {"workers": values.mean(), "worst": worst, "best": best}
             statistics |= {"spread": values.std()}
             statistics |= {key: np.quantile(values, share) for key, share in QUANTILES.items()}

@@ -1,0 +1,33 @@
+"""Says whether higher or lower values of a column are better, for runs and for reports.
+
+A run decides the direction of each of its metrics once, and stores it in format.json.
+"""
+
+import re
+from collections.abc import Mapping
+from typing import TypeAlias
+
+Directions: TypeAlias = Mapping[str, bool]
+"""Whether higher values are better, by the name of the metric."""
+
+SCORES = re.compile(r"accuracy|score|(^|_)(f1|auc|auroc|precision|recall)($|_(?!loss|error))")
+ERRORS = re.compile(r"(^|_)(loss|error|r?mse|mae|perplexity|[wc]er)($|_)")
+PREFIX = re.compile(r"^(best_)?(eval|validation|own)_")
+STATISTIC = re.compile(r"_(workers|worst|best|p10|median|p90)$")
+
+
+def metric_of(column: str) -> str:
+    """Return the name of a column without its data set: `eval_f1` becomes `f1`."""
+    return PREFIX.sub("", column)
+
+
+def direction_of(column: str, directions: Directions) -> bool | None:
+    """Return whether higher values of `column` are better, or None if that is unknown.
+
+    The column's name decides only if its metric is not in `directions`.
+    """
+    for name in column, metric_of(column), STATISTIC.sub("", metric_of(column)):
+        if name in directions:
+            return directions[name]
+    is_score = SCORES.search(column) is not None
+    return None if is_score == bool(ERRORS.search(column)) else is_score

@@ -1,0 +1,55 @@
+"""Names a task's metrics, including the members of a collection and the entries of a dict."""
+
+import re
+from collections.abc import Mapping
+from typing import Any
+
+from torch import nn
+
+from decentral.errors import UserError
+
+
+def named_metrics(metrics: Any) -> dict[str, Any]:
+    """Validate a Task's `metrics`, and replace each MetricCollection by its members."""
+    if isinstance(metrics, nn.ModuleDict):
+        pairs = [(_snake_case(key), member) for key, member in metrics.items()]
+    elif isinstance(metrics, Mapping):
+        pairs = []
+        for name, metric in metrics.items():
+            if isinstance(metric, nn.ModuleDict) and hasattr(metric, "compute_groups"):
+                pairs += [(f"{name}_{key}", each) for key, each in named_metrics(metric).items()]
+            else:
+                pairs.append((name, metric))
+    else:
+        raise UserError(f"`metrics` must be {{name: function}}; got {metrics!r:.80}")
+    check_distinct([name for name, _ in pairs])
+    return dict(pairs)
+
+
+def check_distinct(names: list[str]) -> None:
+    """Raise UserError if two metrics would have the same column."""
+    if repeated := [name for name in names if names.count(name) > 1]:
+        raise UserError(f"two metrics have the name {repeated[0]}; rename one")
+
+
+def entries_of(name: str, result: Any) -> dict[str, Any]:
+    """Name the `result` of the metric `name`. Of a dict, return the scalars, as `name_key`."""
+    if not isinstance(result, Mapping):
+        return {name: result}
+    scalars = [(f"{name}_{_snake_case(key)}", v) for key, v in result.items() if is_scalar(v)]
+    check_distinct([entry for entry, _ in scalars])
+    return dict(scalars)
+
+
+def numbers_of(name: str, result: Any) -> dict[str, float]:
+    """Return `entries_of` as floats."""
+    return {entry: float(value) for entry, value in entries_of(name, result).items()}
+
+
+def is_scalar(value: Any) -> bool:
+    return isinstance(value, int | float) or getattr(value, "ndim", None) == 0
+
+
+def _snake_case(key: Any) -> str:
+    """Convert a key such as `val/BinaryF1Score` to `val_binary_f1_score`."""
+    return re.sub(r"(?<=[a-z0-9])(?=[A-Z])|[^A-Za-z0-9]+", "_", str(key)).strip("_").lower()

@@ -1,0 +1,184 @@
+"""Metrics get the targets, the batches, the data and the direction that the user means."""
+
+import math
+
+import pytest
+import torch
+from torch import nn
+from torch.nn.functional import cross_entropy, normalize
+
+import decentral
+from decentral import Task, UserError
+from decentral.tools import report
+from decentral.tools.compare.spec import read_sweep
+
+pytestmark = pytest.mark.slow
+
+X = torch.randn(60, 5, generator=torch.Generator().manual_seed(0))
+Y = X[:, :3].argmax(1)
+TOKENS = (torch.arange(60)[:, None] + torch.arange(4)) % 7
+CONFIG = {
+    "workers": 3,
+    "steps": 7,
+    "optimizer": {"name": "adam", "lr": 0.5},
+    "algorithm": {"name": "local_sgd", "period": 4},
+    "network": {"compute_ms": 1},
+}
+
+
+@pytest.fixture(autouse=True)
+def _seed():
+    torch.manual_seed(0)
+
+
+def run(task, **keys):
+    return decentral.run(CONFIG | {"task": {"name": task, "batch_size": 6}}, **keys)
+
+
+def classifier(**options):
+    return Task(nn.Linear(5, 3), cross_entropy, **{"train": (X, Y), "test": (X, Y)} | options)
+
+
+def next_token(scores, target):
+    return cross_entropy(scores[:, :-1].transpose(1, 2), target[:, 1:])
+
+
+def with_second_head(scores, target):
+    padded = nn.functional.pad(target[:, 1:], (0, 1), value=-100)
+    loss = cross_entropy(scores.flatten(0, 1), padded.flatten())
+    return loss + 0 * cross_entropy(scores[:, 0], target[:, 0])
+
+
+@pytest.mark.parametrize("loss", [next_token, with_second_head])
+def test_metrics_compare_the_tokens_that_the_loss_compares(loss):
+    metrics = {"ppl": pytest.importorskip("torchmetrics.text").Perplexity(), "own": next_token}
+    summary = run(Task(nn.Embedding(7, 7), loss, *[(TOKENS, TOKENS)] * 2, metrics=metrics)).summary
+    final = summary["final"]
+    assert final["eval_accuracy"] == 1
+    assert final["eval_ppl"] == pytest.approx(math.exp(final["eval_loss"]), rel=1e-5)
+    assert final["eval_own"] == pytest.approx(final["eval_loss"], rel=1e-5)
+    assert "the metric own gets unshifted targets" in summary["warnings"][0]
+
+
+@pytest.mark.parametrize(
+    ("tokens", "loss"),
+    [
+        (TOKENS, lambda out, y: -out.log_softmax(2)[:, :-1].gather(2, y[:, 1:, None]).mean()),
+        (Y + 1, lambda out, y: cross_entropy(out, y - 1)),
+    ],
+)
+def test_an_accuracy_that_the_loss_does_not_confirm_has_a_warning(tokens, loss):
+    (warning,) = run(Task(nn.Embedding(7, 7), loss, *[(tokens, tokens)] * 2)).summary["warnings"]
+    assert "accuracy gets the unchanged targets" in warning
+
+
+class Similarities(nn.Linear):
+    def forward(self, x):
+        codes = normalize(super().forward(x))
+        return codes @ codes.T
+
+
+def contrastive(scores, _):
+    return cross_entropy(scores, torch.arange(len(scores)))
+
+
+def finds_itself(scores, _):
+    return (scores.argmax(1) == torch.arange(len(scores))).float().mean()
+
+
+@pytest.mark.parametrize("accuracy", [None, finds_itself])
+def test_in_batch_scores_are_evaluated_in_batches_like_those_of_training(accuracy):
+    result = run(Task(Similarities(5, 9), contrastive, (X, X), (X, X), accuracy=accuracy))
+    final, losses = result.summary["final"], [contrastive(result.model(x), x) for x in X.split(6)]
+    assert final["eval_loss"] == pytest.approx(torch.stack(losses).mean().item())
+    assert accuracy is None or final["eval_accuracy"] == 1
+
+
+def extremes(output, target):
+    return {"max": output.max(), "minValue": output.min(), "all": output}
+
+
+class Counts:
+    def reset(self):
+        self.counts = torch.zeros(3)
+
+    def update(self, output, target):
+        self.counts += target.bincount(minlength=3)
+
+    def compute(self):
+        return dict(enumerate(self.counts))
+
+
+@pytest.mark.parametrize(
+    ("engine", "size"), [("sim", 7), ("sim", 60), pytest.param("ray", 7, marks=pytest.mark.nightly)]
+)
+def test_each_number_of_a_dict_has_a_column(request, engine, size):
+    if engine == "ray":
+        request.getfixturevalue("cluster")
+    task = classifier(metrics={"out": extremes, "n": Counts()}, validation=(X[:9], Y[:9]))
+    result = run(task, engine=engine, record={"batch_size": size})
+    final, output = result.summary["final"], result.model(X)
+    assert final["eval_out_min_value"] == pytest.approx(output.min().item())
+    assert final["validation_out_max"] == pytest.approx(output[:9].max().item())
+    assert [final[f"eval_n_{label}_workers"] for label in range(3)] == Y.bincount().tolist()
+    assert "lacks ['all']" in result.summary["warnings"][0]
+
+
+def test_each_member_of_a_collection_has_a_column_and_a_direction():
+    library = pytest.importorskip("torchmetrics")
+    kinds = library.MatthewsCorrCoef, library.HammingDistance
+    collection = library.MetricCollection([kind("multiclass", num_classes=3) for kind in kinds])
+    result = run(classifier(metrics=collection))
+    final, name = result.summary["final"], "eval_multiclass_matthews_corr_coef"
+    assert final[name] == pytest.approx(
+        collection(result.model(X), Y)[next(iter(collection))].item()
+    )
+    assert final[f"{name}_worst"] < final[f"{name}_workers"]
+    assert "warnings" not in result.summary
+    assert "val_multiclass_hamming_distance" in classifier(metrics={"val": collection}).metrics
+
+
+def test_the_best_model_the_worst_worker_and_reports_use_the_declared_direction(tmp_path):
+    task = classifier(metrics={"log_score": cross_entropy, "other": cross_entropy})
+    record = {"evaluate_every": 2, "metric_for_best_model": "log_score"}
+    assert "{log_score: true, other: false}" in run(task, record=record).summary["warnings"][0]
+    for name, lr in ("bad", 1e-3), ("good", 0.2):
+        keys = {"record": record | {"greater_is_better": {"log_score": False}}, "optimizer.lr": lr}
+        result = run(task, out=tmp_path / name, **keys)
+    assert result.summary["best"]["value"] == result.metrics.eval_log_score.min()
+    final = result.summary["final"]
+    assert final["eval_log_score_worst"] > final["eval_log_score_workers"]
+    report.write([tmp_path], tmp_path / "report", figures=False)
+    head, _, bad, good = (tmp_path / "report/table.md").read_text().splitlines()[2:6]
+    cells = zip(*(line.split(" | ") for line in (head, bad, good)), strict=True)
+    bold = {title: ("*" in a, "*" in b) for title, a, b in cells}
+    assert (bold["eval log score"], bold["eval other"]) == ((False, True), (False, False))
+
+
+class Noisy(torch.utils.data.TensorDataset):
+    def __getitem__(self, index):
+        return X[index] + torch.randn(5), Y[index]
+
+
+def validated(workers, seed):
+    return classifier(train=Noisy(X), test=None, validation=(X[:11], Y[:11]))
+
+
+def test_a_validation_set_of_the_user_chooses_the_best_model():
+    task = validated(3, 0)
+    result = run(task, record={"evaluate_every": 2, "metric_for_best_model": "loss"})
+    expected = cross_entropy(result.best_model(X[:11]), Y[:11]).item()
+    assert result.summary["best"]["value"] == pytest.approx(expected, rel=1e-5)
+    compare = {"grid": {"optimizer.lr": [0.1, 0.2]}, "pick": {"keys": ["optimizer.lr"]}}
+    assert read_sweep(CONFIG | {"task": validated, "compare": compare}).points
+    with pytest.raises(UserError, match="its own validation set"):
+        run(task, **{"task.validation": 0.2})
+    (warning,) = run(classifier(train=Noisy(X)), **{"task.validation": 0.2}).summary["warnings"]
+    assert "augmented at random" in warning
+
+
+def test_a_model_that_is_recalibrated_on_augmented_data_is_the_evaluated_one():
+    model = nn.Sequential(nn.BatchNorm1d(5), nn.Linear(5, 3))
+    result = run(Task(model, cross_entropy, Noisy(X), (X, Y)), buffers="recalibrate")
+    expected = cross_entropy(result.model.eval()(X), Y).item()
+    assert result.summary["final"]["eval_loss"] == pytest.approx(expected, rel=1e-5)
