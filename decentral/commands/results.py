@@ -89,7 +89,9 @@ def report(
     ] = None,
     x: Annotated[
         str,
-        Option(help="Horizontal axis shown first: step, bytes, rounds, time (simulated), or wall."),
+        Option(
+            help="The x-axis shown first: step, epoch, bytes, rounds, time (simulated), or wall."
+        ),
     ] = "step",
     targets: Annotated[
         list[str],
@@ -144,7 +146,8 @@ def figure(
     x: Annotated[
         str,
         Option(
-            help="Horizontal axis: step, bytes, rounds, time (simulated), wall, or any column of"
+            help="Horizontal axis: step, epoch, bytes, rounds, time (simulated), wall,"
+            " or any column of"
             " the records. With a config key such as workers, y is the final value of each run."
             " With worker, y is the final value of each worker, such as eval_accuracy."
         ),

@@ -79,6 +79,8 @@ class Comparison:
         out = self.directory / "report"
         budget = self.sweep.compare.budget
         x = "step" if budget is None else "bytes" if budget.seconds is None else "time"
+        if all(point.config.epochs for point in self.sweep.points):
+            x = "epoch"
         return write(list(done.directory), out, x=x, figures=figures, say=say, runs_code=True)
 
 

@@ -128,9 +128,9 @@ def figure(
 
     Args:
         directories: One or more directories with runs, or URLs of the buckets of sites.
-        x: Horizontal axis: `step`, `bytes`, `rounds`, `time` (simulated), `wall`, or any recorded
-            column. With a config key such as `workers`, the figure shows the final value of each
-            run. With `worker`, it shows the final value of each worker.
+        x: Horizontal axis: `step`, `epoch`, `bytes`, `rounds`, `time` (simulated), `wall`, or any
+            recorded column. With a config key such as `workers`, the figure shows the final value
+            of each run. With `worker`, it shows the final value of each worker.
         y: Vertical axis: any recorded column, or `bytes`, `time` or `wall`. Defaults to
             `eval_accuracy`, or to `loss` for the buckets of sites.
         group: `method`, or config keys. Runs with the same values form one curve. By default, runs

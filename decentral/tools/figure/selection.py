@@ -62,7 +62,9 @@ def choose_runs(
     chosen = choice.choose(every_run, only, where, notify)
     best, picked = sweeps.keep_picked(chosen, keys)
     best, _ = sweeps.split_references(best, only)
-    return Chosen(every_run, groups.group(best, notify), picked, wanted)
+    return Chosen(
+        every_run, groups.group(best, notify, keeps_steps="steps" in asked), picked, wanted
+    )
 
 
 class Texts:
@@ -117,7 +119,7 @@ def result_of(axis: Axis, target: str | None, run_groups: Sequence[Group]) -> Co
         higher = columns.higher_is_better(axis.column, run_groups)
         return Column(axis.column, axis.title, value, axis.unit, higher)
     if axis not in columns.AXES:
-        raise UserError("needs step, bytes, rounds, time or wall as --y", "--target")
+        raise UserError("needs step, epoch, bytes, rounds, time or wall as --y", "--target")
     return tables.cost(axis, *columns.parse_targets([target], run_groups)[0], run_groups)
 
 

@@ -56,7 +56,7 @@ def write(
         baseline: The group to compare the others with: its label, a unique part of the label, or
             the directory of one of its runs. Defaults to the sweep's `compare.baseline`, then to
             the first group with Parallel SGD, then to the first group.
-        x: The initial horizontal axis: `step`, `bytes`, `rounds`, `time` (simulated) or `wall`.
+        x: The initial x-axis: `step`, `epoch`, `bytes`, `rounds`, `time` (simulated) or `wall`.
         targets: Targets as `COLUMN=NUMBER`, such as `eval_accuracy=0.95`. The report adds the
             steps, bytes and simulated time needed to reach each target.
         columns: The results to put in `table.tex`, such as `eval_accuracy` and `bytes`. Defaults to

@@ -17,6 +17,14 @@ def answers(results: Results) -> Iterator[str]:
         value = format_cell(main, [*cells[row].values.values()])
         return f"{results.groups[row].label} ({value}{f', worth {worth}' * (worth != '–')})"
 
+    def corrected(p: float, best: int, second: int, rivals: list[int]) -> float:
+        """Return a corrected p-value for the lead that does not contradict the report's table."""
+        for row, other in (best, second), (second, best):
+            if results.baselines[row] == other and (holm := cells[row].holm) is not None:
+                return holm
+        over_baseline = cells[best].holm if results.baselines[best] in rivals else None
+        return max(p * (len(rivals) - 1), over_baseline or 0)  # any other could have come second
+
     for name, rows in results.contests:
         rows = [
             row for row in rows if math.isfinite(cells[row].mean) and results.groups[row].may_win
@@ -29,7 +37,7 @@ def answers(results: Results) -> Iterator[str]:
             verdict = "They tie."
         elif test is None:
             verdict = "These seeds allow no test of that difference."
-        elif test.p * (len(rows) - 1) < LEVEL:  # any of the others could have come second
+        elif corrected(test.p, best, second, rows) < LEVEL:
             verdict = "The difference is significant."
         else:
             verdict = "With these seeds, the difference may be chance."

@@ -13,7 +13,7 @@ from decentral.errors import UserError
 from decentral.records.directions import direction_of
 from decentral.records.run_directory import DISTANCE, GAP, ROUNDS, TRAIN_LOSS
 from decentral.tools.report.groups import Group
-from decentral.tools.report.runs import Run
+from decentral.tools.report.runs import BEST, Run
 
 TITLES = {
     GAP: "optimality gap",
@@ -63,6 +63,7 @@ AXES = (
     Axis("time", "sim_time_s", "simulated time", "seconds"),
     Axis("wall", "time_s", "wall-clock time", "seconds"),
     Axis("rounds", ROUNDS, "rounds", "count"),
+    Axis("epoch", "epoch", "epochs", "count"),
     Axis("tokens", "tokens_trained", "tokens", "count"),  # recorded by sites
 )
 # Settings get a chart only if they change during a run.
@@ -73,6 +74,8 @@ def title(column: str) -> str:
     """Return the display title of a column."""
     if column in TITLES:
         return TITLES[column]
+    if column.startswith((f"{BEST}eval_", f"{BEST}validation_")):
+        return f"{title(column.removeprefix(BEST))}, best model"
     metric, _, suffix = column.rpartition("_")
     if suffix in SUFFIX_TITLES and f"{metric}_workers" in TITLES:
         return f"{TITLES.get(metric, TITLES[f'{metric}_workers'])}, {SUFFIX_TITLES[suffix]}"

@@ -5,7 +5,7 @@ from typing import Any, NamedTuple
 
 from decentral.tools.report.groups import Group, by_method, differing, label_words
 
-SECTIONS = ("network", "task", "workers", "faults", "participation", "budget", "steps")
+SECTIONS = ("network", "task", "workers", "faults", "participation", "budget", "steps", "epochs")
 
 
 class Contest(NamedTuple):

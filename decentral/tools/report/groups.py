@@ -11,6 +11,7 @@ from typing import Any
 import yaml
 
 from decentral.config.schema import Config
+from decentral.config.types import EPOCH
 from decentral.errors import UserError
 from decentral.records.budget import applies_to_one_machine
 from decentral.tools.report import sweeps
@@ -115,7 +116,10 @@ def with_sections(keys: Iterable[str]) -> dict[str, None]:
 
 
 def group(
-    runs: Sequence[Run], notify: Callable[[str], None], methods: Iterable[str] = ()
+    runs: Sequence[Run],
+    notify: Callable[[str], None],
+    methods: Iterable[str] = (),
+    keeps_steps: bool = False,
 ) -> list[Group]:
     """Group runs by config, in the order in which each config first appears.
 
@@ -124,9 +128,11 @@ def group(
             kept.
         notify: Called with a message for each duplicate that is dropped.
         methods: Additional methods whose colours stay reserved.
+        keeps_steps: Whether runs that count epochs also get the key `steps`.
     """
     by_config: dict[str, tuple[str, dict[str, Any], dict[int, Run]]] = {}
     configs = [*map(_shared_keys, runs, sweeps.lengths(runs))]
+    _restore_epochs(runs, configs, keeps_steps)
     _shorten_custom_graph_names(configs)
     codes: dict[str, set[str | None]] = defaultdict(set)
     for run, config in zip(runs, configs, strict=True):
@@ -176,6 +182,26 @@ def _shared_keys(run: Run, length: float) -> dict[str, Any]:
     return {
         key: keys[key] for key in keys if applies_to_one_machine(key) or key == "algorithm.name"
     }
+
+
+def _restore_epochs(
+    runs: Sequence[Run], configs: Sequence[dict[str, Any]], keeps_steps: bool
+) -> None:
+    """Remove, in place, the numbers of steps that the flat `configs` have derived from epochs."""
+    pairs, every = [*zip(runs, configs, strict=True)], "record.evaluate_every"
+    in_steps = {c.get(every) for run, c in pairs if c.get(every) != run.config.steps_per_epoch}
+    lengths = defaultdict(set)
+    for run, config in pairs:
+        if every in config and config[every] not in in_steps:
+            config[every] = EPOCH
+        if "epochs" in config:
+            lengths[_key(config | {"steps": None}), run.config.seed].add(run.config.steps)
+    # Runs on one machine are matched by their steps, and a sweep may vary `steps_per_epoch`.
+    keeps_steps |= any("workers" not in config for config in configs)
+    if not keeps_steps and all(len(steps) == 1 for steps in lengths.values()):
+        for config in configs:
+            if "epochs" in config:
+                config.pop("steps", None)
 
 
 def _shorten_custom_graph_names(configs: Sequence[dict[str, Any]]) -> None:

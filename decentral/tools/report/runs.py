@@ -19,10 +19,11 @@ from decentral.config.schema import Config
 from decentral.errors import UserError
 from decentral.records import run_directory as records
 from decentral.records.budget import Budget, read_budget
-from decentral.records.directions import Directions
+from decentral.records.directions import Directions, metric_of
 from decentral.tools.report import workers
 from decentral.tools.watch import is_bucket
 
+BEST = "best_"  # the prefix of the best model's columns
 MAX_COLUMNS = 200
 MAX_SPLIT = 2**30  # bytes of split.npz, compressed or not; enough for 130 million samples
 MAX_MAGNITUDE = 1e100  # a run with larger values has diverged, and their squares would overflow
@@ -158,6 +159,10 @@ def read(path: Path) -> Run:
         raise UserError(f"cannot read {Path(error.filename or path).name}: {reason}") from None
     directions = records.read_directions(path)
     derived = workers.columns([*initial_worker_rows, *worker_rows], columns["step"], directions)
+    summary = records.read_summary(path)
+    derived |= _of_best_model(summary.get("best"), columns)
+    if config.steps_per_epoch is not None and config.steps_per_epoch <= MAX_MAGNITUDE:
+        columns.setdefault("epoch", columns["step"] / float(config.steps_per_epoch))
     run = Run(
         path,
         config,
@@ -173,11 +178,27 @@ def read(path: Path) -> Run:
         planned=fitted.planned_config(config) if fitted else None,
         directions=directions,
     )
-    if run.finished and run.steps != config.steps:
+    if run.finished and run.steps != config.steps and "stopped_early" not in summary:
         raise UserError(
             f"summary.json says done, but metrics.jsonl ends at step {run.steps} of {config.steps}"
         )
     return run
+
+
+def _of_best_model(best: Any, columns: Mapping[str, np.ndarray]) -> dict[str, np.ndarray]:
+    """Return the deciding metric of the summary's `best` model, on each set that has it.
+
+    The columns, such as `best_eval_f1`, have a value only in the last record.
+    """
+    steps = columns["step"]
+    if not isinstance(best, dict) or best.get("step") not in steps.tolist():
+        return {}
+    row, metric = steps.tolist().index(best["step"]), str(best.get("metric"))
+    return {
+        BEST + name: np.where(steps == steps[-1], columns[name][row], math.nan)
+        for name in (metric, f"eval_{metric_of(metric)}")
+        if name in columns
+    }
 
 
 def read_sites(url: str) -> Run:

@@ -18,7 +18,7 @@ from decentral.tools.report import columns as names
 from decentral.tools.report import conditions, sweeps
 from decentral.tools.report.comparison import MAX_SEEDS, Comparison, compare, holm
 from decentral.tools.report.groups import Group, short, value_of
-from decentral.tools.report.runs import Run
+from decentral.tools.report.runs import BEST, Run
 from decentral.tools.units import scale, written_with_spread
 
 MAIN = ("eval_accuracy", "eval_loss", GAP, TRAIN_LOSS, "loss")  # see `main_column`
@@ -187,6 +187,8 @@ def final_results(
         higher = names.higher_is_better(column, groups)
         return Column(column, title, partial(Run.final, column=column), unit, higher)
 
+    optional = (name for group in groups for run in group.runs for name in run.asked)
+    asked = {*asked, *(name for name in optional if name.startswith(BEST))}
     columns = [final(column, names.title(column)) for column in names.measured(groups, asked)]
     main = next((column for column in columns if column.name == main_column(groups)), None)
     columns += [final(axis.column, axis.title, axis.unit) for axis in names.AXES[1:3]]
