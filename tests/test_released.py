@@ -2,6 +2,7 @@
 
 import json
 import tarfile
+from collections import namedtuple
 from pathlib import Path
 
 import pytest
@@ -10,7 +11,7 @@ from released.make import OPTIONS, SAVED, STEPS, WRAPPED, train, wrapped
 
 import decentral
 from decentral.algorithms import PRESETS
-from decentral.compat.data import dirichlet
+from decentral.compat.data import dirichlet, is_same_object_name
 from decentral.config.objects import name_of
 from tests.helpers.command_line import call
 from tests.helpers.processes import run_on_ranks
@@ -231,3 +232,18 @@ def test_the_state_of_a_rule_can_be_read_from_its_class():
 
     assert (StepRule.remembers, StepRule.starts_anew) == ((), False)
     assert (D2.remembers, D2.starts_anew) == (("correction",), True)
+
+
+def test_objects_match_the_names_that_0_5_stored():
+    stored = (
+        "__main__:<Algorithm rule=<OuterSteps outer=<TorchOptimizer _make=make equation='d = x_old"
+        " - ... (d + beta u)' _starts_from_zeros=True remembers=('outer_model',)> fragments=1"
+        " delay=0 keep=0.0 wire=<TopKTwoBits fraction=0.03> decay=0.95 _neighbours=False period=30"
+        " uses_lr=False _every=30 _has_error=True remembe>"
+    )
+    for period in 30, 31:
+        assert is_same_object_name(stored, name_of(PRESETS["sparseloco"](period))) == (period == 30)
+    stored = "__main__:<Task model=Linear loss=<lambda> train=[P(x=1.0, y=1)] 1 take_model>"
+    for model, is_same in (torch.nn.Linear(1, 1), True), (torch.nn.PReLU(), False):
+        task = decentral.Task(model, lambda model, batch: 0, [namedtuple("P", "x y")(1.0, 1)])
+        assert is_same_object_name(stored, name_of(task)) == is_same

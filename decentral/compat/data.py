@@ -79,7 +79,12 @@ def is_same_object_name(stored: str, given: str) -> bool:
     """Compare the names of two objects, without the attributes that have changed since 0.5."""
     changed = r" (accuracy=top1|(remembers|of_place|common)=\([^)]*\)?|keeps=\S*\.\.\.[^)]*\))"
     old, new = (re.sub(changed, "", name).removesuffix(">") for name in (stored, given))
-    return old == new or (len(stored) > 300 and new.startswith(old))  # long names are cut
+    head, listed, _ = old.partition(" train=[")
+    # A list of named tuples was spelled out, and is now counted. task.json compares the data.
+    if listed and re.match(rf"{re.escape(head)} \d+ train", new):
+        return True
+    # Long names are cut, possibly within the name of an attribute that no longer exists.
+    return old == new or (len(stored) > 300 and new.startswith(re.sub(r" \w+=?$", " ", old)))
 
 
 def kept_extras(experiment: Any, stored_format: int) -> dict[str, int]:
