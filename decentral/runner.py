@@ -282,6 +282,7 @@ def _execute(
         experiment = resumed.adopt(experiment, notify)
         if (summary := resumed.finished_summary()) is not None:
             notify(f"the run in {out} has already finished")
+            resumed.save_moved_files()
             return _stored_result(experiment, resumed.directory, summary, notify)
     config = experiment.config
     _announce(experiment, notify)

@@ -74,7 +74,7 @@ STREAM = task(train=decentral.Stream(lambda *_: [(torch.ones(2), torch.tensor(0)
 
 REFUSED = {
     "gradient.autocast: float16 skips .* gradient_tracking": gossip("gradient_tracking") | FLOAT16,
-    "optimizer.name: workers that may overflow": {"optimizer": {"name": "nadam"}} | FLOAT16,
+    "optimizer.name: workers that may overflow": {"optimizer": SGD | {"name": "nadam"}} | FLOAT16,
     "record.metric_for_best_model: needs evaluations": {
         "record": {"metric_for_best_model": "loss"}
     },

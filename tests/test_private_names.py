@@ -20,6 +20,8 @@ PACKAGE = Path(decentral.__file__).parent
 ALLOWED = {
     "validation.py": "the base class of norms",
     "cluster/local_head.py": "starts a cluster that only this user can reach",
+    "codecs/chunks.py": "copies many tensors at once",
+    "runs/shared_tensors.py": "pytree",
     "runs/state_files.py": "pytree",
     "evaluation/averaged_model.py": "the base class of BatchNorm",
     "evaluation/outputs.py": "pytree",

@@ -78,6 +78,15 @@ class Resumed(NamedTuple):
         is_whole = had_no_last or self.checkpoint.step == final.get("step")
         return summary if is_over and is_whole and (self.directory / "model.pt").exists() else None
 
+    def save_moved_files(self) -> None:
+        """Store the new paths of moved data files, so that later resumes find them."""
+        directory, files = self.directory, run_directory.check_format(self.directory)
+        if files and (now := data_files.contents(self.config)).keys() - files.keys():
+            run_directory.write_format(
+                directory, files | now, run_directory.read_directions(directory)
+            )
+            run_directory.write_atomically(directory / "config.yaml", dump(self.config).encode())
+
     def _announce_schedule(self, experiment: Experiment, notify: Callable[[str], None]) -> None:
         """Tell the user what added steps mean for the learning rate."""
         steps, schedule = self.config.steps, self.config.lr_schedule

@@ -103,7 +103,7 @@ def figures(nodes, monkeypatch, quick, links, distant=()):
     """What `measure` makes of figures that workers on these nodes have seen."""
 
     class Engine:
-        addresses = nodes
+        machines = property(lambda _: dict(enumerate(nodes)))
 
         def __init__(self, experiment, say):
             self.closed = False
