@@ -11,6 +11,7 @@ from concurrent.futures import Future
 from contextlib import contextmanager, nullcontext
 from itertools import count
 from types import SimpleNamespace
+from unittest import mock
 
 import torch.distributed as dist
 
@@ -297,5 +298,7 @@ def scripted(*faults, workers=3, timeout_s=NEVER_S, room=None, **needs):
     try:
         yield cluster
     finally:
-        cluster.group.close()
+        # The server would wait in real time for threads that only the manual clock wakes.
+        with mock.patch("decentral.elastic.rendezvous_server.LEAVING_S", 0):
+            cluster.group.close()
     assert not cluster.faults

@@ -308,7 +308,8 @@ def test_early_stopping_survives_a_resume_and_finishes_the_run(spot, tmp_path):
         keys = {"record.early_stopping_patience": patience, "steps": 20}
         return decentral.run(spot, out=tmp_path / out, auto_resume=True, **keys, **options)
 
-    assert run(3, "run", callbacks=stop_at(11)).summary["status"] == "stopped"
+    for step in 9, 11:  # each stop has an extra evaluation, which must not count
+        assert run(3, "run", callbacks=stop_at(step)).summary["status"] == "stopped"
     result, files = run(3), contents(tmp_path)
     summary = result.summary
     assert (summary["status"], summary["final"]["step"], summary["stopped_early"]) == (
