@@ -81,7 +81,7 @@ class _Unfinished:
 
     folder: str
     state: dict[str, Any]
-    snapshot: run_archive.Snapshot | None
+    snapshot: run_archive.RunFiles | None
     completion: "Future[None] | None" = None
 
 
@@ -178,7 +178,7 @@ class Checkpoints:
             self._report_failure(folder, error)
             return
         engine.save(self.storage, folder)  # first, because it may find that a worker has failed
-        snapshot = self._directory and run_archive.Snapshot(self._directory)
+        snapshot = self._directory and run_archive.RunFiles(self._directory)
         self._unfinished = _Unfinished(folder, metadata | deepcopy(coordinator.state()), snapshot)
 
     def finish(self, engine: Engine, wait: bool = True) -> None:

@@ -39,7 +39,7 @@ STORED_MODEL = re.compile(r"best-[0-9a-f]{64}\.pt")
 CODE_FILE = re.compile(rf"{CODE}(/\w[\w .-]*)+")
 
 
-class Snapshot:
+class RunFiles:
     """The current files of the run in `directory`, which may change before `upload` is called."""
 
     def __init__(self, directory: Path):

@@ -72,6 +72,10 @@ class Snapshot:
         """Iterate over the saved values of all attributes and dictionaries."""
         return (value for _, _, copied in self._mappings for value in copied.values())
 
+    def tensors(self) -> dict[str, Tensor]:
+        """Return the tracked tensors themselves, by name."""
+        return {name: obj for name, obj, _ in self._contents if isinstance(obj, Tensor)}
+
     def _assigned(self) -> Iterator[tuple[str, dict[Any, Any], Any, Any]]:
         """Yield (name, dictionary, key, old value) for each attribute or entry that has changed."""
         for name, mapping, copied in self._mappings:

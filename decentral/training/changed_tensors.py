@@ -10,6 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from decentral.tasks.snapshot import Snapshot
 from decentral.training.flat_model import local
 
 BLOCK_SIZE = 2**22  # elements
@@ -41,17 +42,10 @@ class ChangedTensors:
 
 
 def _tensors(model: nn.Module, loss: Any) -> dict[str, Tensor]:
-    """Return the frozen parameters and tensor attributes of both, and the buffers of `loss`."""
-    found: dict[str, Any] = dict(model.named_parameters("model"))
-    owners: dict[str, Any] = dict(model.named_modules(prefix="model")) | {"loss": loss}
-    if isinstance(loss, nn.Module):
-        found |= dict(loss.named_parameters("loss")) | dict(loss.named_buffers("loss"))
-        owners |= dict(loss.named_modules(prefix="loss"))
-    for prefix, owner in owners.items():
-        found |= {f"{prefix}.{name}": v for name, v in getattr(owner, "__dict__", {}).items()}
-    frozen = {
-        n: local(v) for n, v in found.items() if isinstance(v, Tensor) and not v.requires_grad
-    }
+    """Return the dense tensors that both hold, except trained ones and the model's buffers."""
+    trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
+    found = Snapshot([*trained, *model.buffers()], model=model, loss=loss).tensors()
+    frozen = {name: local(tensor) for name, tensor in found.items() if not tensor.requires_grad}
     return {
         name: t
         for name, t in frozen.items()

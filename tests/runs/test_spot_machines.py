@@ -51,12 +51,12 @@ SCORES = [0, 1, 3, 2, 4, 1, 1, 1, 5, 1, 1]  # of the evaluations at the steps 0,
 
 
 class Averaged(nn.Module):
-    """Has a moving average, a tensor attribute and a large frozen base, and counts its steps."""
+    """Has a moving average, a list of tensors and a large frozen base, and counts its steps."""
 
     def __init__(self):
         super().__init__()
         self.net, self.base = nn.Linear(3, 3), nn.Linear(500, 500).requires_grad_(False)
-        self.ema, self.shift = copy.deepcopy(self.net).requires_grad_(False), torch.zeros(3)
+        self.ema, self.shift = copy.deepcopy(self.net).requires_grad_(False), [torch.zeros(3)]
         self.register_buffer("steps", torch.tensor(0))
 
     def forward(self, x):
@@ -64,8 +64,8 @@ class Averaged(nn.Module):
             return x * 0 + SCORES[self.steps // 2]
         self.steps += 1
         self.ema.weight.data.lerp_(self.net.weight.data, 0.2)
-        self.shift = self.shift.lerp(x.mean(0), 0.2)
-        return self.net(x) + self.ema(x) + self.shift
+        self.shift[0] = self.shift[0].lerp(x.mean(0), 0.2)
+        return self.net(x) + self.ema(x) + self.shift[0]
 
 
 class Centered(nn.Module):
