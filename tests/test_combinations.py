@@ -73,6 +73,9 @@ FULL = {"task.sampling": "full", "task.batch_size": None}
 STREAM = task(train=decentral.Stream(lambda *_: [(torch.ones(2), torch.tensor(0))] * 8))
 
 REFUSED = {
+    "buffers: cannot be averaged": fault("delay", probability=0.5, steps=1)
+    | gossip("gasloc", period=4, delay=1)
+    | task(nn.BatchNorm1d(2)),
     "gradient.autocast: float16 skips .* gradient_tracking": gossip("gradient_tracking") | FLOAT16,
     "optimizer.name: workers that may overflow": {"optimizer": SGD | {"name": "nadam"}} | FLOAT16,
     "record.metric_for_best_model: needs evaluations": {

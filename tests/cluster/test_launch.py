@@ -626,6 +626,7 @@ CLUSTER = fields(
 JOB = fields(
     "entrypoint rayClusterSpec",
     entrypoint=TEXT,
+    runtimeEnvYAML=TEXT,
     shutdownAfterJobFinishes={"type": "boolean"},
     ttlSecondsAfterFinished=COUNT,
     rayClusterSpec=CLUSTER,
