@@ -19,6 +19,7 @@ from tests.helpers.method_cases import ASYNCHRONOUS, METHODS
 pytestmark = pytest.mark.slow
 
 N, STEPS = 6, 16
+MAIN_CASES = "gossip_pga", "local_sgd", "parallel_sgd", "parallel_sgd bits", "gradient_tracking"
 CASES = {
     name: {"algorithm": {"name": name, **options}, "topology": keys.get("topology", "ring")}
     for name, (options, keys) in METHODS.items()
@@ -84,6 +85,7 @@ def test_no_worker_sends_faster_than_its_link(case):
 
 
 @pytest.mark.parametrize("case", CASES)
+@pytest.mark.nightly_except(*MAIN_CASES)
 def test_a_worse_network_is_never_faster(case):
     """The latencies surround those at which the all-reduce and the connections change."""
     for scale in (1, 10_000):
@@ -95,6 +97,7 @@ def test_a_worse_network_is_never_faster(case):
 
 
 @pytest.mark.parametrize("case", [c for c in CASES if not CASES[c]["algorithm"].get("delay")])
+@pytest.mark.nightly_except(*MAIN_CASES)
 def test_buffers_add_no_latency(case):
     """With a `delay`, buffers are averaged when the last fragment is merged, so they do add one."""
     network = {"latency_ms": 5, "bandwidth_gbps": 1000}

@@ -18,6 +18,7 @@ import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from importlib.util import find_spec
 from pathlib import Path
 
 import jsonschema
@@ -191,8 +192,8 @@ def test_the_readmes_steps_start_a_cluster_that_takes_a_run(config, by_hand):
 
 @pytest.mark.system
 @pytest.mark.timeout(900)
+@pytest.mark.skipif(not find_spec("aiohttp_cors"), reason="ray job submit needs decentral[cluster]")
 def test_the_readmes_job_runs_and_strangers_are_refused(config, by_hand):
-    pytest.importorskip("aiohttp_cors", reason="ray job submit needs decentral[cluster]")
     made = by_hand
     (made.shared / "config.yaml").write_text(dump(config))
     here = f"cp {made.shared}/config.yaml .\n{TOKEN}"

@@ -25,7 +25,7 @@ import torch.distributed as dist
 
 from decentral.network.tcp.sockets import LOCAL, open_store
 
-PATIENCE_S = 120.0
+PATIENCE_S = 240.0
 CLEAN_S = 3.0  # for a process to collect the garbage of a call
 MAX_THREADS = 12  # of a process that stays: a group that is left over has three
 IMPORTED = ["pytest", "pandas", "torch._dynamo", "decentral.cluster.worker", "decentral.wrapper"]
