@@ -43,6 +43,7 @@ COORDINATOR = "coordinator.json"
 FORMAT = 8
 FOLDER = re.compile(r"step-(\d{8,})")
 FILE = re.compile(r"\w[\w.-]*")
+PART = re.compile(r"(workers?|shared)(-\d+)*\.pt|run\.zip|coordinator\.json")
 NO_STATE = f"{COORDINATOR} is not a valid state for this run"
 
 
@@ -130,7 +131,8 @@ class Checkpoints:
 
     def open(self, resumes: bool, auto_resume: bool) -> None:
         """Claim the storage. Raise UserError if it is not writable, or belongs to another run."""
-        if not resumes and (self.has_any() if auto_resume else self._listed()):
+        folders = [] if resumes else self._listed()
+        if folders and not (auto_resume and all(map(self._is_abandoned, folders))):
             raise UserError(
                 f"{self.storage.url} holds checkpoints of a run; use one location for each run,"
                 " or continue that run with --resume, or with its command and --auto-resume",
@@ -140,7 +142,7 @@ class Checkpoints:
             pass
         if self._lease is not None:
             self._lease.acquire(resumes, auto_resume)
-        for folder in [] if resumes else self._listed():  # a killed run was still writing it
+        for folder in filter(self._is_abandoned, folders):
             self.storage.remove(folder)
 
     def close(self) -> None:
@@ -333,6 +335,10 @@ class Checkpoints:
             return self._folders()
         except StorageError as error:
             raise UserError(f"{error}; correct that, or name another place", KEY) from None
+
+    def _is_abandoned(self, folder: str) -> bool:
+        """Return whether `folder` has only files of a checkpoint that was never completed."""
+        return all(map(PART.fullmatch, self.storage.files(folder)))
 
     def _is_complete(self, folder: str) -> bool:
         """Return whether the checkpoint in `folder` has checksums.json, its last file."""

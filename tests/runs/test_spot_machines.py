@@ -125,6 +125,16 @@ def test_another_run_does_not_adopt_the_checkpoints(spot, tmp_path, out, keys, e
     assert contents(tmp_path) == before
 
 
+def test_a_first_start_deletes_incomplete_checkpoints_but_no_other_files(spot, tmp_path):
+    (folder := tmp_path / "bucket/step-00000100").mkdir(parents=True)
+    (folder / "weights.bin").touch()
+    with pytest.raises(UserError, match="use one location for each run"):
+        decentral.run(spot, out=tmp_path / "run", auto_resume=True)
+    (folder / "weights.bin").rename(folder / "worker-0-1.pt")
+    decentral.run(spot, out=tmp_path / "run", auto_resume=True)
+    assert not folder.exists()
+
+
 def test_a_second_run_is_refused_and_a_restarted_one_takes_over(spot, tmp_path):
     def meanwhile(progress):
         if progress.step == 1:
