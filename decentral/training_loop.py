@@ -66,12 +66,12 @@ class TrainingLoop:
         callback_stops = False
         if self._callbacks:
             coordinator.pause_at_records()
-        if stops_early := self._has_lost_patience():  # it was killed before it could finish
+        if stops_early := self._should_stop_early():  # it was killed before it could finish
             return "done"
         for record in coordinator.run(self._before_evaluation):
             if record is not None:
                 callback_stops = self._add(record)
-                stops_early = coordinator.evaluates and self._has_lost_patience()
+                stops_early = coordinator.evaluates and self._should_stop_early()
             self._watcher.advance(coordinator.step, record)
             self._complete_checkpoint(wait=False)
             if self._has_diverged:
@@ -87,7 +87,7 @@ class TrainingLoop:
                 return "done" if stops_early else "stopped"
         return "done"
 
-    def _has_lost_patience(self) -> bool:
+    def _should_stop_early(self) -> bool:
         """Return whether `record.early_stopping_patience` finishes the run now, and say so."""
         record, output = self._config.record, self._output
         if (patience := record.early_stopping_patience) is None or self._is_done:
@@ -101,11 +101,11 @@ class TrainingLoop:
         """If a failure ends the run, keep what the healthy workers have, and raise WorkerError."""
         reason = self._engine.stop_reason
         if reason is not None:
-            self._keep_work()
+            self._save_before_error()
             step, checkpoint = self._coordinator.step, self._output.describe_checkpoint()
             raise WorkerError(f"{reason}; stopped after {step} steps; {checkpoint}")
 
-    def _keep_work(self) -> None:
+    def _save_before_error(self) -> None:
         """Before an error ends the run, save a checkpoint, or else the model."""
         with suppress(RunError):  # the first error is the one to report
             self._save_checkpoint()
@@ -142,7 +142,7 @@ class TrainingLoop:
                     )
             except (Exception, SystemExit) as error:
                 if not isinstance(error, WorkerError) and not self._has_diverged:
-                    self._keep_work()
+                    self._save_before_error()
                 raise
         if stops and not coordinator.evaluates:
             self._save_checkpoint()

@@ -53,7 +53,7 @@ from decentral.experiment import Experiment
 from decentral.network.wall_clock import REAL_TIME, WallClock
 from decentral.records.storage import Storage, StorageError, Written
 from decentral.runs.engine import Engine
-from decentral.runs.shared_tensors import in_common
+from decentral.runs.shared_tensors import Digests, in_common
 from decentral.states import pickled_as_arrays
 from decentral.training.segment import Batches, Report, Segment, joined, of_worker
 
@@ -326,7 +326,7 @@ class RayEngine(Engine):
         return metrics
 
     def _call_evaluation(self, method: str, *arguments: Any) -> dict[int, list[Any]]:
-        """Call all members. The one that sends the model may need long, over a slow link."""
+        """Call an evaluation method on all members, with a longer timeout for sending a model."""
         long_s = LONG_CALL_FACTOR * self._experiment.config.ray.timeout_s
         overdue_s = long_s if method == "model_for_driver" else self._evaluation_s
         return self._call_members(method, *arguments, overdue_s=overdue_s)
@@ -357,10 +357,12 @@ class RayEngine(Engine):
         """Make each worker start writing its state to `folder` in the background."""
         # Copying a large state takes longer on some disks.
         call = partial(self._call_members, overdue_s=self._experiment.config.ray.timeout_s)
-        shared = None
-        for _ in "samples", "whole tensors":
-            if shared is None or any(shared):
-                shared = [*map(in_common, zip(*call("digests", shared).values(), strict=True))]
+
+        def find_shared(only: list[Digests] | None) -> list[Digests]:
+            return [*map(in_common, zip(*call("digests", only).values(), strict=True))]
+
+        candidates = find_shared(None)  # compares samples, so that few tensors are hashed whole
+        shared = find_shared(candidates) if any(candidates) else candidates
         self._saving = self.members
         call("save", storage, folder, shared, self._saving)
 

@@ -155,7 +155,7 @@ class ClusterWorker:
         self._replica = self._parts.replica(self._gradient, comm, store)
 
     def digests(self, only: Sequence[Digests] | None) -> Digests:
-        """Hash a sample of each large tensor of the replica, or `only` some, by process, whole."""
+        """Hash the replica's tensors with `digests`. `only` has one selection per process."""
         return digests(self._trained.state_dict(), None if only is None else only[self._local_rank])
 
     def save(

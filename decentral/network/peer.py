@@ -708,7 +708,7 @@ class PeerComm(Comm):
         *args: P.args,
         **kwargs: P.kwargs,
     ) -> Callable[[], list[Tensor] | None]:
-        """Do as `_start`, but leave `_is_confirmed` to the caller, who has several exchanges."""
+        """Start one part of an exchange. Call `_is_confirmed` after all parts have arrived."""
         check = None if partners is None else self._send_header(step, partners)
         exchange = self._unless_failed(step, start, *args, **kwargs)
 

@@ -15,7 +15,7 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 from decentral.records.storage import MAX_COPY_BYTES, Storage, StorageError, Written, background
 from decentral.states import copy_to_host, save_state
 
-CHANGED = "changed_tensors"  # the key of those in a state: see training/changed_tensors.py
+CHANGED = "changed_tensors"  # the key in a saved state; see training/changed_tensors.py
 
 
 def start_writing(
