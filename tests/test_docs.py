@@ -14,7 +14,7 @@ import decentral
 from decentral import topology as topologies
 from decentral.algorithms import PRESETS, typical
 from decentral.config.schema import MAX_WORKERS, Config
-from decentral.tasks import table_files
+from decentral.tasks.table_reader import files as table_files
 from decentral.tasks.text import MAX_BYTES as MAX_TEXT
 from decentral.tools.compare.spec import MAX_POINTS, CompareConfig
 from decentral.topology import GENERATORS

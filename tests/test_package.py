@@ -50,9 +50,14 @@ def test_the_installed_package_finds_its_configs_and_graphs_by_name(installed):
     where = installed("python", "-c", "import decentral; print(decentral.__file__)")
     assert "site-packages/decentral" in where.stdout
     assert str(ROOT) not in where.stdout
+    assert Path(where.stdout.strip()).with_name("py.typed").exists()
     done = installed("decentral", "run", "quickstart", "engine=sim", "steps=20", "topology=abilene")
     assert done.returncode == 2
     assert "abilene.gml has 11 nodes, but workers is 8" in " ".join(done.stderr.split())
+
+
+@pytest.mark.nightly
+def test_the_installed_package_runs_compares_and_draws(installed):
     for command in (
         "run quickstart engine=sim steps=20 workers=11 topology=abilene network.file=abilene"
         " --out run",

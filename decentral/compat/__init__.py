@@ -1,8 +1,8 @@
 """Backward compatibility with the interfaces and stored data of earlier releases.
 
-`programs.py` keeps programs working that were written for an earlier release, `data.py` reads what
-earlier releases stored, and `format_1/` supports the first format of buckets. The rest of the
-package calls these modules at a few points.
+`programs.py` keeps programs working that were written for an earlier release, and `data.py` reads
+what earlier releases stored. The rest of the package calls these modules at a few points. The first
+format of buckets is supported by `sites/format_1/`.
 
 Nothing here emits a warning, because programs that run with `python -W error` must keep working.
 """

@@ -43,10 +43,6 @@ from decentral.errors import UserError
 if TYPE_CHECKING:
     import networkx as nx
 
-    from decentral.algorithms import Algorithm
-    from decentral.tasks import Task
-    from decentral.training.rule import Rule
-
 MAX_WORKERS = 100_000
 MAX_BATCHES = 1_000_000  # per step
 MAX_READERS = 256  # per worker
@@ -516,7 +512,7 @@ class Config(Keys):
     engine: Literal["sim", "ray", "launch"] = "sim"
     """`sim` simulates all workers in one process; `ray` starts a process for each worker. `launch`
     appears only in the config that `decentral launch` writes."""
-    task: Section[TaskConfig, "str | Task | Callable[..., Task]"]
+    task: Section[TaskConfig, object]
     """What to train: a model, a loss and data."""
     optimizer: Section[OptimizerConfig, "str | type"]
     """The local optimizer, or one optimizer for matrices and one for the other parameters."""
@@ -531,9 +527,7 @@ class Config(Keys):
     """Increases the batch size when the gradient is mostly noise."""
     scale_lr: Section[ScaleConfig | None, None] = default(None)
     """Scales the learning rate to the batch of this run."""
-    algorithm: Section[
-        MethodConfig, "str | Algorithm | Rule | type[Rule] | Callable[..., Algorithm | Rule]"
-    ]
+    algorithm: Section[MethodConfig, object]
     """The `name` of a method, with its options; see docs/methods.md."""
     topology: Section[
         TopologyConfig | None, "str | nx.Graph | Sequence[nx.Graph] | Callable[..., Any]"

@@ -35,6 +35,7 @@ if TYPE_CHECKING:
         """Describes a key of `Config(...)` to type checkers.
 
         The attribute has the type `Held`. The constructor also accepts a mapping or an `Other`.
+        `Other` is `object` if the key takes classes of higher layers, such as a Task.
         """
 
         def __get__(self, config: object, owner: Any) -> Held: ...

@@ -8,7 +8,6 @@ from decentral.clock.event_heap import EventHeap
 from decentral.clock.event_queue import EventQueue
 from decentral.clock.site_queue import SiteQueue
 from decentral.clock.timeline import Timeline
-from decentral.compat.format_1 import queue as format_1
 from decentral.experiment import Experiment
 from decentral.runs.engine import Engine
 from decentral.training.asynchronous import AsynchronousRule
@@ -51,7 +50,9 @@ def queue_of(experiment: Experiment, clock: Clock, engine: Engine) -> EventHeap 
         sites = replicas.sites, replicas.stores
         return SiteQueue(*sites, config.steps, *seconds, replicas.lr_at, clock.timeline)
     if config.over is not None:
-        return format_1.queue_of(experiment.plan, experiment.bucket, experiment.dtype, clock)
+        from decentral.clock import format_1_queue
+
+        return format_1_queue.queue_of(experiment.plan, experiment.bucket, experiment.dtype, clock)
     if experiment.matchings is None:
         return None
     assert isinstance(rule, AsynchronousRule)

@@ -12,7 +12,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from decentral.compat.format_1.stacked import SiteReplicas1
 from decentral.evaluation.averaged_model import averaged_buffers, averaged_metrics, mean_of_workers
 from decentral.evaluation.diagnostics import diagnostics_of
 from decentral.evaluation.own_models import own_metrics
@@ -100,6 +99,8 @@ class Simulator(Engine):
             if config.over is not None:
                 options["plan"] = experiment.plan
                 if config.over.format == 1:
+                    from decentral.sites.format_1.stacked import SiteReplicas1
+
                     return SiteReplicas1(*parts, *factories, **options)
                 return SiteReplicas(*parts, *factories, **options, over=experiment.bucket)
             return StackedReplicas(
@@ -237,6 +238,6 @@ class Simulator(Engine):
         """Return the parameters and buffers of the averaged model."""
         replica = self.replica
         x, buffers = mean_of_workers(replica, replica.step, self._experiment.parameters)
-        has_bucket = isinstance(replica, SiteReplicas | SiteReplicas1)
-        x, buffers = replica.common if has_bucket else x[0], buffers[0]
+        outer_model = replica.common if isinstance(replica, StackedReplicas) else None
+        x, buffers = x[0] if outer_model is None else outer_model, buffers[0]
         return x, averaged_buffers(self._gradient.model_of(0), self._experiment, x, buffers)

@@ -9,7 +9,6 @@ import torch
 from pydantic import ValidationError
 
 from decentral.algorithms import Algorithm
-from decentral.compat.format_1 import upgrade
 from decentral.errors import RunError, UserError
 from decentral.network.agreement import differing
 from decentral.records.storage import StorageError
@@ -60,6 +59,8 @@ def _read_run(store: Store, key: str) -> Run | None:
     if not isinstance(content, dict) or not isinstance(content.get("format"), int):
         raise no_run
     if content["format"] == 1:
+        from decentral.sites.format_1 import upgrade
+
         content = read_json(store, UPGRADE) or upgrade.described(content)
     elif content["format"] != FORMAT:
         raise UserError(
@@ -105,6 +106,8 @@ def begin_or_join(store: Store, proposed: Run) -> Run:
             "over",
         )
     if run.format == 1:
+        from decentral.sites.format_1 import upgrade
+
         create(store, UPGRADE, upgrade.continued(proposed))
         run = open_run(store)
     return run
@@ -181,6 +184,8 @@ def take_model(
     files = FragmentFiles(store, run.id, number)
     if not files.models() and files.open_round() is None:
         if run.is_upgraded:
+            from decentral.sites.format_1 import upgrade
+
             upgrade.carry_over(store, number, files, fragment, site)
         else:
             start = fragment.empty()

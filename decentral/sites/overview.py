@@ -8,8 +8,6 @@ from functools import partial
 from itertools import count
 from typing import NamedTuple
 
-from decentral.compat.format_1 import upgrade
-from decentral.compat.format_1.files import Files
 from decentral.sites.files import Damaged, FragmentFiles, Heartbeats
 from decentral.sites.heartbeats import is_recent
 from decentral.sites.joining import open_run
@@ -79,6 +77,9 @@ class Overview:
 
         Start after the round `last`, or at round 0 if `last` is None.
         """
+        from decentral.sites.format_1 import upgrade
+        from decentral.sites.format_1.files import Files
+
         head = Head() if last is None else last.head
         for old in upgrade.closed_rounds(Files(self.store, fragment), head.number):
             counted = [upgrade.as_contribution(each) for each in old]

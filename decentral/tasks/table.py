@@ -1,6 +1,6 @@
 """The task `table`: logistic or linear regression, or an MLP, on the rows of a table.
 
-table_files.py reads the files, and convex.py finds the optimum of the convex models.
+table_reader/ reads the files, and convex.py finds the optimum of the convex models.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -21,11 +21,11 @@ from decentral.tasks.logistic import logistic_loss
 from decentral.tasks.models import mlp as mlp_layers
 from decentral.tasks.models import seeded
 from decentral.tasks.partition import hold_out_of_each
-from decentral.tasks.table_text import Hints, label_text
+from decentral.tasks.table_reader.text import Hints, label_text
 from decentral.tasks.task import Task, top1
 
 if TYPE_CHECKING:
-    from decentral.tasks.table_columns import Samples
+    from decentral.tasks.table_reader.columns import Samples
 
 MAX_CLASSES = 1000
 MAX_LISTED = 12  # classes or columns in the description of a table
@@ -120,7 +120,10 @@ def table(
     Raises:
         UserError: if a file is unreadable or ambiguous, or does not match the options.
     """
-    from decentral.tasks.table_columns import Choice, read_samples  # pandas is slow to import
+    from decentral.tasks.table_reader.columns import (  # pandas is slow to import
+        Choice,
+        read_samples,
+    )
 
     name, options = (
         (model, {}) if isinstance(model, str) else split_name(model, "task.model", "mlp")
@@ -223,7 +226,7 @@ def _class_warnings(train: "Samples", is_chosen: bool) -> list[str]:
 
     `is_chosen` is whether the user named the label column.
     """
-    from decentral.tasks.table_checks import class_warnings  # pandas is slow to import
+    from decentral.tasks.table_reader.checks import class_warnings  # pandas is slow to import
 
     _known_classes(train)
     return class_warnings(train.labels.values, f"{train.labels.name} of {train.source}", is_chosen)

@@ -4,6 +4,7 @@ import json
 import math
 import secrets
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import psutil
@@ -11,8 +12,6 @@ import torch
 
 from decentral.algorithms import PRESETS, Algorithm
 from decentral.algorithms.selection import choose_algorithm
-from decentral.compat.format_1 import upgrade
-from decentral.compat.format_1.files import Files
 from decentral.config.choices import choices_of
 from decentral.errors import RunError, UserError
 from decentral.records import run_directory
@@ -190,16 +189,19 @@ class _Models:
         saved: list[int] = []
         try:
             saved = files.models() if self.run.format == FORMAT else []
-            old = Files(self._store, index)
             newest = max(files.open_round() or 0, *saved) if saved else 0
-            if self.run.is_upgraded and not saved:
-                newest = len([*upgrade.closed_rounds(old)])
+            restore = partial(history.restore, files)
+            if self.run.is_upgraded and (not saved or (number is not None and number < saved[0])):
+                from decentral.sites.format_1 import upgrade
+                from decentral.sites.format_1.files import Files
+
+                old = Files(self._store, index)
+                restore = partial(upgrade.restore, old)
+                if not saved:
+                    newest = len([*upgrade.closed_rounds(old)])
             if number is not None and (number < 0 or (index == 0 and number > newest)):
                 raise UserError(f"must be 0 to {newest}, the newest; got {number}", "--round")
-            wanted = None if number is None else min(number, newest)
-            if self.run.is_upgraded and (not saved or (wanted is not None and wanted < saved[0])):
-                return upgrade.restore(old, fragment, wanted)
-            return history.restore(files, fragment, wanted)
+            return restore(fragment, None if number is None else min(number, newest))
         except Damaged as error:
             kept = f"; these rounds are saved: {', '.join(map(str, saved))}" if saved else ""
             which = "its newest model" if number is None else f"the model of round {number}"

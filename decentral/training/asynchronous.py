@@ -300,6 +300,11 @@ class StackedReplicas(AsynchronousReplica):
         self._losses = torch.zeros(len(self.x), dtype=torch.float64)  # of the gradients in progress
         self._before = self.buffers.clone()  # the buffers at the start of these gradients
 
+    @property
+    def common(self) -> Tensor | None:
+        """The outer model that workers share through a bucket, [D], or None without a bucket."""
+        return None
+
     def run(self, segment: Segment) -> Report:
         """Simulate the gradient and exchange events of `segment`, and return the measurements."""
         with torch.no_grad():

@@ -11,8 +11,8 @@ import torch.distributed as dist
 from safetensors.torch import load_file
 
 import decentral
-from decentral.compat.format_1.files import Contribution, Files
-from decentral.compat.format_1.upgrade import FENCE
+from decentral.sites.format_1.files import Contribution, Files
+from decentral.sites.format_1.upgrade import FENCE
 from decentral.sites.overview import Overview
 from decentral.sites.store import BucketStore
 from tests.helpers.command_line import call

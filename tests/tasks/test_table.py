@@ -17,9 +17,10 @@ from decentral import UserError
 from decentral.config.reading import load
 from decentral.experiment import build
 from decentral.records.progress import Watcher
-from decentral.tasks import convex, table_files
+from decentral.tasks import convex
 from decentral.tasks.table import table
-from decentral.tasks.table_text import Hints, layout_of
+from decentral.tasks.table_reader import files as table_files
+from decentral.tasks.table_reader.text import Hints, layout_of
 from tests.helpers.layered import as_format
 
 FEATURES = [[34, 1250.5, 0], [51, 0, -1.8], [29, 980.25, 1.5], [44, 0.125, 0]]

@@ -1,6 +1,6 @@
 """Reads LIBSVM, CSV and Parquet files with scikit-learn and pandas.
 
-The format is detected from a file's content, not its name. table_text.py detects the layout of a
+The format is detected from a file's content, not its name. text.py detects the layout of a
 CSV file.
 """
 
@@ -27,7 +27,7 @@ import pandas as pd
 from decentral.config.decoding import encoding_of
 from decentral.errors import UserError
 from decentral.imports import install_command
-from decentral.tasks.table_text import SAMPLE, Hints, layout_of
+from decentral.tasks.table_reader.text import SAMPLE, Hints, layout_of
 
 MAX_BYTES = 2**30  # per file, after decompression
 MAX_NUMBERS = 2**28  # rows times columns, with the zeros that a LIBSVM file leaves out

@@ -1,6 +1,6 @@
 """Detects columns and labels that may not be what they seem: identifiers, and mistyped classes.
 
-table_columns.py and table.py call these checks. Each error names the option that decides.
+columns.py and table.py call these checks. Each error names the option that decides.
 """
 
 import difflib
@@ -11,8 +11,8 @@ import numpy as np
 import pandas as pd
 
 from decentral.errors import UserError
-from decentral.tasks.table_files import Table
-from decentral.tasks.table_text import label_text
+from decentral.tasks.table_reader.files import Table
+from decentral.tasks.table_reader.text import label_text
 
 LABELS = ("label", "target", "class", "y")  # column names that mark the label
 LIKE_LABELS = ("labels", "targets", "classes", "outcome", "response")

@@ -16,11 +16,11 @@ from typing import Any
 
 import torch
 
-from decentral.compat.format_1.files import Contribution as OldContribution
-from decentral.compat.format_1.files import Files
-from decentral.compat.format_1.outer import OuterModel
 from decentral.sites import history
 from decentral.sites.files import Damaged, FragmentFiles, write_piece
+from decentral.sites.format_1.files import Contribution as OldContribution
+from decentral.sites.format_1.files import Files
+from decentral.sites.format_1.outer import OuterModel
 from decentral.sites.fragment import Fragment
 from decentral.sites.manifests import NOBODY, Contribution, Head, Run
 from decentral.sites.store import Store

@@ -5,9 +5,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from decentral.compat.format_1.files import Contribution
-from decentral.compat.format_1.outer import LocalFragment, OuterModel
 from decentral.counter_random import hash64
+from decentral.sites.format_1.files import Contribution
+from decentral.sites.format_1.outer import LocalFragment, OuterModel
 from decentral.sites.plan import Plan
 from decentral.training.asynchronous import StackedReplicas
 from decentral.training.segment import AsyncEvent

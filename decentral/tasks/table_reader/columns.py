@@ -13,9 +13,9 @@ import pandas as pd
 from decentral.config.decoding import NUMBER
 from decentral.config.options import allowed
 from decentral.errors import UserError
-from decentral.tasks import table_checks, table_files
-from decentral.tasks.table_files import Table
-from decentral.tasks.table_text import MISSING, Hints
+from decentral.tasks.table_reader import checks, files
+from decentral.tasks.table_reader.files import Table
+from decentral.tasks.table_reader.text import MISSING, Hints
 
 
 class Choice(NamedTuple):
@@ -111,10 +111,10 @@ def read_samples(
             " task.file=PATH, or task.sklearn=breast_cancer",
             "task.file",
         )
-    train = table_files.bundled(sklearn) if sklearn else _read(file, "task.file", choice)
+    train = files.bundled(sklearn) if sklearn else _read(file, "task.file", choice)
     test = None if test_file is None else _read(test_file, "task.test_file", choice)
     if test is not None:
-        train, test = table_files.with_same_features(train, test)
+        train, test = files.with_same_features(train, test)
     owner = None if choice.worker is None else _find(train, choice.worker, "task.worker")
     label = None if choice.label is None else _find(train, choice.label)
     ignored = {_find(train, column, "task.ignore") for column in choice.ignore}
@@ -128,11 +128,11 @@ def read_samples(
     others = [name for name in train.frame if name != owner and name not in ignored]
     is_checked = not (choice.hints.guesses or train.is_sparse or sklearn)
     doubtful = [name for name in others if is_checked and name != label and name not in kept]
-    identifiers = [name for name in doubtful if table_checks.is_identifier(name, train.frame[name])]
+    identifiers = [name for name in doubtful if checks.is_identifier(name, train.frame[name])]
     others = [name for name in others if name not in identifiers]
     if label is None:
         candidates = [name for name in others if name not in kept]
-        label = table_checks.default_label(train, candidates, choice.hints.guesses)
+        label = checks.default_label(train, candidates, choice.hints.guesses)
     names = [name for name in others if name != label and name not in train.no_features]
     if not names or label == owner:
         raise UserError(
@@ -142,7 +142,7 @@ def read_samples(
             train.key,
         )
     if len(names) > 1:
-        table_checks.check_not_row_numbers(train, [*filter({*doubtful}.__contains__, names)])
+        checks.check_not_row_numbers(train, [*filter({*doubtful}.__contains__, names)])
     samples = _samples(train, names, label, owner, identifiers)
     if test is None:
         return samples, None
@@ -160,7 +160,7 @@ def read_samples(
 def _read(path: str | None, key: str, choice: Choice) -> Table:
     """Read the table at `path` with the CSV options in `choice`. Errors name the config `key`."""
     assert path is not None
-    return table_files.read(path, key, choice.hints)
+    return files.read(path, key, choice.hints)
 
 
 def _check_columns(train: Table, test: Table, used: Sequence[str], guesses: bool) -> None:
@@ -193,7 +193,7 @@ def _find(table: Table, column: str | int, key: str = "task.label") -> str:
         if column in places:
             return names[places.index(column)]
         raise UserError(f"{table.source} has no column {column} with a name and values", key)
-    name = table_files.plain_name(str(column))
+    name = files.plain_name(str(column))
     if name not in names:
         raise UserError(
             f"{table.source} has no column {column!r}; {allowed(name, names):.300}", key
@@ -241,14 +241,14 @@ def _vectors(table: Table, name: str) -> np.ndarray:
     """Convert a column of lists of numbers, or of Spark ML vectors, to float64 [rows, length]."""
     vectors = None
     for row, value in enumerate(table.frame[name]):
-        vector = _vector(value, table_files.MAX_NUMBERS // len(table.frame))
+        vector = _vector(value, files.MAX_NUMBERS // len(table.frame))
         if vector is not None and vectors is None:
             vectors = np.empty((len(table.frame), len(vector)))
         if vector is None or vectors is None or len(vector) != vectors.shape[1]:
             raise UserError(
                 f"{table.row_word} {table.frame.index[row]} of {table.source}: the column {name}"
                 f" needs lists of finite numbers, all of one length, and at most"
-                f" {table_files.MAX_NUMBERS:,} numbers in all; got {value!s:.60}. Correct it, or"
+                f" {files.MAX_NUMBERS:,} numbers in all; got {value!s:.60}. Correct it, or"
                 " leave the column out with task.ignore",
                 table.key,
             )
@@ -308,7 +308,7 @@ def _values(table: Table, name: str) -> Values:
     is_number = np.isfinite(numbers)
     if is_number.all():
         return Values(f"the column {name}", numbers[codes])
-    words = [table_files.plain_name(str(value)) for value in distinct]
+    words = [files.plain_name(str(value)) for value in distinct]
     # A few words among numbers, such as NA, are errors rather than classes.
     is_wrong = ~is_number if is_number[codes].mean() > 0.5 else np.isin(words, MISSING)
     if is_wrong.any():

@@ -12,8 +12,8 @@ from decentral.algorithms.fragments import (
     with_progress,
 )
 from decentral.codecs.encoding import Whole
-from decentral.compat.format_1.files import Contribution
 from decentral.network.comm import is_finite
+from decentral.sites.format_1.files import Contribution
 from decentral.sites.fragment import is_short, weights_of
 from decentral.sites.plan import Plan
 
