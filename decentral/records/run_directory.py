@@ -393,10 +393,9 @@ class RunDirectory:
             old = folder.with_name(f"{CODE}_before_step_{step}")
             remove(old)
             folder.rename(old)
-            log.warning(
-                "warning: the code of %s has changed since this run began; it continues at step %d"
-                " with the new code, and %s keeps the old",
-                *(", ".join(changed), step, old),
+            self._notify(
+                f"warning: the code of {', '.join(changed)} has changed since this run began; it"
+                f" continues at step {step} with the new code, and {old} keeps the old"
             )
         remove(folder)
         for name, text in texts.items():

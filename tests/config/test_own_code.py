@@ -186,7 +186,7 @@ def test_a_sweep_runs_points_again_whose_code_has_changed(folder, quick, monkeyp
 
 
 @pytest.mark.slow
-def test_a_resumed_run_warns_of_changed_code_and_keeps_the_old(folder, quick, caplog):
+def test_a_resumed_run_warns_of_changed_code_and_keeps_the_old(folder, quick):
     (folder / "own_method.py").write_text(METHOD)
     method = {"name": "own_method:ours", "period": 2}
     changes = {"steps": 4, "algorithm": method, "checkpoint.every": 2}
@@ -195,8 +195,8 @@ def test_a_resumed_run_warns_of_changed_code_and_keeps_the_old(folder, quick, ca
     changed = METHOD.replace('"](period=period)', '"](period=2 * period)', 1)
     (folder / "own_method.py").write_text(changed)
     del sys.modules["own_method"]
-    decentral.resume("out", steps=6)
-    assert "the code of own_method:ours has changed since this run began" in caplog.text
+    (warning,) = decentral.resume("out", steps=6).summary["warnings"]
+    assert "the code of own_method:ours has changed since this run began" in warning
     assert read_code(folder / "out") == {"own_method.py": changed}
     assert (folder / "out/code_before_step_4/own_method.py").read_text() == METHOD
     assert json.loads((folder / "out/summary.json").read_text())["status"] == "done"
