@@ -6,6 +6,7 @@ LAWS_SEEDS=1000:1500 pytest tests/test_laws.py -m "" checks other seeds.
 import math
 import os
 import random
+import re
 from contextlib import suppress
 
 import pytest
@@ -16,6 +17,8 @@ from tests.helpers.random_configs import draw, tiny
 from tests.helpers.runs import Diary
 
 SEEDS = range(*map(int, os.environ.get("LAWS_SEEDS", "0:300").split(":")))
+# Methods with options that few random configs have.
+SENDING = "gossip_pga bits", "gossip_pga overlap", "gossip_pga bits overlap", "local_sgd overlap"
 TOTALS = ("bytes_sent", "sim_time_s", "communication_rounds")
 
 
@@ -60,7 +63,10 @@ def observing_changes_nothing(config, whole, step, folder):
 
 
 def only_the_learning_rate_moves_the_model(config, whole, step, folder):
-    assert distance_moved(config, whole) > 0 or whole.summary.get("warnings")
+    # With a bucket, the model stays as it was if no round closes.
+    lacks_all_steps = r"lacks (\d+) of the workers' \1 steps"
+    if not re.search(lacks_all_steps, " ".join(whole.summary.get("warnings", ()))):
+        assert distance_moved(config, whole) > 0
     # These move or round the parameters by themselves.
     moves = "cbo", "max_lr", "bfloat16", "'wire'", "'outer'", "rprop", "*.bias"
     if not any(word in str(config) for word in moves):
@@ -108,15 +114,30 @@ LAWS = (
 
 @pytest.mark.system
 @pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.nightly_except(*map(str, SEEDS[:15]))
+@pytest.mark.nightly_except(*map(str, SEEDS[:8]))
 def test_a_random_config_keeps_all_laws(seed, tmp_path):
-    print(config := draw(seed))
+    check_laws(draw(seed), seed, tmp_path)
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("seed", SEEDS[:8])
+@pytest.mark.parametrize("case", SENDING)
+@pytest.mark.nightly_except(*(f"{case}-{seed}" for case in SENDING for seed in SEEDS[:2]))
+def test_a_random_config_with_bits_or_overlap_keeps_all_laws(case, seed, tmp_path):
+    method, *options = case.split()
+    config = draw(f"{case} {seed}", (2, 3, 4, 5, 8), [method], options)
+    assert all(config["algorithm"][option] for option in options)
+    check_laws(config, seed, tmp_path)
+
+
+def check_laws(config, seed, tmp_path):
+    print(config)
     try:
         whole = run(config, out=tmp_path / "whole")
     except decentral.WorkerError as error:
         if "are left" not in str(error):
             raise
-        pytest.skip("the drawn faults leave too few workers")
+        pytest.skip("not applicable: the drawn faults leave too few workers")
     for law in LAWS:
         law(config, whole, random.Random(seed).randrange(1, whole.config.steps), tmp_path / "other")
 

@@ -65,6 +65,7 @@ def engine(request, cluster):
     return request.param
 
 
+@pytest.mark.nightly_except("sim")
 def test_functions_and_torchmetrics_see_the_whole_test_set(engine):
     metric = pytest.importorskip("torchmetrics").F1Score(
         "multiclass", num_classes=2, average="macro"
@@ -78,6 +79,28 @@ def test_functions_and_torchmetrics_see_the_whole_test_set(engine):
         assert 0.5 < value < 1
         assert final[f"eval_{name}"] == pytest.approx(value.item())
         assert final[f"eval_{name}_workers"] == pytest.approx(value.item())
+
+
+class Summed(Counted):
+    def merge_state(self, other):
+        self.samples += other.samples
+
+
+class WronglyMerged(Counted):
+    def merge_state(self, other):
+        self.samples = (self.samples + other.samples) / 2
+
+
+def test_a_metric_is_merged_only_if_that_gives_the_result_of_one_object():
+    task = task_of(metrics={"right": Summed(), "wrong": WronglyMerged(), "plain": Counted()})
+    assert plan_of(prepare(load(config_of(task)))).unmergeable == ("wrong", "plain")
+
+
+def test_workers_merge_their_parts_of_a_metric(cluster):
+    config, diary = config_of(task_of(metrics={"samples": Summed()}), workers=2), Diary()
+    result = decentral.run(config, engine="ray", watcher=diary)
+    assert result.summary["final"]["eval_samples"] == len(X)
+    assert not [line for line in diary.said if "evaluations use only" in line]
 
 
 def padding(samples):

@@ -152,8 +152,11 @@ def keys(rng, make, prefix="", share=0.25):
             yield prefix + name, value(rng, name, annotation, default)
 
 
-def draw(seed, workers=(1, 2, 3, 4, 4, 5, 7, 8), methods=METHODS):
-    """Return a valid config. Each drawn key is added unless decentral refuses it."""
+def draw(seed, workers=(1, 2, 3, 4, 4, 5, 7, 8), methods=METHODS, required=()):
+    """Return a valid config. Each drawn key is added unless decentral refuses it.
+
+    The method's options in `required` are drawn first, so keys that conflict with them are refused.
+    """
     rng = random.Random(seed)
     name = rng.choice(methods)
     config = {
@@ -165,6 +168,9 @@ def draw(seed, workers=(1, 2, 3, 4, 4, 5, 7, 8), methods=METHODS):
         "topology": {"name": "path", "weights": "lazy"},  # all methods take it
         "network": {"compute_ms": 10, "bandwidth_gbps": 0.001},
     }
+    for option, annotation, default in parameters_of(selection._shared):
+        if option in required:
+            config["algorithm"][option] = value(rng, option, annotation, default)
     changes = [
         *keys(rng, PRESETS[name], "algorithm.", 0.5),
         *keys(rng, selection._shared, "algorithm.", 0.45),

@@ -14,6 +14,7 @@ from decentral import Task, UserError
 from decentral.config.reading import load
 from decentral.experiment import build
 from decentral.tools.compare.spec import read_sweep
+from tests.helpers import bucketed_task
 from tests.helpers.own_optimizers import Lookahead, MatrixDecay, OldStyle, Secretive, TrustRatio
 from tests.helpers.runs import CrashAt, Diary, PowerCut
 
@@ -150,6 +151,41 @@ def test_the_best_model_is_chosen_on_the_validation_set():
         "validation_accuracy",
         result.metrics.validation_accuracy.max(),
     )
+
+
+@pytest.mark.parametrize("greater", [True, False])
+@pytest.mark.parametrize("by_name", [True, False])
+def test_the_best_model_follows_the_declared_direction(greater, by_name):
+    keys = {"record.greater_is_better": {"spread": greater} if by_name else greater}
+    result = run(BEST | keys | {"record.metric_for_best_model": "spread"})
+    values = result.metrics.eval_spread
+    assert values.min() < values.max()
+    assert result.summary["best"]["value"] == (values.max() if greater else values.min())
+
+
+@pytest.mark.parametrize("bad", [math.nan, -math.inf])
+def test_a_value_that_is_not_finite_is_never_the_best(bad):
+    steps, own = [0], task(3, 0)
+    own.metrics = {"error": lambda output, target: steps[-1] if steps[-1] else bad}
+    keys = BEST | {"task.name": own, "record.metric_for_best_model": "error"}
+    result = run(keys, callbacks=[lambda progress: steps.append(progress.step)])
+    assert not math.isfinite(result.metrics.eval_error[0])
+    assert (result.summary["best"]["step"], result.summary["best"]["value"]) == (10, 5)
+
+
+def test_a_loss_module_stays_fixed_if_the_config_says_so():
+    """The module multiplies the logits by its parameters, which start at 1."""
+    keys = {"task.feature": "loss_module", "optimizer.train_loss_module": False}
+    result = decentral.run(bucketed_task.CONFIG, **keys)
+    assert result.loss_module is None
+    assert_same(result.model, decentral.run(bucketed_task.CONFIG).model)
+
+
+def test_scale_lr_also_scales_the_rates_of_groups():
+    scale = {"rule": "linear", "reference_batch": 6}  # half of the global batch
+    keys = {"optimizer.param_groups": GROUPS, "epochs": 1}
+    doubled = keys | {"optimizer.lr": 0.1, "optimizer.param_groups.head.lr": 0.4}
+    assert_same(run(keys, scale_lr=scale).model, run(doubled).model)
 
 
 @pytest.mark.parametrize("kind", [torch.optim.AdamW, OldStyle])
