@@ -508,7 +508,7 @@ def test_a_random_config_runs_on_gpus_as_in_the_simulator(workers, seed):
     config = load(draw(seed, (workers,)), unset)
     config = load(config, {"task.layer": None} if "dropout" in str(config) else {})
     if build(config).algorithm.rule.asynchronous:
-        pytest.skip("the result depends on timing")
+        pytest.skip("not applicable: the result depends on timing")
     print(config.model_dump(exclude_defaults=True))
     simulated = decentral.run(config)
     config = load(simulated.config, {"engine": "ray", "ray.gpus_per_worker": 1})

@@ -5,7 +5,6 @@ on:
   workflow_call:  # from release.yml and nightly.yml
     inputs:
       script: {type: string, default: run}
-      programs: {type: string, default: ""}
       minutes: {type: number, default: 60}
 permissions: {contents: read}
 concurrency:
@@ -23,7 +22,6 @@ jobs:
       # torch's CPU build: the runners have no GPU.
       PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
       SCRIPT: ${{ inputs.script || 'run' }}
-      PROGRAMS: browser hosts s3 ${{ inputs.programs }}
     steps:
       - uses: actions/checkout@v4
         with: {persist-credentials: false}
@@ -34,10 +32,8 @@ jobs:
           cache-dependency-path: |
             constraints.txt
             pyproject.toml
-      - uses: mamba-org/setup-micromamba@v2  # for the S3 server
+      - uses: mamba-org/setup-micromamba@v2  # for the S3 server and the oldest torch
       - name: Install the packages, before sudo, because root cannot use this user's pip cache
-        run: python3 -m venv .venv && .venv/bin/pip install -q --no-compile -c constraints.txt -e '.[dev]'
-      - name: Install the programs, and fail rather than skip their tests
-        run: xargs sudo -E env "PATH=$PATH" bash .ci/programs <<< "$PROGRAMS"
+        run: python3 -m venv .venv && .venv/bin/pip install -q --no-compile -c constraints.txt -e '.[ci]'
       - name: Test as root, which the tests with several hosts require
         run: sudo -EH env "PATH=$PATH" "LD_LIBRARY_PATH=$LD_LIBRARY_PATH" bash ".ci/$SCRIPT"

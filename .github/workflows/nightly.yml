@@ -6,7 +6,7 @@ permissions: {contents: read}
 jobs:
   nightly:
     uses: ./.github/workflows/ci.yml
-    with: {script: nightly, programs: azurite slurm, minutes: 240}
+    with: {script: nightly, minutes: 240}
   newest:
     uses: ./.github/workflows/ci.yml
     with: {script: newest}

@@ -8,6 +8,9 @@ concurrency: {group: "release-${{ github.ref }}"}
 jobs:
   ci:
     uses: ./.github/workflows/ci.yml
+  nightly:
+    uses: ./.github/workflows/ci.yml
+    with: {script: nightly, minutes: 240}
   build:
     runs-on: ubuntu-latest
     timeout-minutes: 20
@@ -32,7 +35,7 @@ jobs:
       - uses: actions/upload-artifact@v4
         with: {name: dist, path: dist}
   publish:
-    needs: [ci, build]
+    needs: [ci, nightly, build]
     runs-on: ubuntu-latest
     timeout-minutes: 10
     permissions: {id-token: write}

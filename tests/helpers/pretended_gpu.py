@@ -39,7 +39,7 @@ SOURCE = Path(__file__).with_suffix(".cpp")
 PRELOADED = {"TORCH_CPP_LOG_LEVEL": "ERROR"}  # torch would warn of each operation that is replaced
 needs_compiler = pytest.mark.skipif(
     shutil.which("g++") is None or torch.cuda.is_available(),
-    reason="needs g++, and a machine without a GPU",
+    reason="needs a machine without a GPU" if torch.cuda.is_available() else "needs g++",
 )
 
 _PROCESSES: list[processes._Process] = []

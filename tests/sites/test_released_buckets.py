@@ -60,7 +60,7 @@ def test_a_bucket_is_exported_trained_on_and_rolled_back(expected, method, capsy
 def test_a_contribution_to_the_open_round_of_format_1_counts_and_older_sites_are_stopped(expected):
     store, size = BucketStore("diloco"), 4 * 31
     if json.loads(store.get("run.json", 10**6))["format"] != 1:
-        pytest.skip("the bucket has another format")
+        pytest.skip("not applicable: the bucket has another format")
     waiting = Contribution("old", 2, 0, 0.5, size)
     store.create(f"part-0/0/{ROUNDS:06}/{waiting.name}", bytes(size))
     train("diloco", "diloco", ROUNDS, 1, quorum=2, delay=0, site="new")
