@@ -39,6 +39,9 @@ compileall.compile_dir(Path(decentral.__file__).parent, quiet=2)
 # By default Ray gives its workers a niceness of 15. Then tests wait for all else on the machine.
 os.environ.setdefault("RAY_worker_niceness", str(os.nice(0)))
 
+# pandas imports pyarrow, whose thread would keep the fork server of preloaded.py from forking.
+os.environ["JE_ARROW_MALLOC_CONF"] = "background_thread:false"
+
 # A test that names an S3 bucket by mistake must reach neither AWS nor a developer's account.
 os.environ |= {
     "AWS_ENDPOINT_URL": "http://127.0.0.1:9",
@@ -109,7 +112,7 @@ def pytest_collection_modifyitems(items, config):
         of_module = "ranks" if hasattr(item.module, "run_on_ranks") else item.path.stem
         groups[item] = "cluster" if shares else of_module
         item.add_marker(pytest.mark.xdist_group(groups[item]))
-    first = ["cluster", "ranks", "test_launch"]
+    first = ["cluster", "ranks", "test_main_job", "test_launch", "test_laws"]
     order = {group: place for place, group in enumerate(first)}
 
     def place(item):

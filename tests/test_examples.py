@@ -108,6 +108,7 @@ def fine_tune_with_trl(run, folder, pretrained, *more):
     return float(re.findall(r"held-out loss (\S+) after 12 steps", printed)[0])
 
 
+@pytest.mark.nightly
 def test_trl_fine_tunes_adapters_and_saves_their_mean(run, tmp_path, pretrained):
     fine_tune_with_trl(run, tmp_path, pretrained)
     middle = tmp_path / "sft-out/checkpoint-6"
@@ -185,6 +186,7 @@ dist.destroy_process_group()  # else a thread of gloo may abort the process at i
 """
 
 
+@pytest.mark.nightly
 def test_a_trainer_saves_the_mean_and_ends_with_the_best_model(run, tmp_path):
     """So does another callback, which may also ask for the checkpoint."""
     pytest.importorskip("transformers")
@@ -200,7 +202,7 @@ def test_a_trainer_saves_the_mean_and_ends_with_the_best_model(run, tmp_path):
         ("lightning", "lightning_trainer.py"),
     ],
 )
-@pytest.mark.nightly_except("accelerate-accelerated.py")
+@pytest.mark.nightly
 def test_loops_of_other_libraries_average_and_resume(run, tmp_path, package, example):
     pytest.importorskip(package)
 

@@ -32,8 +32,8 @@ def results(bits, groups, size, unbiased, pairs, block_size=32):
 
 
 @pytest.mark.skipif(shutil.which("g++") is None, reason="torch.compile needs a C++ compiler")
-@pytest.mark.nightly_except("2-True")
 @pytest.mark.parametrize(("bits", "pairs"), [(2, True), *((bits, False) for bits in BITS)])
+@pytest.mark.nightly
 def test_one_compilation_gives_the_eager_bits_for_all_sizes(bits, pairs):
     sizes = (5, 64), (1000, 192), (32, 96), (20_001, 128)
     cases = [(bits, *size, unbiased, pairs) for size in sizes for unbiased in {True, pairs}]

@@ -148,8 +148,8 @@ time.sleep(1000)
 """
 
 
-@pytest.mark.system
 @pytest.mark.skipif(hosts.why_not() is not None, reason=str(hosts.why_not()))
+@pytest.mark.nightly
 def test_a_machine_that_is_cut_off_has_vanished_and_a_stopped_or_dead_process_has_not():
     with hosts.hosts(3) as made:
         watcher = made.start(0, sys.executable, "-c", WATCHES, made.addresses[0])
@@ -227,7 +227,7 @@ def test_a_folder_that_a_task_writes_to_is_no_data(write_module, small, tmp_path
         decentral.resume("run", steps=6)
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="elsewhere no connection is closed")
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux closes the connection")
 def test_only_connections_between_workers_are_closed_after_a_failure():
     """Each of two workers opens one to the other, and meanwhile a logger opens its own."""
     with socket.create_server(("127.0.0.1", 0)) as server, ExitStack() as stack:

@@ -8,7 +8,7 @@ import pytest
 from tests.helpers import hosts
 
 REASON = hosts.why_not()
-pytestmark = [pytest.mark.system, pytest.mark.skipif(REASON is not None, reason=str(REASON))]
+pytestmark = [pytest.mark.nightly, pytest.mark.skipif(REASON is not None, reason=str(REASON))]
 
 LOCAL = {"name": "local_sgd", "period": 10}
 FAMILIES = {
@@ -68,7 +68,6 @@ def two_hosts():
         yield cluster
 
 
-@pytest.mark.nightly_except("local")
 @pytest.mark.parametrize("family", FAMILIES)
 def test_a_card_carries_the_bytes_that_are_reported(family, two_hosts):
     made, environment = two_hosts

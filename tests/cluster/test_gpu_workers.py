@@ -109,7 +109,7 @@ KILL = "a killed worker, then a resume"
 
 
 @pytest.mark.parametrize("only", [[KILL], None], ids=["kill", "all"])
-@pytest.mark.nightly_except("kill")
+@pytest.mark.nightly
 def test_the_doctor_passes(only, monkeypatch):
     monkeypatch.setattr("decentral.tools.doctor.gpus.TIMED_SIZE", {True: (64, 8)})
     checks = GpuChecks(RayConfig())

@@ -14,9 +14,8 @@ import shlex
 import shutil
 import subprocess
 import sys
-import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from importlib.util import find_spec
 from pathlib import Path
@@ -31,33 +30,28 @@ from decentral.config.reading import dump, load
 from decentral.config.schema import RecordConfig
 from tests.helpers import hosts
 from tests.helpers.command_line import call
-from tests.helpers.offline_ray import offline_environment
+from tests.helpers.launch_steps import (
+    HERE,
+    LAUNCH,
+    README,
+    ROOT,
+    TOKEN,
+    Machines,
+    block,
+    machines,
+    shell_blocks,
+    start_by_hand,
+)
 from tests.helpers.runs import assert_same_records, rows_of, summary_of
-
-ROOT = Path(__file__).parents[2]
-LAUNCH = ROOT / "launch"
-README = (LAUNCH / "README.md").read_text()
-HERE = str(Path(sys.executable).parent)  # of `ray` and `decentral`
 
 NO_HOSTS = hosts.why_not()
 on_hosts = pytest.mark.skipif(NO_HOSTS is not None, reason=str(NO_HOSTS))
 
 
-def shell_blocks(section: str = "") -> list[str]:
-    """The bash blocks of the README, or of one section of it."""
-    text = README if not section else README.split(f"\n## {section}\n")[1].split("\n## ")[0]
-    found = re.findall(r"^( *)```bash\n(.*?)^ *```$", text, flags=re.DOTALL | re.MULTILINE)
-    return [re.sub(f"^{indent}", "", block, flags=re.MULTILINE) for indent, block in found]
-
-
-def block(section: str, containing: str) -> str:
-    (found,) = [b for b in shell_blocks(section) if containing in b]
-    return found
-
-
 def program(name: str) -> str | None:
-    """The path of a program, from Python's folder or from PATH."""
-    return shutil.which(name, path=os.pathsep.join([HERE, os.environ["PATH"]]))
+    """The path of a program, from Python's folder, from PATH, or as .ci/programs installs it."""
+    folders = [HERE, os.environ["PATH"], str(ROOT / "build" / name / "bin")]
+    return shutil.which(name, path=os.pathsep.join(folders))
 
 
 def tool(name: str) -> str:
@@ -73,60 +67,6 @@ def check_records(folder: Path, config: decentral.config.schema.Config) -> None:
     simulated = decentral.run(config.model_dump(exclude_none=True), engine="sim").metrics
     assert_same_records(pandas.DataFrame(rows_of(folder)), simulated)
     assert summary_of(folder)["status"] == "done"
-
-
-class Machines:
-    """Hosts with their own names, home folders and folders for Ray's files.
-
-    All of them see `shared`. `environment` is that of a user who has installed decentral and Ray.
-    """
-
-    def __init__(self, made: hosts.Hosts, shared: Path):
-        self.hosts = made
-        self.shared = shared
-        self.names = [f"node{i}" for i in range(len(made.names))]
-        self.environment = {
-            "PATH": os.pathsep.join([HERE, os.environ["PATH"]]),
-            "PYTHONPATH": os.pathsep.join([str(ROOT), *(p for p in sys.path if p)]),
-            "HOME": str(shared / "home"),
-            "RAY_TMPDIR": str(shared / "local"),
-            "RAY_worker_niceness": str(os.nice(0)),  # else 15: workers would yield to all others
-            "RAY_raylet_start_wait_time_s": "120",  # 30 are too few on busy cores
-            "OMP_NUM_THREADS": "1",
-        }
-        for folder in ("home", "local"):
-            (shared / folder).mkdir()
-            for name in self.names:
-                (shared / f"{folder}-{name}").mkdir()
-        for home in shared.glob("home*"):  # `command` mounts a machine's own folder on HOME
-            self.environment = offline_environment(home) | self.environment
-        for name in self.names:  # as Debian has it: a host name that stands for loopback
-            (shared / f"names-{name}").write_text(f"127.0.0.1 localhost\n127.0.1.1 {name}\n")
-
-    def command(self, i: int, script: str) -> list[str]:
-        """The command that runs a bash script on machine i. Only the script sees the mounts."""
-        own = [f"hostname {self.names[i]}"]
-        for folder in ("home", "local"):
-            mounted = self.shared / folder
-            own.append(f"mount --bind {mounted}-{self.names[i]} {mounted}")
-        own.append(f"mount --bind {self.shared}/names-{self.names[i]} /etc/hosts")
-        return ["unshare", "--uts", "bash", "-ec", "\n".join([*own, f"cd {ROOT}", script])]
-
-    def run(self, i: int, script: str, timeout_s: float = 300) -> str:
-        done = self.hosts.run(
-            i, *self.command(i, script), timeout_s=timeout_s, environment=self.environment
-        )
-        return done.stdout
-
-
-@contextlib.contextmanager
-def machines(k: int, routed: Sequence[int] = ()) -> Iterator[Machines]:
-    folder = Path(tempfile.mkdtemp(prefix="dc", dir="/tmp"))  # Ray's socket paths must be short
-    try:
-        with hosts.hosts(k, routed=routed) as made:
-            yield Machines(made, folder)
-    finally:
-        shutil.rmtree(folder, ignore_errors=True)
 
 
 @pytest.fixture
@@ -145,31 +85,11 @@ def by_hand():
     The last machine is behind a router, and each host name resolves to a loopback address. Each
     machine has room for one worker.
     """
-    start = "ray start --num-cpus=1"
     if NO_HOSTS is not None:
         pytest.skip(NO_HOSTS)
     with machines(3, routed=[2]) as made:
-        made.run(0, block("By hand", "get-auth-token"))
-        token = made.shared / "home-node0/.ray/auth_token"
-        assert token.stat().st_mode & 0o777 == 0o600
-        for i in (1, 2):
-            folder = made.shared / f"home-node{i}/.ray"
-            folder.mkdir()
-            shutil.copy(token, folder)
-        first = f"FIRST={made.hosts.addresses[0]}\n"
-        made.run(0, SOON_DEAD + first + block("By hand", "--head").replace("ray start", start))
-        join = first + block("By hand", "--address=").replace("ray start", start)
-        with ThreadPoolExecutor() as others:
-            list(others.map(lambda i: made.run(i, join), (1, 2)))
+        start_by_hand(made, cpus=1)
         yield made
-
-
-# After how long a node that does not answer is dead to Ray: 16 s and not 65.
-SOON_DEAD = """
-export RAY_health_check_period_ms=1000 RAY_health_check_timeout_ms=3000
-export RAY_health_check_failure_threshold=4
-"""
-TOKEN = "export RAY_AUTH_MODE=token\n"
 
 
 @pytest.mark.system
@@ -192,6 +112,7 @@ def test_the_readmes_steps_start_a_cluster_that_takes_a_run(config, by_hand):
 
 @pytest.mark.system
 @pytest.mark.timeout(900)
+@pytest.mark.nightly
 @pytest.mark.skipif(not find_spec("aiohttp_cors"), reason="ray job submit needs decentral[cluster]")
 def test_the_readmes_job_runs_and_strangers_are_refused(config, by_hand):
     made = by_hand
@@ -750,7 +671,7 @@ def test_skypilots_job_trains_and_may_start_again_after_the_run_has_ended(tmp_pa
     assert any((tmp_path / "bucket").iterdir())
 
 
-@pytest.mark.system
+@pytest.mark.nightly
 def test_skypilot_takes_the_task(tmp_path):
     """SkyPilot may be in an environment of its own, with `sky` on PATH. It only parses here."""
     python = Path(tool("sky")).resolve().with_name("python")

@@ -63,7 +63,7 @@ def node_id(worker):
     return ray.get_runtime_context().get_node_id()
 
 
-@pytest.mark.system
+@pytest.mark.nightly
 def test_an_elastic_run_grows_with_the_cluster(cluster, quick):
     grow(cluster, 3)
     with running(quick, workers={"min": 2, "max": 4}, **LONG) as run:

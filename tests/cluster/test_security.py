@@ -255,7 +255,7 @@ def holds(folder: Path, text: str) -> bool:
     return any(text.encode() in p.read_bytes() for p in files)
 
 
-@pytest.mark.system
+@pytest.mark.nightly
 def test_a_run_joins_a_cluster_with_the_users_token_only(no_token, quick, monkeypatch):
     settings = {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": "6" * 64}
     with cluster(settings, no_token) as address:

@@ -160,6 +160,7 @@ def with_short_timeout(rank):
     dist.barrier()
 
 
+@pytest.mark.nightly
 def test_the_scripts_timeout_applies_within_a_machine_but_not_to_compiling():
     run_on_ranks(4, with_short_timeout)
 

@@ -107,7 +107,7 @@ def train_a_site(rank, folder):
 
 @pytest.mark.system
 @pytest.mark.parametrize("command", ["", *EXAMPLES])
-@pytest.mark.nightly_except(*{"", *EXAMPLES} - {"compare", "doctor", "measure"})
+@pytest.mark.nightly_except(*{"", *EXAMPLES} - {"compare", "doctor", "measure", "plan"})
 def test_the_example_of_a_help_works(command, capsys, place):
     """As printed, but for fewer steps and with a folder as bucket; paths are the repository's."""
     said = " ".join(call(capsys, *command.split(), "--help").split())

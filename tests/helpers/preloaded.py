@@ -3,8 +3,11 @@
 torch imports torch._dynamo with the first optimizer.
 """
 
+import pandas  # noqa: F401
 import pytest  # noqa: F401
 import torch._dynamo  # noqa: F401
 
+import decentral.cli
 import decentral.cluster.worker
+import decentral.runner
 import decentral.wrapper  # noqa: F401

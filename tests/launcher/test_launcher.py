@@ -158,6 +158,7 @@ def test_a_launched_run_equals_one_by_hand(launch, tmp_path):
     np.testing.assert_allclose(results[0][0], models[0].weight.tolist(), rtol=1e-12)
 
 
+@pytest.mark.nightly
 def test_a_short_launched_run_of_diloco_warns_of_the_default_momentum(launch, tmp_path):
     first, second = launch(partial(warnings_of, Loop(tmp_path, steps=8, method="diloco")), 2)
     assert (len(first), second) == (1, [])
@@ -214,6 +215,7 @@ class ComesToRest(Loop):
     momentum = 0.0
 
 
+@pytest.mark.nightly
 def test_a_worker_is_replaced_while_a_quantized_average_is_in_flight(launch, tmp_path):
     options = {"topology": "ring", "bits": 2, "overlap": True}
     loop = ComesToRest(tmp_path, 80, "gossip_pga", [(1, 0, 9)], wait=20, **options)
@@ -222,7 +224,7 @@ def test_a_worker_is_replaced_while_a_quantized_average_is_in_flight(launch, tmp
     check_batches(results, 80, rtol=1e-5)  # with different anchors, the models would stay apart
 
 
-@pytest.mark.system
+@pytest.mark.nightly
 def test_a_run_says_what_it_lacks_for_another_worker(launch, tmp_path, capfd):
     """Of 10 CPUs two workers take 8, and train until the user is told about the third."""
     told, printed = tmp_path / "told", []
@@ -247,6 +249,7 @@ def test_a_run_says_what_it_lacks_for_another_worker(launch, tmp_path, capfd):
     assert "waiting for room for worker 2: each worker needs 4 CPU, and 2 are free" in said
 
 
+@pytest.mark.nightly
 def test_a_loss_during_the_last_checkpoint_leads_to_another(launch, tmp_path):
     loop = Loop(tmp_path, 8, deaths=[(1, 0, 8)])
     out = tmp_path / "run"
@@ -278,6 +281,7 @@ def test_a_run_goes_on_if_one_checkpoint_cannot_be_written(launch, tmp_path, cap
     assert len([*out.glob("checkpoint/parts-*")]) == 1
 
 
+@pytest.mark.nightly
 def test_a_run_goes_on_from_checkpoints_without_frozen_layers(launch, tmp_path):
     out = tmp_path / "run"
 
@@ -306,7 +310,6 @@ class WithFixedSpeeds(Loop):
             return super().__call__(worker)
 
 
-@pytest.mark.system
 @pytest.mark.parametrize(
     ("method", "options"),
     [
@@ -321,7 +324,7 @@ class WithFixedSpeeds(Loop):
         ("noloco", {"topology": "random_matchings"}),
     ],
 )
-@pytest.mark.nightly_except("diloco-options1")
+@pytest.mark.nightly
 def test_every_kind_of_method_survives(method, options, launch, tmp_path, capfd):
     loop = WithFixedSpeeds(tmp_path, 48, method, [(1, 0, 9), (2, 0, 10)], wait=20, **options)
     results = launch(loop, 4)
@@ -399,7 +402,7 @@ def test_the_last_record_of_a_stopped_run_counts_each_byte_once(launch, tmp_path
     assert last["bytes_sent"] == 2 * last["own_bytes"] > first["bytes_sent"]
 
 
-@pytest.mark.system
+@pytest.mark.nightly
 def test_a_run_stops_if_too_few_workers_are_left(launch, tmp_path):
     loop = Loop(tmp_path, deaths=[(1, 0, 9)])
     with pytest.raises(WorkerError, match=r"worker 1 .* died; 2 workers are left"):

@@ -102,7 +102,7 @@ def test_every_logger_is_an_extra_of_the_package():
         assert f"\n{name} = [" in text, name
 
 
-@pytest.mark.system
+@pytest.mark.nightly
 def test_loggers_are_imported_only_if_a_config_names_them():
     code = "import sys, decentral.runner; print([m for m in sys.modules if m.split('.')[0] in"
     code += (

@@ -472,8 +472,8 @@ print(without, min(faults() for _ in range(8)))  # at first, and at times later,
 """
 
 
-@pytest.mark.system
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="another allocator")
+@pytest.mark.nightly
 def test_a_step_reuses_the_memory_of_the_last_one():
     """Counts the page faults of three steps with 40 MiB each, in pages of 4 KiB."""
     done = subprocess.run(

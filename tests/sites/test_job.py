@@ -363,7 +363,7 @@ raise MemoryError
 """
 
 
-@pytest.mark.system
+@pytest.mark.nightly
 def test_a_script_that_fails_while_the_bucket_is_away_ends_and_says_what_is_missing():
     done = subprocess.run(
         [sys.executable, "-c", FAILS], capture_output=True, text=True, timeout=200

@@ -56,7 +56,7 @@ def play(seed):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seeds", [300, pytest.param(1000, marks=pytest.mark.nightly)])
+@pytest.mark.parametrize("seeds", [100, pytest.param(1000, marks=pytest.mark.nightly)])
 def test_all_sites_agree_and_no_work_counts_twice_or_is_lost_without_a_word(seeds):
     seen = Counter()
     for seed in range(seeds):
@@ -122,7 +122,7 @@ def play_with_a_schedule(seed, seen):
     seen["jumped"] += any("far behind" in text for p in world.processes for text in p.said)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_the_learning_rate_follows_the_run_through_pauses_restarts_and_rollbacks():
     seen = Counter()
     for seed in range(30):

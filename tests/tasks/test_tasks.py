@@ -689,7 +689,7 @@ def test_thousands_of_workers_are_split_in_seconds():
 # --- imports ---
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_importing_tasks_imports_neither_sklearn_nor_ray_nor_networkx():
     code = "import sys, decentral.tasks; print([m for m in sys.argv[1:] if m in sys.modules])"
     command = [sys.executable, "-c", code, "sklearn", "ray", "networkx", "matplotlib"]

@@ -180,7 +180,7 @@ def test_what_cannot_be_measured_is_refused_at_once(
     assert not ray.is_initialized()
 
 
-@pytest.mark.system
+@pytest.mark.nightly
 def test_this_machine_measured_is_a_file_that_a_run_reads(alone, quick, tmp_path):
     out = tmp_path / "cluster.gml"
     config = load(quick, {"workers": 3})

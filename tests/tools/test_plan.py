@@ -577,7 +577,7 @@ def test_an_interrupted_search_ends_its_processes_and_shows_no_traceback():
         time.sleep(0.1)
 
 
-@pytest.mark.system
+@pytest.mark.nightly
 def test_a_search_from_the_command_line_writes_what_it_found(capsys, place):
     said = call(capsys, "plan", *CLUSTER, *FAST, *DIGITS, "--json", "--write", "best.yaml",
                 "--target", "accuracy=0.5", "--max-steps", "60", "--seeds", "2", "--lr", "0.3",
@@ -638,7 +638,7 @@ def test_what_is_wrong_is_said_with_its_option(message, capsys, place):
     assert f"error: {message}" in call(capsys, "plan", *WRONG[message], code=2)
 
 
-@pytest.mark.system
+@pytest.mark.nightly
 def test_a_plan_may_measure_first(capsys, place, monkeypatch):
     """The file that is measured is the cluster of the plan; measuring itself has its own tests."""
     from decentral.tools import measure
@@ -855,7 +855,7 @@ def test_a_run_with_quantized_gradients_takes_the_time_of_its_plan(workers, caps
     assert final["bytes_sent"] == 4 * int(workers) * best["bytes_per_worker_and_step"]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_plan_says_first_if_one_machine_is_likely_to_be_as_good(capsys):
     two = "plan", "--workers", "2", "--latency-ms", "0", "--compute-ms", "9", "--parameters", "1e7"
     assert call(capsys, *two, "--bandwidth-gbps", "0.01").startswith("One machine alone is likely")

@@ -235,7 +235,7 @@ def with_trl(rank, folder, kind, is_local):
 
 @pytest.mark.skipif(not importlib.util.find_spec("trl"), reason="needs trl")
 @pytest.mark.parametrize("kind", ["SFT", "DPO"])
-@pytest.mark.nightly_except("SFT")
+@pytest.mark.nightly
 def test_trl_trains_the_same_without_collectives_in_local_steps(tmp_path, kind):
     write_model(tmp_path / "base", write_text(tmp_path / "text"))
     (adapters, logged, count), _ = on_ranks(2, with_trl, tmp_path, kind, True)

@@ -185,6 +185,7 @@ def test_every_callback_of_lightning_has_been_considered():
 
 
 @pytest.mark.parametrize("name", LISTED)
+@pytest.mark.nightly
 def test_the_page_lists_what_differs(tmp_path, name):
     assert "model" in on_two_ranks(differences, tmp_path, LISTED[name])[0]
     page = (Path(__file__).parents[2] / "docs/trainers.md").read_text()

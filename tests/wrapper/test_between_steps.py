@@ -234,6 +234,6 @@ for number, case in enumerate([
 """
 
 
-@pytest.mark.system
+@pytest.mark.nightly
 def test_a_script_can_profile_and_end_with_a_message_in_flight(tmp_path):
     subprocess.run([sys.executable, "-c", SCRIPT], cwd=tmp_path, check=True, timeout=200)

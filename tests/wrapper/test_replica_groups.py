@@ -167,7 +167,7 @@ def test_a_replica_group_trains_like_one_process(one_process, how):
 
 
 @pytest.mark.parametrize("processes", [3, pytest.param(5, marks=pytest.mark.system)])
-@pytest.mark.nightly_except("3")
+@pytest.mark.nightly
 def test_workers_with_different_numbers_of_processes_train_like_one_process(one_process, processes):
     ends = run_on_ranks(processes, train, "unequal", METHODS)
     for method in METHODS:
@@ -261,6 +261,7 @@ def go_on(rank, how, folder):
     return ends
 
 
+@pytest.mark.nightly
 def test_an_unequal_worker_that_is_not_finite_goes_on_like_one_process(tmp_path):
     plain = run_on_ranks(2, go_on, "alone", str(tmp_path / "plain"))
     assert torch.cat([torch.tensor(w).flatten() for w in plain[1][0]]).isfinite().all()
@@ -318,7 +319,7 @@ def load(rank, how, folder):
         pytest.param("fsdp", "unequal", marks=pytest.mark.system),
     ],
 )
-@pytest.mark.nightly_except("fsdp-tp")
+@pytest.mark.nightly
 def test_a_run_goes_on_from_a_checkpoint_with_another_sharding(tmp_path, saved, loaded):
     processes = {"alone": 2, "unequal": 5}
     ends = run_on_ranks(processes.get(saved, 4), save, saved, str(tmp_path))
@@ -421,6 +422,6 @@ def calls_upwards(rank, how):
 
 
 @pytest.mark.parametrize(("how", "processes"), [("alone", 2), ("unequal", 3)])
-@pytest.mark.nightly_except("alone-2")
+@pytest.mark.nightly
 def test_the_network_never_calls_the_wrapper(how, processes):
     assert run_on_ranks(processes, calls_upwards, how) == [set()] * processes

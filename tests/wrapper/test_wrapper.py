@@ -836,7 +836,7 @@ def test_torchrun_starts_again_after_a_process_has_died(tmp_path):
     assert printed.count("finished") == 4
 
 
-@pytest.mark.system
+@pytest.mark.nightly
 def test_torchrun_runs_the_script_that_the_documentation_shows(tmp_path):
     lines = one_block(ROOT / "docs/wrapper.md", "diff", "decentral.wrap").splitlines()
     assert sum(line.startswith("+") and len(line) > 1 for line in lines) == 7
