@@ -1,6 +1,6 @@
 # The documentation site: `mkdocs serve` to look at it, `mkdocs build --strict` as CI does.
 site_name: decentral
-site_description: Decentralised and local SGD on PyTorch and Ray. Launch it, simulate it, compare it.
+site_description: Decentralised and local SGD on PyTorch and Ray. Simulate, run on a cluster, compare.
 docs_dir: docs
 site_dir: build/site
 exclude_docs: /*.py
@@ -88,31 +88,33 @@ nav:  # a page's own title is its name here
   - Home: index.md
   - tutorial.md
   - Train your model:
-      - profile.md
-      - plan.md
-      - quantized.md
-      - slow_links.md
-      - wrapper.md
-      - trainers.md
-      - sites.md
+      - own_task.md
+      - python.md
+      - simulator.md
+      - run_directory.md
   - Run on a cluster:
       - launch/README.md
       - gpu_clusters.md
-      - launch.md
+      - slow_links.md
       - faults.md
       - security.md
-  - Run experiments:
+  - Compare:
       - compare.md
+      - plan.md
       - tables.md
-      - run_directory.md
-      - own_task.md
       - own_method.md
       - topology.md
+  - Keep your loop:
+      - profile.md
+      - quantized.md
+      - wrapper.md
+      - trainers.md
+      - launch.md
+      - sites.md
   - Reference:
       - config.md
+      - cli.md
       - methods.md
-      - python.md
-      - simulator.md
       - diagnostics.md
   - Background:
       - theory.md

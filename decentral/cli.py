@@ -21,7 +21,7 @@ app = typer.Typer(
     no_args_is_help=True,
     pretty_exceptions_enable=False,
     rich_markup_mode="rich",
-    help="Decentralised and local SGD on PyTorch and Ray: launch, simulate, compare.",
+    help="Decentralised and local SGD on PyTorch and Ray: simulate, run, compare.",
     epilog="Example: decentral run configs/quickstart.yaml engine=sim",
 )
 for part in running, results, buckets, advice:  # the order in --help

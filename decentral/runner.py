@@ -118,6 +118,23 @@ def run(
         RunError: If the run cannot continue for another reason.
         KeyboardInterrupt: After Ctrl-C has stopped the run, with a checkpoint in `out`.
         SystemExit: Likewise after SIGTERM, or a SIGHUP that the script does not handle.
+
+    Examples:
+        >>> import decentral
+        >>> config = {
+        ...     "workers": 4,
+        ...     "steps": 30,
+        ...     "engine": "sim",  # or "ray", for a process per worker
+        ...     "task": "digits",
+        ...     "optimizer": {"name": "sgd", "lr": 0.5},
+        ...     "algorithm": {"name": "gossip_pga", "period": 8},
+        ...     "topology": "ring",
+        ... }
+        >>> result = decentral.run(config)
+        >>> result.metrics.step.tolist()
+        [10, 20, 30]
+        >>> result.summary["final"]["eval_accuracy"] > 0.8
+        True
     """
     checked = load(config, overrides)
     if out:

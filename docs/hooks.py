@@ -1,6 +1,7 @@
 """What the site has beside the pages in docs/, made while `mkdocs build` runs.
 
 - a picture of each topology, and one of how fast they mix
+- the reference of the command line
 - the pages and files of launch/ and benchmarks/, and the graphs in topologies/
 - formulas as MathML, so that the site loads nothing from elsewhere; a page that would is a warning
 """
@@ -11,6 +12,8 @@ import math
 import os
 import posixpath
 import re
+import subprocess
+import sys
 import tempfile
 from collections.abc import Callable
 from pathlib import Path
@@ -64,10 +67,18 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
 
 
 def on_page_markdown(markdown: str, page: Page, **_: Any) -> str:
-    """Insert the pictures of the topologies, and adapt links to the site."""
+    """Insert the commands and the pictures of the topologies, and adapt links to the site."""
     picture = rf"![\1 of {DRAWN} workers](pictures/\1.svg){{ width=360 }}"
     markdown = re.sub(r"<!-- picture: (\w+) -->", picture, markdown)
+    markdown = re.sub("<!-- commands -->", lambda _: command_reference(), markdown)
     return site_links(markdown, page.file.src_uri)
+
+
+def command_reference() -> str:
+    """Return a section for each command, which Typer generates from the help texts."""
+    command = sys.executable, "-m", "typer", "decentral.cli", "utils", "docs", "--name", "decentral"
+    text = subprocess.check_output(command, text=True)
+    return text[text.index("\n## ") :]
 
 
 def on_page_content(content: str, **_: Any) -> str:

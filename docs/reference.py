@@ -3,9 +3,7 @@
 Run `python docs/reference.py` after changing them. A test checks that the pages are current.
 """
 
-import ast
 import inspect
-import itertools
 import json
 import re
 from collections.abc import Callable, Collection, Mapping
@@ -33,7 +31,6 @@ from decentral.tasks.text import TEXTS
 from decentral.tools.compare.spec import CompareConfig
 from decentral.topology import GENERATORS
 from decentral.topology.weights import WEIGHTS
-from decentral.training import rule as rules
 
 ROOT = Path(__file__).parents[1]
 SMALL, LARGE = 16, 64  # workers, for the metrics of a topology
@@ -86,31 +83,6 @@ def choices() -> str:
             rows.append(f"| `{name}` | {_options(made, given)} | {summary} |")
         parts.append("\n".join([f"### {title}", "", f"`{key}`", "", *rows]))
     return "\n\n".join(parts)
-
-
-def rule_attributes() -> str:
-    """The tables of what a step rule can say about itself and its state."""
-    return f"{_attributes('Rule')}\n\nThe fields of `RuleState`:\n\n{_attributes('RuleState')}"
-
-
-def _attributes(kind: str) -> str:
-    """A table of the attributes of a class in rule.py."""
-    (rule,) = (
-        node
-        for node in ast.parse(inspect.getsource(rules)).body
-        if isinstance(node, ast.ClassDef) and node.name == kind
-    )
-    rows = ["| attribute | by default | |", "|---|---|---|"]
-    for attribute, about in itertools.pairwise(rule.body):
-        if isinstance(attribute, ast.Assign | ast.AnnAssign):
-            assert isinstance(about, ast.Expr), "each attribute has a text"
-            target = attribute.targets[0] if isinstance(attribute, ast.Assign) else attribute.target
-            name, text = ast.unparse(target), _sentence(ast.literal_eval(about.value))
-            default = "must be set" if attribute.value is None else ast.unparse(attribute.value)
-            if name == "requires":
-                text += f" {', '.join(f'`{one}`' for one in get_args(rules.Requirement))}"
-            rows.append(f"| `{name}` | `{default}` | {text} |")
-    return "\n".join(rows)
 
 
 def lr_schedules() -> str:
@@ -246,7 +218,6 @@ MADE = {
     "the keys of a sweep": compare_keys,
     "the names that a config chooses from": choices,
     "the names of torch's schedulers": lr_schedules,
-    "the attributes of a step rule": rule_attributes,
 }
 
 

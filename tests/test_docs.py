@@ -9,10 +9,12 @@ import numpy as np
 import pytest
 import yaml
 from pydantic import BaseModel
+from typer.main import get_command
 
 import decentral
 from decentral import topology as topologies
 from decentral.algorithms import PRESETS, typical
+from decentral.cli import app
 from decentral.config.schema import MAX_WORKERS, Config
 from decentral.tasks.table_reader import files as table_files
 from decentral.tasks.text import MAX_BYTES as MAX_TEXT
@@ -90,6 +92,13 @@ def test_the_race_prints_the_table_on_its_page(tmp_path, monkeypatch):
     (shown,) = [block for block in page if block.mark.startswith("compared by")]
     shown = replace(shown, mark="output, of training", text=shown.text + "...")
     assert_same_output(printed[printed.index("race: mean") :], shown)
+
+
+@pytest.mark.nightly
+@pytest.mark.timeout(600)
+def test_the_shipped_race_runs(tmp_path):
+    comparison = decentral.compare("compare/race", out=tmp_path, **{"compare.seeds": 1})
+    assert {*comparison.table.status} == {"done"}
 
 
 @pytest.mark.slow
@@ -223,12 +232,26 @@ def test_the_pages_name_all_methods_that_cannot_do_something():
     }
 
 
-def test_the_page_of_own_methods_has_all_that_a_rule_may_use_of_a_replica():
+def test_the_docstrings_of_a_replica_have_all_that_a_rule_may_use():
     offered = {name for name in vars(Replica) if not name.startswith("_")}
     rules = "".join(file.read_text() for file in (ROOT / "decentral/algorithms").rglob("*.py"))
+    rules += (DOCS / "own_method.md").read_text()
     used = {*re.findall(r"(?<![.\w])replica\.(\w+)", rules)} - {"run_step"}  # stability.py runs one
-    listed = re.findall(r"`replica\.(\w+)", (DOCS / "own_method.md").read_text())
-    assert (offered | used) - {*listed} == set()
+    documented = {name for name in offered if getattr(Replica, name).__doc__}
+    attributes = re.findall(r"^ +(\w+): ", Replica.__doc__, re.MULTILINE)
+    assert (offered | used) - documented - {*attributes} == set()
+
+
+def test_the_reference_has_all_public_names():
+    headings = re.findall(r"heading: decentral\.(\w+)[,}]", (DOCS / "python.md").read_text())
+    assert sorted(headings) == sorted(decentral.__all__)
+
+
+@pytest.mark.slow
+def test_the_reference_has_all_commands(hooks):
+    text = hooks.command_reference()
+    assert re.findall(r"^## `decentral (\w+)`", text, re.MULTILINE) == [*get_command(app).commands]
+    assert "`--auto-resume`" in text
 
 
 def test_the_config_that_is_shown_is_the_quickstarts():

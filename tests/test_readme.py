@@ -6,13 +6,11 @@ test_docs.py runs the other commands of both.
 import re
 import subprocess
 import sys
-from typing import get_args
 
 import pytest
 
-from decentral.records.time_split import Phase
-from tests.helpers.command_line import call
-from tests.helpers.pages import README, ROOT, one_block
+from tests.helpers.pages import README, ROOT, blocks, one_block
+from tests.helpers.runs import python
 
 
 def test_ci_runs_the_test_command_as_it_stands_here():
@@ -33,13 +31,10 @@ def test_the_folders_that_it_lists_exist():
 
 
 def lines_of(text):
-    """The lines that are the same in each run, and their numbers."""
-    lines = [line.rstrip() for line in text.splitlines()]
-    varying = ("real time", *(f"  {part}" for part in get_args(Phase)), "written to")
+    """The numbers of each line, by the rest of its text."""
     return {
         re.sub(r"\d+\.\d+", "0", line): [float(x) for x in re.findall(r"\d+\.\d+", line)]
-        for line in lines
-        if not any(word in line for word in varying)
+        for line in (" ".join(line.split()) for line in text.splitlines())
     }
 
 
@@ -67,16 +62,13 @@ def test_the_quickstart_prints_what_the_readme_shows(tmp_path):
 
 
 @pytest.mark.slow
-def test_the_simulated_quickstart_prints_what_the_tutorial_shows(tmp_path, monkeypatch, capsys):
-    monkeypatch.chdir(ROOT)
+def test_the_readmes_model_prints_what_the_tutorial_shows(tmp_path):
     page = ROOT / "docs/tutorial.md"
-    (command,) = [
-        line
-        for line in one_block(page, "bash", "runs/first\n").splitlines()
-        if "runs/first" in line
-    ]
-    arguments = command.replace("runs/first", str(tmp_path / "first")).split()[1:]
-    printed = lines_of(call(capsys, *arguments))
-    shown = lines_of(one_block(page, "text", "accuracy, averaged"))
+    for block in blocks(README):
+        if block.title:
+            assert block.text in page.read_text()
+            (tmp_path / block.title).write_text(block.text)
+    printed = lines_of(python("-m", *one_block(page, "bash", "engine=sim").split(), cwd=tmp_path))
+    shown = lines_of(one_block(page, "text", "consensus"))
     del shown["..."]
     assert {line: printed.get(line) for line in shown} == approximately(shown)

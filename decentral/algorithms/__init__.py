@@ -162,7 +162,9 @@ def describe() -> list[dict[str, str]]:
 
 def _equation(algorithm: Algorithm) -> str:
     """Return the update equation of a method, as text."""
-    if algorithm.needs_topology or not algorithm.rule.plain_average:
-        return algorithm.rule.equation
+    rule = algorithm.rule
+    if not (rule.plain_average and algorithm.schedule.averages):
+        return rule.equation
+    step = rule.equation if algorithm.needs_topology else "x <- x - gamma g(x)"
     after = algorithm.outer.equation if algorithm.outer is not None else "x <- xbar"
-    return f"x <- x - gamma g(x);  at a global average xbar: {after}"
+    return f"{step};  at a global average xbar: {after}"

@@ -149,7 +149,7 @@ def streaming_diloco(
 ) -> Algorithm:
     """DiLoCo that sends one fragment of the model at a time, while training continues.
 
-    Take it when the network is too slow for DiLoCo, with `wire: {name: int4}`. A fragment's average
+    Take it when the network is too slow for DiLoCo, with `bits: 4`. A fragment's average
     is applied `delay` steps after it was sent.
     """
     codec = None if wire is None else call_chosen(COMPRESSORS, wire, "algorithm.wire", "wire")

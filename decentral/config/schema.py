@@ -205,7 +205,9 @@ class GradientConfig(Keys):
     clip_norm: Positive | None = None
     """A gradient with a larger norm is scaled down to this norm."""
     accumulate: Annotated[int, Field(gt=0, le=MAX_BATCHES)] = 1
-    """The number of batches that are averaged into the gradient of one step."""
+    """The number of batches that are averaged into the gradient of one step. All batches have
+    the same weight, so with variable lengths this differs from one large batch's mean over tokens.
+    """
     autocast: Literal["bfloat16", "float16"] | None = None
     """The precision of matrix products in the forward and backward pass. `float16` includes loss
     scaling, and suits GPUs without fast bfloat16, such as the T4 and V100."""
@@ -293,7 +295,7 @@ class OverConfig(Keys):
     outlier_factor: Annotated[float, Field(ge=1)] = 10.0
     """A pseudo-gradient is excluded if its norm exceeds that of recent rounds by this factor."""
     format: Literal[1, 2] = 2
-    """The version of the round protocol; 1 appears in resumed runs that release 0.2 started."""
+    """The version of the round protocol; a resumed run keeps its version."""
 
 
 def _one_error(value: Any, validate: Callable[[Any], Any]) -> Any:

@@ -93,6 +93,22 @@ def launch(
         UserError: If an argument is invalid. This is checked before anything starts.
         WorkerError: If the run cannot continue after a failure.
         KeyboardInterrupt: If a signal has stopped the run.
+
+    Examples:
+        >>> import decentral, torch
+        >>> def train(worker):
+        ...     model = torch.nn.Linear(20, 1)
+        ...     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        ...     optimizer = decentral.wrap(model, optimizer, "local_sgd", period=8)
+        ...     for step, x in worker.steps(lambda number: torch.randn(32, 20), 20):
+        ...         optimizer.zero_grad()
+        ...         model(x).square().mean().backward()
+        ...         optimizer.step()
+        ...     optimizer.average()
+        ...     return model.bias.item()
+        >>> first, second = decentral.launch(train, workers=2)
+        >>> first == second
+        True
     """
     processes = processes_per_worker or max(1, int(gpus_per_worker))
     arguments: dict[str, Any] = {

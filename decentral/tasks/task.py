@@ -132,6 +132,20 @@ class Task:
 
     Raises:
         UserError: if the data or the metrics do not have the form described above.
+
+    Examples:
+        >>> import decentral, torch
+        >>> x = torch.randn(500, 20)
+        >>> y = (x.sum(1) > 0).long()
+        >>> task = decentral.Task(
+        ...     model=torch.nn.Linear(20, 2),
+        ...     loss=torch.nn.functional.cross_entropy,
+        ...     train=(x[:400], y[:400]),
+        ...     test=(x[400:], y[400:]),
+        ... )
+        >>> result = decentral.run("quickstart", task=task, engine="sim")
+        >>> result.summary["final"]["eval_accuracy"] > 0.8
+        True
     """
 
     model: nn.Module

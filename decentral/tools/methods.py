@@ -6,7 +6,11 @@
 import re
 from textwrap import fill
 
+from decentral.algorithms import PRESETS, typical
 from decentral.algorithms.other_names import OTHER_NAMES
+from decentral.algorithms.selection import CODEC_OPTIONS, choose_algorithm
+from decentral.config.choices import choices_of
+from decentral.validation import method_errors
 
 LABELS = {
     "options": "options",
@@ -29,8 +33,8 @@ training time on your network, and `decentral methods NAME` prints what this pag
 - If you miss FedAvg, D-PSGD or DIGing, see [the names in other papers](#names-in-other-papers).
 - *Sends* and *extra memory* count floats of a worker. Extra memory stays from step to step, besides
   the parameters, the gradient and the state of the local optimizer.
-- [Further options](config.md#methods-optimizers-and-learning-rates), such as smaller messages,
-  work with many methods.
+- See [`bits` and `overlap`](slow_links.md), and the [further
+  options](config.md#methods-optimizers-and-learning-rates) that many methods share.
 """
 WITH_ALL = """## All workers average
 
@@ -58,7 +62,7 @@ _ADVICE = re.compile(r"\s*\bTake\s+it\s+(.*?)\.(?=\s|$)", re.DOTALL)
 def markdown(rows: list[dict[str, str]]) -> str:
     """Format the methods as Markdown for the terminal, with one section per method."""
     lines = []
-    for row in rows:
+    for row in map(_with_sending_options, rows):
         lines += [f"## {row['name']}", "", row["summary"], ""]
         for key, label in LABELS.items():
             value = f"`{row[key]}`" if key in ("options", "equation") else row[key]
@@ -76,7 +80,7 @@ def page(rows: list[dict[str, str]]) -> str:
     lines = [HEAD]
     for head, group in ((WITH_ALL, with_all), (WITH_NEIGHBOURS, with_neighbours)):
         lines += [head, *map(_choice, group)] if group else []
-        for row in group:
+        for row in map(_with_sending_options, group):
             about = _wrapped(_ADVICE.sub("", row["summary"]))
             lines += ["", f"### {row['name']}", "", about, ""]
             lines += [_wrapped(f"- {fact}", "  ") for fact in _facts(row, shown)]
@@ -86,6 +90,21 @@ def page(rows: list[dict[str, str]]) -> str:
         names, keys = (", ".join(f"`{word}`" for word in part) for part in other[:2])
         lines.append(f"| {names} | {keys} | {other.note} |")
     return "\n".join(lines)
+
+
+def _with_sending_options(row: dict[str, str]) -> dict[str, str]:
+    """Return `row` with `bits` and `overlap` among its options, if the method accepts them."""
+    name, options = row["name"], [row["options"]]
+    for option, value, default in ("bits", 2, None), ("overlap", True, False):
+        method = {"name": name, **typical(PRESETS[name]), option: value}
+        if option == "bits" and name in CODEC_OPTIONS:
+            method.pop(CODEC_OPTIONS[name], None)
+        choices = choices_of(workers=4, optimizer={"name": "sgd", "lr": 0.1}, algorithm=method)
+        errors = method_errors(choices, choose_algorithm(choices))
+        is_refused = any(error.startswith(f"algorithm.{option}:") for error in errors)
+        if not is_refused and f"{option}=" not in row["options"]:
+            options.append(f"{option}={default}")
+    return row | {"options": ", ".join(filter(None, options))}
 
 
 def _choice(row: dict[str, str]) -> str:

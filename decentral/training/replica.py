@@ -80,10 +80,13 @@ class Replica:
     Attributes:
         state: Tensors of the step rule and the outer optimizer, [..., *]. Checkpoints include them.
         in_flight: Exchanges that end in a later step, under keys that the rule chooses.
+            Checkpoints do not include them.
         buffers: The model's float buffers, [..., B].
-        comm: The connection to the other workers.
+        comm: The exchanges themselves, such as `mix`, `minimum` and `swap`, and the number of
+            workers `n`: see network/comm.py. They do not weight workers by their samples.
         step: Number of the current step, starting at 0.
-        averaging: With whom the schedule averages in the current step.
+        averaging: With whom the schedule averages in the current step: `Averaging.NOBODY`,
+            `NEIGHBOURS`, `GROUP` or `EVERYONE`.
         outer_device: Device on which an outer model belongs.
         outer_threads: Number of threads for outer steps, or None for torch's current setting.
     """

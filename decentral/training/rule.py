@@ -67,7 +67,9 @@ class Rule(_StateFields):
     """The properties of synchronous and asynchronous rules. A subclass overrides the defaults."""
 
     requires: Requirement | None
-    """The condition that the mixing matrix W must meet, or None if neighbours do not average."""
+    """The condition that the mixing matrix W must meet, or None if neighbours do not average:
+    "doubly stochastic", "doubly stochastic, static", "symmetric, eigenvalues above -1/3",
+    "symmetric, eigenvalues above -1", "column-stochastic", "tree" or "undirected, static"."""
     equation = ""
     """The equation of one step, for display."""
     source = ""
@@ -137,7 +139,7 @@ class Rule(_StateFields):
     such rules."""
     mixing_momentum: tuple[float, float, float] | None = None
     """(lr, momentum, keep) of a momentum that includes the mixing step. Such a momentum can make
-    workers diverge: see `momentum_growth` in topology/theory.py."""
+    workers diverge, and is then refused: see `momentum_growth` in topology/theory.py."""
 
     def start(self, replica: "Replica") -> None:
         """Initialize `replica.state` before the first training step."""

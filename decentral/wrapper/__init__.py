@@ -105,6 +105,21 @@ def wrap(
     Raises:
         UserError: On every process, if the arguments are invalid on any process, if they differ
             between processes, or if a process does not call `wrap` within `timeout_s`.
+
+    Examples:
+        In each process of `torchrun`, after `torch.distributed.init_process_group`:
+
+        >>> import decentral, torch
+        >>> model = torch.nn.Linear(20, 1)
+        >>> optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        >>> optimizer = decentral.wrap(model, optimizer, "local_sgd", period=8)
+        >>> for x in torch.randn(20, 32, 20):
+        ...     optimizer.zero_grad()
+        ...     model(x).square().mean().backward()
+        ...     optimizer.step()
+        >>> optimizer.average()  # all workers now have the same model
+        >>> optimizer.consensus_distance() < 1e-6
+        True
     """
     optimizers = [*optimizer] if isinstance(optimizer, Sequence) else [optimizer]
     if over is not None:

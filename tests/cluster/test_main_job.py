@@ -27,33 +27,33 @@ import decentral
 
 passes = itertools.count()
 
-def die_once(flag):
+def die_once():
     # Kill one process of the second host, in a gossip step of the third epoch.
     if next(passes) == 28 and socket.gethostname() == "node1":
         try:
-            pathlib.Path(flag).touch(exist_ok=False)
+            (pathlib.Path.home() / "killed").touch(exist_ok=False)
         except FileExistsError:
             return
         os.kill(os.getpid(), signal.SIGKILL)
 
 class Classifier(nn.Module):
-    def __init__(self, flag):
+    def __init__(self, fails):
         super().__init__()
-        self.flag = flag
+        self.fails = fails
         self.body = nn.Sequential(nn.Linear(40, 301), nn.LayerNorm(301), nn.Tanh())
         self.middle, self.head = nn.Linear(301, 127), nn.Linear(127, 3)
 
     def forward(self, x):
-        if self.flag and self.training:
+        if self.fails and self.training:
             time.sleep(0.2)  # so that few steps pass while a replacement starts
-            die_once(self.flag)
+            die_once()
         return self.head(self.middle(self.body(x)).tanh())
 
-def task(workers, seed, flag: str = ""):
+def task(workers, seed, fails: bool = False):
     x = torch.randn(260, 40)
     y = x[:, :3].argmax(1)
     train, test = (x[:192], y[:192]), (x[192:], y[192:])
-    return decentral.Task(Classifier(flag), nn.CrossEntropyLoss(), train, test)
+    return decentral.Task(Classifier(fails), nn.CrossEntropyLoss(), train, test)
 """
 STEPS_PER_EPOCH = 12
 CONFIG = {
@@ -123,8 +123,7 @@ def test_a_job_survives_a_killed_worker_and_a_stop_and_equals_its_simulation(
     two_hosts, submit, tmp_path
 ):
     out = tmp_path / "run"
-    keys = "ray.processes_per_worker=2 ray.cpus_per_worker=2 ray.fsdp=false"
-    keys += f" task.flag={tmp_path}/killed"
+    keys = "ray.processes_per_worker=2 ray.cpus_per_worker=2 ray.fsdp=false task.fails=true"
     with ThreadPoolExecutor() as pool:
         job = pool.submit(submit, "first", f"{keys} epochs=200")
         try:

@@ -84,6 +84,16 @@ def compare(
 
     Raises:
         UserError: If the input is invalid. This is checked before any run starts.
+
+    Examples:
+        The sweep's processes import your script, so it needs the usual guard:
+
+        >>> import decentral
+        >>> sweep = {"grid": {"algorithm.name": ["gossip_pga", "local_sgd"]}, "seeds": 2}
+        >>> if __name__ == "__main__":
+        ...     comparison = decentral.compare("quickstart", engine="sim", compare=sweep)
+        ...     print(comparison.table.groupby("algorithm.name").size().to_dict())
+        {'gossip_pga': 2, 'local_sgd': 2}
     """
     sweep = read_sweep(config, overrides)
     directory = Path(out) if out is not None else Path("runs") / sweep.name
