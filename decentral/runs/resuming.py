@@ -122,6 +122,12 @@ def resumed_run(directory: Path, config: Config) -> Resumed:
                 " one location for each run, or continue that run in a directory of the same name",
                 "checkpoint.path",
             )
+        if run_archive.has_other_results(directory, contents):
+            raise UserError(
+                f"{directory} holds another finished run than the one in {storage.url}; move that"
+                " directory away, or use one location for each run",
+                "checkpoint.path",
+            )
         with tempfile.TemporaryDirectory() as folder:  # a refusal must leave `directory` as it is
             run_archive.restore(Path(folder), contents, storage, {})
             resumed = _resumed_from(Path(folder), config, checkpoint)

@@ -108,6 +108,17 @@ def has_records(directory: Path, contents: Mapping[str, bytes]) -> bool:
     return False
 
 
+def has_other_results(directory: Path, contents: Mapping[str, bytes]) -> bool:
+    """Return whether `directory` has a finished run that does not begin as the archived one."""
+    if run_directory.read_summary(directory).get("status") == "done":
+        with suppress(OSError):
+            archived = [*run_directory.parse(io.BytesIO(contents[METRICS]))]
+            pairs = zip(run_directory.read(directory / METRICS), archived, strict=False)
+            # Only the losses count, because a repeated record has another time.
+            return any(ours.get("loss") != theirs.get("loss") for ours, theirs in pairs)
+    return False
+
+
 def restore(
     directory: Path, contents: Mapping[str, bytes], storage: Storage, models: Mapping[str, Written]
 ) -> None:
