@@ -79,6 +79,8 @@ def test_distant_workers_send_early_only_over_nccl_and_groups_never(kind, gpus):
     "changes",
     [
         {"gradient.clip_norm": 1},
+        {"gradient.autocast": "float16", "dtype": "float32", "task.widths": [300, 300, 300]},
+        {"weighting": "samples"},
         {"ray.send_early": False},
         {"algorithm.bits": 4},
         {"task.widths": [300, 301]},

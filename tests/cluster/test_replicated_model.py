@@ -16,7 +16,11 @@ GROUPS = {"name": "adamw", "lr": 0.01, "weight_decay": 0.5}
 GROUPS |= {"weight_decay_exclude": "norms_and_biases"}
 GROUPS |= {"param_groups": [{"params": "last", "lr": 0.03}]}
 CASES = {
-    "groups and a loss module": {"optimizer": GROUPS, "task.feature": "loss_module"},
+    "groups and a loss module": {
+        "optimizer": GROUPS,
+        "task.feature": "loss_module",
+        "gradient.accumulate": 2,
+    },
     "three processes": {
         "ray.processes_per_worker": 3,
         "task.feature": "clamps",
@@ -49,13 +53,14 @@ def test_machines_train_and_evaluate_as_simulated_workers(name):
     assert_same_records(result.metrics, simulated.metrics)
 
 
-@pytest.mark.nightly
-def test_batch_norm_treats_the_processes_as_ddp_does():
+def test_batch_norm_treats_the_processes_as_ddp_does_and_a_resume_cannot_shard_it(tmp_path):
     """The norm sees the inputs, so its running mean is that of a single process."""
-    config = load(TWO, {"task.feature": "batch_norm"})
-    norm, expected = on_machines(config).model.norm, decentral.run(config).model.norm
+    config = load(TWO, {"task.feature": "batch_norm", "checkpoint.every": 8})
+    norm, expected = on_machines(config, out=tmp_path).model.norm, decentral.run(config).model.norm
     torch.testing.assert_close(norm.running_mean, expected.running_mean, rtol=1e-9, atol=1e-12)
     assert norm.num_batches_tracked == config.steps
+    with pytest.raises(UserError, match=r"keeps its ray\.fsdp"):
+        decentral.resume(tmp_path, steps=24, **{"ray.fsdp": True})
 
 
 @pytest.mark.parametrize(
@@ -66,8 +71,6 @@ def test_machines_resume_exactly(tmp_path, sending):
     changes = {"task.feature": "batch_norm", "buffers": "recalibrate", "checkpoint.every": 5}
     config = load(TWO, changes | sending | {"optimizer": GROUPS})
     on_machines(config, steps=5, out=tmp_path)
-    with pytest.raises(UserError, match=r"keeps its ray\.fsdp"):
-        decentral.resume(tmp_path, steps=24, **{"ray.fsdp": True})
     resumed = decentral.resume(tmp_path, steps=24)
     assert same_model(resumed, on_machines(config, steps=24))
 

@@ -8,7 +8,10 @@ import torch
 from decentral.cluster.torch_settings import apply_settings, read_settings
 
 SCRIPTS = [
-    "torch.set_float32_matmul_precision('medium'); torch.backends.cudnn.benchmark = True",
+    "torch.set_float32_matmul_precision('medium')",
+    "torch.backends.cudnn.benchmark = True",
+    "torch.backends.cudnn.deterministic = True",
+    "torch.backends.cudnn.enabled = False",
     "torch.backends.cuda.matmul.allow_tf32 = True; torch.backends.cudnn.allow_tf32 = False",
     "torch.backends.cuda.matmul.fp32_precision = 'tf32'",
     "torch.backends.fp32_precision = 'tf32'; torch.backends.cudnn.conv.fp32_precision = 'ieee'",

@@ -134,6 +134,8 @@ def test_each_member_of_a_collection_has_a_column_and_a_direction():
         collection(result.model(X), Y)[next(iter(collection))].item()
     )
     assert final[f"{name}_worst"] < final[f"{name}_workers"]
+    name = "eval_multiclass_hamming_distance"
+    assert final[f"{name}_worst"] > final[f"{name}_workers"]
     assert "warnings" not in result.summary
     assert "val_multiclass_hamming_distance" in classifier(metrics={"val": collection}).metrics
 

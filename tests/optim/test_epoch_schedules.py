@@ -45,6 +45,12 @@ def test_one_schedule_suits_any_number_of_workers(workers, epoch):
     assert "warnings" not in result.summary
 
 
+def test_an_incomplete_last_epoch_has_its_own_rate():
+    schedule = {"name": "exponential", "gamma": 0.5, "interval": "epoch"}
+    rates = decentral.run(CONFIG, epochs=2.4, lr_schedule=schedule).metrics.lr
+    assert [*rates] == [0.1] * 5 + [0.05] * 5 + [0.025] * 2
+
+
 def test_a_sweep_stretches_the_epochs():
     points = read_sweep(CONFIG | {"compare": {"one_machine": [1, 2]}}).points
     for point, epoch in zip(points, (5, 5, 10), strict=True):

@@ -21,6 +21,8 @@ from decentral.errors import RunError, UserError, WorkerError
 from decentral.records.storage import Storage, StorageError
 from decentral.records.time_split import TimeSplit, UploadDelay
 from decentral.runs import shared_tensors
+from decentral.runs.lease import Lease
+from decentral.training.changed_tensors import ChangedTensors
 from tests.helpers import bucketed_task
 from tests.helpers.runs import (
     Diary,
@@ -147,6 +149,43 @@ def test_a_second_run_is_refused_and_a_restarted_one_takes_over(spot, tmp_path):
     assert sorted(path.name[-2:] for path in tmp_path.glob("bucket/step*")) == ["12", "14"]
 
 
+def test_a_process_that_has_been_taken_over_leaves_the_new_lease(tmp_path):
+    old, new = (Lease(Storage(str(tmp_path)), "run") for _ in range(2))
+    for lease in old, new:
+        lease.acquire(resumes=False, auto_resume=True)
+    old.release()
+    new.verify()
+    new.release()
+    assert not [*tmp_path.iterdir()]
+
+
+def test_warnings_survive_the_loss_of_the_disk(spot, tmp_path):
+    crash(spot, tmp_path / "run", 5)
+    (tmp_path / "run/summary.json").write_text('{"failures": [], "warnings": ["an early one"]}')
+    decentral.run(spot, out=tmp_path / "run", auto_resume=True, callbacks=stop_at(6))
+    result = decentral.run(spot, out=tmp_path / "new/run", auto_resume=True)
+    assert "an early one" in result.summary["warnings"]
+
+
+def test_an_interrupted_upload_of_the_best_model_is_repeated(spot, tmp_path):
+    decentral.run(spot, out=tmp_path / "run", callbacks=stop_at(10))
+    for file in tmp_path.glob("bucket/best-*"):
+        file.write_bytes(file.read_bytes()[:100])
+    decentral.run(spot, out=tmp_path / "run", auto_resume=True, callbacks=stop_at(12))
+    decentral.run(spot, out=tmp_path / "new/run", auto_resume=True, watcher=(diary := Diary()))
+    assert ("begin", 14, 12) in diary.entries
+
+
+def test_a_bucket_extends_its_own_finished_run_but_replaces_no_other(spot, tmp_path):
+    for disk, steps in ("first", 4), ("second", 6), ("first", 8):
+        decentral.run(spot, out=tmp_path / disk / "run", auto_resume=True, steps=steps)
+    decentral.run(CONFIG, out=tmp_path / "other/run", seed=1, steps=2)
+    before = contents(tmp_path)
+    with pytest.raises(UserError, match="another finished run"):
+        decentral.run(spot, out=tmp_path / "other/run", auto_resume=True)
+    assert contents(tmp_path) == before
+
+
 def test_a_bucket_chooses_neither_the_code_nor_where_files_go(spot, tmp_path, write_module):
     write_module("planted", "open('ran', 'w').close()")
     crash(spot, tmp_path / "run", 5)
@@ -231,6 +270,7 @@ def test_the_survivors_continue_whatever_their_numbers(tmp_path):
     config = CONFIG | {"workers": 4, "on_worker_failure": "shrink", "faults": faults}
     before = decentral.run(config, out=tmp_path, watcher=Diary(stop_at=6))
     assert same_model(decentral.resume(tmp_path, workers=2, steps=6), before)
+    assert decentral.resume(tmp_path, steps=7).metrics.sim_time_s.is_monotonic_increasing
 
 
 def far_from_the_bucket(workers, seed):
@@ -271,7 +311,7 @@ def test_a_slow_worker_stores_its_piece_of_the_anchor(cluster, tmp_path, monkeyp
 
 
 def test_tensors_that_differ_in_one_element_are_not_shared():
-    states = [{"a": torch.zeros(2**15), "b": torch.ones(2**15)} for _ in range(2)]
+    states = [{"a": torch.zeros(2**15), "b": torch.ones(2**15)} for _ in range(3)]
     states[1]["a"][1] = 1e-30
     candidates = shared_tensors.in_common([*map(shared_tensors.digests, states)])
     exact = shared_tensors.in_common([shared_tensors.digests(s, candidates) for s in states])
@@ -311,6 +351,14 @@ def test_a_resume_keeps_the_tensors_of_the_model_and_the_loss(request, tmp_path,
     expected = decentral.run(CONFIG, steps=12).model
     torch.testing.assert_close(result.model.state_dict(), expected.state_dict())
     assert all(file.stat().st_size < 10**5 for file in tmp_path.glob("checkpoints/*/*"))
+
+
+def test_a_tensor_that_is_only_shuffled_has_changed():
+    model = nn.Linear(1, 1)
+    model.order = torch.arange(5)
+    changed = ChangedTensors(model, None)
+    model.order = model.order.flip(0)
+    assert [each.tolist() for each in changed.state_dict(model, None).values()] == [[4, 3, 2, 1, 0]]
 
 
 def test_early_stopping_survives_a_resume_and_finishes_the_run(spot, tmp_path):

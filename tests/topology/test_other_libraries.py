@@ -9,7 +9,9 @@ from decentral.config.objects import name_of
 from decentral.topology import build, read
 
 
-@pytest.mark.parametrize("row", [[0.5, 0.3, 0.2, 0, 0], [0.6, 0.2, 0, 0, 0.2]])
+@pytest.mark.parametrize(
+    "row", [[0.5, 0.3, 0.2, 0, 0], [0.6, 0.2, 0, 0, 0.2], [0.6, 0.3, 0, 0, 0.1]]
+)
 def test_a_directed_edge_has_the_weight_that_its_receiver_applies(row):
     sent = np.array([np.roll(row, i) for i in range(5)])
     topology = build(5, name_of(nx.from_numpy_array(sent, create_using=nx.DiGraph)))

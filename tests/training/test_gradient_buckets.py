@@ -41,6 +41,12 @@ def with_hook(a, b, c, x):
     return c(b(hidden))
 
 
+def with_weight_hook(a, b, c, x):
+    hidden = a(x)
+    hidden.register_hook(lambda gradient: (c.weight.data.mul_(2), gradient)[1])
+    return c(b(hidden))
+
+
 # A forward pass, and for each bucket, whether it leaves before the first layer has its gradient.
 EARLY, LATE = [True, True, False], [False] * 3
 PASSES = {
@@ -52,6 +58,7 @@ PASSES = {
     "reentrant": (lambda a, b, c, x: c(b(checkpoint(c, a(x), use_reentrant=True))), LATE),
     "nested": (lambda a, b, c, x: c(b(Nested.apply(c, a(x)))), LATE),
     "hook": (with_hook, LATE),
+    "weight hook": (with_weight_hook, LATE),
 }
 
 
@@ -86,7 +93,9 @@ def backward(monkeypatch):
 def test_a_bucket_leaves_as_soon_as_its_gradient_is_final(backward, name, caplog):
     assert backward(name) == LATE
     assert backward(name) == PASSES[name][1]
-    assert caplog.text.count("only after the backward") == (name in ("reentrant", "nested", "hook"))
+    assert caplog.text.count("only after the backward") == name.endswith(
+        ("reentrant", "nested", "hook")
+    )
 
 
 @pytest.mark.slow

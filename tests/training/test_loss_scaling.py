@@ -104,3 +104,11 @@ def test_a_worker_joins_while_the_others_still_overflow(cluster, method):
     }
     models = [decentral.run(config, engine=each).model.state_dict() for each in ("sim", "ray")]
     torch.testing.assert_close(*models, rtol=0, atol=1e-5)
+
+
+def test_an_overflow_in_another_shard_skips_the_whole_update():
+    gradient = torch.ones(3)
+    scaling = loss_scaling.LossScaling(gradient)
+    scaling.unscale_(gradient, sum_shards=lambda overflows: overflows + 1)
+    scaling.update()
+    assert (gradient.tolist(), scaling.scale) == ([0, 0, 0], loss_scaling.INITIAL_SCALE / 2)
