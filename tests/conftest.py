@@ -69,6 +69,8 @@ if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
 # Threads do not help small tensors, and slow them down on busy cores.
 torch.set_num_threads(1)
 
+SHARED_CLUSTER = SharedCluster()
+
 
 def pytest_configure(config):
     home = Path(tempfile.mkdtemp(prefix="home-"))
@@ -105,7 +107,9 @@ def pytest_collection_modifyitems(items, config):
         is_long = item.get_closest_marker("system") or item.get_closest_marker("nightly")
         if is_long or "shared_cluster" in needs:
             item.add_marker(pytest.mark.slow)
-        shares = "shared_cluster" in needs and "alone" not in needs
+        # A case with the id "ray" may request the cluster while it runs.
+        is_on_ray = "request" in needs and re.search(r"[\[-]ray[\]-]", item.name)
+        shares = ("shared_cluster" in needs or is_on_ray) and "alone" not in needs
         if own := item.get_closest_marker("xdist_group"):
             groups[item] = own.args[0]
             continue
@@ -120,6 +124,17 @@ def pytest_collection_modifyitems(items, config):
         return "alone" in needs, order.get(groups[item], len(first)), "launch" in needs
 
     items.sort(key=place)
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_runtest_teardown(item, nextitem):
+    """End the shared cluster after its last test. Even when idle, it takes a tenth of a core."""
+    if nextitem is not None:
+        group, following = (
+            each.get_closest_marker("xdist_group").args[0] for each in (item, nextitem)
+        )
+        if group == "cluster" != following:
+            SHARED_CLUSTER.down()
 
 
 def pytest_ignore_collect(collection_path, config):
@@ -176,9 +191,8 @@ def pytest_collection_finish(session):
 
 @pytest.fixture(scope="session")
 def shared_cluster():
-    shared = SharedCluster()
-    yield shared
-    shared.down()
+    yield SHARED_CLUSTER
+    SHARED_CLUSTER.down()
 
 
 @pytest.fixture

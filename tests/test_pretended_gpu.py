@@ -41,6 +41,7 @@ from decentral.training.segment import Averaging, Segment
 from tests.helpers.bucketed_task import CONFIG
 from tests.helpers.pretended_gpu import (
     LAUNCHES,
+    end_processes,
     held_bytes,
     needs_compiler,
     peak_bytes,
@@ -67,6 +68,12 @@ BEGUN_EARLY = [
     {"period": 3, "fragments": 1, "delay": 2, "outer_device": "cpu"},
     {"period": 6, "fragments": 3, "delay": 4, "outer_device": "cpu", "wire": {"name": "int8"}},
 ]
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _end_processes():
+    yield
+    end_processes()
 
 
 def trained(rank, device, cases):

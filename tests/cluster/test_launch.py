@@ -77,6 +77,12 @@ def config(quick):
 
 # By hand, and `ray job submit`
 
+# After how long a node that does not answer is dead to Ray: 16 s and not 65.
+SOON_DEAD = """
+export RAY_health_check_period_ms=1000 RAY_health_check_timeout_ms=3000
+export RAY_health_check_failure_threshold=4
+"""
+
 
 @pytest.fixture(scope="module")
 def by_hand():
@@ -88,7 +94,7 @@ def by_hand():
     if NO_HOSTS is not None:
         pytest.skip(NO_HOSTS)
     with machines(3, routed=[2]) as made:
-        start_by_hand(made, cpus=1)
+        start_by_hand(made, cpus=1, head_settings=SOON_DEAD)
         yield made
 
 

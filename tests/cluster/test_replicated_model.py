@@ -45,7 +45,7 @@ def on_machines(config, **changes):
 
 
 @pytest.mark.parametrize("name", CASES)
-@pytest.mark.nightly_except("groups and a loss module")
+@pytest.mark.nightly_except("groups and a loss module", "measurements")
 def test_machines_train_and_evaluate_as_simulated_workers(name):
     config = load(TWO, CASES[name] | {"ray.fsdp": False})
     result, simulated = on_machines(config), decentral.run(config)

@@ -13,8 +13,9 @@ import signal
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
@@ -233,7 +234,7 @@ def ray_hosts(
         "RAY_AUTH_MODE": "token",
         "RAY_AUTH_TOKEN": secrets.token_hex(32),
         "RAY_TMPDIR": str(folder),
-        "RAY_raylet_start_wait_time_s": "120",  # 30 are too few on busy cores
+        "RAY_raylet_start_wait_time_s": "60",  # 30 are too few on busy cores
         "OMP_NUM_THREADS": "1",
         "RAY_worker_niceness": str(os.nice(0)),  # else 15: workers would yield to all others
         "PYTHONPATH": os.pathsep.join(p for p in sys.path if p),
@@ -265,7 +266,8 @@ def _start_ray(made: Hosts, i: int, environment: Mapping[str, str], cpus: int) -
     Path(own).mkdir(exist_ok=True)
     mounted = ("sh", "-ec", f'mount --bind {own} {folder}; exec "$@"', "start")
     head = "--head", f"--port={RAY_PORT}", "--include-dashboard=false"
-    made.run(
+    start = partial(
+        made.run,
         i,
         *(*mounted, sys.executable, "-m", "ray.scripts.scripts", "start"),
         *([f"--address={made.addresses[0]}:{RAY_PORT}"] if i else head),
@@ -276,6 +278,25 @@ def _start_ray(made: Hosts, i: int, environment: Mapping[str, str], cpus: int) -
         "--include-log-monitor=false",  # each is one more process to start
         environment=environment,
     )
+    retry_ray_start(made, i, start)
+
+
+def retry_ray_start(made: Hosts, host: int, start: Callable[[], object]) -> None:
+    """Call `start`, which runs `ray start` on `host`, up to three times.
+
+    A node fails if its agent takes over 15 s to start, which happens on busy cores. That limit
+    cannot be configured: github.com/ray-project/ray/issues/65983
+    """
+    before = {*made.processes(host)}
+    for _ in range(2):
+        try:
+            start()
+            return
+        except subprocess.CalledProcessError:
+            for process in {*made.processes(host)} - before:
+                with contextlib.suppress(psutil.NoSuchProcess):
+                    process.kill()
+    start()
 
 
 def _bucket(rate_mbit: float, burst: int | None = None, queue_ms: float = 100) -> list[str]:

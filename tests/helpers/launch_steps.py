@@ -18,11 +18,6 @@ LAUNCH = ROOT / "launch"
 README = (LAUNCH / "README.md").read_text()
 HERE = str(Path(sys.executable).parent)  # of `ray` and `decentral`
 
-# After how long a node that does not answer is dead to Ray: 16 s and not 65.
-SOON_DEAD = """
-export RAY_health_check_period_ms=1000 RAY_health_check_timeout_ms=3000
-export RAY_health_check_failure_threshold=4
-"""
 TOKEN = "export RAY_AUTH_MODE=token\n"
 
 
@@ -54,7 +49,7 @@ class Machines:
             "HOME": str(shared / "home"),
             "RAY_TMPDIR": str(shared / "local"),
             "RAY_worker_niceness": str(os.nice(0)),  # else 15: workers would yield to all others
-            "RAY_raylet_start_wait_time_s": "120",  # 30 are too few on busy cores
+            "RAY_raylet_start_wait_time_s": "60",  # 30 are too few on busy cores
             "OMP_NUM_THREADS": "1",
         }
         for folder in ("home", "local"):
@@ -92,7 +87,7 @@ def machines(k: int, routed: Sequence[int] = ()) -> Iterator[Machines]:
         shutil.rmtree(folder, ignore_errors=True)
 
 
-def start_by_hand(made: Machines, cpus: int) -> None:
+def start_by_hand(made: Machines, cpus: int, head_settings: str = "") -> None:
     """Start a Ray cluster with the README's commands. Each machine gets `cpus` logical CPUs."""
     start = f"ray start --num-cpus={cpus}"
     made.run(0, block("By hand", "get-auth-token"))
@@ -103,7 +98,12 @@ def start_by_hand(made: Machines, cpus: int) -> None:
         folder.mkdir()
         shutil.copy(token, folder)
     first = f"FIRST={made.hosts.addresses[0]}\n"
-    made.run(0, SOON_DEAD + first + block("By hand", "--head").replace("ray start", start))
-    join = first + block("By hand", "--address=").replace("ray start", start)
+
+    def start_node(i: int) -> None:
+        script = block("By hand", "--address=") if i else head_settings + block("By hand", "--head")
+        script = first + script.replace("ray start", start)
+        hosts.retry_ray_start(made.hosts, i, lambda: made.run(i, script))
+
+    start_node(0)
     with ThreadPoolExecutor() as others:
-        list(others.map(lambda i: made.run(i, join), range(1, len(made.names))))
+        list(others.map(start_node, range(1, len(made.names))))

@@ -81,6 +81,12 @@ def run_on_gpus(
         return processes.run_on_ranks(n, _run, backend, function, arguments)
 
 
+def end_processes() -> None:
+    """End the processes of `run_on_gpus`. The threads of their old groups poll even when idle."""
+    while _PROCESSES:
+        _PROCESSES.pop().end()
+
+
 @contextmanager
 def gpu_cluster(gpus: int = 4, module: str = "tests.helpers.with_gpu") -> Iterator[None]:
     """Join a new Ray cluster whose workers import `module`. This process gets no GPU."""

@@ -39,7 +39,7 @@ def hosting(workers, runs=1, address=LOCAL):
             for server in servers:
                 list(server.read())
                 server.complete_rendezvous()
-            time.sleep(0.002)
+            time.sleep(0.002 * runs)  # polling many stores as often as one would occupy a core
 
     earlier, thread = set(threading.enumerate()), threading.Thread(target=serve)
     thread.start()

@@ -46,9 +46,9 @@ def test_one_schedule_suits_any_number_of_workers(workers, epoch):
 
 
 def test_an_incomplete_last_epoch_has_its_own_rate():
-    schedule = {"name": "exponential", "gamma": 0.5, "interval": "epoch"}
+    schedule = {"name": "linear_to_zero", "interval": "epoch"}
     rates = decentral.run(CONFIG, epochs=2.4, lr_schedule=schedule).metrics.lr
-    assert [*rates] == [0.1] * 5 + [0.05] * 5 + [0.025] * 2
+    assert [*rates] == pytest.approx([0.1] * 5 + [0.2 / 3] * 5 + [0.1 / 3] * 2)
 
 
 def test_a_sweep_stretches_the_epochs():

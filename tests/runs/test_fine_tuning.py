@@ -77,7 +77,7 @@ def train(model, optimizer, config):
     return model
 
 
-@pytest.fixture(params=["sim", pytest.param("ray", marks=pytest.mark.nightly)])
+@pytest.fixture(params=["sim", "ray"])
 def engine(request):
     if request.param == "ray":
         request.getfixturevalue("cluster")
@@ -124,6 +124,7 @@ def test_a_sweep_varies_epochs_and_groups():
     assert [point.config.steps for point in points] == [20, 20, 40]
 
 
+@pytest.mark.nightly_except("sim")
 def test_the_best_model_survives_a_crash(tmp_path, engine):
     whole = run(BEST, engine=engine)
     best, losses = whole.summary["best"], whole.metrics.set_index("step").eval_loss
@@ -189,6 +190,7 @@ def test_scale_lr_also_scales_the_rates_of_groups():
 
 
 @pytest.mark.parametrize("kind", [torch.optim.AdamW, OldStyle])
+@pytest.mark.nightly_except("sim-AdamW", "sim-OldStyle", "ray-OldStyle")
 def test_groups_and_optimizer_classes_train_as_in_a_plain_loop(kind, engine):
     options = {"lr": 0.05, "weight_decay": 0.3}
     optimizer = {"name": kind, **options, "param_groups": GROUPS}
