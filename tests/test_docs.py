@@ -60,7 +60,9 @@ def hooks():
 
 @pytest.mark.system
 @pytest.mark.parametrize("page", RUNNABLE, ids=lambda page: page.stem)
-@pytest.mark.nightly_except(*{page.stem for page in RUNNABLE} - {"compare", "plan", "sites"})
+@pytest.mark.nightly_except(
+    *{page.stem for page in RUNNABLE} - {"compare", "plan", "sites", "tutorial"}
+)
 def test_the_code_on_a_page_runs(page, tmp_path, monkeypatch, capsys):
     run_page(page, tmp_path, monkeypatch, capsys)
 

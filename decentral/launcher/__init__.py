@@ -107,6 +107,8 @@ def launch(
         ...     optimizer.average()
         ...     return model.bias.item()
         >>> first, second = decentral.launch(train, workers=2)
+        step 10/20
+        step 20/20
         >>> first == second
         True
     """

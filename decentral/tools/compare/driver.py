@@ -89,9 +89,18 @@ def compare(
         The sweep's processes import your script, so it needs the usual guard:
 
         >>> import decentral
-        >>> sweep = {"grid": {"algorithm.name": ["gossip_pga", "local_sgd"]}, "seeds": 2}
+        >>> config = {
+        ...     "workers": 4,
+        ...     "steps": 30,
+        ...     "task": "digits",
+        ...     "optimizer": {"name": "sgd", "lr": 0.5},
+        ...     "algorithm": {"name": "gossip_pga", "period": 8},
+        ...     "topology": "ring",
+        ...     "network": {"compute_ms": 5},
+        ...     "compare": {"grid": {"algorithm.name": ["gossip_pga", "local_sgd"]}, "seeds": 2},
+        ... }
         >>> if __name__ == "__main__":
-        ...     comparison = decentral.compare("quickstart", engine="sim", compare=sweep)
+        ...     comparison = decentral.compare(config, out="runs/methods")
         ...     print(comparison.table.groupby("algorithm.name").size().to_dict())
         {'gossip_pga': 2, 'local_sgd': 2}
     """
