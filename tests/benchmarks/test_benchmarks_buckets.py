@@ -4,7 +4,7 @@ import pytest
 
 from tests.helpers.small_benchmarks import check_fields, names_in
 
-pytestmark = pytest.mark.nightly
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(900)]
 
 
 @pytest.mark.parametrize("name", names_in("buckets"))

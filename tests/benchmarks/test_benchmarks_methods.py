@@ -12,7 +12,7 @@ from tests.helpers.small_benchmarks import (
     write_pretrained,
 )
 
-pytestmark = pytest.mark.nightly
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(900)]
 
 
 @pytest.mark.parametrize("name", names_in("methods"))

@@ -103,14 +103,14 @@ def command(*arguments):
 TORCHRUN = "-m", "torch.distributed.run", "--standalone"
 
 
-def python(*words, cwd=None, **environment):
+def python(*words, cwd=None, timeout_s=280, **environment):
     """What a new Python process prints. It must succeed."""
     done = subprocess.run(
         [sys.executable, *map(str, words)],
         cwd=cwd,
         capture_output=True,
         text=True,
-        timeout=280,
+        timeout=timeout_s,
         env=os.environ | {"OMP_NUM_THREADS": "1"} | environment,
     )
     assert done.returncode == 0, done.stderr

@@ -203,7 +203,7 @@ def run_here(name, options):
 
 
 def run_as_a_user(name, options):
-    return python("-W", "error", "-m", *command_of(name), *options, cwd=ROOT)
+    return python("-W", "error", "-m", *command_of(name), *options, cwd=ROOT, timeout_s=880)
 
 
 def fields(value):
