@@ -133,7 +133,7 @@ def pytest_runtest_teardown(item, nextitem):
         group, following = (
             each.get_closest_marker("xdist_group").args[0] for each in (item, nextitem)
         )
-        if group == "cluster" != following:
+        if group == "cluster" and following != "cluster":
             SHARED_CLUSTER.down()
 
 

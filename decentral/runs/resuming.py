@@ -124,8 +124,8 @@ def resumed_run(directory: Path, config: Config) -> Resumed:
             )
         if run_archive.has_other_results(directory, contents):
             raise UserError(
-                f"{directory} holds another finished run than the one in {storage.url}; move that"
-                " directory away, or use one location for each run",
+                f"{directory} holds another finished run, whose records differ from those in"
+                f" {storage.url}; move that directory away, or use one location for each run",
                 "checkpoint.path",
             )
         with tempfile.TemporaryDirectory() as folder:  # a refusal must leave `directory` as it is

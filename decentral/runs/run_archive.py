@@ -109,7 +109,7 @@ def has_records(directory: Path, contents: Mapping[str, bytes]) -> bool:
 
 
 def has_other_results(directory: Path, contents: Mapping[str, bytes]) -> bool:
-    """Return whether `directory` has a finished run that does not begin as the archived one."""
+    """Return whether `directory` has a finished run whose losses differ from the archive's."""
     if run_directory.read_summary(directory).get("status") == "done":
         with suppress(OSError):
             archived = [*run_directory.parse(io.BytesIO(contents[METRICS]))]

@@ -10,7 +10,7 @@ import pytest
 ALLOWED = (
     r"CUDA device|without a GPU",
     r"need root|only root",
-    r"Linux|this kernel|another allocator",
+    r"Linux|another allocator",
     r"^not applicable: ",  # a generated case to which the test does not apply
 )
 

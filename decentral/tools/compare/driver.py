@@ -86,7 +86,7 @@ def compare(
         UserError: If the input is invalid. This is checked before any run starts.
 
     Examples:
-        The sweep's processes import your script, so it needs the usual guard:
+        The sweep's processes import your script, so it needs a `__main__` guard:
 
         >>> import decentral
         >>> config = {
