@@ -56,7 +56,7 @@ def play(seed):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seeds", [100, pytest.param(1000, marks=pytest.mark.nightly)])
+@pytest.mark.parametrize("seeds", [300, pytest.param(1000, marks=pytest.mark.nightly)])
 def test_all_sites_agree_and_no_work_counts_twice_or_is_lost_without_a_word(seeds):
     seen = Counter()
     for seed in range(seeds):
