@@ -168,6 +168,7 @@ def test_the_example_has_at_most_45_lines():
 
 
 @pytest.mark.nightly
+@pytest.mark.timeout(1200)  # four workers train 23 million parameters on the CPU
 def test_the_example_saves_a_classifier_that_has_learned(tmp_path):
     transformers, _ = map(pytest.importorskip, ("transformers", "datasets"))
     try:
@@ -184,6 +185,6 @@ def test_the_example_saves_a_classifier_that_has_learned(tmp_path):
     ]
     (tmp_path / "reviews.csv").write_text("\n".join(["text,label", *lines * 8]))
     (tmp_path / "finetune.py").write_text(EXAMPLE)
-    subprocess.run([sys.executable, "finetune.py"], cwd=tmp_path, check=True, timeout=900)
+    subprocess.run([sys.executable, "finetune.py"], cwd=tmp_path, check=True)
     classify = transformers.pipeline("text-classification", str(tmp_path / "classifier"))
     assert [each["label"] for each in classify(["a wonderful day", "a horrible day"])] == [*words]
