@@ -4,7 +4,6 @@ import math
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-import torch
 from torch import Tensor
 
 from decentral.evaluation.averaged_model import averaged_buffers, scorings_of
@@ -12,7 +11,7 @@ from decentral.evaluation.own_models import own_metrics
 from decentral.evaluation.probe import plan_of, try_batch
 from decentral.evaluation.scoring import Scores
 from decentral.experiment import Experiment
-from decentral.network.checksums import BLOCK_SIZE, checksum
+from decentral.network.checksums import BLOCK_SIZE, digest
 from decentral.tasks.snapshot import Snapshot
 from decentral.training.flat_model import FlatModel, local
 
@@ -75,9 +74,9 @@ class WorkerEvaluation:
     def private_state(self) -> dict[str, Any]:
         """Summarize what affects an evaluation but is not averaged, by name, for comparison."""
         frozen = [local(p) for p in self._model.module.parameters() if not p.requires_grad]
-        samples = tuple(_digest(p, every=1 + p.numel() // BLOCK_SIZE) for p in frozen)
+        samples = tuple(digest(p, every=1 + p.numel() // BLOCK_SIZE) for p in frozen)
         state: dict[str, Any] = {"the frozen parameters": hash(samples)}
-        state |= {name: _digest(counter) for name, counter in self._model.counters().items()}
+        state |= {name: digest(counter) for name, counter in self._model.counters().items()}
         if not self._experiment.has_common_data:
             state["the data"] = self._number
         return state | self._changed_by_trial | self._changed_attributes()
@@ -118,11 +117,3 @@ class WorkerEvaluation:
             name, scoring, batches = claims[index]
             scores[index] = name, scoring.run(self._model, *averaged, batches)
         return Share(scores, own)
-
-
-def _digest(tensor: Tensor, every: int = 1) -> int:
-    """Return a checksum of evenly spaced values of a tensor of any dtype and layout."""
-    if tensor.layout is not torch.strided:
-        tensor = tensor.to_sparse().coalesce().values()
-    values = tensor.flatten()[::every]
-    return int(checksum(torch.view_as_real(values).flatten() if values.is_complex() else values))

@@ -9,15 +9,26 @@ BLOCK_SIZE = 2**16  # the checksum depends on it, so it is the same on all devic
 _INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}  # by item size
 
 
-def checksum(v: Tensor) -> Tensor:
+def checksum(v: Tensor, block_size: int = BLOCK_SIZE) -> Tensor:
     """Return a checksum of the bits of `v`, [..., D], as int64 [...]."""
-    size = max(1, min(v.shape[-1], BLOCK_SIZE))
+    size = max(1, min(v.shape[-1], block_size))
     # Each position has its own factor. In a plain sum, differences of rounding often cancel.
     factors = torch.arange(1, 2 * size, 2, device=v.device) ** 3
     total = torch.zeros(v.shape[:-1], dtype=torch.int64, device=v.device)
     for block in v.view(_INTEGERS[v.itemsize]).split(size, dim=-1):
         total.mul_(31).add_((block * factors[: block.shape[-1]]).sum(dim=-1))
     return total
+
+
+def digest(tensor: Tensor, every: int = 1) -> int:
+    """Return a checksum of evenly spaced values of a tensor of any dtype and layout."""
+    if tensor.layout is not torch.strided:
+        tensor = tensor.to_sparse().coalesce().values()
+    values = tensor.flatten()[::every].resolve_conj().resolve_neg()
+    if values.is_complex():
+        values = torch.view_as_real(values).flatten()
+    # A GPU is faster with few large operations, and a CPU with blocks that fit into its cache.
+    return int(checksum(values, BLOCK_SIZE if values.is_cpu else 2**22))
 
 
 def checksum_bits(v: Tensor) -> Tensor:

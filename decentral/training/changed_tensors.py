@@ -10,10 +10,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from decentral.network.checksums import digest
 from decentral.tasks.snapshot import Snapshot
 from decentral.training.flat_model import local
-
-BLOCK_SIZE = 2**22  # elements
 
 
 class ChangedTensors:
@@ -22,14 +21,15 @@ class ChangedTensors:
     def __init__(self, model: nn.Module, loss: Any):
         tensors = _tensors(model, loss)
         self._shapes = {name: tensor.shape for name, tensor in tensors.items()}
-        self._sums = {name: _checksum(tensor) for name, tensor in tensors.items()}
+        # torch's version counter would miss changes through `.data`.
+        self._sums = {name: digest(tensor) for name, tensor in tensors.items()}
 
     def state_dict(self, model: nn.Module, loss: Any) -> dict[str, Tensor]:
         """Return the changed tensors. Those that are new or have another shape count as caches."""
         return {
             name: tensor
             for name, tensor in _tensors(model, loss).items()
-            if tensor.shape == self._shapes.get(name) and _checksum(tensor) != self._sums.get(name)
+            if tensor.shape == self._shapes.get(name) and digest(tensor) != self._sums.get(name)
         }
 
     def load_state_dict(self, model: nn.Module, loss: Any, state: Mapping[str, Tensor]) -> None:
@@ -50,13 +50,3 @@ def _tensors(model: nn.Module, loss: Any) -> dict[str, Tensor]:
         for name, t in frozen.items()
         if type(t) is Tensor and t.layout is torch.strided and not (t.is_meta or t.is_quantized)
     }
-
-
-def _checksum(tensor: Tensor) -> int:
-    """Return a checksum that needs few operations. torch's version counter misses `.data`."""
-    dtype = {1: torch.uint8, 2: torch.int16}.get(tensor.itemsize, torch.int32)
-    blocks = tensor.flatten().split(BLOCK_SIZE) if tensor.numel() else ()
-    copies = (block.clone(memory_format=torch.contiguous_format) for block in blocks)
-    # The sum of the running sums depends on the order, as in Fletcher's checksum.
-    running = (copy.view(dtype).cumsum(0) for copy in copies)
-    return hash(tuple((int(sums[-1]), int(sums.sum())) for sums in running))
