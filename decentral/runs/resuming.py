@@ -122,9 +122,9 @@ def resumed_run(directory: Path, config: Config) -> Resumed:
                 " one location for each run, or continue that run in a directory of the same name",
                 "checkpoint.path",
             )
-        if run_archive.has_other_results(directory, contents):
+        if run_archive.has_other_run(directory, contents, config.checkpoint.path):
             raise UserError(
-                f"{directory} holds another finished run, whose records differ from those in"
+                f"{directory} holds another run, whose records differ from those in"
                 f" {storage.url}; move that directory away, or use one location for each run",
                 "checkpoint.path",
             )

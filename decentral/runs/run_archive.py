@@ -17,6 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import IO, Any
 
+from decentral.errors import UserError
 from decentral.records import run_directory
 from decentral.records.run_directory import CODE, INITIAL, MAX_METRICS, open_file
 from decentral.records.storage import BLOCK, Storage, StorageError, Written
@@ -108,10 +109,15 @@ def has_records(directory: Path, contents: Mapping[str, bytes]) -> bool:
     return False
 
 
-def has_other_results(directory: Path, contents: Mapping[str, bytes]) -> bool:
-    """Return whether `directory` has a finished run whose losses differ from the archive's."""
-    if run_directory.read_summary(directory).get("status") == "done":
-        with suppress(OSError):
+def has_other_run(directory: Path, contents: Mapping[str, bytes], location: str | None) -> bool:
+    """Return whether `directory` has another run than the archive from `checkpoint.path=location`.
+
+    An unfinished run with the same `location` is an earlier attempt of the archived run. Its last
+    losses may differ, for example if the archived run has continued with fewer workers.
+    """
+    with suppress(OSError, UserError):
+        is_done = run_directory.read_summary(directory).get("status") == "done"
+        if is_done or run_directory.read_config(directory).checkpoint.path != location:
             archived = [*run_directory.parse(io.BytesIO(contents[METRICS]))]
             pairs = zip(run_directory.read(directory / METRICS), archived, strict=False)
             # Only the losses count, because a repeated record has another time.

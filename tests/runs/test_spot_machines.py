@@ -176,12 +176,13 @@ def test_an_interrupted_upload_of_the_best_model_is_repeated(spot, tmp_path):
     assert ("begin", 14, 12) in diary.entries
 
 
-def test_a_bucket_extends_its_own_finished_run_but_replaces_no_other(spot, tmp_path):
+@pytest.mark.parametrize("last_step", [2, 4], ids=["paused", "finished"])
+def test_a_bucket_extends_its_own_finished_run_but_replaces_no_other(spot, tmp_path, last_step):
     for disk, steps in ("first", 4), ("second", 6), ("first", 8):
         decentral.run(spot, out=tmp_path / disk / "run", auto_resume=True, steps=steps)
-    decentral.run(CONFIG, out=tmp_path / "other/run", seed=1, steps=2)
+    decentral.run(CONFIG, out=tmp_path / "other/run", seed=1, steps=4, callbacks=stop_at(last_step))
     before = contents(tmp_path)
-    with pytest.raises(UserError, match="another finished run"):
+    with pytest.raises(UserError, match="holds another run"):
         decentral.run(spot, out=tmp_path / "other/run", auto_resume=True)
     assert contents(tmp_path) == before
 
