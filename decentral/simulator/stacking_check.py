@@ -241,7 +241,7 @@ def _norm(tensor: Tensor) -> float:
     """Return the norm of the finite elements of a float tensor, or 0 for other dtypes."""
     if not tensor.is_floating_point():
         return 0.0
-    return float(torch.linalg.vector_norm(tensor.nan_to_num(0.0, 0.0, 0.0), dtype=torch.float64))
+    return torch.linalg.vector_norm(tensor.nan_to_num(0.0, 0.0, 0.0), dtype=torch.float64).item()
 
 
 class _SameDraws(TorchFunctionMode):
