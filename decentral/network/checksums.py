@@ -6,11 +6,13 @@ from torch import Tensor
 from decentral.network.comm import Comm
 
 BLOCK_SIZE = 2**16  # the checksum depends on it, so it is the same on all devices
-_INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}  # by item size
+_INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32}  # by item size
 
 
 def checksum(v: Tensor, block_size: int = BLOCK_SIZE) -> Tensor:
     """Return a checksum of the bits of `v`, [..., D], as int64 [...]."""
+    if v.itemsize > 4:  # in a 64-bit sum of 64-bit values, two changed signs would cancel
+        v = v.unsqueeze(-1).view(torch.int32).flatten(-2)
     size = max(1, min(v.shape[-1], block_size))
     # Each position has its own factor. In a plain sum, differences of rounding often cancel.
     factors = torch.arange(1, 2 * size, 2, device=v.device) ** 3
@@ -25,8 +27,6 @@ def digest(tensor: Tensor, every: int = 1) -> int:
     if tensor.layout is not torch.strided:
         tensor = tensor.to_sparse().coalesce().values()
     values = tensor.flatten()[::every].resolve_conj().resolve_neg()
-    if values.is_complex():
-        values = torch.view_as_real(values).flatten()
     # A GPU is faster with few large operations, and a CPU with blocks that fit into its cache.
     return int(checksum(values, BLOCK_SIZE if values.is_cpu else 2**22))
 

@@ -362,6 +362,16 @@ def test_a_tensor_that_is_only_shuffled_has_changed():
     assert [each.tolist() for each in changed.state_dict(model, None).values()] == [[4, 3, 2, 1, 0]]
 
 
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32, torch.float64, torch.complex128])
+def test_a_tensor_with_other_signs_has_changed(dtype):
+    model = nn.Linear(1, 1)
+    model.signs = torch.ones(12, dtype=dtype)[::2]
+    changed = ChangedTensors(model, None)
+    assert not changed.state_dict(model, None)
+    model.signs.neg_()
+    assert [each.tolist() for each in changed.state_dict(model, None).values()] == [[-1] * 6]
+
+
 def test_early_stopping_survives_a_resume_and_finishes_the_run(spot, tmp_path):
     def run(patience, out="new/run", **options):
         keys = {"record.early_stopping_patience": patience, "steps": 20}
