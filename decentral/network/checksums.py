@@ -5,7 +5,7 @@ from torch import Tensor
 
 from decentral.network.comm import Comm
 
-BLOCK_SIZE = 2**16  # the checksum depends on it, so it is the same on all devices
+BLOCK_SIZE = 2**16  # checksums are comparable only if their block sizes are equal
 _INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32}  # by item size
 
 
@@ -23,7 +23,10 @@ def checksum(v: Tensor, block_size: int = BLOCK_SIZE) -> Tensor:
 
 
 def digest(tensor: Tensor, every: int = 1) -> int:
-    """Return a checksum of evenly spaced values of a tensor of any dtype and layout."""
+    """Return a checksum of evenly spaced values of a tensor of any dtype and layout.
+
+    A large tensor has different digests on a CPU and on a GPU.
+    """
     if tensor.layout is not torch.strided:
         tensor = tensor.to_sparse().coalesce().values()
     values = tensor.flatten()[::every].resolve_conj().resolve_neg()

@@ -110,7 +110,7 @@ def has_records(directory: Path, contents: Mapping[str, bytes]) -> bool:
 
 
 def has_other_run(directory: Path, contents: Mapping[str, bytes], location: str | None) -> bool:
-    """Return whether `directory` has another run than the archive from `checkpoint.path=location`.
+    """Return whether `directory` holds a different run from the one archived at `location`.
 
     An unfinished run with the same `location` is an earlier attempt of the archived run. Its last
     losses may differ, for example if the archived run has continued with fewer workers.
