@@ -11,7 +11,7 @@ import sys
 import typer
 from rich.markup import escape
 
-from decentral.commands import advice, buckets, results, running
+from decentral.commands import advice, buckets, results, running, sweeps
 from decentral.commands.shared import errors
 from decentral.compat import programs
 from decentral.errors import RunError, UserError
@@ -24,7 +24,7 @@ app = typer.Typer(
     help="Decentralised and local SGD on PyTorch and Ray: simulate, run, compare.",
     epilog="Example: decentral run configs/quickstart.yaml engine=sim",
 )
-for part in running, results, buckets, advice:  # the order in --help
+for part in running, sweeps, results, buckets, advice:  # the order in --help
     app.add_typer(part.app)
 
 

@@ -1,0 +1,101 @@
+"""The command compare, which runs a sweep, and watch, which follows runs and sweeps."""
+
+from functools import partial
+from pathlib import Path
+from typing import Annotated
+
+import typer
+from typer import Argument, Option
+
+from decentral.commands.shared import Words, console, parse, print_to_stderr
+from decentral.errors import UserError
+from decentral.imports import without_garbage_collection
+from decentral.records.progress import print_line
+from decentral.records.signals import ignoring_closed_output
+
+app = typer.Typer()
+
+
+@app.command(
+    epilog="Example: decentral compare configs/compare/digits.yaml steps=100 compare.seeds=2"
+)
+@ignoring_closed_output()
+def compare(
+    words: Words = None,
+    out: Annotated[Path | None, Option(help="Directory of the sweep; default: runs/NAME.")] = None,
+    resume: Annotated[Path | None, Option(help="Directory of a sweep to continue.")] = None,
+    ray: Annotated[
+        str | None,
+        Option(
+            metavar="ADDRESS",
+            help="Run on the Ray cluster at this address. auto uses the cluster that this machine"
+            " belongs to, and local starts a new cluster on this machine.",
+        ),
+    ] = None,
+    figures: Annotated[bool, Option(help="Also write the figures as PNG and SVG files.")] = True,
+) -> None:
+    """Run a config with each combination of keys and seeds, and report which was best.
+
+    Repeat the command to continue a stopped sweep. The exit code is 1 if any run has failed.
+    """
+    from decentral.config.reading import check_cluster
+
+    config, changes = parse(words or [])
+    if (config is None) == (resume is None):
+        raise UserError(
+            "name a config, or a sweep to continue: decentral compare"
+            " configs/compare/digits.yaml, or decentral compare --resume DIR"
+        )
+    if resume is not None:
+        if out is not None:
+            raise UserError("already identifies the directory; remove --out", "--resume")
+        if not (resume / "compare.yaml").is_file():
+            raise UserError(f"{resume} holds no sweep: it has no compare.yaml", "--resume")
+        config, out = str(resume / "compare.yaml"), resume
+    if ray is not None:
+        changes |= {"compare.on": "ray", "ray.address": None if ray == "local" else ray}
+    with without_garbage_collection():
+        from decentral.tools.compare import driver, show_sweep
+        from decentral.tools.compare.comparison import failures_table, results_table
+        from decentral.tools.compare.spec import read_sweep
+
+    assert config is not None
+    sweep = read_sweep(config, changes)
+    if resume is not None and sweep.compare.on == "ray":
+        check_cluster(sweep.points[0].config.ray.address, changes)
+    try:
+        directory = out or Path("runs") / sweep.name
+        comparison = driver.conduct(sweep, directory, show_sweep.Terminal(console))
+    except KeyboardInterrupt:
+        print_line(console, "stopped; the same command continues, and keeps the finished runs")
+        raise typer.Exit(130) from None
+    if len(comparison.failed) < len(comparison.table):
+        console.print(results_table(comparison))
+        print_line(console, f"report in {comparison.report(figures=figures, say=print_to_stderr)}")
+    print_line(console, f"written to {comparison.directory}")
+    if len(comparison.failed):
+        console.print(failures_table(comparison))
+        raise typer.Exit(1)
+
+
+@app.command(epilog="Example: decentral watch runs/quickstart")
+def watch(
+    directories: Annotated[
+        list[str],
+        Argument(metavar="DIR ...", help="Run directories, or the bucket URL of a run with sites."),
+    ],
+) -> None:
+    """Follow runs from another terminal or machine. Ctrl-C ends this command, not the runs."""
+    from decentral.tools.watch import is_bucket
+    from decentral.tools.watch import watch as follow
+
+    try:
+        if is_bucket(directories[0]):
+            if len(directories) > 1:
+                raise UserError("watch shows one bucket at a time; give a single URL", "DIR")
+            from decentral.tools.watch_sites import watch_sites  # it imports torch
+
+            watch_sites(directories[0], partial(print_line, console))
+        follow([Path(place) for place in directories], console)
+    except KeyboardInterrupt:
+        raise typer.Exit(130) from None
