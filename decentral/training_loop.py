@@ -92,7 +92,8 @@ class TrainingLoop:
         record, output = self._config.record, self._output
         if (patience := record.early_stopping_patience) is None or self._is_done:
             return False
-        count = output.best.evaluations_since(output.writer.records, record.evaluate_every)
+        interval = self._config.evaluation_interval
+        count = output.best.evaluations_since(output.writer.records, interval)
         if count >= patience:
             self._watcher.say(f"finishing early, after {count} evaluations without a better model")
         return count >= patience

@@ -308,7 +308,12 @@ def config_errors(config: Config, algorithm: Algorithm, topology: Topology | Non
         )
 
     record = config.record
-    if record.metric_for_best_model is not None and record.evaluate_every is None:
+    if record.evaluations is not None and record.evaluate_every is not None:
+        yield (
+            "record.evaluations: cannot be combined with"
+            f" record.evaluate_every={record.evaluate_every}; remove one"
+        )
+    if record.metric_for_best_model is not None and config.evaluation_interval is None:
         yield (
             "record.metric_for_best_model: needs evaluations to choose from; set"
             " record.evaluate_every=epoch, or a number of steps"

@@ -81,6 +81,7 @@ REFUSED = {
     "record.metric_for_best_model: needs evaluations": {
         "record": {"metric_for_best_model": "loss"}
     },
+    "record.evaluations: cannot be combined": {"record": {"evaluations": 3, "evaluate_every": 2}},
     "record.greater_is_better: needs": {"record.greater_is_better": True},
     "optimizer.param_groups: need whole.*ray.fsdp=false": SHARED
     | {"optimizer.param_groups": [{"params": "*"}]},

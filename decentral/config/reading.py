@@ -95,7 +95,7 @@ def parse_overrides(words: list[str]) -> dict[str, Any]:
 def override(raw: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:
     """Return a copy of `raw` with the dotted keys in `overrides` set, creating missing sections.
 
-    `steps` and `epochs` replace each other.
+    `steps` and `epochs` replace each other, as do `record.evaluate_every` and `record.evaluations`.
 
     Raises:
         UserError: if the path of a key passes through a value that is not a section.
@@ -105,6 +105,9 @@ def override(raw: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, 
     for key, other in ("steps", "epochs"), ("epochs", "steps"):
         if overrides.get(key) is not None:
             changed.pop(other, None)
+    for key, other in ("evaluate_every", "evaluations"), ("evaluations", "evaluate_every"):
+        if overrides.get(f"record.{key}") is not None and isinstance(changed.get("record"), dict):
+            changed["record"].pop(other, None)
     for key, value in overrides.items():
         _check_size(value, key)
         *parents, last = key.split(".")

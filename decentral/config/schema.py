@@ -316,6 +316,9 @@ class RecordConfig(Keys):
     it; by default only below 65,536 parameters, and without `bits` or `overlap`."""
     evaluate_every: Interval | None = None
     """Steps between evaluations, or `epoch`; by default only the last step is evaluated."""
+    evaluations: PositiveInt | None = None
+    """The approximate number of evenly spaced evaluations, instead of `evaluate_every`. Their
+    interval is a multiple of `every`; 1 evaluates only the last step."""
     metric_for_best_model: str | None = None
     """`loss`, `accuracy` or one of the task's metrics. The run also keeps the model with the best
     value on the validation set, or else on the test set."""
@@ -574,6 +577,14 @@ class Config(Keys):
     def has_gpu_actors(self) -> bool:
         """Whether the model trains on GPUs of a cluster, so that the driver should not run it."""
         return self.engine == "ray" and self.ray.gpus_per_worker > 0
+
+    @property
+    def evaluation_interval(self) -> int | None:
+        """The number of steps between evaluations, or None if only the last step is evaluated."""
+        record = self.record
+        if record.evaluate_every is not None or record.evaluations in (None, 1):
+            return record.evaluate_every
+        return record.every * max(1, round(self.steps / (record.evaluations * record.every)))
 
     def known(self, exclude: Collection[str] = ()) -> dict[str, Any]:
         """Return the config as a dictionary, without None values and the keys in `exclude`.

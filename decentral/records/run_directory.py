@@ -56,6 +56,9 @@ NUMBERS = ("step", "time_s", "workers")  # in every record; other columns may be
 TRAIN_LOSS, GAP, DISTANCE = "train_loss_of_mean", "optimality_gap", "distance_to_optimum"
 OF_TRAINING = (TRAIN_LOSS, GAP, DISTANCE)
 ROUNDS = "communication_rounds"
+# The suffix of measurements that do not depend on where a record falls in the period.
+BEFORE_AVERAGE = "_before_average"
+CONSENSUS = "consensus_before_average"
 INITIAL = "initial.json"
 
 # Increase this when the files change in a way that requires a conversion in compat/data.py. The

@@ -296,13 +296,13 @@ class Coordinator:
     def initial_record(self) -> tuple[Record, dict[str, Any] | None]:
         """Return the record and the per-worker metrics of step 0, when all models are identical.
 
-        The record includes an evaluation only if `record.evaluate_every` is set.
+        The record includes an evaluation only if the run evaluates at regular intervals.
         """
         record: Record = {"step": 0, "consensus_distance": 0.0, "bytes_sent": 0}
         record |= {"time_s": 0.0, "sim_time_s": 0.0, "workers": len(self._engine.members)}
         if self._rounds != UNKNOWN_ROUNDS:
             record[ROUNDS] = 0
-        if self.config.record.evaluate_every is not None:
+        if self.config.evaluation_interval is not None:
             self.evaluate(record)
             record |= {"loss": record[TRAIN_LOSS]} if TRAIN_LOSS in record else {}
         per_worker, self.worker_metrics = self.worker_metrics, None

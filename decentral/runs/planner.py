@@ -39,7 +39,7 @@ class Planner:
             self._norm_test = NormTest(test.tolerance, test.every, test.max_accumulate, batches)
         diagnostics = config.diagnostics
         periods = (
-            config.record.evaluate_every,
+            config.evaluation_interval,
             config.checkpoint.every,
             None if diagnostics is None else diagnostics.every,
         )
@@ -63,7 +63,7 @@ class Planner:
 
     def evaluates(self, step: int) -> bool:
         """Return whether the averaged model is evaluated after `step` steps."""
-        every = self._config.record.evaluate_every
+        every = self._config.evaluation_interval
         return step == self._config.steps or (every is not None and step % every == 0)
 
     def plan(self, start: int, members: Collection[int], ahead: float) -> list[Segment]:
