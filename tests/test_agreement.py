@@ -106,8 +106,7 @@ def test_processes_give_the_simulated_run(name):
     assert [*ours] == [*theirs]
     for column in [
         "loss",
-        "consensus_distance",
-        *ours.filter(regex="^(eval|own|train|optimality)_"),
+        *ours.filter(regex="^(consensus|eval|own|train|optimality)_"),
     ]:
         np.testing.assert_allclose(ours[column], theirs[column], 1e-9, 1e-11, err_msg=column)
     expected = arrays_of(simulator.average_model())

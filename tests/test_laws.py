@@ -9,6 +9,7 @@ import random
 import re
 from contextlib import suppress
 
+import pandas
 import pytest
 import torch
 
@@ -48,6 +49,8 @@ def a_resumed_run_is_the_uninterrupted_one(config, whole, step, folder):
     resumed = decentral.resume(folder, watcher=Diary(), checkpoint=None)
     assert_same(resumed, whole, (*TOTALS, "loss", "consensus_distance", "lr", "eval_loss"))
     assert [*resumed.metrics.step] == [*whole.metrics.step]
+    ours, theirs = (run.metrics.filter(like="_before_average") for run in (resumed, whole))
+    pandas.testing.assert_frame_equal(ours, theirs, rtol=1e-9)
     assert resumed.summary.get("best") == whole.summary.get("best")
 
 

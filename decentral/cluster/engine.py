@@ -325,6 +325,10 @@ class RayEngine(Engine):
         self._evaluation_s = max(OVERDUE_S, self._experiment.config.ray.patience * seconds)
         return metrics
 
+    def evaluate_workers(self) -> dict[str, list[float]]:
+        """Return per-worker lists of local model metrics, without averaging the models."""
+        return self._evaluation.evaluate_workers()
+
     def _call_evaluation(self, method: str, *arguments: Any) -> dict[int, list[Any]]:
         """Call an evaluation method on all members, with a longer timeout for sending a model."""
         long_s = LONG_CALL_FACTOR * self._experiment.config.ray.timeout_s

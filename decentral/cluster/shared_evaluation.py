@@ -62,22 +62,29 @@ class SharedEvaluation:
         """
         for _ in range(MAX_ATTEMPTS):
             evaluators = self._evaluators()
-            answers = self._call("evaluate", evaluators, self._processes(), next(self._counters))
-            for worker, results in answers.items():
-                for error in (each for each in results if isinstance(each, EvaluationError)):
-                    raise EvaluationError(f"worker {worker}: {error}")
+            answers = self._evaluate(evaluators, self._processes())
             if answers.keys() >= {*evaluators}:
                 break
         else:
             raise EvaluationError(f"a worker has failed in each of {MAX_ATTEMPTS} attempts")
-        shares = [results[0] for results in answers.values()]
         of_processes = (share for results in answers.values() for share in reversed(results))
         claims = {index: claim for share in of_processes for index, claim in share.scores.items()}
         scores = defaultdict(list)
         for name, part in (claims[index] for index in range(len(claims))):
             scores[name].append(part)
-        own = {name: [share.own[name][0] for share in shares] for name in shares[0].own}
-        return columns_of(self._experiment.task, scores), own
+        return columns_of(self._experiment.task, scores), _own_metrics(answers)
+
+    def evaluate_workers(self) -> dict[str, list[float]]:
+        """Return per-worker lists of local model metrics, without averaging the models."""
+        return _own_metrics(self._evaluate([], 1))
+
+    def _evaluate(self, evaluators: Sequence[int], processes: int) -> Answers:
+        """Call `ClusterWorker.evaluate`. Raise EvaluationError if the user's code fails."""
+        answers = self._call("evaluate", evaluators, processes, next(self._counters))
+        for worker, results in answers.items():
+            for error in (each for each in results if isinstance(each, EvaluationError)):
+                raise EvaluationError(f"worker {worker}: {error}")
+        return answers
 
     def diagnose(self, step: int) -> dict[str, float]:
         """Return the configured diagnostics of the averaged model after `step` steps."""
@@ -130,6 +137,12 @@ class SharedEvaluation:
             )
         # A CPU may take longer for its one claim than the GPUs take for all others.
         return [w for w in evaluators if w < config.workers - config.ray.cpu_workers] or evaluators
+
+
+def _own_metrics(answers: Answers) -> dict[str, list[float]]:
+    """Join the metrics of the workers' local models to one list per metric."""
+    own = [results[0].own for results in answers.values()]
+    return {name: [metrics[name][0] for metrics in own] for name in next(iter(own), ())}
 
 
 def _differing(first: Sequence[Mapping[str, Any]], other: Sequence[Mapping[str, Any]]) -> list[str]:

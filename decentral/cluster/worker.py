@@ -44,7 +44,7 @@ from decentral.training.segment import Batches, Report, Segment, combine_reports
 from decentral.training.synchronous import SynchronousReplica
 
 # Flags of a `Segment` that request work at its end.
-END_FLAGS = ("global_average", "record", "watch", "measure", "drift")
+END_FLAGS = ("global_average", "record", "watch", "measure", "drift", "before_average")
 # Fields of a `Report` that cannot be measured again after a failed exchange.
 UNREPEATABLE_FIELDS = ("moved", "gradient_square", "variance")
 
@@ -313,6 +313,8 @@ class ClusterWorker:
                 if self.steps == segment.stop:
                     elastic.owes_average |= segment.global_average
                     done = replace(done, **dict.fromkeys(UNREPEATABLE_FIELDS))
+                    if not segment.record:  # only the distances of a record are measured again
+                        done = replace(done, deviation=None)
                 elastic.alone_until = elastic.alone_until or self.steps
         self._reports.append(done)
         return True

@@ -34,8 +34,8 @@ class WorkerGauges:
         measured = (report.loss[0], seconds, report.compute_s[0], report.wait_s[0])
         self._sums += measured
         self._steps += report.stop - segment.start
-        has_record = report.deviation is not None or report.sketch is not None
-        if not has_record or not self._steps:  # no record, or cut short before it
+        is_complete = report.deviation is not None or report.sketch is not None
+        if not (segment.record and is_complete and self._steps):
             return
         loss, *times = self._sums / self._steps
         distance = math.nan if report.deviation is None else math.sqrt(report.deviation[0])

@@ -166,7 +166,10 @@ def coordinator_state(content: State, latest: int) -> State:
     if content["format"] == 6:  # d52c387, whose simulated sites did not close their last round
         content = content | {"format": 7, "unwritten": [], "links": [], "last_round": False}
     if content["format"] == 7:  # 8d1f2f2, whose workers sent only after the backward pass
-        return content | {"format": latest, "sends_early": False}
+        content = content | {"format": 8, "sends_early": False}
+    if content["format"] == 8:  # 00c5504, which measured nothing before an average
+        unknown = {"consensus": [], "metrics": [], "has_metrics": False}
+        return content | {"format": latest, "before_average": unknown}
     return content
 
 

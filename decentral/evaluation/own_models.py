@@ -14,8 +14,11 @@ from decentral.evaluation.probe import plan_of
 from decentral.evaluation.scoring import EvaluationPlan, Scoring
 from decentral.experiment import Experiment
 from decentral.records.directions import Directions, direction_of
+from decentral.records.run_directory import BEFORE_AVERAGE
 from decentral.tasks import Task, length
 from decentral.training.flat_model import FlatModel
+
+LOSSES = ("_loss", f"_loss{BEFORE_AVERAGE}")  # the suffixes of their names
 
 
 def own_metrics(
@@ -52,7 +55,7 @@ def columns(metrics: Mapping[str, Sequence[float]], directions: Directions) -> d
     Losses are included only if there are no other metrics.
     """
     names = [name for name in metrics if name != "workers"]
-    names = [name for name in names if not name.endswith("_loss")] or names
+    names = [name for name in names if not name.endswith(LOSSES)] or names
     result = {}
     for name in names:
         values = metrics[name]

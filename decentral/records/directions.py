@@ -13,7 +13,7 @@ Directions: TypeAlias = Mapping[str, bool]
 SCORES = re.compile(r"accuracy|score|(^|_)(f1|auc|auroc|precision|recall)($|_(?!loss|error))")
 ERRORS = re.compile(r"(^|_)(loss|error|r?mse|mae|perplexity|[wc]er)($|_)")
 PREFIX = re.compile(r"^(best_)?(eval|validation|own)_")
-STATISTIC = re.compile(r"_(workers|worst|best|p10|median|p90)$")
+STATISTIC = re.compile(r"(_before_average)?(_(workers|worst|best|p10|median|p90))?$")
 
 
 def metric_of(column: str) -> str:
@@ -29,5 +29,8 @@ def direction_of(column: str, directions: Directions) -> bool | None:
     for name in column, metric_of(column), STATISTIC.sub("", metric_of(column)):
         if name in directions:
             return directions[name]
-    is_score = SCORES.search(column) is not None
-    return None if is_score == bool(ERRORS.search(column)) else is_score
+    # Names such as `F1 (macro)` are judged only if the plain name says nothing.
+    for name in column, re.sub(r"\W+", "_", column.lower()):
+        if (is_score := SCORES.search(name) is not None) != bool(ERRORS.search(name)):
+            return is_score
+    return None

@@ -71,7 +71,7 @@ MAX_FILES = 1000  # files of user code that are read
 DISK_FULL = (errno.ENOSPC, errno.EDQUOT)
 MAX_BYTES = 2**24  # for small files, such as summary.json
 MAX_METRICS = 2**29  # bytes of metrics.jsonl: two million records
-MAX_LINE_BYTES = 2**16
+MAX_LINE_BYTES = 2**18
 MAX_EVALUATION_BYTES = 2**25  # one line of workers.jsonl: a million metrics
 NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP)  # the file system has no locks
 

@@ -40,7 +40,7 @@ CHECKSUMS = "checksums.json"
 COORDINATOR = "coordinator.json"
 # Increase this when the content changes, for example when a key is renamed, and let
 # compat/data.py convert the checkpoints of releases.
-FORMAT = 8
+FORMAT = 9
 FOLDER = re.compile(r"step-(\d{8,})")
 FILE = re.compile(r"\w[\w.-]*")
 PART = re.compile(r"(workers?|shared)(-\d+)*\.pt|run\.zip|coordinator\.json")
@@ -135,7 +135,7 @@ class Checkpoints:
         if folders and not (auto_resume and all(map(self._is_abandoned, folders))):
             raise UserError(
                 f"{self.storage.url} holds checkpoints of a run; use one location for each run,"
-                " or continue that run with --resume, or with its command and --auto-resume",
+                " or continue that run by repeating it with --auto-resume",
                 KEY,
             )
         with self.storage.probe():
@@ -437,16 +437,19 @@ def _is_valid_state(state: dict[str, Any], coordinator: Coordinator) -> bool:
         "clock": [],
         "links": [],
         "pace": template["pace"] and [],
+        "before_average": {"consensus": [], "metrics": [], "has_metrics": True},
     }
     if not _same_structure(state, template | per_worker):
         return False
     workers = range(len(state["clock"]))
-    members = state["members"]
+    members, before_average = state["members"], state["before_average"]
     return (
         all(isinstance(seconds, int | float) for seconds in state["clock"])
         and all(isinstance(share, int | float) for share in state["pace"] or ())
         and all(type(i) is int and i in workers for i in (*members, *state["away"]))
         and all(_is_column(item) for item in state["unwritten"])
+        and all(_same_structure(item, 0.0) for item in before_average["consensus"])
+        and all(_same_structure(item, ["", 0, 0.0]) for item in before_average["metrics"])
         and len(members) > 0
         and members == sorted(set(members))
         and (queue is None or queue.knows_events(state["queue"], workers))

@@ -27,9 +27,10 @@ from decentral.evaluation.directions import directions_of
 from decentral.evaluation.optimality import optimality_of
 from decentral.experiment import Experiment
 from decentral.network.wall_clock import REAL_TIME
-from decentral.records.run_directory import OF_TRAINING, ROUNDS, TRAIN_LOSS, Record
+from decentral.records.run_directory import CONSENSUS, OF_TRAINING, ROUNDS, TRAIN_LOSS, Record
 from decentral.records.time_split import Phase, TimeSplit
 from decentral.records.writer import bytes_of_absent
+from decentral.runs.before_average import BeforeAverage
 from decentral.runs.engine import Engine
 from decentral.runs.membership import Membership
 from decentral.runs.planner import MeanLoss, Planner
@@ -87,9 +88,8 @@ class Coordinator:
         self._clock = clock_of(experiment, step_seconds(experiment, engine))
         self._optimality = optimality_of(experiment, notify)
         self._queue = queue_of(experiment, self._clock, engine)
-        self._planner = Planner(
-            experiment.config, experiment.algorithm, experiment.faults, experiment.initial_lr
-        )
+        self._before_average = BeforeAverage(experiment)
+        self._planner = Planner(experiment, self._before_average)
         if experiment.config.pace == "by_speed":
             self._set_pace(pace_of(self._clock.usual_s))
         self._membership = Membership(experiment, engine, self._clock, notify)
@@ -119,6 +119,8 @@ class Coordinator:
         if self.unwritten is not None:
             yield self._completed(self.unwritten, before_evaluation)
         while self.step < self.config.steps:
+            if self._planner.evaluates_workers(self.step):
+                self._evaluate_workers()
             with self.times.counting("recovery"):
                 self._membership.update(self.step)
             ahead = self._engine.ahead_s / max(self._step_s, 1e-9)
@@ -187,6 +189,7 @@ class Coordinator:
         self.times.reassign(data_s, "data")
         self.times.reassign(busy_s - data_s, "computing")
         self._apply_report(segment.start, report)
+        self._before_average.observe(segment, report, self._engine.members)
         return segment, report
 
     def _last_round(self, queue: SiteQueue) -> Iterator[AsyncEvent]:
@@ -249,10 +252,12 @@ class Coordinator:
         deviation = deviation_of(report)
         if self.step == self.config.steps and not np.isfinite(deviation).all():
             self._note_not_finite("the model is not finite after the last step")
+        distance, before = consensus_distance(deviation), self._before_average.consensus
         record: Record = {
             "step": self.step,
             "loss": self._loss.take(),
-            "consensus_distance": consensus_distance(deviation),
+            "consensus_distance": distance,
+            CONSENSUS: distance if before is None else before,
             "period": self._planner.period,
             "lr": report.lr,
             "bytes_sent": self._sent,
@@ -298,7 +303,7 @@ class Coordinator:
 
         The record includes an evaluation only if the run evaluates at regular intervals.
         """
-        record: Record = {"step": 0, "consensus_distance": 0.0, "bytes_sent": 0}
+        record: Record = {"step": 0, "consensus_distance": 0.0, CONSENSUS: 0.0, "bytes_sent": 0}
         record |= {"time_s": 0.0, "sim_time_s": 0.0, "workers": len(self._engine.members)}
         if self._rounds != UNKNOWN_ROUNDS:
             record[ROUNDS] = 0
@@ -321,17 +326,30 @@ class Coordinator:
         except Exception as error:
             if self.step == 0 or (isinstance(error, WorkerError) and self.step < self.config.steps):
                 raise
-            reason = str(error) if isinstance(error, RunError) else user_traceback(error)
-            self.evaluation_error = reason
+            reason = self.evaluation_error = _reason_of(error)
             self._notify(f"warning: the evaluation at step {self.step} has failed: {reason}")
             return
         self.evaluation_error = None
         last = {name: columns.pop(name) for name in OF_TRAINING if name in columns}
+        per_worker |= self._before_average.metrics_for(per_worker) | per_worker
         of_workers = own_models.columns(per_worker, directions_of(self._experiment))
         # `columns` comes last too, so that a user-defined metric wins if names collide.
         record.update(columns | of_workers | columns)
         record.update({name: value for name, value in last.items() if name not in record})
         self.worker_metrics = {"step": self.step, **per_worker} if per_worker else None
+
+    def _evaluate_workers(self) -> None:
+        """Evaluate the workers' own models before an average. If the task fails, only warn."""
+        try:
+            with self.outside_training("evaluation"):
+                self._before_average.add_metrics(self.step, self._engine.evaluate_workers())
+        except WorkerError:
+            raise
+        except Exception as error:
+            self._notify(
+                f"warning: the evaluation of the workers' own models at step {self.step} has"
+                f" failed: {_reason_of(error)}"
+            )
 
     @contextmanager
     def evaluation(self) -> Iterator[None]:
@@ -372,6 +390,7 @@ class Coordinator:
             "bytes_sent": self._sent,
             "rounds": [self._rounds, self._last_exchange],
             "last_round": self._has_last_round,
+            "before_average": self._before_average.state(),
             "unwritten": [[*item] for item in (self.unwritten or {}).items()],
         }
 
@@ -394,3 +413,9 @@ class Coordinator:
         known = self._engine.bytes_sent()
         self._sent_by_absent = bytes_of_absent(state["bytes_sent"], known)
         self._sent = self._sent_by_absent + known
+        self._before_average.restore(state["before_average"])
+
+
+def _reason_of(error: Exception) -> str:
+    """Describe why an evaluation has failed, with a traceback if the cause is the user's code."""
+    return str(error) if isinstance(error, RunError) else user_traceback(error)

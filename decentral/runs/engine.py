@@ -97,6 +97,10 @@ class Engine(Protocol):
         """Return the averaged model's metrics, and per-worker lists of local model metrics."""
         ...
 
+    def evaluate_workers(self) -> dict[str, list[float]]:
+        """Return per-worker lists of local model metrics, without averaging the models."""
+        ...
+
     def diagnose(self, step: int) -> dict[str, float]:
         """Return the configured diagnostics of the averaged model after `step` steps, by column."""
         ...

@@ -1,16 +1,15 @@
 """Divide a run into segments: ranges of steps that workers run without the coordinator."""
 
 import math
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 import numpy as np
 
-from decentral.algorithms import Algorithm
 from decentral.algorithms.segments import adapt_to_consensus, next_segment
-from decentral.config.schema import Config
-from decentral.network.faults import Faults
+from decentral.experiment import Experiment
+from decentral.runs.before_average import BeforeAverage
 from decentral.topology import Topology
 from decentral.training.segment import Batches, Report, Segment
 
@@ -19,30 +18,28 @@ class Planner:
     """Plans the segments of a run.
 
     A segment ends at a global average, a record, an evaluation, diagnostics or a checkpoint. It
-    also ends at steps where the schedule or the norm test needs a measurement, and before workers
-    leave or join.
+    also ends at steps where the schedule, the norm test or `before_average` needs a measurement,
+    and before workers leave or join.
     """
 
     pace: tuple[float, ...] | None = None  # per worker; see training/pace.py
 
-    def __init__(self, config: Config, algorithm: Algorithm, faults: Faults, initial_lr: float):
-        self._config = config
-        self._algorithm = algorithm
-        self._faults = faults
-        self._schedule = algorithm.schedule
-        self._schedule.observe(-1, math.nan, initial_lr)
+    def __init__(self, experiment: Experiment, before_average: BeforeAverage):
+        self._config = config = experiment.config
+        self._before_average = before_average
+        self._algorithm = experiment.algorithm
+        self._faults = experiment.faults
+        self._schedule = experiment.algorithm.schedule
+        self._schedule.observe(-1, math.nan, experiment.initial_lr)
         self._loss = MeanLoss()  # since the last global average
         self._drawn = 0  # batches drawn so far by each worker
         self._norm_test: NormTest | None = None
         if (test := config.norm_test) is not None:
             batches = config.gradient.accumulate
             self._norm_test = NormTest(test.tolerance, test.every, test.max_accumulate, batches)
-        diagnostics = config.diagnostics
-        periods = (
-            config.evaluation_interval,
-            config.checkpoint.every,
-            None if diagnostics is None else diagnostics.every,
-        )
+        diagnostics = None if config.diagnostics is None else config.diagnostics.every
+        self._records = config.record.every, config.evaluation_interval, diagnostics
+        periods = config.evaluation_interval, config.checkpoint.every, diagnostics
         self._pauses = [every for every in periods if every is not None]
 
     def pause_at_records(self) -> None:
@@ -66,6 +63,19 @@ class Planner:
         every = self._config.evaluation_interval
         return step == self._config.steps or (every is not None and step % every == 0)
 
+    def evaluates_workers(self, step: int) -> bool:
+        """Return whether the workers' own models are evaluated after `step`, before an average."""
+        return self._next_worker_evaluation(step) == step
+
+    def _next_worker_evaluation(self, start: int) -> int | None:
+        evaluation = self._next_multiple(start, [self._config.evaluation_interval])
+        return self._before_average.step_to_evaluate(start, evaluation)
+
+    def _next_multiple(self, start: int, periods: Iterable[int | None]) -> int:
+        """Return the first multiple of any of `periods` after `start`, or else the last step."""
+        multiples = [start - start % every + every for every in periods if every is not None]
+        return min([self._config.steps, *multiples])
+
     def plan(self, start: int, members: Collection[int], ahead: float) -> list[Segment]:
         """Return the next segments (ranges of steps) that the workers can run without pausing.
 
@@ -82,7 +92,7 @@ class Planner:
             or len(members) < self._config.workers
         )
         while is_certain and (stop := segments[-1].stop) < start + ahead:
-            if stop == self._config.steps or any(stop % every == 0 for every in self._pauses):
+            if stop == self._next_multiple(stop - 1, self._pauses) or self.evaluates_workers(stop):
                 break
             segments.append(self._segment(stop, members))
         return segments
@@ -96,17 +106,19 @@ class Planner:
         config = self._config
         test = self._norm_test
         diagnostics = config.diagnostics
-        stops = {config.steps}
-        stops |= {start - start % every + every for every in (config.record.every, *self._pauses)}
+        record = self._next_multiple(start, self._records)
+        average = self._before_average.step_to_measure(start, record)
         change = self._faults.next_change(start + 1, members)
         measured = None if test is None else test.next_watch(start) + 1
-        stops |= {step for step in (change, measured) if step is not None}
-        segment = next_segment(self._algorithm, start, stops)
+        stops = {record, self._next_multiple(start, self._pauses), change, measured, average}
+        stops.add(self._next_worker_evaluation(start))
+        segment = next_segment(self._algorithm, start, [s for s in stops if s and s > start])
         stop = segment.stop
         diagnoses = diagnostics is not None and stop % diagnostics.every == 0
         return replace(
             segment,
-            record=diagnoses or self.evaluates(stop) or stop % config.record.every == 0,
+            record=stop == record,
+            before_average=stop == average,
             measure=stop == measured,
             drift=diagnoses and diagnostics is not None and diagnostics.drift,
             batches=None if test is None else Batches(self.batches_per_step, start, self._drawn),

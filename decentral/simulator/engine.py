@@ -172,19 +172,20 @@ class Simulator(Engine):
         with self._using_threads():
             mean = self._mean()
             values = averaged_metrics(self._gradient.model_of(0), self._experiment, *mean)
-            return values, self._local_metrics()
+        return values, self.evaluate_workers()
 
-    def _local_metrics(self) -> dict[str, list[float]]:
+    def evaluate_workers(self) -> dict[str, list[float]]:
         """Evaluate each worker's local model, and return one list of values per metric."""
         n = len(self.members)
         metrics = defaultdict(list)
         chunk = n if self._gradient.is_uniform else 1
-        for row in range(0, n, chunk):
-            model = self._gradient.model_of(row)
-            rows = slice(row, row + chunk)
-            local = self.replica.x[rows], self.replica.buffers[rows], self.members[rows]
-            for name, values in own_metrics(model, self._experiment, *local).items():
-                metrics[name] += values
+        with self._using_threads():
+            for row in range(0, n, chunk):
+                model = self._gradient.model_of(row)
+                rows = slice(row, row + chunk)
+                local = self.replica.x[rows], self.replica.buffers[rows], self.members[rows]
+                for name, values in own_metrics(model, self._experiment, *local).items():
+                    metrics[name] += values
         return dict(metrics)
 
     def diagnose(self, step: int) -> dict[str, float]:

@@ -233,7 +233,7 @@ class AsynchronousReplica:
                 with self.comm.beside():
                     averaged = wait_for_buffers()
                 shared.copy_(self.buffer_averages.result(shared, averaged, self.comm.n))
-            if segment.record:
+            if segment.record or segment.before_average:
                 self._measured.add_deviation(self.x, mean)
                 self._measured.add_drift(self.x, self.anchor)
             if segment.global_average:

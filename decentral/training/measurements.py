@@ -25,7 +25,7 @@ class Measurements:
     """
 
     def __init__(self, x: Tensor):
-        self.wants_distances = self.wants_drift = False
+        self.wants_distances = self.wants_drift = self.is_record = False
         self.wants_movement = self.wants_gradient_norm = False
         self.deviation: Tensor | None = None
         self.sketch: Tensor | None = None
@@ -48,7 +48,8 @@ class Measurements:
 
         The measurements that `segment` requests are taken only in its `last` step.
         """
-        self.wants_distances = last and segment.record
+        self.is_record = last and segment.record
+        self.wants_distances = last and (segment.record or segment.before_average)
         self.wants_drift = last and segment.drift
         self.wants_movement = last and segment.watch
         self.wants_gradient_norm = last and (segment.watch or segment.measure)
@@ -120,13 +121,21 @@ def mean_of_finite(values: np.ndarray) -> float:
     return float(np.mean(finite if finite.size else values))
 
 
-def deviation_of(report: Report) -> np.ndarray:
-    """Return each worker's squared distance from the mean, or else its estimate by sketches."""
+def deviation_of(report: Report, weights: Tensor | None = None) -> np.ndarray:
+    """Return each worker's squared distance from the mean, or else its estimate by sketches.
+
+    `weights`, float64 [n], are the workers' weights in the mean of the sketches.
+    """
     if report.deviation is not None:
         return report.deviation
     assert report.sketch is not None, "a segment that records has deviations or sketches"
     sketches = torch.tensor(report.sketch)
-    return squared_distance(sketches, sketches[is_finite(sketches)].mean(dim=0)).numpy()
+    finite = is_finite(sketches)
+    if weights is None:
+        mean = sketches[finite].mean(dim=0)
+    else:
+        mean = weights[finite] @ sketches[finite] / weights[finite].sum()
+    return squared_distance(sketches, mean).numpy()
 
 
 def consensus_distance(deviation: np.ndarray) -> float:

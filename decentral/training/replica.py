@@ -387,7 +387,11 @@ class Replica:
         if not measured.wants_distances:
             return
         measured.add_drift(x, self.anchor)
-        if estimates and self.weighting is None:
+        if not measured.is_record:  # only a record may cause traffic
+            if mean is None:
+                measured.sketch, measured.deviation = sketch(x, self.shared_key()), None
+                return
+        elif estimates and self.weighting is None:
             # A real worker always reports a sketch: after a failure, its peers may lack the mean.
             if mean is None or x.dim() == 1:
                 measured.sketch, measured.deviation = sketch(x, self.shared_key()), None

@@ -77,6 +77,7 @@ class Segment:
     load: float = 1.0  # batches per step, relative to the number in the config
     pace: tuple[float, ...] | None = None  # of each worker: see pace.py
     async_events: Iterable[AsyncEvent] = ()  # only for an asynchronous method in the simulator
+    before_average: bool = False  # measure the consensus distance for a later record, at no traffic
 
     def of_workers(self, workers: Sequence[int]) -> "Segment":
         """Return this segment with the per-worker field `pace` reduced to the given `workers`."""

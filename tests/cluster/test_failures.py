@@ -120,6 +120,9 @@ class Scripted(Engine):
     def evaluate(self):
         return {"eval_loss": 1.0}, {}
 
+    def evaluate_workers(self):
+        return {}
+
     def diagnose(self, step):
         return {}
 
@@ -141,14 +144,14 @@ def ahead(quick, seconds=1000.0, **changes):
 def test_segments_are_announced_up_to_the_next_evaluation(quick):
     coordinator, engine = ahead(quick)
     settled = []
-    for record in coordinator.run():
-        assert record is not None
-        settled.append((record["step"], coordinator.may_stop))
-    rest = [(16, 20), (20, 24)]
-    assert [(s.start, s.stop) for s in engine.asked] == [(k, k + 4) for k in range(0, 24, 4)]
-    assert engine.told == [[], [(8, 12)], [], rest, rest[1:], []]
+    for _ in coordinator.run():
+        settled.append((coordinator.step, coordinator.may_stop))
+    # The workers' own models are evaluated one step before the last average.
+    assert [segment.stop for segment in engine.asked] == [4, 8, 11, 12, 16, 20, 23, 24]
+    rest = [(16, 20), (20, 23)]
+    assert engine.told == [[], [(8, 11)], [], [], rest, rest[1:], [], []]
     # Whoever stops, evaluates or saves does so where nobody is beyond what was reported.
-    assert settled == [(4, True), (8, False), (12, True), (16, False), (20, False), (24, True)]
+    assert settled == [(s.stop, s.stop in (4, 11, 12, 23, 24)) for s in engine.asked]
 
 
 @pytest.mark.parametrize(

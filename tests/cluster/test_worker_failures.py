@@ -99,6 +99,23 @@ def test_a_worker_killed_before_an_evaluation_is_noticed_at_once(cluster, quick,
     assert [record["workers"] for record in run.records] == [*[4] * 4, *[3] * 4]
 
 
+def test_workers_may_be_killed_at_the_measurements_before_an_average(cluster, quick, monkeypatch):
+    """One is killed before the average of step 5, and one before the evaluation of step 19."""
+    method = {"name": "local_sgd", "period": 5}
+    with running(quick, algorithm=method, on_worker_failure="shrink") as run:
+        run.until(3)
+        run.kill(2)
+        run.until(12)
+        before(run.engine, "evaluate_workers", functools.partial(run.kill, 0), monkeypatch)
+        run.end()
+    assert [failure["lost"] for failure in run.coordinator.failures] == [[2], [0]]
+    distances = [record["consensus_before_average"] for record in run.records]
+    assert min(distances) > 0
+    assert distances[1] == run.records[1]["consensus_distance"]  # no average was measured
+    assert distances[6] == distances[7] > run.records[6]["consensus_distance"]
+    assert len((run.coordinator.worker_metrics or {})["eval_accuracy_before_average"]) == 2
+
+
 def test_a_worker_killed_at_a_checkpoint_does_not_affect_later_ones(
     cluster, quick, monkeypatch, tmp_path
 ):

@@ -34,6 +34,8 @@ def as_format(run, number):
     """Rewrite the checkpoints of a run in an earlier format, except for their version."""
     for file in run.glob("checkpoints/*/coordinator.json"):
         state = json.loads(file.read_text()) | {"format": number}
-        del state["sends_early"]
+        del state["before_average"]
+        if number < 8:
+            del state["sends_early"]
         file.write_text(json.dumps(state))
         sign(file.parent)

@@ -93,6 +93,7 @@ class OneProcess:
         self._worker, self.members = worker, tuple(range(workers))
         self._shared = SharedEvaluation(worker._experiment, self._call, lambda: self.members, print)
         self.evaluate, self.average_model = self._shared.evaluate, self._shared.average_model
+        self.evaluate_workers = self._shared.evaluate_workers
 
     def run(self, segment, ahead=()):
         self._shared.forget_mean()

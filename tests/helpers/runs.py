@@ -159,9 +159,11 @@ def assert_same_records(metrics, expected):
     """
     import pandas  # here, because most tests do not need it
 
+    of_one_engine = ["workers_lost", "workers_waiting"]  # only on Ray
+    if metrics.get("eval_loss", pandas.Series()).count() == 1:  # only in the simulator
+        of_one_engine += [name for name in {*metrics} ^ {*expected} if "_before_average_" in name]
     metrics, expected = (
-        frame.drop(columns=["workers_lost", "workers_waiting"], errors="ignore")  # only on Ray
-        for frame in (metrics, expected)
+        frame.drop(columns=of_one_engine, errors="ignore") for frame in (metrics, expected)
     )
     assert list(metrics.columns) == list(expected.columns)
     kept = [name for name in metrics if name != "time_s" and "accuracy" not in name]

@@ -54,6 +54,7 @@ RECORD = [
     "step",
     "loss",
     "consensus_distance",
+    "consensus_before_average",
     "period",
     "lr",
     "bytes_sent",
@@ -141,6 +142,8 @@ def test_records_have_these_keys_and_evaluations_more(quick, tmp_path):
     assert [row["step"] for row in rows] == [3, 6, 9, 12, 14]
     evaluation = ["eval_loss", "eval_accuracy", "eval_accuracy_workers", "eval_accuracy_worst"]
     evaluation += ["own_accuracy_workers", "own_accuracy_worst"]  # the data are unequal
+    for metric in "eval_accuracy", "own_accuracy":
+        evaluation += [f"{metric}_before_average_workers", f"{metric}_before_average_worst"]
     evaluation += ["train_loss_of_mean"]
     for row in rows:
         assert list(row) == RECORD + (evaluation if row["step"] in (12, 14) else [])
@@ -149,8 +152,9 @@ def test_records_have_these_keys_and_evaluations_more(quick, tmp_path):
 @pytest.mark.slow
 def test_a_task_without_accuracy_or_test_set_records_none(small, tmp_path, monkeypatch):
     decentral.run(small, out=tmp_path / "no-accuracy")
-    losses = ["eval_loss", "eval_loss_workers", "eval_loss_worst", "train_loss_of_mean"]
-    losses += ["optimality_gap", "distance_to_optimum"]
+    losses = ["eval_loss", "eval_loss_workers", "eval_loss_worst"]
+    losses += ["eval_loss_before_average_workers", "eval_loss_before_average_worst"]
+    losses += ["train_loss_of_mean", "optimality_gap", "distance_to_optimum"]
     assert list(rows_of(tmp_path / "no-accuracy")[-1]) == [*RECORD, *losses]
 
     def make(workers, seed):
@@ -654,12 +658,12 @@ def test_a_checkpoint_with_other_keys_has_another_format(small, tmp_path):
     """If this fails, raise FORMAT in checkpoints.py, and change the keys here."""
     decentral.run(small, out=tmp_path)
     state = torch.load(tmp_path / "checkpoints/step-00000020/workers.pt", weights_only=True)
-    coordinator = "averaged away batches bytes_sent clock config drawn format last_round links"
-    coordinator += " members pace queue"
+    coordinator = "averaged away batches before_average bytes_sent clock config drawn format"
+    coordinator += " last_round links members pace queue"
     rest = "recorded rounds schedule seconds sends_early serial_exchanges step unwritten version"
     workers = "anchor buffers bytes_sent counters history members optimizer scheduler state x"
     keys = " ".join(sorted(coordinator_of(tmp_path, 20))), " ".join(sorted(state))
-    assert (FORMAT, *keys) == (8, f"{coordinator} {rest}", workers)
+    assert (FORMAT, *keys) == (9, f"{coordinator} {rest}", workers)
 
 
 @pytest.mark.slow
