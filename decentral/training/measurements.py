@@ -2,6 +2,8 @@
 
 import math
 from collections import deque
+from collections.abc import Iterator
+from functools import cache
 from typing import Any
 
 import numpy as np
@@ -14,6 +16,8 @@ from decentral.training.segment import Report, Segment
 
 CHECK_EVERY = 32  # steps between two checks for non-finite losses
 SKETCH_SIZE = 251  # a prime, so that the rows of a sketch do not line up with those of a matrix
+SIGN_ROWS = 521  # rows of a sketch after which its table of signs repeats; also a prime
+SIGN_BLOCKS = 64  # blocks of SIGN_ROWS rows for which the rows' signs are drawn at a time
 MAX_TEMPORARY_SIZE = 2**20  # numbers of one worker's model that a measurement copies at a time
 
 
@@ -149,23 +153,44 @@ def consensus_distance(deviation: np.ndarray) -> float:
 def sketch(x: Tensor, key: Tensor) -> Tensor:
     """Project x, [..., D], to float64 [..., SKETCH_SIZE], preserving squared distances on average.
 
-    The rows of SKETCH_SIZE consecutive numbers are added up with random signs, which `key` selects.
+    The rows of SKETCH_SIZE consecutive numbers are added up with a random sign for each number.
+    A sign per row alone is not enough: neighbouring weights often change in the same direction, and
+    all sums would then have the same error. Drawing D signs would be slow, so each is the product
+    of its row's sign, which `key` selects, and an entry of a fixed table.
     """
     models = torch.atleast_2d(x)
     total = x.new_zeros(len(models), SKETCH_SIZE, dtype=torch.float64)
-    block_size = MAX_TEMPORARY_SIZE // SKETCH_SIZE * SKETCH_SIZE
-    for number, block in enumerate(models.split(block_size, dim=-1) if x.numel() else ()):
+    if not x.numel():
+        return total.view(*x.shape[:-1], SKETCH_SIZE)
+    table = _sign_table(x.dtype, x.device)
+    # The distances may be far smaller than x, so the sums need float64. A few workers at a time
+    # share one buffer, which stays in the processor's cache.
+    rows = min(SIGN_ROWS, math.ceil(x.shape[-1] / SKETCH_SIZE))
+    count = max(1, BLOCK_BYTES[x.device.type] // (rows * SKETCH_SIZE * total.itemsize))
+    buffer = total.new_empty(min(count, len(models)), rows, SKETCH_SIZE)
+    for block, row_signs in _blocks_with_signs(models, key):
         size = block.shape[-1]
-        sign = signs(hash64(key, number), math.ceil(size / SKETCH_SIZE), torch.float64)
-        # The distances may be far smaller than x, so the sums need float64. A few workers at a time
-        # share one buffer, which stays in the processor's cache.
-        count = min(len(models), max(1, BLOCK_BYTES[x.device.type] // (size * total.itemsize)))
-        buffer = total.new_zeros(count, len(sign), SKETCH_SIZE)
+        buffer.flatten(1)[:, size:].zero_()
         for sums, values in zip(total.split(count), block.split(count), strict=True):
-            rows = buffer[: len(values)]
-            rows.flatten(1)[:, :size].copy_(values)
-            sums += sign @ rows
+            signed = buffer[: len(values), : len(row_signs)]
+            torch.mul(values, table[:size], out=signed.flatten(1)[:, :size])
+            sums += row_signs @ signed
     return total.view(*x.shape[:-1], SKETCH_SIZE)
+
+
+def _blocks_with_signs(models: Tensor, key: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
+    """Cut `models`, [n, D], into blocks of SIGN_ROWS rows, and yield each with its rows' signs."""
+    block_size = SIGN_ROWS * SKETCH_SIZE
+    for number, part in enumerate(models.split(SIGN_BLOCKS * block_size, dim=-1)):
+        rows = math.ceil(part.shape[-1] / SKETCH_SIZE)
+        row_signs = signs(hash64(key, number), rows, torch.float64)
+        yield from zip(part.split(block_size, dim=-1), row_signs.split(SIGN_ROWS), strict=True)
+
+
+@cache
+def _sign_table(dtype: torch.dtype, device: torch.device) -> Tensor:
+    """Return the random signs of one block of a sketch, which are the same in all runs."""
+    return signs(hash64(0), SIGN_ROWS * SKETCH_SIZE, dtype).to(device)
 
 
 def squared_distance(x: Tensor, other: Tensor) -> Tensor:

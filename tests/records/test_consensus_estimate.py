@@ -7,7 +7,7 @@ import torch
 import decentral
 from decentral.counter_random import hash64, signs
 from decentral.training import measurements
-from decentral.training.measurements import SKETCH_SIZE, sketch
+from decentral.training.measurements import SIGN_ROWS, SKETCH_SIZE, sketch
 from tests.helpers.layered import LAYERED, as_format
 from tests.helpers.runs import assert_same_records, rows_of
 
@@ -63,13 +63,24 @@ def test_a_resumed_run_records_as_it_began(method, is_old, tmp_path):
     assert [row["consensus_distance"] for row in rows_of(tmp_path)[-4:]] == [*expected[-4:]]
 
 
-def test_a_sketch_is_a_signed_sum_of_rows(monkeypatch):
-    monkeypatch.setattr(measurements, "MAX_TEMPORARY_SIZE", 50 * SKETCH_SIZE)
-    x, key = torch.randn(5, 80 * SKETCH_SIZE - 7), hash64(3)
-    sign = torch.cat([signs(hash64(key, i), n, torch.float64) for i, n in enumerate((50, 30))])
-    expected = sign @ torch.nn.functional.pad(x, (0, 7)).double().view(5, 80, -1)
+@pytest.mark.parametrize("rows", [30, 2 * SIGN_ROWS + 30])
+def test_a_sketch_is_a_signed_sum_of_rows(rows, monkeypatch):
+    monkeypatch.setattr(measurements, "SIGN_BLOCKS", 2)
+    x, key = torch.randn(5, rows * SKETCH_SIZE - 7), hash64(3)
+    of_rows = torch.cat([signs(hash64(key, i), 2 * SIGN_ROWS, torch.float64) for i in (0, 1)])
+    table = signs(hash64(0), SIGN_ROWS * SKETCH_SIZE, torch.float64).view(SIGN_ROWS, -1)
+    padded = torch.nn.functional.pad(x, (0, 7)).double().view(5, rows, -1)
+    expected = of_rows[:rows] @ (padded * table.repeat(3, 1)[:rows])
     torch.testing.assert_close(sketch(x, key), expected)
     torch.testing.assert_close(sketch(x[4], key), expected[4])
+
+
+def test_the_estimate_is_near_if_neighbouring_weights_change_together():
+    """The gradient of a layer after a ReLU has the same sign along each row."""
+    generator = torch.Generator().manual_seed(0)
+    x = torch.randn(256, 1, generator=generator) * torch.rand(784, generator=generator)
+    norms = torch.stack([sketch(x.flatten(), hash64(key)).norm() for key in range(100)])
+    assert ((norms / x.norm() - 1).abs() < 0.15).sum() >= 95
 
 
 @pytest.mark.nightly_except("local_sgd")

@@ -154,8 +154,8 @@ def test_a_record_shows_the_last_average_as_a_record_of_each_step_does(name):
         if name in WITHOUT_GLOBAL_PERIOD:
             assert not any(column.startswith(LOSS) for column in record)
         elif "eval_loss" in record:
-            is_current = last is None or (name == "post_local" and last <= 9)
-            assert workers[LOSS] == dense[step if is_current else last - 1][1]["eval_loss"]
+            before = step if last is None or (name == "post_local" and last <= 9) else last - 1
+            assert workers[LOSS] == dense[before][1]["eval_loss"]
 
 
 @pytest.mark.parametrize("name", ["gossip_period", "streaming", "bits", "own rule", "overlap"])
