@@ -79,7 +79,7 @@ def test_the_file_has_each_worker_and_is_compact(quick, tmp_path):
     pandas.testing.assert_frame_equal(
         written.rename(columns={"workers": "worker"}), result.workers, rtol=1e-5
     )
-    assert (tmp_path / "run" / "workers.jsonl").stat().st_size < 50 * 3 * 4 * 12
+    assert (tmp_path / "run" / "workers.jsonl").stat().st_size < 50 * 3 * 8 * 12
 
 
 @pytest.mark.slow

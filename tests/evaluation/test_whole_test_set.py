@@ -249,7 +249,7 @@ def test_a_failed_last_evaluation_keeps_the_model_and_a_checkpoint(
     config, out = files_config(tmp_path, workers=2), tmp_path / "run"
     expected = decentral.run(config)
     (tmp_path / "files" / fault).touch()
-    with pytest.raises(decentral.RunError, match="--resume repeats the evaluation"):
+    with pytest.raises(decentral.RunError, match="auto_resume=True repeats the evaluation"):
         decentral.run(config, engine=name, out=out, checkpoint={"every": every})
     assert (saved(out), summary_of(out)["status"]) == (["step-00000011"], "failed")
     torch.testing.assert_close(torch.load(out / "model.pt"), expected.model.state_dict())
@@ -268,7 +268,7 @@ def test_without_a_directory_failed_evaluations_warn_and_return_the_model(tmp_pa
     result = decentral.run(config, **{"record.evaluate_every": 8})
     assert same_model(result, expected)
     assert "a test file is damaged" in result.summary["evaluation_error"]
-    assert len(result.summary["warnings"]) == 2
+    assert len(result.summary["warnings"]) == 3  # one is of the evaluation before the average
 
 
 def forces(model, batch):

@@ -31,8 +31,10 @@ def test_evaluations_change_no_other_column(small):
     plain = decentral.run(load(small, {"record.evaluate_every": None}))
     result = decentral.run(load(small, {"record.evaluations": 3}))
     assert evaluated_steps(result) == [6, 12, 18, 20]
-    columns = ["step", "loss", "consensus_distance", "bytes_sent", "sim_time_s"]
+    columns = ["step", "consensus_distance", "consensus_before_average", "bytes_sent", "sim_time_s"]
     assert result.metrics[columns].equals(plain.metrics[columns])
+    # A pause before an average changes the order in which the losses are summed.
+    assert [*result.metrics.loss] == pytest.approx([*plain.metrics.loss], rel=1e-14)
     assert same_model(result, plain)
 
 
