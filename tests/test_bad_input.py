@@ -18,30 +18,43 @@ WRONG = {
     "run good.yaml --out out": r"""
 wrokers=4 => wrokers: is not a known key; did you mean workers?
 record.evry=4 => did you mean record.every?
+lr=0.05 => lr: is not a known key; did you mean optimizer.lr?
+num_workers=4 => did you mean workers?
+clip_norm=1 => did you mean gradient.clip_norm?
+alpha=1 => did you mean task.partition.alpha?
+name=2024 => name: must be a text; got 2024. Put it in quotes
+seed=090 => seed: must be an integer; got '090'. Write it as 90
+steps=1e3 => steps: must be an integer; got 1000.0. Write it as 1000
+network.latency_ms=.inf => network.latency_ms: must be a finite number; got inf
+checkpoint.path="''" => checkpoint.path: must be a text of 1 or more characters
+ray.send_early=3 => ray.send_early: must be true or false or 'auto'; got 3
 steps.every=4 => steps.every: cannot be set
 steps => an override is key=value
-workers=many => workers: input should be a valid integer; got 'many'
+workers=many => workers: must be an integer; got 'many'
 workers=null => workers: is required
-workers=0 => workers: input should be greater than 0; got 0
+workers=0 => workers: must be greater than 0; got 0
 workers='{max: 5}' => workers: must be a number, or {min: 4, max: 16}
-steps=0 => steps: input should be greater than 0; got 0
-workers=0 steps=-1 => got 0 steps: input should be greater than 0; got -1
-seed=-1 => seed: input should be greater than or equal to 0; got -1
-name=a/b => name: string should match pattern
-engine=mpi => engine: input should be 'sim', 'ray' or 'launch'; got 'mpi'
-dtype=float8 => dtype: input should be 'float32', 'float64' or 'bfloat16'; got 'float8'
-record=5 => record: input should be a valid dictionary
-network.latency_ms=fast => network.latency_ms: input should be a valid number; got 'fast'
-ray.placement=spread => ray.placement: input should be 'neighbours' or 'rank'
+steps=0 => steps: must be greater than 0; got 0
+workers=0 steps=-1 => got 0 steps: must be greater than 0; got -1
+seed=-1 => seed: must be at least 0; got -1
+name=a/b => name: must be a name of only letters (A to Z), digits and the characters . _ -
+engine=mpi => engine: must be 'sim', 'ray' or 'launch'; got 'mpi'
+dtype=float8 => dtype: must be 'float32', 'float64' or 'bfloat16'; got 'float8'
+record=5 => record: must be a section of keys
+network.latency_ms=fast => network.latency_ms: must be a number; got 'fast'
+ray.placement=spread => ray.placement: must be 'neighbours' or 'rank'
 
 algorithm.name=gosip_pga => did you mean 'gossip_pga'?
-algorithm.name=gossip_sgd => gossip_sgd takes no option
-algorithm.period=0 => algorithm.period: input should be greater than 0; got 0
-algorithm.period=often => algorithm.period: input should be a valid integer; got 'often'
+algorithm.name=gossip_sgd => gossip_sgd takes no option 'period', which belongs to local_sgd,
+algorithm.name=gossip_sgd => To remove it: algorithm.period=null
+algorithm='{name: gossip_sgd, sync_period: 8}' => no option 'sync_period'; allowed:
+optimizer.name=adamw => adamw takes no option 'momentum', which belongs to
+algorithm.period=0 => algorithm.period: must be greater than 0; got 0
+algorithm.period=often => algorithm.period: must be an integer; got 'often'
 algorithm.period=null => algorithm.period: is required
-algorithm.gossip_period=0 => algorithm.gossip_period: input should be greater than 0; got 0
+algorithm.gossip_period=0 => algorithm.gossip_period: must be greater than 0; got 0
 algorithm.schedule=often => schedule: needs a name
-algorithm.schedule='{name: every, period: 0}' => algorithm.schedule.period: input should be
+algorithm.schedule='{name: every, period: 0}' => algorithm.schedule.period: must be
 algorithm.outer='{name: slomo}' => did you mean 'slowmo'?
 algorithm.wire='{name: top_k, fraction: 0.1}' => there is no wire 'top_k'
 algorithm='{name: choco_sgd, consensus_step: 0.4}' => algorithm.compression: is required
@@ -59,6 +72,9 @@ topology.name=star topology.weights=push => gossip_pga needs a doubly stochastic
 topology.file=house5.gml => a topology needs a name or a file, but got both
 topology.name=null topology.file=no.gml => topology.file: there is no topology file
 topology.name=null topology.file=house5.gml => workers is 4; set workers: 5
+topology.name=null topology.file=stray.edges => Its nodes are a, b, c, d, dd
+network.file=stray.edges => or correct the file. Its nodes are a, b, c, d, dd
+topology.name=null topology.file=latencies.txt => it is a 4 x 4 matrix, but neither
 topology.name=null topology.file=apart.gml => must be connected, but it falls into 3 parts
 algorithm='{name: relay_sgd}' => relay_sgd needs a tree, with n - 1 undirected links
 algorithm='{name: relay_sgd}' => ring has 4 links for 4 workers; use path, star or tree
@@ -91,7 +107,8 @@ task.model.name=resnet => task.model.hidden: resnet takes no option 'hidden'
 task.model.hiden=[3] => did you mean 'hidden'?
 workers=4000 => every worker needs a sample, so there are at most 1437 workers
 task.partition.kind=dirichlett => did you mean 'dirichlet'?
-task.partition.alpha=-1 => task.partition.alpha: input should be greater than 0
+task.partition=dirichlett => did you mean 'dirichlet'?
+task.partition.alpha=-1 => task.partition.alpha: must be greater than 0
 task='{name: quadratic, partition: {kind: iid}}' => quadratic gives each worker its own data
 task='{name: "nowhere:make"}' => task.name: cannot import 'nowhere:make'
 task='{name: "mine:make"}' => task.name: mine has no function 'make'
@@ -107,7 +124,7 @@ algorithm='{name: "nowhere:make"}'
 algorithm='{name: "mine:gossip"}' => no function 'gossip'
 algorithm='{name: "mine:method", shar: 1}'
     => mine:method takes no option 'shar'; did you mean 'share'?
-algorithm='{name: "mine:method", share: much}' => algorithm.share: input should be a valid number
+algorithm='{name: "mine:method", share: much}' => algorithm.share: must be a number
 algorithm='{name: "mine:method", share: 2.0}'
     => mine:method failed: ArithmeticError: a share above 1
 algorithm='{name: "mine:no_method"}' => must be or return a decentral.algor
@@ -115,35 +132,35 @@ algorithm='{name: "mine:silent"}' => the step rule of mine:silent must set requi
 algorithm='{name: "mine:Idle"}' => the step rule of mine:Idle must define step(self, replica)
 algorithm='{name: "mine:vague"}' => or 'undirected, static'; got 'symmetric'
 
-faults=[3] => faults.0: input should be a valid dictionary
+faults=[3] => faults.0: must be a section of keys
 faults='[{worker: 1}]' => faults.0.kind: is required
 faults='[{kind: kil}]' => faults.0.kind: must be one of 'kill', 'join', 'cut'
 faults='[{kind: kill, worker: 1}]' => faults.0.kill.step: is required
-faults='[{kind: kill, worker: 1, step: -1}]' => faults.0.kill.step: input should be
-faults='[{kind: cut, link: [1]}]' => faults.0.cut.link: list should have at least 2
+faults='[{kind: kill, worker: 1, step: -1}]' => faults.0.kill.step: must be
+faults='[{kind: cut, link: [1]}]' => faults.0.cut.link: must be a list of 2 or more values
 faults='[{kind: cut, link: [0, 1], strat: 3}]' => faults.0.cut.strat: is not a known key
 faults='[{kind: cut, link: [0, 1], start: 3, stop: 3}]' => stop must be above start; stop is 3 and
-faults='[{kind: lose, probability: 1.5}]' => faults.0.lose.probability: input should be
+faults='[{kind: lose, probability: 1.5}]' => faults.0.lose.probability: must be
 faults='[{kind: lose, probability: 0.5, of: bits}]'
-    => faults.0.lose.of: input should be 'exchanges' or
-faults='[{kind: slow, worker: 0, factor: 0.5}]' => faults.0.slow.factor: input should be
-faults='[{kind: delay, probability: 0.5, steps: 0}]' => faults.0.delay.steps: input should be
+    => faults.0.lose.of: must be 'exchanges' or
+faults='[{kind: slow, worker: 0, factor: 0.5}]' => faults.0.slow.factor: must be
+faults='[{kind: delay, probability: 0.5, steps: 0}]' => faults.0.delay.steps: must be
 
 loggers=[tensorbord] => did you mean 'tensorboard'
 loggers='[{name: tensorboard, colour: red}]' => loggers.0.colour: tensorboard takes no option
 loggers='[tensorboard, {name: tensorboard}]' => loggers.1: tensorboard is listed twice
-loggers=tensorboard => loggers: input should be a valid list
+loggers=tensorboard => loggers: must be a list
 loggers=[ray] => loggers: the logger ray needs engine=ray
 """,
     # What no machine can hold.
     "run small.yaml --out out": r"""
-workers=1000000000 => workers: input should be less than or equal to 100000
-steps=1e30 => steps: input should be a valid integer
+workers=1000000000 => workers: must be at most 100000
+steps=1e30 => steps: must be an integer
 topology.name=complete workers=100000 => a topology may have 5000000 links
 topology='{name: groups, groups: 1}' workers=6400 => a topology may have 5000000 links
 topology='{name: equi_dynamic, rounds: 1000000000000}' => a topology may have 5000000 links
 task.batch_size=1000000000000 => task.batch_size: 4 workers in one process need more than
-gradient.accumulate=1000000000000 => gradient.accumulate: input should be less than or equal to
+gradient.accumulate=1000000000000 => gradient.accumulate: must be at most
 task.dim=1000000000000 => task: quadratic does not fit into memory
 task.samples_per_worker=1000000000000 => task: quadratic does not fit into memory
 """,
@@ -191,12 +208,19 @@ no.gml => there is no topology file no.gml
 ring -n 4 --period 0 => Invalid value for
 ring -n 4 rows=2 => ring takes no option
 """,
+    "compare small.yaml": r"""
+compare.methods='{a b: {}}' => compare.methods.a b: must be a name of only letters (A to Z), digits
+compare.one_machine=[1,x] => error: compare.one_machine.1: must be a number; got 'x'
+compare.one_machine=2 => error: compare.one_machine: must be true or false or a list
+""",
     "fly": "=> No such command 'fly'",
 }
 
 TEN = "[" + ", ".join(["*a{}"] * 10) + "]"
 FILES = {
     "house5.gml": (ROOT / "topologies/house5.gml").read_text(),
+    "stray.edges": "a b\nb c\nc d\ndd a\n",
+    "latencies.txt": "0 2 3 4\n2 0 3 4\n3 3 0 4\n4 4 4 0\n",
     "apart.gml": "graph [\nnode [ id 0 ]\nnode [ id 1 ]\nnode [ id 2 ]\nnode [ id 3 ]\n"
     "edge [ source 0 target 1 ]\n]\n",
     "aliases_that_multiply.yaml": "a0: &a0 [x, x, x, x, x, x, x, x, x, x]\n"

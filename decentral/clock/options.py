@@ -19,7 +19,7 @@ from decentral.config.schema import Config
 from decentral.errors import UserError
 from decentral.network.comm import consecutive_groups
 from decentral.network.faults import Faults
-from decentral.topology import Topology, read
+from decentral.topology import Topology, nodes_in_words, read
 from decentral.topology.describe import warn_of_unknown_columns
 
 
@@ -170,8 +170,8 @@ def _cluster(config: Config, topology: Topology | None) -> nx.Graph | None:
         )
     if len(graph) != config.workers:
         raise UserError(
-            f"{Path(file).name} has {len(graph)} nodes, but workers is {config.workers}; set"
-            f" workers: {len(graph)}",
+            f"{Path(file).name} has {len(graph)} nodes, but workers is {config.workers};"
+            f" set workers: {len(graph)}, or correct the file. {nodes_in_words(graph)}",
             "network.file",
         )
     if not nx.is_strongly_connected(graph.to_directed()):

@@ -1,13 +1,33 @@
 """Expands abbreviations and rejects unknown keys, before the schema validates a config's values."""
 
 import difflib
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any, get_args, get_origin
 
 from pydantic import BaseModel
 
 from decentral.config.objects import is_object
 from decentral.errors import UserError
+
+# Options that are not in the schema, and names that other libraries use, with their keys here.
+USUAL_NAMES = {
+    "lr": "optimizer.lr",
+    "learning_rate": "optimizer.lr",
+    "momentum": "optimizer.momentum",
+    "weight_decay": "optimizer.weight_decay",
+    "period": "algorithm.period",
+    "method": "algorithm",
+    "model": "task.model",
+    "batch_size": "task.batch_size",
+    "scheduler": "lr_schedule",
+    "lr_scheduler": "lr_schedule",
+    "num_workers": "workers",
+    "n_workers": "workers",
+    "max_workers": "workers",
+    "world_size": "workers",
+    "seeds": "seed (or compare.seeds, in a sweep)",
+}
+MAX_SUGGESTIONS = 3
 
 
 def written_out(keys: Mapping[str, Any], schema: type[BaseModel]) -> dict[str, Any]:
@@ -53,9 +73,28 @@ def check_keys(raw: Mapping[str, Any], schema: type[BaseModel], path: str = "") 
             if section is not None and isinstance(value, Mapping):
                 check_keys(value, section, f"{path}{key}.")
         elif schema.model_config.get("extra") == "forbid":
-            close = difflib.get_close_matches(key, fields, n=1)
-            hint = f"did you mean {path}{close[0]}? " if close else ""
-            raise UserError(f"is not a known key; {hint}allowed: {', '.join(fields)}", path + key)
+            meant = " or ".join(path + each for each in _suggestions(key, raw, schema, path))
+            hint = f"did you mean {meant}?" if meant else f"allowed: {', '.join(fields)}"
+            raise UserError(f"is not a known key; {hint}", path + key)
+
+
+def _suggestions(key: str, raw: Mapping[str, Any], schema: type[BaseModel], path: str) -> list[str]:
+    """Return the keys that an unknown `key` may stand for: in a deeper section, or misspelt."""
+    if not path and key in USUAL_NAMES:
+        return [USUAL_NAMES[key]]
+    deeper = [dotted for dotted in _dotted_keys(raw, schema) if dotted.endswith(f".{key}")]
+    return deeper[:MAX_SUGGESTIONS] or difflib.get_close_matches(key, schema.model_fields, n=1)
+
+
+def _dotted_keys(raw: Any, schema: type[BaseModel]) -> Iterator[str]:
+    """Yield all keys of `schema` and its sections, and the options that are set in `raw`."""
+    raw = raw if isinstance(raw, Mapping) else {}
+    for name, field in schema.model_fields.items():
+        yield name
+        if (section := section_of(field.annotation)) is not None:
+            yield from (f"{name}.{inner}" for inner in _dotted_keys(raw.get(name), section))
+    if schema.model_config.get("extra") == "allow":
+        yield from (option for option in raw if option not in schema.model_fields)
 
 
 def section_of(annotation: Any) -> type[BaseModel] | None:

@@ -6,28 +6,44 @@ signature is the schema.
 
 import difflib
 import inspect
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import lru_cache, partial
 from typing import Any, ParamSpec, TypeVar, get_type_hints
 
 from pydantic import BaseModel, ConfigDict, ValidationError, create_model
 
+from decentral.config.wording import REQUIRED, broken_rules
 from decentral.errors import UserError
 
 P = ParamSpec("P")
 T = TypeVar("T")
+MAX_OWNERS = 3  # that an error names
+# Less similar options, such as `sync_period` and `gossip_period`, mean different things.
+MIN_OPTION_SIMILARITY = 0.75
 
 
 class UnknownOption(UserError):
-    """The error for an `option` that is not among the `known` parameters of function `name`."""
+    """The error for an `option` that is not among the `known` parameters of function `name`.
 
-    def __init__(self, name: str, option: str, known: Collection[str], key: str):
-        self.name, self.option, self.known = name, option, known
-        self.rule = f"{name} takes no option {option!r}; {allowed(option, known)}"
+    `owners` are the alternatives to `name` that have the option. It is then no misspelling, and a
+    similar name, such as `gossip_period` for `period`, would have another meaning.
+    """
+
+    def __init__(
+        self, name: str, option: str, known: Collection[str], key: str, owners: Sequence[str] = ()
+    ):
+        self.name, self.option, self.known, self.owners = name, option, known, owners
+        if owners:
+            more = f" and {len(owners) - MAX_OWNERS} more" if len(owners) > MAX_OWNERS else ""
+            own = f"; its options: {', '.join(known)}" if known else ""
+            hint = f", which belongs to {', '.join(owners[:MAX_OWNERS])}{more}{own}"
+        else:
+            hint = f"; {allowed(option, known, MIN_OPTION_SIMILARITY)}"
+        self.rule = f"{name} takes no option {option!r}{hint}"
         super().__init__(f"{self.rule}. To remove it: {key}=null", key)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return UnknownOption, (self.name, self.option, self.known, self.key)
+        return UnknownOption, (self.name, self.option, self.known, self.key, self.owners)
 
 
 def bind(
@@ -37,6 +53,7 @@ def bind(
     given: Collection[str] = (),
     name: str | None = None,
     beside: Collection[str] = (),
+    alternatives: Mapping[str, Callable[..., Any]] | None = None,
 ) -> dict[str, Any]:
     """Validate `options` against the signature of `function`.
 
@@ -49,6 +66,7 @@ def bind(
         given: parameters that the caller supplies, and that are therefore not options.
         name: the function's name in a config, for error messages; by default its `__name__`.
         beside: other keys that the same section allows, for error messages.
+        alternatives: the functions that the section could name instead, for error messages.
 
     Returns:
         The options, converted to the parameters' types.
@@ -61,7 +79,13 @@ def bind(
     parameters = _options(function, given)
     for option in options:
         if option not in parameters:
-            raise UnknownOption(name, option, [*beside, *parameters], f"{key}.{option}")
+            owners = [
+                other
+                for other, each in (alternatives or {}).items()
+                if option not in given and option in inspect.signature(each).parameters
+            ]
+            known = [*parameters] if owners else [*beside, *parameters]
+            raise UnknownOption(name, option, known, f"{key}.{option}", owners)
     types = tuple(
         (option, kind)
         for option, (kind, default) in parameters.items()
@@ -98,7 +122,7 @@ def call(
         UserError: if the name is unknown or the options are invalid.
     """
     function = choose(table, name, f"{key}.{'kind' if 'kind' in beside else 'name'}", kind)
-    return function(**given, **bind(function, options, key, given, name, beside))
+    return function(**given, **bind(function, options, key, given, name, beside, table))
 
 
 def call_chosen(table: Mapping[str, Callable[..., T]], chosen: Any, key: str, kind: str) -> T:
@@ -135,24 +159,11 @@ def validation_error(
     error: ValidationError, prefix: str = "", missing: Collection[str] = ()
 ) -> UserError:
     """Convert a pydantic error to a UserError with one line for each invalid or `missing` key."""
-    faults = dict.fromkeys(f"{key}: is required; set it" for key in missing)
-    path = rule = ""
-    for fault in error.errors():
-        path = ".".join(str(part) for part in (prefix, *fault["loc"]) if part != "")
-        context: Any = fault.get("ctx", {})
-        if fault["type"].startswith("union_tag"):  # of faults, which differ by their `kind`
-            path += f".{context['discriminator']}".replace("'", "")
-        if fault["type"] == "extra_forbidden":
-            rule = "is not a known key; correct or remove it"
-        elif fault["type"] in ("missing", "union_tag_not_found"):
-            rule = "is required; set it"
-        elif fault["type"] == "union_tag_invalid":
-            rule = f"must be one of {context['expected_tags']}; got {context['tag']!r}"
-        else:
-            message = fault["msg"].removeprefix("Value error, ")
-            rule = f"{message[0].lower()}{message[1:]}; got {fault['input']!r}"
-        faults[f"{path}: {rule}"] = None
-    return UserError(rule, path) if len(faults) == 1 else UserError("\n".join(faults))
+    rules = dict.fromkeys(missing, REQUIRED) | broken_rules(error, prefix)
+    if len(rules) > 1:
+        return UserError("\n".join(f"{key}: {rule}" for key, rule in rules.items()))
+    ((key, rule),) = rules.items()
+    return UserError(rule, key)
 
 
 def keep_results(function: Callable[P, T]) -> Callable[P, T]:
@@ -211,8 +222,13 @@ def _type_of(default: object) -> Any:
     return float if isinstance(default, int | float) else Any
 
 
-def allowed(word: str, words: Collection[str]) -> str:
-    """Return a hint for an unknown `word`: the closest match in `words`, and the full list."""
-    close = difflib.get_close_matches(word, words, n=1)
+def allowed(word: str, words: Collection[str], cutoff: float = 0.6) -> str:
+    """Return a hint for an unknown `word`: the closest match in `words`, and the full list.
+
+    A match has a similarity of at least `cutoff`, or else one word begins with the other.
+    """
+    related = [each for each in words if each.startswith(word) or word.startswith(each)]
+    close = difflib.get_close_matches(word, words, 1, cutoff)
+    close = close or difflib.get_close_matches(word, related, 1)
     hint = f"did you mean {close[0]!r}? " if close else ""
     return f"{hint}allowed: {', '.join(words) or 'none'}"

@@ -3,6 +3,7 @@
 The options of a task, a topology or a method are validated later, when experiment.py builds them.
 """
 
+import logging
 import os
 import re
 from collections.abc import Mapping
@@ -16,10 +17,13 @@ from pydantic import BaseModel
 from decentral.config.decoding import decode
 from decentral.config.epochs import in_steps
 from decentral.config.objects import is_object, name_of
+from decentral.config.paths import expand_home
 from decentral.config.scaling import scale_learning_rate
-from decentral.config.schema import Config
+from decentral.config.schema import CHOSEN_BY_KIND, Config
 from decentral.config.shipped import shipped_config, shipped_graph
 from decentral.errors import UserError
+
+log = logging.getLogger(__name__)
 
 # These limits are needed because YAML aliases let a few lines expand to millions of values.
 MAX_BYTES = 2**18
@@ -28,6 +32,8 @@ MAX_CHARACTERS = 4096  # per string; the maximum length of a path on Linux
 MAX_LEVELS = 32
 
 IPV6 = re.compile(r"\[[0-9a-fA-F:.]+\]:\d+")  # [address]:port, which is a malformed list in YAML
+INTEGER, FLOAT = "tag:yaml.org,2002:int", "tag:yaml.org,2002:float"
+ZERO_PADDED = re.compile(r"[-+]?0[0-9_]+")  # in YAML 1.1 octal, or a text if it has an 8 or a 9
 
 # Text that is copied from a page has non-breaking spaces. They count as spaces where YAML needs or
 # allows one, but not inside names and quotes.
@@ -96,6 +102,7 @@ def override(raw: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, 
     """Return a copy of `raw` with the dotted keys in `overrides` set, creating missing sections.
 
     `steps` and `epochs` replace each other, as do `record.evaluate_every` and `record.evaluations`.
+    A bare kind, as in `task.partition=dirichlet`, keeps the options of a section of that kind.
 
     Raises:
         UserError: if the path of a key passes through a value that is not a section.
@@ -117,11 +124,16 @@ def override(raw: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, 
                 section[parent] = {}
             elif isinstance(section[parent], str) or is_object(section[parent]):
                 # Expand a bare name or object to a section, so that it can take options.
-                section[parent] = {"name": section[parent]}
+                has_kind = ".".join(parents[:depth]) in CHOSEN_BY_KIND
+                section[parent] = {"kind" if has_kind else "name": section[parent]}
             section = section[parent]
             if not isinstance(section, dict):
                 path = ".".join(parents[:depth])
                 raise UserError(f"cannot be set: {path} is {section!r}, not a section", key)
+        before = section.get(last)
+        is_bare_kind = key in CHOSEN_BY_KIND and isinstance(value, str)
+        if is_bare_kind and isinstance(before, dict) and before.get("kind") in (None, value):
+            value = before | {"kind": value}
         section[last] = _copy(value)
     return changed
 
@@ -158,6 +170,8 @@ def find_files(raw: dict[str, Any], folder: Path) -> None:
             continue
         name = section.get(key)
         if isinstance(name, str):
+            if name.startswith("~"):
+                name = section[key] = str(expand_home(name))
             beside = not os.path.exists(name) and os.path.exists(folder / name)
             if section is network and (graph := shipped_graph(name)) is not None:
                 section[key] = str(graph)
@@ -176,7 +190,7 @@ def _make_checkpoint_path_absolute(raw: dict[str, Any]) -> None:
     path = section.get("path") if isinstance(section, dict) else None
     if isinstance(path, str) and path and "://" not in path:
         assert isinstance(section, dict)
-        section["path"] = str(Path(path).expanduser().absolute())
+        section["path"] = str(expand_home(path).absolute())
 
 
 def check_cluster(stored: str | None, overrides: Mapping[str, Any]) -> None:
@@ -217,7 +231,7 @@ def open_config(source: Source) -> tuple[dict[str, Any], Path]:
             "a config is the path of a YAML file, a mapping, or a decentral.Config; got"
             f" {type(source).__name__}"
         )
-    path = Path(source)
+    path = expand_home(source)
     if not path.exists():
         path = shipped_config(source) or path
     return read(path), path.parent
@@ -248,7 +262,49 @@ def to_yaml(raw: Mapping[str, Any]) -> str:
 
 
 class _Loader(yaml.SafeLoader):
-    """A SafeLoader that reads 1e-3 as a number, as YAML 1.2 does, and rejects duplicate keys."""
+    """A SafeLoader that reads 1e-3 and 030 as YAML 1.2 does, and rejects duplicate keys."""
+
+    def compose_sequence_node(self, anchor: Any) -> yaml.SequenceNode:
+        """Compose a YAML list. In a list of numbers such as [030, 060, 090], 090 is a number too.
+
+        Elsewhere 090 remains a text: stored configs, which have no lists in brackets, contain such
+        texts without quotes.
+        """
+        node = super().compose_sequence_node(anchor)
+        others = [item for item in node.value if item.tag not in (INTEGER, FLOAT)]
+        are_padded = all(
+            isinstance(item, yaml.ScalarNode)
+            and not item.style
+            and ZERO_PADDED.fullmatch(item.value)
+            for item in others
+        )
+        if node.flow_style and are_padded and len(others) < len(node.value):
+            for item in others:
+                item.tag = INTEGER
+        return node
+
+    def construct_number(self, node: yaml.ScalarNode) -> int | float:
+        """Construct a number, with a warning if YAML 1.1 and YAML 1.2 read it differently."""
+        text = node.value
+        if node.tag == INTEGER and ZERO_PADDED.fullmatch(text):
+            digits = text.replace("_", "")
+            number = int(digits)
+            before = repr(text) if {*digits} & {*"89"} else int(digits, 8)
+            if before != number:
+                message = (
+                    "warning: %s is read as %s, but decentral 0.6 read it as %s; write %s or %s"
+                )
+                log.warning(message, text, number, before, number, before)
+            return number
+        number = (self.construct_yaml_int if node.tag == INTEGER else self.construct_yaml_float)(
+            node
+        )
+        if ":" in text:
+            message = (
+                "warning: YAML reads %s in base 60, as %s; write that number, or %r for a text"
+            )
+            log.warning(message, text, number, text)
+        return number
 
     def compose_mapping_node(self, anchor: Any) -> yaml.MappingNode:
         """Compose a YAML mapping, and raise YAMLError if it has a duplicate key."""
@@ -260,6 +316,8 @@ class _Loader(yaml.SafeLoader):
                 places = f"line {lines[key.value]} and in line {line}"
                 raise yaml.YAMLError(f"it sets {key.value} in {places}; remove one")
             lines[str(key.value)] = line
+            if key.value == "on":  # of `compare`; YAML 1.1 reads it as true
+                key.tag = self.DEFAULT_SCALAR_TAG
         return node
 
     def flatten_mapping(self, node: yaml.MappingNode) -> None:
@@ -277,9 +335,12 @@ _Dumper.add_multi_representer(
     object, lambda dumper, value: dumper.represent_str(str(name_of(value)))
 )
 
+for _tag in (INTEGER, FLOAT):
+    _Loader.add_constructor(_tag, _Loader.construct_number)
+
 for _kind in (_Loader, _Dumper):
     _kind.add_implicit_resolver(
-        "tag:yaml.org,2002:float",
+        FLOAT,
         re.compile(r"^[-+]?(\d[\d_]*)(\.[\d_]*)?[eE][-+]?\d+$"),
         list("-+0123456789"),
     )

@@ -28,6 +28,7 @@ from decentral.config.types import (
     Count,
     Interval,
     Keys,
+    Kind,
     Name,
     Named,
     NonNegative,
@@ -47,6 +48,7 @@ MAX_WORKERS = 100_000
 MAX_BATCHES = 1_000_000  # per step
 MAX_READERS = 256  # per worker
 Seed = Annotated[int, Field(ge=0, lt=2**63)]
+CHOSEN_BY_KIND = "task.partition", "network.jitter"  # the keys of the sections that are a `Kind`
 
 
 def _builtin_name(name: str) -> str:
@@ -134,7 +136,7 @@ class OptimizerConfig(Choice):
         return {"optimizer.matrices": self.matrices, "optimizer.others": self.others}
 
 
-class Partition(Choice):
+class Partition(Kind):
     """How the training samples are split over the workers."""
 
     kind: str
@@ -222,7 +224,7 @@ class ScaleConfig(Keys):
     """The global batch size (samples per step of all workers) that the optimizer was tuned for."""
 
 
-class Jitter(Choice):
+class Jitter(Kind):
     """How the time of a local step varies."""
 
     kind: str

@@ -3,7 +3,15 @@
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Annotated, Any, Generic, TypeVar
 
-from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, PlainSerializer, WrapValidator
+from pydantic import (
+    BaseModel,
+    BeforeValidator,
+    ConfigDict,
+    Field,
+    PlainSerializer,
+    WrapValidator,
+    model_validator,
+)
 
 from decentral.config.objects import validate_name
 
@@ -73,6 +81,15 @@ class Choice(BaseModel):
     def options(self) -> dict[str, Any]:
         """The section's undeclared keys, which are passed to the function that it selects."""
         return dict(self.model_extra or {})
+
+
+class Kind(Choice):
+    """A config section that selects a function by `kind`. A kind alone is short for the section."""
+
+    @model_validator(mode="before")
+    @classmethod
+    def _written_out(cls, chosen: Any) -> Any:
+        return {"kind": chosen} if isinstance(chosen, str) else chosen
 
 
 class Component(Choice):

@@ -14,6 +14,7 @@ import torch
 
 from decentral.config.objects import ObjectName
 from decentral.config.options import bind, call
+from decentral.config.paths import expand_home
 from decentral.errors import UserError
 
 # Stack frames in decentral and torch do not help to explain an error in the user's code.
@@ -105,6 +106,7 @@ def find_function(path: str, key: str) -> Callable[..., Any]:
     file, _, name = path.rpartition(":")
     if not file.endswith(".py"):
         return import_function(path, key)
+    file = str(expand_home(file))
     sys.path.insert(0, os.path.dirname(os.path.abspath(file)))
     try:
         function = runpy.run_path(file, run_name=Path(file).stem).get(name)

@@ -17,6 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
+from decentral.config.paths import expand_home
 from decentral.errors import UserError
 from decentral.launcher.driver import Driver
 from decentral.launcher.request import Request, as_config
@@ -129,7 +130,7 @@ def launch(
         "seed": seed,
         "loggers": [*loggers] or None,
     }
-    folder = None if out is None else Path(out).absolute()
+    folder = None if out is None else expand_home(out).absolute()
     request = Request(as_config(train, arguments), folder, resume)
     request.check()
     bound = train if isinstance(train, partial) else partial(train)

@@ -346,7 +346,7 @@ def lr_schedule(
     own |= {key: original or length for key in LENGTHS.values() if own.get(key) == AUTO}
     if name == "one_cycle":
         own.setdefault("max_lr", [*lrs])
-    bound = bind(kind, own, "lr_schedule", ("optimizer", "steps"), name, common)
+    bound = bind(kind, own, "lr_schedule", ("optimizer", "steps"), name, common, LR_SCHEDULES)
     if length <= 0:
         raise UserError(
             f"must be below {'epochs' if in_epochs else 'steps'}, which is {warmup + length}: the"

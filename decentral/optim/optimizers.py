@@ -58,7 +58,7 @@ def optimizer(name: str, options: dict[str, Any], key: str = "optimizer") -> Mak
         )
     bound = {option: value for option, value in options.items() if option != EXCLUDE}
     if not is_own:  # the annotations of other libraries are not reliable enough to be a schema
-        bound = bind(kind, bound, key, given=("params",), name=name, beside=(EXCLUDE,))
+        bound = bind(kind, bound, key, ("params",), name, (EXCLUDE,), OPTIMIZERS)
     bind(_exclude_schema, {EXCLUDE: excluded(options)}, key)
     if excluded(options) != "none" and "weight_decay" not in (
         *bound,

@@ -109,7 +109,7 @@ def split_data(
     )
     given = ("labels", "workers", "seed")
     options = partition.options if partition is not None else {}
-    bound = bind(split, options, "task.partition", given=given, name=kind, beside=("kind",))
+    bound = bind(split, options, "task.partition", given, kind, ("kind",), PARTITIONS)
     if kind == "iid":  # it needs no classes, and some data sets have none
         classes = torch.zeros(length(task.train))
     else:

@@ -13,6 +13,7 @@ from urllib.error import HTTPError
 
 from filelock import FileLock
 
+from decentral.config.paths import expand_home
 from decentral.errors import UserError
 
 log = logging.getLogger(__name__)
@@ -22,7 +23,7 @@ TIMEOUT_S = 30  # maximum wait for data from the server
 def cache_folder() -> Path:
     """Return the download cache: $DECENTRAL_CACHE, or `decentral` in the user's cache folder."""
     if chosen := os.environ.get("DECENTRAL_CACHE"):
-        return Path(chosen).expanduser().absolute()
+        return expand_home(chosen).absolute()
     return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "decentral"
 
 

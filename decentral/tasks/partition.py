@@ -28,7 +28,9 @@ def iid(labels: Tensor, workers: int, seed: int) -> list[Tensor]:
     return _shards(np.split(shuffled, np.cumsum(sizes)[:-1]))
 
 
-def dirichlet(labels: Tensor, workers: int, seed: int, *, alpha: PositiveFloat) -> list[Tensor]:
+def dirichlet(
+    labels: Tensor, workers: int, seed: int, *, alpha: PositiveFloat = 0.5
+) -> list[Tensor]:
     """Give workers equal-sized shards with random class proportions; a small `alpha` skews them.
 
     A worker's proportions are q ~ Dir(alpha p), where p are the class frequencies. alpha ->
@@ -74,7 +76,12 @@ def dirichlet(labels: Tensor, workers: int, seed: int, *, alpha: PositiveFloat) 
 
 
 def dirichlet_unequal(
-    labels: Tensor, workers: int, seed: int, *, alpha: PositiveFloat, min_samples: PositiveInt = 1
+    labels: Tensor,
+    workers: int,
+    seed: int,
+    *,
+    alpha: PositiveFloat = 0.5,
+    min_samples: PositiveInt = 1,
 ) -> list[Tensor]:
     """Divide each class among the workers in random shares, so that shards differ in size too.
 

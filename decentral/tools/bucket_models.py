@@ -13,6 +13,7 @@ import torch
 from decentral.algorithms import PRESETS, Algorithm
 from decentral.algorithms.selection import choose_algorithm
 from decentral.config.choices import choices_of
+from decentral.config.paths import expand_home
 from decentral.errors import RunError, UserError
 from decentral.records import run_directory
 from decentral.records.storage import StorageError
@@ -44,7 +45,8 @@ def export(url: str, out: Path, number: int | None = None, notify: Notify = prin
     """
     if out.suffix.lower() != ".safetensors" or out.is_dir():
         raise UserError(f"must be a file that ends in .safetensors; got {out}", "--out")
-    if run_directory.is_run(Path(url)) and not Path(url, RUN).exists():
+    folder = expand_home(url)
+    if run_directory.is_run(folder) and not (folder / RUN).exists():
         raise UserError(f"export reads the bucket of sites, but {url} {_where_model(url)}", "URL")
     models = _Models(url)
     flat = torch.empty(models.fragments[-1].place.stop, dtype=models.fragments[0].dtype)
@@ -88,7 +90,7 @@ def export(url: str, out: Path, number: int | None = None, notify: Notify = prin
 
 def _where_model(directory: str) -> str:
     """Say how to get the model of a run directory."""
-    if run_directory.read_config(Path(directory)).engine != "launch":
+    if run_directory.read_config(expand_home(directory)).engine != "launch":
         return "is a run directory. Its model is the state_dict in model.pt"
     return (
         "is a run of launch, whose function saves the model itself. After its loop, add"

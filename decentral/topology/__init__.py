@@ -13,7 +13,7 @@ from decentral.topology.check import check, require, require_damped
 from decentral.topology.core import Topology
 from decentral.topology.describe import describe
 from decentral.topology.draw import plot
-from decentral.topology.files import READERS, read
+from decentral.topology.files import READERS, nodes_in_words, read
 from decentral.topology.generators import GENERATORS
 from decentral.topology.own import own_graphs
 from decentral.topology.repair import repair
@@ -95,7 +95,7 @@ def _from_file(file: str | Path, n: int | None, options: dict[str, Any]) -> nx.G
     if n not in (None, len(graph)):
         raise UserError(
             f"topology file {Path(file).name} has {len(graph)} nodes, but workers is {n}; "
-            f"set workers: {len(graph)}",
+            f"set workers: {len(graph)}, or correct the file. {nodes_in_words(graph)}",
             key="workers",
         )
     return graph

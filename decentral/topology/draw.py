@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 import networkx as nx
 import numpy as np
 
+from decentral.config.paths import expand_home
 from decentral.errors import UserError
 from decentral.imports import install_command
 from decentral.topology.core import Topology
@@ -233,7 +234,7 @@ def plot(topology: Topology, path: str | Path) -> None:
         f"({topology.weights} weights){notes}",
     )
     try:
-        figure.savefig(path, dpi=150)
+        figure.savefig(expand_home(path), dpi=150)
     except (OSError, ValueError) as error:
         raise UserError(f"cannot write a picture to {path}: {error}; name a .png file") from error
 

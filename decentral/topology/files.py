@@ -18,6 +18,7 @@ import networkx as nx
 from networkx.readwrite.graph6 import data_to_n
 
 from decentral.config.decoding import decode
+from decentral.config.paths import expand_home
 from decentral.errors import UserError
 from decentral.topology.link_lists import other_spellings, parse_links, whole_number
 from decentral.topology.own import of_workers
@@ -30,6 +31,7 @@ MAY_BE_ZERO = ("latency_ms",)
 
 MAX_BYTES = 2**26  # per file after decompression; enough for a million links
 MAX_NODES = 100_000
+MAX_LISTED_NODES = 20  # in a message
 
 
 def read(path: str | Path, key: str = "topology.file", workers: int | None = None) -> nx.Graph:
@@ -53,7 +55,7 @@ def read(path: str | Path, key: str = "topology.file", workers: int | None = Non
         UserError: if the file is missing, unreadable or empty, or has an unknown suffix or invalid
             attributes.
     """
-    path = Path(path)
+    path = expand_home(path)
     suffix = Path(path.name.lower().removesuffix(".gz")).suffix
     parse = PARSERS.get(suffix)
     if parse is None:
@@ -90,6 +92,19 @@ def read(path: str | Path, key: str = "topology.file", workers: int | None = Non
             " line such as source,target,latency_ms"
         )
     return graph
+
+
+def nodes_in_words(graph: nx.Graph) -> str:
+    """Name the nodes of a graph from `read`, so that a stray name can be found.
+
+    Of many nodes, those with the fewest links are named, because a misspelt name has few.
+    """
+    names = [str(graph.nodes[node].get("label", node)) for node in graph]
+    if names == [*map(str, graph)]:
+        return f"Its nodes are 0 to {len(graph) - 1}"
+    listed = sorted(sorted(graph, key=lambda node: len(graph[node]))[:MAX_LISTED_NODES])
+    which = " with the fewest links" if len(listed) < len(graph) else ""
+    return f"Its nodes{which} are {', '.join(f'{names[node]:.40}' for node in listed)}"
 
 
 def _with_one_spelling(graph: nx.Graph, file: str, workers: int | None) -> nx.Graph:

@@ -6,8 +6,10 @@ import re
 from typing import Any
 
 import networkx as nx
+import numpy as np
 
 from decentral.config.decoding import NUMBER, check_commas
+from decentral.topology.own import from_matrix
 
 ENDPOINT_COLUMNS = (("source", "target"), ("from", "to"), ("src", "dst"), ("node1", "node2"))
 LINK_COLUMNS = ("latency_ms", "bandwidth_gbps")
@@ -20,12 +22,13 @@ NUMPY_SCALAR = re.compile(r"\bnp\.(?:(?:float\d+|u?int\d+|str_)\(([^()]*)\)|(Tru
 Row = tuple[int, list[str], dict[str, Any]]  # line, columns, and attributes in braces
 
 
-def parse_links(text: str, spaces: bool = True) -> nx.MultiGraph:
+def parse_links(text: str, spaces: bool = True) -> nx.Graph:
     """Parse a text with one link per line into an undirected multigraph.
 
     A line has two node names, optionally followed by a weight or by attributes as a Python
     dictionary. A header such as source,target,latency_ms may name the columns. Without a header,
-    the first line may be the number of nodes, as in decentralizepy.
+    the first line may be the number of nodes, as in decentralizepy. A square table of numbers is
+    read as a matrix instead; see `_matrix`.
 
     Args:
         text: the lines, with columns separated by tabs, semicolons, commas or whitespace.
@@ -41,6 +44,8 @@ def parse_links(text: str, spaces: bool = True) -> nx.MultiGraph:
         ValueError: if a line does not describe a link.
     """
     named, rows = _named_columns(_rows(text, spaces))
+    if named is None and (matrix := _matrix(rows)) is not None:
+        return _graph_of(matrix)
     has_count = named is None and len(rows) > 1 and len(rows[0][1]) == 1
     count = whole_number(rows[0][1][0]) if has_count else None
     rows = rows if count is None else rows[1:]
@@ -71,6 +76,40 @@ def parse_links(text: str, spaces: bool = True) -> nx.MultiGraph:
     if count not in (None, len(graph)):
         raise ValueError(f"its first line declares {count} nodes, but its links have {len(graph)}")
     return graph
+
+
+def _matrix(rows: list[Row]) -> np.ndarray | None:
+    """Return the rows as a square matrix, as `np.savetxt` writes one, or None if they are links.
+
+    Two or three links can be square too, so small tables must also have the entries of a matrix.
+    """
+    n = len(rows)
+    if n < 2 or any(len(fields) != n or attributes for _, fields, attributes in rows):
+        return None
+    if not all(NUMBER.fullmatch(field) for _, fields, _ in rows for field in fields):
+        return None
+    matrix = np.array([[_value(field) for field in fields] for _, fields, _ in rows], dtype=float)
+    has_shares = matrix.max() <= 1 and (matrix[:, :2] % 1).any()
+    is_adjacency = n == 3 and np.isin(matrix, (0, 1)).all() and len({*matrix.diagonal()}) == 1
+    return matrix if n > 3 or has_shares or is_adjacency else None
+
+
+def _graph_of(matrix: np.ndarray) -> nx.Graph:
+    """Convert an adjacency matrix or a mixing matrix to a graph. Raise ValueError for any other."""
+    n = len(matrix)
+    if np.isin(matrix, (0, 1)).all():
+        graph = nx.empty_graph(n, nx.Graph if (matrix == matrix.T).all() else nx.DiGraph)
+        graph.add_edges_from(np.argwhere(matrix).tolist())
+        return graph
+    try:
+        return from_matrix(matrix, n)
+    except ValueError:
+        sums = matrix.sum(axis=1)
+        raise ValueError(
+            f"it is a {n} x {n} matrix, but neither an adjacency matrix of 0 and 1, nor a mixing"
+            f" matrix whose rows sum to 1 (they sum to {sums.min():.7g} to {sums.max():.7g})."
+            " A list of links with more columns begins with a line such as source,target,latency_ms"
+        ) from None
 
 
 def other_spellings(graph: nx.Graph) -> dict[str, str]:

@@ -28,7 +28,7 @@ def own_graphs(value: Any, n: int, name: str) -> list[nx.Graph]:
     if not items:
         raise UserError(f"{name} returned an empty list", key="topology.name")
     return [
-        _from_matrix(item, n) if isinstance(item, np.ndarray) else _from_graph(item, n, name)
+        from_matrix(item, n) if isinstance(item, np.ndarray) else _from_graph(item, n, name)
         for item in items
     ]
 
@@ -112,7 +112,7 @@ def _from_graph(graph: Any, n: int, name: str) -> nx.Graph:
     return graph
 
 
-def _from_matrix(W: np.ndarray, n: int) -> nx.Graph:
+def from_matrix(W: np.ndarray, n: int) -> nx.Graph:
     """Validate a user's mixing matrix [n, n], and convert it to a graph.
 
     W_ij becomes the attribute `mixing` of the edge j -> i.

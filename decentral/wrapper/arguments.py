@@ -20,7 +20,7 @@ from decentral.algorithms.selection import (
     topology_of_members,
 )
 from decentral.config.choices import Choices, choices_of
-from decentral.config.options import UnknownOption, allowed
+from decentral.config.options import MIN_OPTION_SIMILARITY, UnknownOption, allowed
 from decentral.errors import UserError
 from decentral.network.agreement import find_disagreement, gather
 from decentral.topology import Topology
@@ -225,12 +225,12 @@ def _unknown_argument(error: UnknownOption, options: Mapping[str, Any]) -> UserE
     """
     if error.option not in options or error.key != f"algorithm.{error.option}":
         return UserError(error.rule, error.key)
+    if error.owners:
+        return UserError(f"{error.rule}. Remove it", error.option)
     keywords = inspect.signature(check).parameters.keys() - NOT_KEYWORDS | {"over"}
     known = [*(option for option in error.known if option != "name"), *sorted(keywords)]
-    return UserError(
-        f"neither wrap nor {error.name} takes this argument; {allowed(error.option, known)}",
-        error.option,
-    )
+    hint = allowed(error.option, known, MIN_OPTION_SIMILARITY)
+    return UserError(f"neither wrap nor {error.name} takes this argument; {hint}", error.option)
 
 
 def _common_settings(choices: Choices, topology: Topology | None) -> dict[str, Any]:

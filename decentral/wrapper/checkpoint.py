@@ -29,6 +29,7 @@ from safetensors.torch import save_file
 from torch import Tensor, nn
 from torch.distributed.checkpoint.metadata import TensorStorageMetadata
 
+from decentral.config.paths import expand_home
 from decentral.errors import UserError
 from decentral.network.agreement import find_disagreement, gather
 from decentral.network.comm import all_finite
@@ -136,7 +137,7 @@ def save_peers(
     left_out = {name: fingerprint for name, fingerprint in common.items() if name in omittable}
     replica_groups = peers.replica_groups  # read only now, because exchanges may change the workers
     part = RankState(module, peers, others, [*common], left_out)
-    folder = Path(path).absolute()
+    folder = expand_home(path).absolute()
     if peers.has_one_group:
         checkpoint_id, disks = find_disks(folder, (replica_groups.number, part.process), timeout_s)
     else:
@@ -276,7 +277,7 @@ def load_peers(
 
     `peers` is this worker's connection to the others. See `load` for the other arguments.
     """
-    source = find_source(Path(path), peers)
+    source = find_source(expand_home(path), peers)
     if source is None:
         if missing_ok:
             return

@@ -441,7 +441,7 @@ def test_a_function_need_not_train(launch):
 @pytest.mark.parametrize(
     ("arguments", "told"),
     [
-        ({"workers": 0}, "workers: input should be greater than 0; got 0"),
+        ({"workers": 0}, "workers: must be greater than 0; got 0"),
         ({"min_workers": 3}, "min_workers: must be at most workers, which is 2; got 3"),
         ({"sizes": [1, 2, 1]}, "sizes: must have a number for each of the 2 workers"),
         ({"on_worker_failure": "retry"}, "'replace', 'shrink' or 'stop'; got 'retry'"),
@@ -449,7 +449,7 @@ def test_a_function_need_not_train(launch):
         ({"resume": True, "out": "nothing"}, "resume: there is no checkpoint"),
         ({"gpus_per_worker": 3, "processes_per_worker": 2}, "2 processes cannot share 3 GPUs"),
         ({"gpus_per_worker": 1, "processes_per_worker": 2}, "because each needs its own"),
-        ({"train": print, "gpus_per_worker": -1}, "^gpus_per_worker: input should be greater"),
+        ({"train": print, "gpus_per_worker": -1}, "^gpus_per_worker: must be at least 0"),
         ({"train": lambda: 0}, "train: cannot be called with a worker"),
     ],
 )

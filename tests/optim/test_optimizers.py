@@ -570,7 +570,7 @@ WRONG = {
     ),
     "decay of lion": (
         {"optimizer": {"name": "lion", "lr": 0.1, "weight_decay": -1}},
-        "optimizer.weight_decay: .*greater than or equal to 0; got -1",
+        "optimizer.weight_decay: .*at least 0; got -1",
     ),
     "option of lion": (
         {"optimizer": {"name": "lion", "lr": 0.1, "beta": [0.9, 0.99]}},
@@ -624,11 +624,11 @@ WRONG = {
     ),
     "negative warm-up": (
         {"lr_schedule": {"name": "linear_to_zero", "warmup": -1}},
-        "lr_schedule.warmup: .*greater than or equal to 0; got -1",
+        "lr_schedule.warmup: .*at least 0; got -1",
     ),
     "warm-up that is no number": (
         {"lr_schedule": {"name": "exponential", "gamma": 0.9, "warmup": "long"}},
-        "lr_schedule.warmup: .*valid integer; got 'long'",
+        "lr_schedule.warmup: .*an integer; got 'long'",
     ),
     "warm-up as long as the run": (
         {"lr_schedule": {"name": "exponential", "gamma": 0.9, "warmup": 24}},

@@ -171,7 +171,7 @@ def test_a_resumed_run_may_read_moved_checkpoints(whole, small, tmp_path, bucket
         ("reference::memory://code.json", r"must be one URL, without ::"),
         ("memory://bucket/run*", r"must be a URL without \* \? \["),
         ("/proc/nowhere/run", r"cannot write .*; use another place"),
-        ("", "at least 1 character"),
+        ("", "1 or more characters"),
     ],
 )
 def test_an_impossible_path_is_refused_before_anything_starts(

@@ -619,7 +619,7 @@ WRONG = {
     "--data: must be 'iid' or 'non_iid'; got 'skewed'": [
         *SIZED, "--data", "skewed",
     ],
-    "--latency-ms: must be greater than or equal to 0; got -1": [
+    "--latency-ms: must be at least 0; got -1": [
         *SIZED, "--latency-ms", "-1",
     ],
     "--cluster: 4 of the 4 edges of square4.gml have no latency_ms": [

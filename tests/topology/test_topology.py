@@ -257,7 +257,7 @@ def test_every_worker_of_random_regular_has_the_degree_asked_for():
         (
             {"n": 9, "name": "small_world", "rewire": -0.1},
             "topology.rewire",
-            "equal to 0; got -0.1",
+            "at least 0; got -0.1",
         ),
         ({"n": 9, "name": "tree", "branching": 0}, "topology.branching", "greater than 0; got 0"),
         ({"n": 9, "name": "groups", "groups": 10}, "topology.groups", "use groups: 9"),
@@ -275,7 +275,7 @@ def test_every_worker_of_random_regular_has_the_degree_asked_for():
         (
             {"n": 8, "name": "erdos_renyi", "p": 1.5},
             "topology.p",
-            "less than or equal to 1; got 1.5",
+            "at most 1; got 1.5",
         ),
         ({"n": 50, "name": "erdos_renyi", "p": 0.001}, "topology.p", "no draw of 100"),
         (
@@ -285,8 +285,8 @@ def test_every_worker_of_random_regular_has_the_degree_asked_for():
         ),
         ({"n": 8, "name": "ring", "rows": 2}, "topology.rows", "ring takes no option 'rows'"),
         ({"n": 8, "name": "grid", "row": 2}, "topology.row", "did you mean 'rows'?"),
-        ({"n": 8, "name": "grid", "rows": "2"}, "topology.rows", "valid integer; got '2'"),
-        ({"n": 8, "name": "grid", "rows": True}, "topology.rows", "valid integer; got True"),
+        ({"n": 8, "name": "grid", "rows": "2"}, "topology.rows", "an integer; got '2'"),
+        ({"n": 8, "name": "grid", "rows": True}, "topology.rows", "an integer; got True"),
         ({"n": 8, "name": "ring", "weights": "best"}, "topology.weights", "uniform, metropolis"),
         ({"n": 0, "name": "ring"}, "workers", "at least one worker"),
         ({"n": 10**9, "name": "star"}, "workers", "at most 100000, but n is 1000000000"),
@@ -654,7 +654,7 @@ def test_a_missing_file_is_refused(tmp_path):
 def test_a_file_must_have_as_many_nodes_as_there_are_workers():
     with pytest.raises(UserError) as caught:
         build(8, file=GALLERY / "abilene.gml")
-    assert caught.value.message == (
+    assert caught.value.message.startswith(
         "topology file abilene.gml has 11 nodes, but workers is 8; set workers: 11"
     )
 

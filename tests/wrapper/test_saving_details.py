@@ -45,6 +45,13 @@ def test_a_parameter_keeps_its_optimizer_state_whatever_its_name(tmp_path):
     run_on_ranks(2, resumed_with_unusual_names, tmp_path)
 
 
+def test_a_tilde_is_the_home_folder(group_of_one, tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    monkeypatch.chdir(tmp_path)
+    resumed_with_unusual_names(0, "~/saved")
+    assert (tmp_path / "home/saved").is_dir()
+
+
 def loaded_right_after_saving(rank, folder):
     model, optimizer = wrapped()
     train(rank, model, optimizer, 4)

@@ -5,6 +5,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationError
 
+from decentral.config.wording import broken_rules
 from decentral.errors import UserError
 
 METHODS = (
@@ -27,7 +28,7 @@ def _parse_epochs(value: Any) -> Any:
     try:
         return {method: float(number) for method, _, number in pairs}
     except ValueError:
-        raise ValueError("METHOD=NUMBER, such as gossip_pga=109") from None
+        raise ValueError("must be METHOD=NUMBER, such as gossip_pga=109") from None
 
 
 class _Options(BaseModel):
@@ -97,7 +98,5 @@ def checked_options(**values: Any) -> PlanOptions:
     try:
         return PlanOptions(**values)
     except ValidationError as error:
-        fault = error.errors()[0]
-        rule = fault["msg"].removeprefix("Value error, ").removeprefix("Input should be ")
-        option = f"--{fault['loc'][0]}".replace("_", "-")
-        raise UserError(f"must be {rule}; got {fault['input']!r}", option) from None
+        key, rule = next(iter(broken_rules(error).items()))
+        raise UserError(rule, "--" + key.partition(".")[0].replace("_", "-")) from None
