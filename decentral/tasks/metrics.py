@@ -1,7 +1,8 @@
 """Names a task's metrics, including the members of a collection and the entries of a dict."""
 
 import re
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from torch import nn
@@ -12,7 +13,8 @@ from decentral.errors import UserError
 def named_metrics(metrics: Any) -> dict[str, Any]:
     """Validate a Task's `metrics`, and replace each MetricCollection by its members."""
     if isinstance(metrics, nn.ModuleDict):
-        pairs = [(_snake_case(key), member) for key, member in metrics.items()]
+        names = _column_names(metrics)
+        pairs = [(name or key, metrics[key]) for key, name in zip(metrics, names, strict=True)]
     elif isinstance(metrics, Mapping):
         pairs = []
         for name, metric in metrics.items():
@@ -36,9 +38,10 @@ def entries_of(name: str, result: Any) -> dict[str, Any]:
     """Name the `result` of the metric `name`. Of a dict, return the scalars, as `name_key`."""
     if not isinstance(result, Mapping):
         return {name: result}
-    scalars = [(f"{name}_{_snake_case(key)}", v) for key, v in result.items() if is_scalar(v)]
-    check_distinct([entry for entry, _ in scalars])
-    return dict(scalars)
+    scalars = {key: value for key, value in result.items() if is_scalar(value)}
+    entries = [f"{name}_{column}" for column in _column_names(scalars)]
+    check_distinct(entries)
+    return dict(zip(entries, scalars.values(), strict=True))
 
 
 def numbers_of(name: str, result: Any) -> dict[str, float]:
@@ -48,6 +51,13 @@ def numbers_of(name: str, result: Any) -> dict[str, float]:
 
 def is_scalar(value: Any) -> bool:
     return isinstance(value, int | float) or getattr(value, "ndim", None) == 0
+
+
+def _column_names(keys: Iterable[Any]) -> list[str]:
+    """Convert `keys` to snake case. Keys that would then be equal, as `A+` and `A-`, are kept."""
+    pairs = [(str(key), _snake_case(key)) for key in keys]
+    counts = Counter(name for _, name in pairs)
+    return [name if counts[name] == 1 else key for key, name in pairs]
 
 
 def _snake_case(key: Any) -> str:

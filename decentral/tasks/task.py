@@ -2,7 +2,6 @@
 
 import inspect
 import math
-import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
@@ -175,12 +174,11 @@ class Task:
             self.accuracy = named.pop("accuracy", None)
         self.metrics = named
         for name in self.metrics:
-            is_valid = re.fullmatch("[a-z][a-z0-9_]*(?<!_workers)", str(name))
-            if not is_valid or name in ("loss", "accuracy"):
+            is_text = isinstance(name, str) and name.strip() and name.isprintable()
+            if not is_text or name.endswith("_workers") or name in ("loss", "accuracy"):
                 raise UserError(
-                    "the name of a metric must consist of lowercase letters, digits and _, must not"
-                    " end with _workers, and must not be loss or accuracy, which a task has"
-                    f" already; got {name!r}"
+                    "the name of a metric must be one line of text, must not end with _workers, and"
+                    f" must not be loss or accuracy, which a task has already; got {name!r}"
                 )
         metrics = {"loss": self.loss, **self.all_metrics}
         self.take_model = frozenset(name for name in metrics if _takes_model(metrics[name]))

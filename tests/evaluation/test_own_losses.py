@@ -102,9 +102,9 @@ def plain(loss=nn.functional.mse_loss, **options: Any):
     return decentral.Task(nn.Linear(2, 2), loss, **options)
 
 
-@pytest.mark.parametrize("name", ["loss", "accuracy", "mean error", "PSNR", "", "error_workers"])
+@pytest.mark.parametrize("name", ["loss", "accuracy", "two\nlines", "", "error_workers"])
 def test_a_metric_needs_a_name_that_a_column_can_have(name):
-    with pytest.raises(decentral.UserError, match="lowercase letters"):
+    with pytest.raises(decentral.UserError, match="the name of a metric must"):
         plain(metrics={name: nn.functional.mse_loss})
 
 

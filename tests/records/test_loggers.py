@@ -388,6 +388,78 @@ def test_mlflow_of_a_resumed_run_is_the_same_run_and_says_what_changed(quick, tm
     assert (again.data.params["steps"], again.data.tags["steps"]) == ("24", "30")
 
 
+@needs_wandb
+@pytest.mark.slow
+@pytest.mark.parametrize("begun", ["now", "by a release"])
+def test_wandb_follows_the_environment_in_which_the_run_began(begun, quick, tmp_path, monkeypatch):
+    import wandb
+
+    monkeypatch.setattr(wandb, "init", init := mock.MagicMock())
+    if begun == "by a release":
+        (tmp_path / "wandb.id").write_text("0123abcd\n")
+    config = load(quick | {"loggers": [{"name": "wandb", "group": "explicit"}]}, {"name": None})
+    for value in "first", "second":
+        for variable in "PROJECT", "ENTITY", "RUN_GROUP", "NAME":
+            monkeypatch.setenv(f"WANDB_{variable}", value)
+        build(config, tmp_path)["wandb"].start(0)
+        got = [init.call_args.kwargs[key] for key in ("project", "entity", "name", "group")]
+        assert got[:3] == (["first"] * 3 if begun == "now" else ["decentral", None, "run"])
+        assert got[3] == "explicit"
+
+
+@needs_mlflow
+@pytest.mark.slow
+def test_mlflow_follows_the_environment_in_which_the_run_began(quick, tmp_path, monkeypatch):
+    def experiment_of(folder, **options):
+        (out := tmp_path / folder).mkdir(exist_ok=True)
+        config = load(quick | {"loggers": [{"name": "mlflow", **options}]})
+        where = build(config, out)["mlflow"].start(0)
+        client, run = mlflow_of(out)
+        experiment = client.get_experiment(run.info.experiment_id)
+        assert f"of experiment {experiment.name}," in where
+        return experiment
+
+    monkeypatch.setenv("MLFLOW_EXPERIMENT_NAME", "team")
+    team = experiment_of("first")
+    assert (team.name, experiment_of("second", experiment="own").name) == ("team", "own")
+    monkeypatch.setenv("MLFLOW_EXPERIMENT_NAME", "other")
+    assert experiment_of("first").name == "team"
+    monkeypatch.delenv("MLFLOW_EXPERIMENT_NAME")
+    monkeypatch.setenv("MLFLOW_EXPERIMENT_ID", team.experiment_id)
+    assert experiment_of("third").name == "team"
+
+
+@needs_mlflow
+@pytest.mark.slow
+def test_mlflow_opens_a_database_only_while_it_holds_the_lock(quick, tmp_path, monkeypatch):
+    import filelock
+
+    def client(tracking_uri):
+        assert tracking_uri == f"sqlite:///{tmp_path}/mlflow.db"
+        filelock.FileLock(tmp_path / "mlflow.db.lock", timeout=0).acquire()
+
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setattr("decentral.records.loggers.mlflow.MlflowClient", client)
+    logger = {"name": "mlflow", "tracking_uri": "sqlite:///~/mlflow.db"}
+    with pytest.raises(filelock.Timeout):
+        build(load(quick | {"loggers": [logger]}), tmp_path)["mlflow"].start(0)
+
+
+@needs_mlflow
+@pytest.mark.slow
+def test_loggers_accept_any_name_of_a_metric(quick, tmp_path):
+    names = ["A+", "A-", "F1 (macro)", "кот", "val/top@5", "../up", "a//b/", "[/]"]
+    out, told = tmp_path / "out", Diary()
+    config = quick | {"loggers": ["mlflow", "tensorboard"]}
+    callbacks = [lambda _: {name: 100 + i for i, name in enumerate(names)}]
+    decentral.run(config, out=out, callbacks=callbacks, watcher=told)
+    assert [line for line in told.said if "failed" in line] == []
+    logged = mlflow_of(out)[1].data.metrics
+    assert {*range(100, 100 + len(names))} <= {*logged.values()}
+    assert (logged["A_2b_"], logged["A-"], logged["кот"]) == (100, 101, 103)
+    assert_in_tensorboard(out)
+
+
 # Where a worker's time goes.
 
 

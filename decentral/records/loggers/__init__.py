@@ -6,6 +6,7 @@ Each logger runs in a separate thread, so training neither waits for it nor stop
 import importlib
 import json
 import queue
+import re
 import threading
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -153,6 +154,14 @@ class _Thread(threading.Thread):
 def scalars(record: Record) -> dict[str, float]:
     """Return the values of a record, except `step` and null values."""
     return {key: value for key, value in record.items() if key != "step" and value is not None}
+
+
+def escaped(name: str, forbidden: str) -> str:
+    """Replace each match of the pattern `forbidden` in a metric's name by its code point.
+
+    `A+` becomes `A_2b_` and `A-` becomes `A_2d_`, so that names remain distinct.
+    """
+    return re.sub(forbidden, lambda match: f"_{ord(match[0]):x}_", name)
 
 
 def hyperparameters(config: Config) -> dict[str, bool | int | float | str]:

@@ -3,23 +3,35 @@
 # If mlflow is not installed, pyright imports this file instead.
 # pyright: reportMissingImports=false, reportCallIssue=false
 
+import os
 import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from mlflow import MlflowClient
+from filelock import FileLock
+from mlflow import MlflowClient, get_tracking_uri
 from mlflow.entities import Metric, Param, RunTag
+from mlflow.exceptions import MlflowException
 
+from decentral.config.paths import expand_home
 from decentral.config.schema import Config
-from decentral.records.loggers import hyperparameters, read_or_create, scalars
+from decentral.records.loggers import escaped, hyperparameters, read_or_create, scalars
 from decentral.records.run_directory import Record
 
 STATUS = {"done": "FINISHED", "stopped": "KILLED", "failed": "FAILED"}
+SQLITE = "sqlite:///"
+# MLflow allows few characters in a metric's name, and the name must be a normalized relative path.
+FORBIDDEN = r"[^\w./: -]|^/|/$|(?<=/)/|^\.(?=\.|/|$)|(?<=/)\.(?=\.?(/|$))"
+LOCK_S = 600.0  # timeout for another run to create the database
 
 
 @dataclass
 class MLflow:
     """A Logger for MLflow. `tracking_uri` defaults to MLFLOW_TRACKING_URI, then MLflow's default.
+
+    `experiment` defaults to MLFLOW_EXPERIMENT_NAME, then MLFLOW_EXPERIMENT_ID, then decentral.
 
     The run id is stored in the run directory, so a resumed run continues the same MLflow run.
     MLflow's parameters are immutable, so values that changed on resuming are logged as tags.
@@ -28,27 +40,33 @@ class MLflow:
     config: Config
     directory: Path
     tracking_uri: str | None = None
-    experiment: str = "decentral"
+    experiment: str | None = None
 
     def start(self, step: int) -> str:
         """Create or reopen the MLflow run, log the config, and return the run's location."""
-        self._client = MlflowClient(tracking_uri=self.tracking_uri)
-        self._id = read_or_create(self.directory / "mlflow.id", self._new_run)
+        with _exclusive(self.tracking_uri or get_tracking_uri()) as uri:
+            self._client = MlflowClient(tracking_uri=uri)
+            self._id = read_or_create(self.directory / "mlflow.id", self._new_run)
         self._client.update_run(self._id, status="RUNNING")
-        before = self._client.get_run(self._id).data.params
+        run = self._client.get_run(self._id)
+        before = run.data.params
         now = {key: str(value) for key, value in hyperparameters(self.config).items()}
         self._client.log_batch(
             self._id,
             params=[Param(key, now[key]) for key in now if key not in before],
             tags=[RunTag(key, now[key]) for key in now if before.get(key, now[key]) != now[key]],
         )
-        return f"run {self._id} of experiment {self.experiment}, {self._client.tracking_uri}"
+        experiment = self._client.get_experiment(run.info.experiment_id).name
+        return f"run {self._id} of experiment {experiment}, {self._client.tracking_uri}"
 
     def log(self, record: Record) -> None:
         """Log the values of `record` as MLflow metrics at the record's step."""
         step = int(record["step"] or 0)
         now_ms = int(time.time() * 1000)
-        metrics = [Metric(key, value, now_ms, step) for key, value in scalars(record).items()]
+        metrics = [
+            Metric(escaped(key, FORBIDDEN), value, now_ms, step)
+            for key, value in scalars(record).items()
+        ]
         self._client.log_batch(self._id, metrics=metrics)
 
     def close(self, status: str) -> None:
@@ -57,9 +75,38 @@ class MLflow:
 
     def _new_run(self) -> str:
         """Create an MLflow run, and its experiment if necessary. Return the run's id."""
-        experiment = self._client.get_experiment_by_name(self.experiment)
-        if experiment is None:
-            experiment_id = self._client.create_experiment(self.experiment)
-        else:
-            experiment_id = experiment.experiment_id
-        return self._client.create_run(experiment_id, run_name=self.config.name).info.run_id
+        return self._client.create_run(self._experiment_id(), run_name=self.config.name).info.run_id
+
+    def _experiment_id(self) -> str:
+        """Return the id of the experiment for a new run, creating the experiment if necessary."""
+        name = self.experiment or os.environ.get("MLFLOW_EXPERIMENT_NAME")
+        if not name and (chosen := os.environ.get("MLFLOW_EXPERIMENT_ID")):
+            return chosen
+        name = name or "decentral"
+        if (experiment := self._client.get_experiment_by_name(name)) is None:
+            try:
+                return self._client.create_experiment(name)
+            except MlflowException:  # another run may have created it on the server meanwhile
+                if (experiment := self._client.get_experiment_by_name(name)) is None:
+                    raise
+        return experiment.experiment_id
+
+
+@contextmanager
+def _exclusive(uri: str) -> Iterator[str]:
+    """Lock a local store within the context, and yield its URI with `~` expanded.
+
+    MLflow creates its tables on first use, which fails if several runs of a sweep do so at once.
+    """
+    scheme = next((each for each in (SQLITE, "file://") if uri.startswith(each)), "")
+    path = uri.removeprefix(scheme)
+    if path.startswith("~"):
+        path = str(expand_home(path))
+    with ExitStack() as stack:
+        if scheme or (":" not in path and path != "databricks"):
+            with suppress(
+                OSError, NotImplementedError
+            ):  # MLflow reports a store that it cannot use
+                file = path.partition("?")[0].rstrip("/")
+                stack.enter_context(FileLock(f"{file}.lock", timeout=LOCK_S))
+        yield scheme + path

@@ -14,7 +14,7 @@ from ray.util.metrics import Gauge
 
 from decentral.config.schema import Config
 from decentral.errors import UserError
-from decentral.records.loggers import scalars
+from decentral.records.loggers import escaped, scalars
 from decentral.records.run_directory import Record
 
 REPEAT_S = 1.0
@@ -39,7 +39,8 @@ class Gauges:
         if name in self._set:
             gauge, _ = self._set[name]
         else:
-            gauge = Gauge(f"decentral_{name}", description, tuple(self._tags))
+            exported = escaped(name, "[^A-Za-z0-9_]")  # as Prometheus requires
+            gauge = Gauge(f"decentral_{exported}", description, tuple(self._tags))
         self._set[name] = gauge, value
         gauge.set(value, self._tags)
 

@@ -3,6 +3,8 @@
 # If wandb is not installed, pyright imports this file instead.
 # pyright: reportAttributeAccessIssue=false
 
+import json
+import os
 import secrets
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,32 +16,36 @@ from decentral.config.schema import Config
 from decentral.records.loggers import read_or_create, scalars
 from decentral.records.run_directory import Record
 
+VARIABLES = {"project": "WANDB_PROJECT", "entity": "WANDB_ENTITY", "group": "WANDB_RUN_GROUP"}
+
 
 @dataclass
 class WeightsAndBiases:
-    """A Logger for W&B. `mode` defaults to the environment variable WANDB_MODE, then to online.
+    """A Logger for W&B. Its options default to W&B's environment variables.
 
-    The run id is stored in the run directory, so a resumed run continues the same W&B run.
+    The run id and the values of `VARIABLES` are stored in the run directory, so a resumed run
+    continues the same W&B run.
     """
 
     config: Config
     directory: Path
-    project: str = "decentral"
+    project: str | None = None
     entity: str | None = None
     group: str | None = None
     mode: Literal["online", "offline"] | None = None
 
     def start(self, step: int) -> str:
         """Create or resume the W&B run. Return its URL, or the command that syncs it if offline."""
+        first = json.loads(read_or_create(self.directory / "wandb.json", self._from_environment))
         self._run = wandb.init(
-            project=self.project,
-            entity=self.entity,
-            group=self.group,
-            name=self.config.name,
+            project=self.project or first.get("project") or "decentral",
+            entity=self.entity or first.get("entity"),
+            group=self.group or first.get("group"),
+            name=first.get("name") or self.config.name,
             id=read_or_create(self.directory / "wandb.id", lambda: secrets.token_hex(4)),
             resume="allow",
             mode=self.mode,
-            dir=str(self.directory),
+            dir=os.environ.get("WANDB_DIR") or str(self.directory),
             config=self.config.known(exclude=["loggers"]),
             allow_val_change=True,
             reinit="create_new",  # another run in this process may have a W&B run open
@@ -59,3 +65,11 @@ class WeightsAndBiases:
         """Finish the W&B run, with the `status` `done`, `stopped` or `failed` in its summary."""
         self._run.summary["status"] = status
         self._run.finish(exit_code=1 if status == "failed" else 0)
+
+    def _from_environment(self) -> str:
+        """Return as JSON where the environment puts a new run."""
+        if (self.directory / "wandb.id").exists():  # begun by a release that ignored WANDB_PROJECT
+            return "{}"
+        is_named = self.config.name != Config.model_fields["name"].default
+        variables = VARIABLES if is_named else VARIABLES | {"name": "WANDB_NAME"}
+        return json.dumps({option: os.environ.get(name) for option, name in variables.items()})
