@@ -68,6 +68,7 @@ _MODULES = {
     "save": "wrapper.checkpoint",
     "wrap": "wrapper",
 }
+_WITH_COMMANDS = "compare", "figure", "launch", "resume", "run"
 
 
 def __getattr__(name: str) -> Any:
@@ -77,7 +78,12 @@ def __getattr__(name: str) -> Any:
         raise AttributeError(f"module 'decentral' has no attribute {name!r}")
     import importlib
 
-    return getattr(importlib.import_module(f"decentral.{_MODULES[name]}"), name)
+    found = getattr(importlib.import_module(f"decentral.{_MODULES[name]}"), name)
+    if name in _WITH_COMMANDS:
+        from decentral.script_advice import advising_scripts
+
+        return globals().setdefault(name, advising_scripts(found))
+    return found
 
 
 def __dir__() -> list[str]:

@@ -5,8 +5,11 @@ Commands import what they need when they run, because importing torch takes seco
 
 import atexit
 import gc
+import inspect
 import logging
+import re
 import sys
+from typing import Annotated
 
 import typer
 from rich.markup import escape
@@ -15,6 +18,8 @@ from decentral.commands import advice, buckets, results, running, sweeps
 from decentral.commands.shared import errors
 from decentral.compat import programs
 from decentral.errors import RunError, UserError
+from decentral.records.progress import wrapped
+from decentral.version import VERSION
 
 app = typer.Typer(
     add_completion=False,
@@ -25,17 +30,46 @@ app = typer.Typer(
     epilog="Example: decentral run configs/quickstart.yaml engine=sim",
 )
 for part in running, sweeps, results, buckets, advice:  # the order in --help
+    for command in part.app.registered_commands:
+        # Typer would keep the line breaks of a docstring, and break its long lines once more.
+        text = command.help or inspect.getdoc(command.callback) or ""
+        command.help = re.sub(r"(?<!\n)\n(?!\n|decentral |torchrun )", " ", text)
     app.add_typer(part.app)
+
+
+def _print_version(is_given: bool) -> None:
+    if is_given:
+        print(f"decentral {VERSION}")
+        raise typer.Exit
+
+
+@app.callback()
+def _options(
+    version: Annotated[
+        bool, typer.Option("--version", callback=_print_version, help="Print the version and exit.")
+    ] = False,
+) -> None:
+    pass
+
+
+class _WrappingFormatter(logging.Formatter):
+    """Breaks the warnings of the log between words, on a terminal."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        return wrapped(super().format(record), errors)
 
 
 def main(arguments: list[str] | None = None) -> None:
     """Run the command line. Errors that the user can fix are shown without a traceback."""
     atexit.register(gc.freeze)  # saves half a second of garbage collection in torch at exit
-    logging.basicConfig(level=logging.WARNING, format="%(message)s", stream=sys.stderr)
+    handler = logging.StreamHandler(sys.stderr)
+    handler.setFormatter(_WrappingFormatter())
+    logging.basicConfig(level=logging.WARNING, handlers=[handler])
     try:
         # Typer handles usage errors and Ctrl-C itself, and then exits.
         app(programs.arguments(sys.argv[1:] if arguments is None else arguments))
     except (UserError, RunError) as error:
-        text = f"[red]error:[/red] {escape(str(error))}"
+        message = wrapped(f"error: {error}", errors).removeprefix("error:")
+        text = f"[red]error:[/red]{escape(message)}"
         errors.print(text, highlight=False, markup=True, soft_wrap=True)
         sys.exit(2 if isinstance(error, UserError) else 1)

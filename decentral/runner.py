@@ -16,6 +16,7 @@ from decentral.callbacks import Callback, check_callbacks
 from decentral.clock.options import unused_all_reduce
 from decentral.compat import programs
 from decentral.config.epochs import steps_for_samples
+from decentral.config.paths import expand_home
 from decentral.config.reading import Source, check_cluster, load
 from decentral.config.schema import Config
 from decentral.errors import UserError, first_line
@@ -138,7 +139,7 @@ def run(
     """
     checked = load(config, overrides)
     if out:
-        start = partial(execute, checked, Path(out), auto_resume=auto_resume)
+        start = partial(execute, checked, expand_home(out), auto_resume=auto_resume)
         return _in_script(start, watcher, callbacks)
     if auto_resume:
         raise UserError("requires the run's directory; pass out=DIR", "auto_resume")
@@ -173,7 +174,7 @@ def resume(
         WorkerError: If a worker fails.
         RunError: If the run cannot continue for another reason.
     """
-    return _in_script(partial(continue_run, Path(directory), overrides), watcher, callbacks)
+    return _in_script(partial(continue_run, expand_home(directory), overrides), watcher, callbacks)
 
 
 def _in_script(
@@ -197,7 +198,7 @@ def continue_run(
     if not os.path.isfile(directory / "config.yaml"):
         raise UserError(
             f"{directory} is not a run directory: it has no config.yaml. To continue from a"
-            " checkpoint.path, repeat the first command with --auto-resume",
+            " checkpoint.path, repeat the run with --auto-resume",
             "--resume",
         )
     run_directory.check_format(directory)
@@ -320,7 +321,7 @@ def _execute(
     with (
         closing(output),
         forked_generators(config.sim.device),
-        closing(_engine(experiment, notify)) as engine,
+        closing(_engine(experiment, notify, watcher)) as engine,
     ):
         for warning in (*plan_of(experiment).warnings, *direction_warnings(experiment)):
             notify(f"warning: {warning}")
@@ -402,15 +403,16 @@ def _recording_warnings(
     return record
 
 
-def _engine(experiment: Experiment, notify: Callable[[str], None]) -> Engine:
+def _engine(experiment: Experiment, notify: Callable[[str], None], watcher: Watcher) -> Engine:
     """Try the task, and create the engine that the config selects."""
     if experiment.config.engine == "sim":
         try_task(experiment)
         return Simulator(experiment)
-    with without_garbage_collection():
-        from decentral.cluster.engine import RayEngine  # importing ray is slow
+    with programs.showing_wait(watcher, "starting the workers on Ray"):
+        with without_garbage_collection():
+            from decentral.cluster.engine import RayEngine  # importing ray is slow
 
-    return RayEngine(experiment, notify, check=partial(try_task, experiment))
+        return RayEngine(experiment, notify, check=partial(try_task, experiment))
 
 
 def _summary(

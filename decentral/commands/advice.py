@@ -16,6 +16,7 @@ from decentral.commands.shared import (
     AsJson,
     console,
     errors,
+    expanded,
     find_user_code,
     print_result,
     print_to_stderr,
@@ -55,7 +56,8 @@ def topology(
     weights: Annotated[str | None, Option(help="Rule for the mixing weights.")] = None,
     as_json: AsJson = False,
     plot: Annotated[
-        Path | None, Option(help="Draw the topology into this PNG, SVG or PDF file.")
+        Path | None,
+        Option(callback=expanded, help="Draw the topology into this PNG, SVG or PDF file."),
     ] = None,
 ) -> None:
     """Show how fast workers reach consensus on a topology, and the cost for each method."""
@@ -83,7 +85,7 @@ def measure(
         list[str],
         Argument(metavar="CONFIG [KEY=VALUE ...]", help="A YAML file, followed by overrides."),
     ],
-    out: Annotated[Path, Option(help="Graph file to write (.gml).")],
+    out: Annotated[Path, Option(callback=expanded, help="Graph file to write (.gml).")],
     seconds: Annotated[float, Option(min=1, help="Approximate time for measuring all links.")] = 60,
     used: Annotated[
         bool, Option("--used", help="Write only the links that the config's topology uses.")

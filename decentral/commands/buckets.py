@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 from typer import Argument, Option
 
-from decentral.commands.shared import console
+from decentral.commands.shared import console, expanded
 from decentral.records.progress import print_line
 
 app = typer.Typer()
@@ -18,7 +18,9 @@ Url = Annotated[str, Argument(metavar="URL", help="The bucket through which the 
 @app.command(epilog="Example: decentral export s3://bucket/run --out model.safetensors")
 def export(
     url: Url,
-    out: Annotated[Path, Option(help="The file to write.")] = Path("model.safetensors"),
+    out: Annotated[Path, Option(callback=expanded, help="The file to write.")] = Path(
+        "model.safetensors"
+    ),
     number: Annotated[
         int | None,
         Option("--round", help="Export the model after this round; by default the latest."),

@@ -5,9 +5,17 @@ from typing import Annotated
 
 from typer import Argument, Option
 
-from decentral.commands.shared import AsJson, errors, find_user_code, print_result, print_to_stderr
+from decentral.commands.shared import (
+    AsJson,
+    errors,
+    expanded,
+    find_user_code,
+    print_result,
+    print_to_stderr,
+)
 
 COMMAND_ONLY_OPTIONS = "words", "measure_config", "top", "as_json"  # not fields of `PlanOptions`
+OVERLAP, HOSTS, SEARCH = "Overlap", "Language models", "Search"  # the panels of --help
 
 
 def plan(
@@ -21,8 +29,9 @@ def plan(
     cluster: Annotated[
         Path | None,
         Option(
+            callback=expanded,
             help="A graph file of the cluster: its workers, and its links with latency and"
-            " bandwidth."
+            " bandwidth.",
         ),
     ] = None,
     workers: Annotated[
@@ -65,48 +74,72 @@ def plan(
     ] = 0,
     ddp_overlap: Annotated[
         bool,
-        Option("--ddp-overlap", help="Let gradients travel for the whole backward pass."),
+        Option(
+            "--ddp-overlap",
+            help="Let gradients travel for the whole backward pass.",
+            rich_help_panel=OVERLAP,
+        ),
     ] = False,
     send_early: Annotated[
-        bool, Option(help="Send during the backward pass, as run does; wrap and launch do not.")
+        bool,
+        Option(
+            help="Send during the backward pass, as run does; wrap and launch do not.",
+            rich_help_panel=OVERLAP,
+        ),
     ] = True,
     hosts: Annotated[
         int | None,
         Option(
             help="Number of machines that train a language model. Each shards the model over its"
-            " GPUs."
+            " GPUs.",
+            rich_help_panel=HOSTS,
         ),
     ] = None,
-    gpus_per_host: Annotated[int, Option(help="With --hosts: GPUs in each machine.")] = 8,
+    gpus_per_host: Annotated[
+        int, Option(help="With --hosts: GPUs in each machine.", rich_help_panel=HOSTS)
+    ] = 8,
     wan_gbps: Annotated[
-        float | None, Option(help="With --hosts: bandwidth of each machine's link to the others.")
+        float | None,
+        Option(
+            help="With --hosts: bandwidth of each machine's link to the others.",
+            rich_help_panel=HOSTS,
+        ),
     ] = None,
     tokens: Annotated[
         float | None,
-        Option(help="With --hosts: total training tokens; by default 20 per parameter."),
+        Option(
+            help="With --hosts: total training tokens; by default 20 per parameter.",
+            rich_help_panel=HOSTS,
+        ),
     ] = None,
     tokens_per_step: Annotated[
-        float, Option(help="With --hosts: tokens per step, summed over all machines.")
+        float,
+        Option(
+            help="With --hosts: tokens per step, summed over all machines.", rich_help_panel=HOSTS
+        ),
     ] = 1048576,
     gpu_tflops: Annotated[
         float,
         Option(
             help="With --hosts: peak speed of a GPU; the default is an H100 in bfloat16. Not"
-            " needed with --compute-ms."
+            " needed with --compute-ms.",
+            rich_help_panel=HOSTS,
         ),
     ] = 989,
     utilization: Annotated[
         float,
         Option(
             help="With --hosts: fraction of the peak speed that training reaches. Not needed with"
-            " --compute-ms."
+            " --compute-ms.",
+            rich_help_panel=HOSTS,
         ),
     ] = 0.4,
     price_per_gb: Annotated[
         float,
         Option(
             help="With --hosts: price in dollars per GB downloaded from a bucket; the default is"
-            " Amazon S3's price for transfers to the internet."
+            " Amazon S3's price for transfers to the internet.",
+            rich_help_panel=HOSTS,
         ),
     ] = 0.09,
     steps: Annotated[
@@ -138,31 +171,50 @@ def plan(
         Option(help="Consider only this number of steps between global averages. May be repeated."),
     ] = [],
     task: Annotated[
-        str | None, Option(help="Task to train in a search, or to write a config for.")
+        str | None,
+        Option(help="Task to train in a search, or to write a config for.", rich_help_panel=SEARCH),
     ] = None,
     target: Annotated[
         str | None,
         Option(
             help="Search for the candidate that reaches this target first, such as accuracy=0.95"
-            " or loss=0.2. Needs --task."
+            " or loss=0.2. Needs --task.",
+            rich_help_panel=SEARCH,
         ),
     ] = None,
     lr: Annotated[
-        list[float], Option(help="Learning rate to try in the search. May be repeated.")
+        list[float],
+        Option(help="Learning rate to try in the search. May be repeated.", rich_help_panel=SEARCH),
     ] = [0.1, 0.3, 1.0],
-    seeds: Annotated[int, Option(help="Number of seeds to try in the search.")] = 3,
-    max_steps: Annotated[int, Option(help="Maximum number of steps per run of the search.")] = 400,
-    every: Annotated[int, Option(help="Steps between evaluations in the search.")] = 5,
+    seeds: Annotated[
+        int, Option(help="Number of seeds to try in the search.", rich_help_panel=SEARCH)
+    ] = 3,
+    max_steps: Annotated[
+        int, Option(help="Maximum number of steps per run of the search.", rich_help_panel=SEARCH)
+    ] = 400,
+    every: Annotated[
+        int, Option(help="Steps between evaluations in the search.", rich_help_panel=SEARCH)
+    ] = 5,
     jobs: Annotated[
-        int | None, Option(help="Number of processes for the search; by default one per core.")
+        int | None,
+        Option(
+            help="Number of processes for the search; by default one per core.",
+            rich_help_panel=SEARCH,
+        ),
     ] = None,
     write: Annotated[
-        Path | None, Option(help="File to write the best config to. Needs --task.")
+        Path | None,
+        Option(
+            callback=expanded,
+            help="File to write the best config to. Needs --task.",
+            rich_help_panel=SEARCH,
+        ),
     ] = None,
     measure_config: Annotated[
         Path | None,
         Option(
             "--measure",
+            callback=expanded,
             metavar="CONFIG",
             help="First measure the cluster with the workers and the task of this config, and write"
             " the result to the --cluster file.",

@@ -6,7 +6,8 @@ from typing import Annotated
 
 from typer import Argument, Option
 
-from decentral.commands.shared import console, find_user_code, print_to_stderr
+from decentral.commands.shared import console, expanded, find_user_code, print_to_stderr
+from decentral.config.paths import expand_home
 from decentral.errors import UserError
 from decentral.records.progress import print_line
 
@@ -30,7 +31,9 @@ def profile(
     is_module: Annotated[
         bool, Option("--module", "-m", help="SCRIPT is a module, as with python -m.")
     ] = False,
-    out: Annotated[Path | None, Option(help="File to write the result to, as JSON.")] = None,
+    out: Annotated[
+        Path | None, Option(callback=expanded, help="File to write the result to, as JSON.")
+    ] = None,
 ) -> None:
     """Measure how long your DDP script waits for the network, and suggest changes that speed it up.
 
@@ -50,6 +53,8 @@ def profile(
 
     if is_module:
         find_user_code()
+    elif words[0].startswith("~"):
+        words[0] = str(expand_home(words[0]))
     measured = script.profile(words[0], words[1:], is_module, steps, print_to_stderr)
     script.close_group()
     if script.is_first_of_machine():

@@ -10,7 +10,8 @@ import typer
 from rich.table import Table
 from typer import Argument, Option
 
-from decentral.commands.shared import Words, console, find_user_code, parse
+from decentral.commands.shared import Words, console, expanded, find_user_code, parse
+from decentral.commands.tables import fitted
 from decentral.errors import UserError
 from decentral.imports import without_garbage_collection
 from decentral.records.progress import (
@@ -32,8 +33,12 @@ app = typer.Typer()
 @ignoring_closed_output()
 def run(
     words: Words = None,
-    out: Annotated[Path | None, Option(help="New run directory; default: runs/NAME-TIME.")] = None,
-    resume: Annotated[Path | None, Option(help="Directory of a run to continue.")] = None,
+    out: Annotated[
+        Path | None, Option(callback=expanded, help="New run directory; default: runs/NAME-TIME.")
+    ] = None,
+    resume: Annotated[
+        Path | None, Option(callback=expanded, help="Directory of a run to continue.")
+    ] = None,
     auto_resume: Annotated[
         bool,
         Option("--auto-resume", help="Continue --out if it has a checkpoint, or else start it."),
@@ -42,7 +47,7 @@ def run(
     """Run one experiment and record it."""
     with Interruptible(Terminal(console)) as watcher:
         result = _run(words or [], out, resume, auto_resume, watcher)
-        console.print(_summary_table(result.summary))
+        console.print(*fitted(_summary_table(result.summary), console))
         print_line(console, f"written to {result.directory}")
         if result.summary["status"] == "stopped":
             if "checkpoint_error" not in result.summary:
@@ -173,10 +178,15 @@ def launch(
     workers: Annotated[
         int | None, Option(help="Number of workers. Each trains its own copy of the model.")
     ] = None,
-    out: Annotated[Path | None, Option(help="New run directory; default: runs/NAME-TIME.")] = None,
+    out: Annotated[
+        Path | None, Option(callback=expanded, help="New run directory; default: runs/NAME-TIME.")
+    ] = None,
     resume: Annotated[
         Path | None,
-        Option(help="Directory of a run to continue. Omitted options keep their previous values."),
+        Option(
+            callback=expanded,
+            help="Directory of a run to continue. Omitted options keep their previous values.",
+        ),
     ] = None,
 ) -> None:
     """Run your own training loop on workers that may fail and be replaced.

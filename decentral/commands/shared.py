@@ -9,11 +9,13 @@ from typing import Annotated, Any
 from rich.console import RenderableType
 from typer import Argument, Option
 
-from decentral.records.progress import SafeConsole, print_line
+from decentral.commands.tables import fitted
+from decentral.config.paths import expand_home
+from decentral.records.progress import SafeConsole, print_message
 
 console = SafeConsole()
 errors = SafeConsole(stderr=True)
-print_to_stderr = partial(print_line, errors)  # with --json, standard output must be JSON only
+print_to_stderr = partial(print_message, errors)  # with --json, standard output must be JSON only
 
 Words = Annotated[
     list[str] | None,
@@ -26,12 +28,18 @@ Words = Annotated[
 AsJson = Annotated[bool, Option("--json", help="Print the complete result as JSON.")]
 
 
+def expanded(path: Path | None) -> Path | None:
+    """Expand `~` in the value of an option, as its callback. Shells do not expand `--out=~/x`."""
+    return None if path is None else expand_home(path)
+
+
 def print_result(as_json: bool, content: Any, *tables: RenderableType) -> None:
     """Print `content` as JSON if `as_json` is set, and `tables` otherwise."""
     if as_json:
         print(json.dumps(content, indent=2))
     else:
-        console.print(*tables, sep="\n", highlight=False)
+        parts = (part for each in tables for part in fitted(each, console))
+        console.print(*parts, sep="\n", highlight=False)
 
 
 def parse(words: list[str]) -> tuple[str | None, dict[str, Any]]:
@@ -40,7 +48,9 @@ def parse(words: list[str]) -> tuple[str | None, dict[str, Any]]:
 
     find_user_code()
     # The paths of a sweep's configs contain a "=".
-    config = words[0] if words and ("=" not in words[0] or Path(words[0]).is_file()) else None
+    config = (
+        words[0] if words and ("=" not in words[0] or expand_home(words[0]).is_file()) else None
+    )
     return config, parse_overrides(words if config is None else words[1:])
 
 

@@ -4,6 +4,7 @@ import copy
 import sys
 from argparse import ArgumentParser
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from importlib import import_module
 from types import ModuleType
@@ -16,15 +17,15 @@ MOVED = {
     "decentral.algorithms.gossip_sgd": "decentral.algorithms.with_neighbours",
     "decentral.algorithms.local_sgd": "decentral.algorithms.with_everyone",
     "decentral.api.Result": "decentral.runner",
-    "decentral.api.resume": "decentral.runner",
-    "decentral.api.run": "decentral.runner",
+    "decentral.api.resume": "decentral",
+    "decentral.api.run": "decentral",
     "decentral.averaging.models.Average": "decentral.averaging.models:ModelAverage",
     "decentral.config.load": "decentral.config.reading",
     "decentral.diagnostics.connectivity.connectivity": "decentral.tools.connectivity",
     "decentral.progress.Watcher": "decentral.records.progress",
     "decentral.replica.Replica": "decentral.training.replica",
     "decentral.report.write": "decentral.tools.report",
-    "decentral.sweep.driver.compare": "decentral.tools.compare.driver",
+    "decentral.sweep.driver.compare": "decentral",
     "decentral.training.interfaces.Compressor": "decentral.codecs.encoding",
     "decentral.training.lr_schedules.LR_SCHEDULES": "decentral.optim.lr_schedules",
     "decentral.training.optimizers.OPTIMIZERS": "decentral.optim.optimizers",
@@ -130,6 +131,11 @@ def steps_of(experiment: Any) -> int:
     steps = Steps(experiment.config.steps)
     vars(steps).update(vars(experiment))
     return steps
+
+
+def showing_wait(watcher: Any, activity: str) -> AbstractContextManager[Any]:
+    """Call `watcher.showing_wait`, or show nothing for older watchers that lack the method."""
+    return getattr(watcher, "showing_wait", nullcontext)(activity)
 
 
 def evaluate_of(watcher: Any) -> Callable[[], None]:

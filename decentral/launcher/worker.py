@@ -183,7 +183,7 @@ class Worker:
                     return
             time.sleep(1)
         raise NodeError(
-            f"does not see the files in {out}, so checkpoints would be incomplete; give --out a"
+            f"does not see the files in {out}, so checkpoints would be incomplete; write to a"
             " folder that all machines share"
         )
 

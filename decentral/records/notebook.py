@@ -4,6 +4,7 @@ import math
 import sys
 import time
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from html import escape
 from typing import TYPE_CHECKING, Any
 
@@ -54,6 +55,11 @@ class Notebook(Watcher):
     def say(self, line: str) -> None:
         """Print a message about the run."""
         print(line)
+
+    def showing_wait(self, activity: str) -> AbstractContextManager[None]:
+        """Print what the run waits for."""
+        self.say(activity)
+        return nullcontext()
 
     def begin(self, steps: int, step: int) -> None:
         """Show the progress bar for a run of `steps` steps, of which `step` are finished."""

@@ -3,18 +3,24 @@
 A run reports its progress to a `Watcher`, and asks the watcher whether to stop.
 """
 
+import re
+import textwrap
 from collections.abc import Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from threading import Timer
 from typing import TYPE_CHECKING, Any
 
+from rich.cells import cell_len
 from rich.console import Console, ConsoleOptions, RenderableType
 from rich.markup import escape
 from rich.progress import (
     BarColumn,
     MofNCompleteColumn,
     Progress,
+    SpinnerColumn,
     TaskID,
     TextColumn,
+    TimeElapsedColumn,
     TimeRemainingColumn,
 )
 from rich.segment import Segment
@@ -24,6 +30,8 @@ if TYPE_CHECKING:
 
 LONG_S = 5.0  # without a progress bar, print a line if an evaluation takes longer than this
 PLAIN_LINES = 20  # approximate number of progress lines per run if the output is not a terminal
+MIN_WIDTH = 50  # with less room, as after a run's long name, a record is not broken into lines
+MAX_PLAIN = 1e6  # larger numbers, as in a run that diverges, have an exponent
 METRIC_FORMATS = {
     "loss": "loss {}",
     "consensus_distance": "consensus {}",
@@ -31,6 +39,7 @@ METRIC_FORMATS = {
     "eval_accuracy": "accuracy {}",
     "eval_accuracy_workers": "(workers' own {})",
 }
+COMMAND = re.compile(r"(decentral (run|launch|compare)|wandb sync) [^,;]*$")  # advice to copy
 # The columns that `launch` itself records.
 LAUNCH_COLUMNS = ("step", "period", "lr", "bytes_sent", "time_s", "workers")
 LAUNCH_COLUMNS += ("workers_lost", "workers_waiting")
@@ -67,6 +76,10 @@ class Watcher:
     def say(self, line: str) -> None:
         """Display a message about the run."""
 
+    def showing_wait(self, activity: str) -> AbstractContextManager[None]:
+        """Return a context in which the run waits for `activity`, such as the start of Ray."""
+        return nullcontext()
+
     def begin(self, steps: int, step: int) -> None:
         """Handle the start of a run of `steps` steps, of which `step` are already finished."""
 
@@ -96,13 +109,18 @@ class Bars(Progress):
             TimeRemainingColumn(),
             console=console,
             disable=not console.is_terminal,
-            redirect_stdout=not console.stderr or Console().is_terminal,  # never that of a pipe
+            redirect_stdout=_may_redirect(console),
         )
 
     def stop(self) -> None:
         """Stop the live display of the bars, if they are enabled."""
         if not self.disable:  # otherwise rich prints an empty line
             super().stop()
+
+
+def _may_redirect(console: Console) -> bool:
+    """Return whether standard output may be shown above a live display. That of a pipe may not."""
+    return not console.stderr or Console().is_terminal
 
 
 class RunDisplay(Watcher):
@@ -119,7 +137,22 @@ class RunDisplay(Watcher):
 
     def say(self, line: str) -> None:
         """Print a message, prefixed with the name of the run."""
-        print_line(self._bars.console, self._name + line)
+        print_message(self._bars.console, self._name + line)
+
+    @contextmanager
+    def showing_wait(self, activity: str) -> Iterator[None]:
+        """Show a spinner with the elapsed time, or one line if the console is not a terminal."""
+        if self._bars.disable:
+            self.say(activity)
+            yield
+            return
+        columns = SpinnerColumn(), TextColumn(escape(activity)), TimeElapsedColumn()
+        console = self._bars.console
+        with Progress(
+            *columns, console=console, transient=True, redirect_stdout=_may_redirect(console)
+        ) as spinner:
+            spinner.add_task("")
+            yield
 
     def begin(self, steps: int, step: int) -> None:
         """Add a progress bar for a run of `steps` steps, of which `step` are finished."""
@@ -148,9 +181,11 @@ class RunDisplay(Watcher):
         self._update(completed=step)
         if record is None:
             return
-        self._update(description="  ".join(_metrics(record)[:2]))
+        self._update(description=escape("  ".join(_metrics(record)[:2])))
         if "eval_loss" in record or (self._bars.disable and step >= self._next_line):
-            self.say(record_line(record, self._steps))
+            width = self._bars.console.width - len(self._name)
+            for line in record_lines(record, self._steps, width):
+                self.say(line)
             self._next_line = step + max(1, self._steps // PLAIN_LINES)
 
     def end(self) -> None:
@@ -179,7 +214,7 @@ class Messages(Watcher):
         self._console = console
 
     def say(self, line: str) -> None:
-        print_line(self._console, line)
+        print_message(self._console, line)
 
 
 def print_line(console: Console, line: str) -> None:
@@ -191,16 +226,59 @@ def print_line(console: Console, line: str) -> None:
         print(visible(line), file=console.file, flush=True)
 
 
+def print_message(console: Console, text: str) -> None:
+    """Print a message like `print_line`, but break it between words on a terminal."""
+    print_line(console, wrapped(text, console))
+
+
+def wrapped(text: str, console: Console) -> str:
+    """Break the long lines of `text` between words, if `console` is a terminal.
+
+    A command at the end of a line stays in one piece, so that it can be copied.
+    """
+    if not console.is_terminal:
+        return text
+    wrap = textwrap.TextWrapper(
+        console.width, subsequent_indent="  ", break_long_words=False, break_on_hyphens=False
+    )
+    lines = (COMMAND.sub(lambda m: m[0].replace(" ", "\xa0"), line) for line in text.split("\n"))
+    return "\n".join(map(wrap.fill, lines)).replace("\xa0", " ")
+
+
+def record_lines(record: "Record", steps: int, width: int) -> list[str]:
+    """Format a record as lines of at most `width` columns, which break between its metrics.
+
+    If one line is not enough, the evaluation begins a new line.
+    """
+    if cell_len(line := record_line(record, steps)) <= width or width < MIN_WIDTH:
+        return [line]
+    lines = [_step(record, steps)]
+    for metric in _metrics(record):
+        if metric.startswith("eval loss") or cell_len(f"{lines[-1]}  {metric}") > width:
+            lines.append(" " * len(_step(record, steps)))
+        lines[-1] += f"  {metric}"
+    return lines
+
+
 def record_line(record: "Record", steps: int) -> str:
     """Format a record as one line of text. `steps` is the total number of steps of the run."""
-    step = f"step {record['step']:>{len(str(steps))}}/{steps}"
-    return "  ".join([step, *_metrics(record)])
+    return "  ".join([_step(record, steps), *_metrics(record)])
+
+
+def _step(record: "Record", steps: int) -> str:
+    return f"step {record['step']:>{len(str(steps))}}/{steps}"
+
+
+def _number(value: float | None) -> str:
+    """Format a metric. Records have None in place of numbers that are not finite."""
+    if value is None:
+        return "nan"
+    return f"{value:.4f}" if abs(value) < MAX_PLAIN else f"{value:.3e}"
 
 
 def _metrics(record: "Record") -> list[str]:
     """Format the metrics of a record as strings such as `loss 0.1234`."""
-    # Records have null in place of numbers that are not finite.
-    numbers = {name: "nan" if value is None else f"{value:.4f}" for name, value in record.items()}
+    numbers = {name: _number(value) for name, value in record.items()}
     if "sim_time_s" not in record:  # a record of `launch`, where users choose what to log
         return [
             f"{name} {number}" for name, number in numbers.items() if name not in LAUNCH_COLUMNS
@@ -249,4 +327,8 @@ def summary_rows(summary: Mapping[str, Any]) -> list[tuple[str, str]]:
         "real time": (summary["seconds"], "{:.1f} s"),
         **{f"  {part}": (value, "{:.1f} s") for part, value in summary.get("time", {}).items()},
     }
-    return [(name, text.format(value)) for name, (value, text) in rows.items() if value is not None]
+    return [
+        (name, _number(value) if text == "{:.4f}" else text.format(value))
+        for name, (value, text) in rows.items()
+        if value is not None
+    ]

@@ -8,7 +8,12 @@ import signal
 import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from contextlib import (
+    AbstractContextManager,
+    ExitStack,
+    contextmanager,
+    suppress,
+)
 from functools import partial
 from types import FrameType
 from typing import TYPE_CHECKING, Any, TextIO
@@ -67,6 +72,9 @@ class Interruptible(Watcher):
 
     def say(self, line: str) -> None:
         self._watcher.say(line)
+
+    def showing_wait(self, activity: str) -> AbstractContextManager[None]:
+        return programs.showing_wait(self._watcher, activity)
 
     def begin(self, steps: int, step: int) -> None:
         self._has_begun = True

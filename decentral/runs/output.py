@@ -182,7 +182,7 @@ class WrittenOutput(Output):
         now = data_files.marks(self._marks)
         written = [path for path, mark in self._marks.items() if now.get(path) != mark]
         for path in written:
-            self._notify(f"{path} changes during the run, so --resume will not compare it")
+            self._notify(f"{path} changes during the run, so resuming will not compare it")
             del self._marks[path], self._files[path]
         if written:
             with suppress(OSError):  # writing the checkpoint will report the disk error
