@@ -80,8 +80,9 @@ def test_a_wrong_input_raises_before_anything_starts(quick, tmp_path):
 def test_a_watcher_hears_begin_then_every_segment_then_end(quick):
     diary = Diary()
     decentral.run(quick, steps=10, watcher=diary)
-    # Segments end at an average (period 4), a record (every 3) and the last step.
-    segments = [(3, 3), (4, None), (6, 6), (8, None), (9, 9), (10, 10)]
+    # Segments end at an average (period 4), a record (every 3), the last step, and one step before
+    # the last average, where the workers' own models are evaluated.
+    segments = [(3, 3), (4, None), (6, 6), (7, None), (8, None), (9, 9), (10, 10)]
     expected = [("begin", 10, 0), *[("advance", *s) for s in segments], ("end",)]
     assert diary.entries == expected
 
