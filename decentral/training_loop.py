@@ -12,6 +12,7 @@ from decentral.callbacks import Callback, call_callbacks
 from decentral.errors import RunError, WorkerError
 from decentral.records.progress import Watcher
 from decentral.records.run_directory import Record
+from decentral.records.summary import has_diverged
 from decentral.records.time_split import UploadDelay
 from decentral.runs.coordinator import Coordinator
 from decentral.runs.engine import Engine
@@ -92,6 +93,9 @@ class TrainingLoop:
         record, output = self._config.record, self._output
         if (patience := record.early_stopping_patience) is None or self._is_done:
             return False
+        if any(map(has_diverged, output.writer.records[-1:])):
+            self._watcher.say("finishing early, because the model has diverged")
+            return True
         interval = self._config.evaluation_interval
         count = output.best.evaluations_since(output.writer.records, interval)
         if count >= patience:

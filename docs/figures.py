@@ -1,8 +1,9 @@
-"""Draw the figures that compare.md shows, with the commands of that page.
+"""Draw the figures and the report that compare.md shows, with the commands of that page.
 
-python docs/figures.py        # writes docs/figures/; about two minutes on two cores
+python docs/figures.py        # writes docs/figures/ and docs/report.png; requires Chromium
 """
 
+import os
 import re
 import shlex
 import subprocess
@@ -11,6 +12,16 @@ from pathlib import Path
 
 HERE = Path(__file__).parent
 COMMANDS = r"^decentral (?:compare methods\.yaml --out runs/methods|figure) .*$"
+
+
+def screenshot(page: Path, out: Path) -> None:
+    """Save the top of an HTML page as a picture."""
+    flags = "--headless --disable-gpu --disable-quic --no-first-run --disable-sync"
+    flags += " --disable-background-networking --disable-component-update"
+    flags += " --hide-scrollbars --window-size=1300,1000"
+    flags += " --no-sandbox" * (os.geteuid() == 0)  # Chromium's sandbox refuses root
+    files = f"--user-data-dir={page.parent / 'browser'}", f"--screenshot={out}", page.as_uri()
+    subprocess.run(["chromium", *flags.split(), *files], check=True, capture_output=True)
 
 
 def main() -> None:
@@ -26,6 +37,7 @@ def main() -> None:
                 words[-1] = str(HERE / "figures" / f"{Path(words[-1]).stem}.png")
                 words += ["--style", str(style)]
             subprocess.run(words, cwd=folder, check=True)
+        screenshot(Path(folder, "runs/methods/report/report.html"), HERE.resolve() / "report.png")
 
 
 if __name__ == "__main__":

@@ -28,7 +28,7 @@ from decentral.tasks.image_data import IMAGES
 from decentral.tasks.table import TABLE_MODELS
 from decentral.tasks.text import MODELS as TEXT_MODELS
 from decentral.tasks.text import TEXTS
-from decentral.tools.compare.spec import CompareConfig
+from decentral.tools.compare.schema import CompareConfig
 from decentral.topology import GENERATORS
 from decentral.topology.weights import WEIGHTS
 

@@ -7,6 +7,7 @@ import typer
 from typer import Argument, Option
 
 from decentral.commands.shared import AsJson, console, find_user_code, print_result, print_to_stderr
+from decentral.config.paths import expand_home
 from decentral.records.progress import print_line
 
 app = typer.Typer()
@@ -57,7 +58,8 @@ def connectivity(
     from decentral.tools import connectivity as tool
 
     find_user_code()
-    line = tool.connectivity(directories, workers=workers, points=points, match=match, data=data)
+    paths = [*map(expand_home, directories)]
+    line = tool.connectivity(paths, workers=workers, points=points, match=match, data=data)
     print_result(as_json, line.json(), tool.interpolation_table(line))
 
 
@@ -230,7 +232,7 @@ def figure(
         str | None,
         Option(
             help="column or page (the widths in a paper), or a size in inches such as 5.5x2; by"
-            " default column, or page if there are panels."
+            " default column, or page if there are panels or a long legend."
         ),
     ] = None,
     style: Annotated[

@@ -7,10 +7,11 @@ from typing import Annotated
 import typer
 from typer import Argument, Option
 
-from decentral.commands.shared import Words, console, parse, print_to_stderr
+from decentral.commands.shared import Words, console, parse, print_result, print_to_stderr
+from decentral.config.paths import expand_home
 from decentral.errors import UserError
 from decentral.imports import without_garbage_collection
-from decentral.records.progress import print_line
+from decentral.records.progress import print_line, print_message
 from decentral.records.signals import ignoring_closed_output
 
 app = typer.Typer()
@@ -47,6 +48,7 @@ def compare(
             " configs/compare/digits.yaml, or decentral compare --resume DIR"
         )
     if resume is not None:
+        resume = expand_home(resume)
         if out is not None:
             raise UserError("already identifies the directory; remove --out", "--resume")
         if not (resume / "compare.yaml").is_file():
@@ -56,25 +58,31 @@ def compare(
         changes |= {"compare.on": "ray", "ray.address": None if ray == "local" else ray}
     with without_garbage_collection():
         from decentral.tools.compare import driver, show_sweep
-        from decentral.tools.compare.comparison import failures_table, results_table
+        from decentral.tools.compare.show_results import failures_table, results_table
         from decentral.tools.compare.spec import read_sweep
+        from decentral.tools.compare.winners import conclusion
 
     assert config is not None
-    sweep = read_sweep(config, changes)
+    sweep = read_sweep(config, changes, out)
     if resume is not None and sweep.compare.on == "ray":
         check_cluster(sweep.points[0].config.ray.address, changes)
     try:
-        directory = out or Path("runs") / sweep.name
-        comparison = driver.conduct(sweep, directory, show_sweep.Terminal(console))
+        comparison = driver.conduct(sweep, show_sweep.Terminal(console))
     except KeyboardInterrupt:
         print_line(console, "stopped; the same command continues, and keeps the finished runs")
         raise typer.Exit(130) from None
-    if len(comparison.failed) < len(comparison.table):
-        console.print(results_table(comparison))
-        print_line(console, f"report in {comparison.report(figures=figures, say=print_to_stderr)}")
-    print_line(console, f"written to {comparison.directory}")
     if len(comparison.failed):
-        console.print(failures_table(comparison))
+        print_result(False, None, failures_table(comparison))
+    try:
+        if comparison.results is not None:
+            print_result(False, None, results_table(comparison, console.width))
+            page = comparison.report(figures=figures, say=print_to_stderr)
+            print_line(console, f"report in {page}")
+    finally:  # also after Ctrl-C, which skips the remaining figures
+        print_line(console, f"written to {comparison.directory}")
+        for line in conclusion(comparison):
+            print_message(console, line)
+    if len(comparison.failed):
         raise typer.Exit(1)
 
 
@@ -82,12 +90,16 @@ def compare(
 def watch(
     directories: Annotated[
         list[str],
-        Argument(metavar="DIR ...", help="Run directories, or the bucket URL of a run with sites."),
+        Argument(
+            metavar="DIR ...",
+            help="Run directories, a sweep, or the bucket URL of a run with sites.",
+        ),
     ],
 ) -> None:
-    """Follow runs from another terminal or machine. Ctrl-C ends this command, not the runs."""
+    """Follow runs or a sweep from another terminal or machine. Ctrl-C does not stop them."""
     from decentral.tools.watch import is_bucket
     from decentral.tools.watch import watch as follow
+    from decentral.tools.watch_sweep import watch_sweep
 
     try:
         if is_bucket(directories[0]):
@@ -96,6 +108,13 @@ def watch(
             from decentral.tools.watch_sites import watch_sites  # it imports torch
 
             watch_sites(directories[0], partial(print_line, console))
-        follow([Path(place) for place in directories], console)
+        paths = [*map(expand_home, directories)]
+        sweeps = [path for path in paths if (path / "compare.yaml").is_file()]
+        if sweeps and len(paths) > 1:
+            raise UserError(f"{sweeps[0]} is a sweep; watch it without other directories", "DIR")
+        if sweeps:
+            watch_sweep(paths[0], console)
+        else:
+            follow(paths, console)
     except KeyboardInterrupt:
         raise typer.Exit(130) from None

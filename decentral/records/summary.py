@@ -1,16 +1,30 @@
 """Build the content of summary.json, which describes how a run ended."""
 
 import importlib.metadata
+import math
 import os
 import platform
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 from decentral.config.schema import Config
-from decentral.records.run_directory import Record
+from decentral.records.run_directory import TRAIN_LOSS, Record
 from decentral.version import VERSION
 
 PACKAGES = ("torch", "ray", "networkx", "numpy")
+LOSSES_OF_MEAN = (TRAIN_LOSS, "validation_loss", "eval_loss")
+
+
+def has_diverged(record: Mapping[str, Any]) -> bool:
+    """Return whether no loss of the averaged model in `record` is finite.
+
+    The workers' own loss decides only if the record has no evaluation, because an average can
+    repair single workers. Stored records have None in place of numbers that are not finite.
+    """
+    losses = [record[name] for name in LOSSES_OF_MEAN if name in record]
+    return not any(
+        loss is not None and math.isfinite(loss) for loss in losses or [record.get("loss", 0.0)]
+    )
 
 
 def summary_of(

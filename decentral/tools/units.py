@@ -2,9 +2,9 @@
 
 import math
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -36,20 +36,39 @@ def written(value: float, unit: str = "number", digits: int = 4) -> str:
     return f"{text} {name}".strip()
 
 
-def written_with_spread(values: Sequence[float], unit: str = "number", typical: float = 0.0) -> str:
+class Precision(NamedTuple):
+    """The largest mean and the median standard deviation of a table's cells, or 0 if unknown."""
+
+    size: float = 0.0
+    spread: float = 0.0
+
+    @classmethod
+    def of(cls, cells: Iterable[Sequence[float]]) -> "Precision":
+        """Compute the precision from the samples of each cell."""
+        finite = [values for values in cells if len(values) and np.isfinite(values).all()]
+        spreads = [spread for spread in map(deviation, finite) if spread > 0]
+        size = max((abs(float(np.mean(values))) for values in finite), default=0.0)
+        return cls(size, float(np.median(spreads)) if spreads else 0.0)
+
+
+def written_with_spread(
+    values: Sequence[float], unit: str = "number", like: Precision | None = None
+) -> str:
     """Format the mean and standard deviation of `values`, such as `0.944 ± 0.012`.
 
     Args:
         values: The samples.
         unit: `bytes` and `seconds` are scaled to a suitable unit, such as MB.
-        typical: A standard deviation whose first two digits set the number of decimal places, so
-            that all cells of a table match. If 0, the standard deviation of `values` is used.
+        like: Sets the unit and the decimal places, so that the cells of a table match. Values of
+            another order of magnitude keep their own.
     """
     mean, spread = float(np.mean(values)), deviation(values)
-    has_shared_precision = typical and len(values) > 1 and abs(mean) >= 1e-3
-    if not (spread > 1e-12 * abs(mean) or has_shared_precision):
-        return written(mean, unit)
-    factor, name = scale(mean, unit)
+    size, typical = like or Precision()
+    factor, name = scale(size if 100 * abs(mean) >= size > 0 else mean, unit)
+    shares_places = unit == "number" and len(values) > 1 and abs(mean) >= max(1e-3, typical)
+    typical = typical if shares_places and spread < 20 * typical else 0.0
+    if not (spread > 1e-12 * abs(mean) or typical):
+        return f"{written(mean / factor)} {name}".strip()
     mean, spread = mean / factor, spread / factor
     if abs(mean) < 1e-3 or max(abs(mean), spread) >= 1e6:
         return f"{mean:.3e} ± {spread:.1e} {name}".strip()

@@ -9,6 +9,7 @@ from typing import Any
 
 from rich.console import Console
 
+from decentral.config.paths import expand_home
 from decentral.errors import UserError
 from decentral.records.progress import Bars, RunDisplay
 from decentral.records.run_directory import (
@@ -25,7 +26,7 @@ POLL_S = 0.5
 
 def is_bucket(place: str) -> bool:
     """Return whether `place` is the bucket of a run with sites, rather than a run directory."""
-    return "://" in place or Path(place, "run.json").is_file()
+    return "://" in place or (expand_home(place) / "run.json").is_file()
 
 
 def watch(

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pandas
 import pytest
+import yaml
 
 import decentral
 from decentral import UserError
@@ -15,9 +16,9 @@ from decentral.errors import RunError
 from decentral.records.budget import Budget, read_budget
 from decentral.records.progress import Watcher
 from decentral.tools.compare import budget, driver, job
-from decentral.tools.compare.comparison import results_table
 from decentral.tools.compare.length import with_steps
 from decentral.tools.compare.spec import read_sweep
+from decentral.tools.compare.winners import conclusion
 from decentral.tools.compare.worth import add_worth, length_for
 from decentral.tools.report import curves, groups, runs
 from tests.helpers.command_line import call
@@ -297,9 +298,12 @@ class TestWorth:
         assert table.worth_bound[:2].tolist() == [None if has_pick else "> 4"] * 2
 
 
-def test_a_sweep_without_the_new_keys_keeps_the_identities_of_release_0_3():
+def test_a_stored_sweep_without_the_new_keys_keeps_the_identities_of_release_0_3(tmp_path):
     keys = RUN | {"compare": {"methods": {"parallel": {}, "local": LOCAL}}}
-    assert [point.identity for point in read_sweep(keys).points] == ["d20e4dafdd09", "d18417a0d35f"]
+    (tmp_path / "compare.yaml").write_text(yaml.safe_dump(keys))
+    (tmp_path / "points/parallel-d20e4dafdd09").mkdir(parents=True)
+    points = read_sweep(keys, out=tmp_path).points
+    assert [point.identity for point in points] == ["d20e4dafdd09", "d18417a0d35f"]
 
 
 def test_a_moved_file_keeps_its_runs_and_a_changed_one_does_not(tmp_path, runner):
@@ -381,24 +385,30 @@ class TestReport:
     def test_the_terminal_names_the_method_with_the_lowest_loss(self, race):
         rows = race.best[race.best.method != "One-machine-x0.25"]
         best = rows.groupby("method").eval_loss.mean().idxmin()
-        line = str(results_table(race).caption).splitlines()[-1]
-        assert line.startswith(f"Best by eval_loss: {best}, optimizer.lr 0.375; worth ")
+        line = next(filter(None, conclusion(race)))
+        assert re.match(rf"Best test loss: {best}, lr 0.375 \(.*, worth ", line)
+
+    def test_the_config_of_the_winner_has_the_steps_that_fit_into_the_budget(self, race):
+        rows = race.best[race.best.method != "One-machine-x0.25"]
+        best = rows[rows.method == rows.groupby("method").eval_loss.mean().idxmin()].iloc[0]
+        again = decentral.run(race.directory / "winner.yaml").summary["final"]
+        assert (again["step"], again["eval_loss"]) == (best.step, best.eval_loss)
 
     def test_one_machine_is_in_the_panel_of_each_network(self, race):
         figure = decentral.figure(race.directory, panels="network.latency_ms")
         assert [len(area.lines) for area in figure.axes] == [3]
 
     def test_the_axis_of_an_accuracy_fits_the_second_half_of_the_curves(self, race, tmp_path):
-        from decentral.tools.report import plot
+        from decentral.tools.report import figure_files
 
         rows = race.best[race.best.method == "One-machine"]
         made = groups.group(runs.read_all(list(rows.directory), print), print)
         charts = {chart.column: chart for chart in curves.charts(made)}
         (curve,) = charts["eval_accuracy"].curves
         assert curve.floor == curve.low[curve.x["step"] >= 20].min() > curve.mean[0]
-        low, high = plot._limits([curve])
+        low, high = figure_files._limits([curve])
         assert curve.mean[0] < low < curve.floor < curve.high.max() < high
-        assert plot._limits(charts["eval_loss"].curves) is None
+        assert figure_files._limits(charts["eval_loss"].curves) is None
 
     def test_rounds_are_an_axis(self, race, capsys, tmp_path):
         options = "--x", "rounds", "--no-figures", "--out", str(tmp_path)
@@ -416,7 +426,7 @@ class TestReport:
         keys = sweep_of({"task": task}, methods=methods, grid=grid, pick=pick)
         comparison = decentral.compare(keys, out=tmp_path)
         assert "eval_accuracy" in comparison.table
-        assert "Best by" not in str(results_table(comparison).caption)  # it is no race
+        assert next(filter(None, conclusion(comparison))).startswith("Best optimality gap: ")
         report = comparison.report(figures=False).parent
         assert "| runs | picked lr | optimality gap |" in (report / "table.md").read_text()
         for name in ("table.md", "table.tex"):

@@ -98,7 +98,7 @@ class TestExpansion:
         point = read_sweep(sweep).points[-1]
         base = {key: value for key, value in sweep.items() if key != "compare"}
         changes = {"topology.name": "complete", "optimizer.lr": 0.3, "seed": 1, "name": "pga"}
-        assert point.config == load(base, changes)
+        assert point.config == load(base, changes | {"record.evaluations": 10})
         assert point.values == {"topology.name": "complete", "optimizer.lr": 0.3}
 
     def test_what_a_method_says_goes_over_the_grid(self, sweep):

@@ -159,18 +159,16 @@ def test_panels_are_in_the_users_order_with_the_methods_that_have_no_topology(sw
     assert "--where topology.name=null" in told[0]
 
 
-@pytest.mark.parametrize(
-    ("period", "expected"), [(8, ["some"]), (10, ["each"]), (7, []), (1, []), (None, [])]
-)
-def test_evaluations_of_workers_just_after_an_average_are_named(quick, tmp_path, period, expected):
-    """If all average every 8 steps, their models are the same after 40 steps, but not after 20."""
+@pytest.mark.parametrize(("period", "warns"), [(8, True), (7, True), (1, False), (None, False)])
+def test_a_column_that_depends_on_the_phase_of_the_period_is_named(quick, tmp_path, period, warns):
     own = {"eval_accuracy": 0.5, "eval_accuracy_worst": 0.4, "period": period}
     rows = [record(step, 1.0) | own for step in (20, 40)]
     write_run(tmp_path / "run", quick, rows)
-    for column, words in (("eval_accuracy", []), ("eval_accuracy_worst", expected)):
+    for column in "eval_accuracy", "eval_accuracy_worst", "consensus_distance":
         told = []
         decentral.figure(tmp_path, y=column, say=told.append)
-        assert [line.split(": ")[1].split()[0] for line in told] == words
+        expected = [True] if warns and column != "eval_accuracy" else []
+        assert [f"the value of {column} depends on where" in line for line in told] == expected
 
 
 def test_an_axis_of_files_has_their_names_or_the_users_texts(quick, tmp_path):
@@ -228,7 +226,8 @@ def test_of_the_learning_rates_of_a_sweep_only_the_best_is_shown(quick, tmp_path
         write_run(tmp_path / "points" / f"{lr}", quick, rows, optimizer__lr=lr)
     (tmp_path / "compare.yaml").write_text("compare: {pick: {keys: [optimizer.lr]}}")
     (tmp_path / "picked.yaml").write_text("picked: [{directories: ['0.2']}]")
-    assert said(decentral.figure(tmp_path)).labels == ["quick"]
+    assert said(decentral.figure(tmp_path)).labels == ["quick, lr 0.2"]
+    assert said(decentral.figure(tmp_path, labels={"quick": "Ours"})).labels == ["Ours"]
     every: Any = {"where": ["optimizer.lr=*"]}
     assert said(decentral.figure(tmp_path, **every)).labels == ["lr 0.1", "lr 0.2"]
     told = []
@@ -297,23 +296,23 @@ def test_a_report_draws_all_groups(quick, tmp_path):
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"x": "byte"}, "--x: there is no key or column 'byte'; did you mean 'bytes'"),
-        ({"y": "accuracy"}, "--y: there is no column 'accuracy'; did you mean 'eval_accuracy'"),
-        ({"group": "methods"}, "--group: there is no key 'methods'; did you mean 'method'"),
-        ({"panels": "topologie"}, "--panels: there is no key 'topologie'; did you mean 'topology'"),
-        ({"only": ["theirs"]}, "--only: no run is called theirs; there are gossip_sgd, ours"),
-        ({"where": ["topology=star"]}, "--where: no run has topology=star; there are complete"),
-        ({"group": "method"}, "--group: the curve 'ours' would mix runs that differ in topology"),
+        ({"x": "byte"}, "x: there is no key or column 'byte'; did you mean 'bytes'"),
+        ({"y": "accuracy"}, "y: there is no column 'accuracy'; did you mean 'eval_accuracy'"),
+        ({"group": "methods"}, "group: there is no key 'methods'; did you mean 'method'"),
+        ({"panels": "topologie"}, "panels: there is no key 'topologie'; did you mean 'topology'"),
+        ({"only": ["theirs"]}, "only: no run is called theirs; there are gossip_sgd, ours"),
+        ({"where": ["topology=star"]}, "where: no run has topology=star; there are complete"),
+        ({"group": "method"}, "group: the curve 'ours' would mix runs that differ in topology"),
         ({"labels": ["our=x"]}, "--label: must be TEXT=NEW, with a text of the figure: .*ours"),
-        ({"size": "large"}, "--size: must be column, page, or inches such as 5.5x2; got 'large'"),
-        ({"style": "missing.mplstyle"}, "--style: is neither a matplotlib style file"),
-        ({"only": "theirs*"}, r"--only: no run is called theirs\*"),
-        ({"where": "topology=star"}, "--where: no run has topology=star"),
+        ({"size": "large"}, "size: must be column, page, or inches such as 5.5x2; got 'large'"),
+        ({"style": "missing.mplstyle"}, "style: is neither a matplotlib style file"),
+        ({"only": "theirs*"}, r"only: no run is called theirs\*"),
+        ({"where": "topology=star"}, "where: no run has topology=star"),
         ({"labels": {"parallel_sgd": r"$\frac{a$"}}, r"--label: matplotlib cannot draw .*frac"),
-        ({"y_limits": (1, 0)}, r"--y-limits: must be two numbers, the lower one first; got \(1, 0"),
-        ({"spread": "iqr"}, "--spread: must be range, sd, workers, none; got 'iqr'"),
-        ({"size": (3, 0.6)}, "--size: leaves no room for the curves, because the legend has"),
-        ({"target": "loss=1"}, "--target: needs a key of the configs as --x, such as workers"),
+        ({"y_limits": (1, 0)}, r"y_limits: must be two numbers, the lower one first; got \(1, 0"),
+        ({"spread": "iqr"}, "spread: must be range, sd, workers, none; got 'iqr'"),
+        ({"size": (3, 0.6)}, "size: leaves no room for the curves, because the legend has"),
+        ({"target": "loss=1"}, "target: needs a key of the configs as `x`, such as workers"),
     ],
 )
 def test_wrong_options_are_refused(sweep, options, message):
@@ -330,7 +329,7 @@ def test_labels_are_in_the_order_of_their_numbers(quick, tmp_path):
 
 def test_a_result_that_is_finite_in_no_run_is_not_called_unknown(quick, tmp_path):
     write_run(tmp_path / "run", quick, [record(10, None), record(20, None)])
-    with pytest.raises(UserError, match="--y: no run has a finite loss"):
+    with pytest.raises(UserError, match="y: no run has a finite loss"):
         decentral.figure(tmp_path, y="loss")
 
 

@@ -99,7 +99,7 @@ def test_a_stretched_schedule_keeps_its_shape_and_its_final_rate(name, steps):
 
 def worth_of(loss, alone):
     points = [
-        SimpleNamespace(method=f"x{length}", values={}, length=length, reference="")
+        SimpleNamespace(method=f"x{length}", setting=length, length=length, reference="")
         for length in (None, *alone)
     ]
     table = pd.DataFrame({"status": "done", "loss": [loss, *alone.values()]})

@@ -13,7 +13,7 @@ from decentral.cli import main
 from decentral.errors import UserError
 from decentral.tools.report import curves, groups, networks, runs, tables, write
 from decentral.tools.report.comparison import Comparison, compare, holm, seeds_needed
-from decentral.tools.units import written, written_with_spread
+from decentral.tools.units import Precision, written, written_with_spread
 from tests.helpers.fake_runs import record, write_run
 
 COLUMNS = ("loss", "consensus_distance")
@@ -109,7 +109,7 @@ def test_one_of_twenty_reports_on_equal_groups_finds_a_difference():
 def test_numbers_are_written_with_the_digits_that_they_have():
     assert written_with_spread([0.94, 0.95, 0.96]) == "0.950 ± 0.010"
     assert written_with_spread([1.5e6, 2.5e6], "bytes") == "2.00 ± 0.71 MB"
-    assert written_with_spread([0.91111, 0.91111], typical=0.012) == "0.911 ± 0.000"
+    assert written_with_spread([0.91111, 0.91111], like=Precision(spread=0.012)) == "0.911 ± 0.000"
     assert written_with_spread([7.0], "seconds") == "7 s"
     assert written_with_spread([1e-9, 2e-9]) == "1.500e-09 ± 7.1e-10"
     assert written(5400, "seconds") == "1.5 h"

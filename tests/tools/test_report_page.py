@@ -3,13 +3,19 @@
 import json
 import math
 import re
+import shlex
 import shutil
+import sys
 
 import pytest
 
 from decentral.config.reading import dump, load
+from decentral.tools.compare import driver
 from decentral.tools.report import write
+from tests.helpers.command_line import call
 from tests.helpers.fake_runs import record, write_run
+from tests.helpers.in_process import InProcess
+from tests.helpers.pages import README, blocks, one_block
 
 webdriver = pytest.importorskip("selenium.webdriver")
 
@@ -24,15 +30,15 @@ FLAGS = (
 
 @pytest.fixture
 def browser():
-    driver = shutil.which("chromedriver")
-    if BROWSER is None or driver is None:
+    chromedriver = shutil.which("chromedriver")
+    if BROWSER is None or chromedriver is None:
         pytest.skip("needs a browser: apt-get install chromium chromium-driver")
     options = webdriver.ChromeOptions()
     options.binary_location = BROWSER
     for flag in FLAGS:
         options.add_argument(flag)
     options.set_capability("goog:loggingPrefs", {"browser": "ALL", "performance": "ALL"})
-    made = webdriver.Chrome(options, webdriver.ChromeService(driver))
+    made = webdriver.Chrome(options, webdriver.ChromeService(chromedriver))
     try:
         yield made
     finally:
@@ -110,7 +116,7 @@ def test_the_page_in_a_browser(browser, sweep, tmp_path):
 
     titles = ask("[...document.querySelectorAll('.chart h2')].map(title => title.textContent)")
     own_loss = "workers' loss on their own batches"
-    assert titles == [own_loss, "test accuracy", "consensus distance", HOSTILE, "period H"]
+    assert titles == ["test accuracy", own_loss, "consensus distance", HOSTILE, "period H"]
     drawn = lines()
     assert [len(chart) for chart in drawn] == [3, 3, 2, 3, 1]  # zero has no place on a log axis
     assert "not above zero: parallel_sgd" in text("[data-chart='2'] svg")
@@ -202,3 +208,49 @@ def test_costs_are_in_sight_and_alike_charts_have_one_range(browser, quick, tmp_
     # The worst worker does not squeeze the curves of the mean model.
     assert float(ticks["test accuracy"][0]) > float(ticks["test accuracy, worst worker"][-1])
     assert "before the step's average" in of_all(".chart small", "e.textContent")
+
+
+# For each chart, the number of lines and points that are painted within its plot area.
+VISIBLE_MARKS = """
+return Object.fromEntries([...document.querySelectorAll('.chart')].map((chart) => {
+  const area = chart.querySelector('svg').viewBox.baseVal;
+  const isVisible = (mark) => {
+    const style = getComputedStyle(mark), box = mark.getBBox();
+    const paint = mark.tagName === 'circle' ? style.fill : style.stroke;
+    const isInside = box.x < area.width && box.y < area.height && box.y + box.height > 0;
+    return paint !== 'none' && box.width > 0 && isInside;
+  };
+  const count = (selector) => [...chart.querySelectorAll(selector)].filter(isVisible).length;
+  const marks = [count('g > path.curve'), count('circle.point'), count('path.spread')];
+  return [chart.querySelector('h2').textContent, marks];
+}));
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("evaluates_once", [False, True])
+def test_every_chart_of_the_readmes_comparison_shows_every_method(
+    browser, tmp_path, monkeypatch, capsys, evaluates_once
+):
+    for block in blocks(README):
+        if block.title:
+            (tmp_path / block.title).write_text(block.text)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    monkeypatch.delitem(sys.modules, "mine", raising=False)
+    monkeypatch.setattr(driver, "_runner", lambda sweep: InProcess())
+    _, *words = shlex.split(one_block(README, "bash", "decentral compare"))
+    call(capsys, *words, *["record.evaluations=1"] * evaluates_once)
+    del sys.modules["mine"]
+    browser.get((tmp_path / "runs/mine/report/report.html").as_uri())
+    methods = browser.execute_script("return document.querySelectorAll('.key').length")
+    titles = browser.execute_script(
+        "return [...document.querySelectorAll('.chart h2')].map((title) => title.textContent)"
+    )
+    assert (methods, len(titles), titles[0]) == (4, 7, "test accuracy")
+    recorded = "workers' loss on their own batches", "consensus distance, before averaging"
+    lines, points = [methods, 0, 0], [0, methods, methods]
+    expected = {t: points if evaluates_once and t not in recorded else lines for t in titles}
+    for axis in "epoch", "step", "bytes", "time", "rounds":
+        browser.execute_script(f"document.querySelector('[data-axis={axis}]').click()")
+        assert browser.execute_script(VISIBLE_MARKS) == expected, axis

@@ -1,23 +1,29 @@
 """Run a sweep and collect its results.
 
 The sweep's directory contains compare.yaml (its config), points/ (one run directory per point),
-table.csv (one row per point), picked.yaml (the best values), warnings.yaml (if there are warnings)
-and report/. A finished point runs again only if the user code or files that it uses have changed,
-so repeating the command continues a sweep that was interrupted or extended.
+table.csv (one row per point), picked.yaml (the best values), winner.yaml (the best config),
+warnings.yaml (if there are warnings), progress.json (for `decentral watch`) and report/. A finished
+point runs again only if the user code or files that it uses have changed, so repeating the command
+continues a sweep that was interrupted or extended.
 """
 
 import logging
 import math
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import closing, suppress
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import ExitStack, closing, suppress
+from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from decentral.config import own_code
+from decentral.config.options import allowed
 from decentral.config.reading import Source, load, to_yaml
 from decentral.config.schema import Config
 from decentral.errors import UserError
+from decentral.evaluation.directions import directions_of
+from decentral.evaluation.probe import plan_of
+from decentral.experiment import Experiment
 from decentral.records import data_files
 from decentral.records.notebook import is_notebook
 from decentral.records.run_directory import (
@@ -27,6 +33,7 @@ from decentral.records.run_directory import (
     Record,
     locked,
     read_code,
+    read_directions,
     write_atomically,
 )
 from decentral.runs.coordinator import Coordinator
@@ -36,9 +43,10 @@ from decentral.tasks import Stream, length
 from decentral.tasks.build import build_task
 from decentral.tasks.generators import forked_generators
 from decentral.tools.compare.comparison import Comparison
+from decentral.tools.compare.finalists import with_finalists
 from decentral.tools.compare.job import Job, run_jobs
-from decentral.tools.compare.observer import Observer
-from decentral.tools.compare.pick import never_averaged, pick, results
+from decentral.tools.compare.observer import Observer, Recording
+from decentral.tools.compare.pick import as_csv, never_averaged, pick, results
 from decentral.tools.compare.places import (
     differences,
     find,
@@ -47,14 +55,16 @@ from decentral.tools.compare.places import (
     update,
 )
 from decentral.tools.compare.processes import Processes
+from decentral.tools.compare.schema import VALIDATION, PickConfig
 from decentral.tools.compare.show_sweep import Notebook
-from decentral.tools.compare.spec import PickConfig, Point, Sweep, read_sweep
+from decentral.tools.compare.spec import Point, Sweep, read_sweep
 from decentral.tools.compare.warnings import (
     budget_warnings,
     config_warnings,
     result_warnings,
     validity_warnings,
 )
+from decentral.tools.compare.winners import write_winners
 from decentral.tools.compare.worth import add_worth, loss_column
 
 if TYPE_CHECKING:
@@ -104,18 +114,17 @@ def compare(
         ...     print(comparison.table.groupby("algorithm.name").size().to_dict())
         {'gossip_pga': 2, 'local_sgd': 2}
     """
-    sweep = read_sweep(config, overrides)
-    directory = Path(out) if out is not None else Path("runs") / sweep.name
-    return conduct(sweep, directory, observer or (Notebook() if is_notebook() else Observer()))
+    sweep = read_sweep(config, overrides, out)
+    return conduct(sweep, observer or (Notebook() if is_notebook() else Observer()))
 
 
-def conduct(sweep: Sweep, directory: Path, observer: Observer) -> Comparison:
-    """Validate and execute the unfinished runs of a sweep, and write the results to `directory`."""
+def conduct(sweep: Sweep, observer: Observer) -> Comparison:
+    """Validate and execute the unfinished runs of a sweep, and write the results."""
+    directory = sweep.directory
     run_dirs, outdated, earlier = find(sweep, directory)
-    jobs = [Job(point, run_dirs[point.identity]) for point in sweep.points]
-
-    unfinished = [job.point for job in _unfinished(jobs)]
-    _check_one_machine(sweep.points, unfinished)
+    first_round = [point for point in sweep.points if point.config.seed in sweep.compare.seeds]
+    unfinished = [job.point for job in _unfinished(_jobs(first_round, run_dirs))]
+    _check_one_machine(first_round, unfinished)
     _check(unfinished, sweep.compare.pick)
     warnings: list[str] = []
 
@@ -126,8 +135,8 @@ def conduct(sweep: Sweep, directory: Path, observer: Observer) -> Comparison:
 
     with locked(directory):
         write_atomically(directory / "compare.yaml", sweep.dump().encode())
-        for warning in config_warnings(sweep):
-            notify(f"warning: {warning}")
+        for line in (*sweep.notes, *(f"warning: {each}" for each in config_warnings(sweep))):
+            notify(line)
         kept = {job.point.identity for job in earlier}
         update([point for point in sweep.points if point.identity not in kept], run_dirs, notify)
         for job in earlier[:1]:
@@ -137,64 +146,99 @@ def conduct(sweep: Sweep, directory: Path, observer: Observer) -> Comparison:
                 f" derived other settings for them, such as {changes}. To run them again, delete"
                 " their folders in points/"
             )
-        jobs = [Job(point, run_dirs[point.identity]) for point in sweep.points]
         if outdated:
             paths = [path for job in outdated for path in data_files.paths(job.point.config)]
             files = " or ".join(sorted({Path(path).name for path in paths})) or "an input"
             message = "%s has changed: %d runs start again, and %s keeps their old results"
             log.warning(message, files, len(outdated), directory / OUTDATED)
-        # Another process may have finished some in the meantime.
-        if jobs := _unfinished(jobs, notify):
-            for job in jobs:
-                set_aside(job.directory)
-                run_dirs[job.point.identity] = job.directory.with_name(job.point.name)
-            jobs = [Job(job.point, run_dirs[job.point.identity]) for job in jobs]
-            observer.begin(len(sweep.points), len(sweep.points) - len(jobs))
-            runner = _runner(sweep)
-            try:
-                run_jobs(runner, jobs, len(sweep.points) - len(jobs), observer)
-            finally:
-                runner.close()
-                observer.end()
-            content = cache(data_files.content)
-            if any(job.point.identify(content) != job.point.identity for job in jobs):
-                notify(
-                    "warning: a file of this sweep has changed while it ran; the same command runs"
-                    " the points with that file again"
-                )
+        observer = Recording(observer, directory)
+        current = replace(sweep, points=first_round)
+        _run_unfinished(current, run_dirs, observer, notify)
+        if sweep.compare.finalists is not None:
+            current = with_finalists(
+                sweep, _collect(current, run_dirs, lambda line: None), run_dirs
+            )
+            _run_unfinished(current, run_dirs, observer, notify, skipped=first_round)
         for job in outdated:
             if is_finished(run_dirs[job.point.identity]):
                 set_aside(job.directory)
-        table = results(sweep.points, list(sweep.compare.grid), run_dirs)
-        picked = pick(sweep.points, sweep.compare, table)
-        comparison = Comparison(sweep, directory, table, picked)
-        if sweep.compare.one_machine:
-            is_best = table.index.isin(comparison.best.index) & ~never_averaged(
-                table, sweep.compare
-            )
-            column = loss_column(sweep.compare, table)
-            initial = partial(_initial_loss, column=column, known={})
-            for warning in add_worth(table, sweep.points, is_best.tolist(), column, initial):
-                notify(f"warning: {warning}")
-        write_atomically(directory / "table.csv", table.to_csv(index=False).encode())
-        if sweep.compare.pick is not None:
-            rows = [
-                {
-                    "method": choice.method,
-                    **choice.values,
-                    sweep.compare.pick.by: choice.score,
-                    "directories": [run_dirs[point.identity].name for point in choice.points],
-                }
-                for choice in picked
-            ]
-            write_atomically(directory / "picked.yaml", to_yaml({"picked": rows}).encode())
+        comparison = _collect(current, run_dirs, notify)
         for warning in (*validity_warnings(comparison), *budget_warnings(comparison)):
             notify(f"warning: {warning}")
         warnings += result_warnings(comparison)
         (directory / "warnings.yaml").unlink(missing_ok=True)
         if warnings:
             write_atomically(directory / "warnings.yaml", to_yaml({"warnings": warnings}).encode())
+        write_winners(comparison)
         return comparison
+
+
+def _jobs(points: Iterable[Point], run_dirs: Mapping[str, Path]) -> list[Job]:
+    return [Job(point, run_dirs[point.identity]) for point in points]
+
+
+def _run_unfinished(
+    sweep: Sweep,
+    run_dirs: dict[str, Path],
+    observer: Observer,
+    notify: Callable[[str], None],
+    skipped: Sequence[Point] = (),
+) -> None:
+    """Run the points of `sweep` that have no valid result, and update their `run_dirs`.
+
+    The `skipped` points have just had their turn, so they do not start again if they have failed.
+    """
+    identities = {point.identity for point in skipped}
+    points = [point for point in sweep.points if point.identity not in identities]
+    jobs = _unfinished(_jobs(points, run_dirs), notify)
+    if not jobs:
+        return
+    for job in jobs:
+        set_aside(job.directory)
+        run_dirs[job.point.identity] = job.directory.with_name(job.point.name)
+    done = len(sweep.points) - len(jobs)
+    observer.begin(len(sweep.points), done)
+    with ExitStack() as stack:
+        stack.callback(observer.end)
+        runner = stack.enter_context(closing(_runner(sweep)))
+        run_jobs(runner, _jobs([job.point for job in jobs], run_dirs), done, observer)
+    content = cache(data_files.content)
+    if any(job.point.identify(content) != job.point.identity for job in jobs):
+        notify(
+            "warning: a file of this sweep has changed while it ran; the same command runs the"
+            " points with that file again"
+        )
+
+
+def _collect(
+    sweep: Sweep, run_dirs: Mapping[str, Path], notify: Callable[[str], None]
+) -> Comparison:
+    """Read the results of the sweep's points, and write table.csv and picked.yaml."""
+    settings, directory = sweep.compare, sweep.directory
+    table = results(sweep.points, list(settings.grid), run_dirs)
+    finished = table.directory[table.status == "done"]
+    directions = read_directions(Path(finished.iloc[0])) if len(finished) else {}
+    picked = pick(sweep.points, settings, table, directions)
+    comparison = Comparison(sweep, directory, table, picked)
+    if settings.one_machine:
+        is_best = table.index.isin(comparison.best.index) & ~never_averaged(table, settings)
+        column = loss_column(settings, table)
+        initial = partial(_initial_loss, column=column, known={})
+        for warning in add_worth(table, sweep.points, is_best.tolist(), column, initial):
+            notify(f"warning: {warning}")
+    write_atomically(directory / "table.csv", as_csv(table, settings.grid).encode())
+    if settings.pick is not None:
+        rows = [
+            {
+                "method": choice.method,
+                **choice.values,
+                settings.pick.by: choice.score,
+                "directories": [run_dirs[point.identity].name for point in choice.points],
+            }
+            for choice in picked
+        ]
+        write_atomically(directory / "picked.yaml", to_yaml({"picked": rows}).encode())
+    return comparison
 
 
 def _initial_loss(point: Point, column: str, known: dict[str, float]) -> float:
@@ -255,14 +299,32 @@ def _check(points: Iterable[Point], chosen: PickConfig | None) -> None:
     for point in {repr(p.config.model_copy(update={"seed": 0})): p for p in points}.values():
         try:
             experiment = prepare(point.config)
-            by = None if chosen is None else chosen.by
-            if by == GAP and not experiment.knows_optimum:
-                message = f"the task does not know its optimum; use {TRAIN_LOSS} or validation_loss"
-                raise UserError(message, "compare.pick.by")
-            if by == TRAIN_LOSS and not len(experiment.train_samples):
-                raise UserError(f"a stream has no {TRAIN_LOSS}; use loss", "compare.pick.by")
+            if chosen is not None:
+                _check_pick_metric(experiment, chosen.by)
         except UserError as error:
             raise UserError(f"{error.message}; at the point {point.label}", error.key) from None
+
+
+def _check_pick_metric(experiment: Experiment, by: str) -> None:
+    """Raise UserError if the run will not record the column `by`, or its direction is unknown."""
+    key = "compare.pick.by"
+    if by == GAP and not experiment.knows_optimum:
+        message = f"the task does not know its optimum; use {TRAIN_LOSS} or validation_loss"
+        raise UserError(message, key)
+    if by == TRAIN_LOSS and not len(experiment.train_samples):
+        raise UserError(f"a stream has no {TRAIN_LOSS}; use loss", key)
+    if not by.startswith(VALIDATION):
+        return
+    metric, names = by.removeprefix(VALIDATION), plan_of(experiment).names
+    if metric not in names:
+        columns = [*(VALIDATION + name for name in names), TRAIN_LOSS, GAP, "loss"]
+        raise UserError(f"the task has no metric {metric!r}; {allowed(by, columns)}", key)
+    if metric not in directions_of(experiment):
+        raise UserError(
+            f"the name {metric} does not say which direction is better; set"
+            f" 'record.greater_is_better={{{metric}: true}}', or false",
+            key,
+        )
 
 
 def _check_one_machine(points: Sequence[Point], unfinished: Sequence[Point]) -> None:

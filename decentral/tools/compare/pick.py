@@ -1,14 +1,20 @@
 """Collect the results of a sweep in a table, and pick the best values of the tuned keys."""
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import pandas as pd
 
+from decentral.errors import UserError
+from decentral.records.directions import Directions, direction_of
 from decentral.records.run_directory import read_summary
-from decentral.tools.compare.spec import CompareConfig, Point
+from decentral.records.summary import has_diverged
+from decentral.tools.compare.schema import CompareConfig
+from decentral.tools.compare.spec import Point
+from decentral.tools.report.runs import BEST, read
 from decentral.tools.units import in_words
 
 
@@ -18,8 +24,8 @@ class Picked(NamedTuple):
     Attributes:
         method: The name of the method.
         values: The best value of each key in `compare.pick.keys`.
-        score: The mean over seeds of the column `compare.pick.by`.
-        points: The runs with these values, one per seed.
+        score: The mean of the metric `compare.pick.by` over `compare.seeds`.
+        points: The runs with these values, one per seed, including the seeds of a finalist.
         at_edge: The keys whose best value is the lowest or highest value tried.
     """
 
@@ -35,6 +41,8 @@ def results(
 ) -> pd.DataFrame:
     """Build a table with one row per run of a sweep: its settings, status and final metrics.
 
+    A run with a best model also has that model's metrics, such as `best_validation_loss`.
+
     Args:
         points: The runs of the sweep.
         keys: The config keys whose values get a column.
@@ -47,22 +55,55 @@ def results(
         row = {"method": point.method, **{key: in_words(point.values.get(key)) for key in keys}}
         row |= {"seed": point.config.seed, "status": summary.get("status", "missing")}
         row |= summary.get("final") or {}
+        row |= _of_best_model(directory) if "best" in summary else {}
+        row["diverged"] = has_diverged(summary.get("final") or {})
         rows.append(row | {"error": summary.get("error"), "directory": str(directory)})
     return pd.DataFrame(rows)
 
 
-def pick(points: Sequence[Point], compare: CompareConfig, table: pd.DataFrame) -> list[Picked]:
+def as_csv(table: pd.DataFrame, keys: Iterable[str]) -> str:
+    """Format `table` as CSV. Whole numbers of the grid `keys` and periods have no decimal point."""
+    # pandas converts a column of integers to floats if some methods lack the key.
+    floats = table.reindex(columns=[*dict.fromkeys([*keys, "period"])]).select_dtypes(float)
+    whole = [key for key in floats if key in table and (floats[key].dropna() % 1 == 0).all()]
+    return table.astype(dict.fromkeys(whole, "Int64")).to_csv(index=False)
+
+
+def _of_best_model(directory: Path) -> dict[str, float]:
+    """Return the metrics of the best model of the run in `directory`, if they can be read."""
+    with suppress(UserError):
+        run = read(directory)
+        return {name: run.final(name) for name in run.columns if name.startswith(BEST)}
+    return {}
+
+
+def pick(
+    points: Sequence[Point],
+    compare: CompareConfig,
+    table: pd.DataFrame,
+    directions: Directions | None = None,
+) -> list[Picked]:
     """Select each method's best values of the tuned keys, such as the learning rate.
 
     The tuned keys are `compare.pick.keys`. They are selected separately for each combination of the
-    other grid keys. Values are skipped if any of their seeds has failed or has no finite score.
-    `table` has one row for each run in `points`.
+    other grid keys. Values are skipped if any of their seeds has failed, has diverged or has no
+    finite score. A run with a best model is judged by that model. The additional seeds of finalists
+    do not count, so that they cannot change the finalists.
+
+    Args:
+        points: The runs of the sweep.
+        compare: The sweep's settings.
+        table: One row for each run in `points`.
+        directions: Whether higher values are better, by the name of the metric.
     """
     chosen = compare.pick
     if chosen is None:
         return []
     others = [key for key in compare.grid if key not in chosen.keys]
-    score = table.reindex(columns=[chosen.by])[chosen.by].where(table.status == "done")
+    known = table.reindex(columns=[chosen.by, BEST + chosen.by, "diverged"])
+    known = known.where(table.status == "done").astype(float)
+    score = known[BEST + chosen.by].fillna(known[chosen.by]).where(known.diverged != 1)
+    is_higher_better = direction_of(chosen.by, directions or {})
     is_isolated = never_averaged(table, compare)
     has_others = (
         (~is_isolated).groupby(pd.Series([p.method for p in points], table.index)).transform("any")
@@ -76,15 +117,17 @@ def pick(points: Sequence[Point], compare: CompareConfig, table: pd.DataFrame) -
                 for p in points
             ],
             "tried": [json.dumps([*map(p.values.get, chosen.keys)]) for p in points],
-            "score": pd.to_numeric(score),
+            "score": score,
+            "counts": [point.config.seed in compare.seeds for point in points],
         }
     )
     picked = []
     for _, group in scored.groupby("group", sort=False):
-        scores = group.groupby("tried", sort=False).score.agg(lambda s: s.mean(skipna=False))
+        by_values = group[group.counts].groupby("tried", sort=False)
+        scores = by_values.score.agg(lambda seeds: seeds.mean(skipna=False))
         if scores.isna().all():
             continue
-        best = scores.idxmax() if chosen.by == "validation_accuracy" else scores.idxmin()
+        best = scores.idxmax() if is_higher_better else scores.idxmin()
         members = tuple(group.point[group.tried == best])
         values = {key: members[0].values.get(key) for key in chosen.keys}
         tried = {key: [point.values.get(key) for point in group.point] for key in chosen.keys}

@@ -1,13 +1,17 @@
 """Show the progress of a sweep in a terminal or a notebook."""
 
+from typing import TYPE_CHECKING
+
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
 
 from decentral.records.notebook import Picture, bar_of
 from decentral.records.progress import PLAIN_LINES, print_line
 from decentral.tools.compare.observer import Observer
-from decentral.tools.compare.spec import Point
 from decentral.tools.units import written
+
+if TYPE_CHECKING:  # `decentral watch` imports no torch
+    from decentral.tools.compare.spec import Point
 
 
 class Terminal(Observer):
@@ -29,6 +33,8 @@ class Terminal(Observer):
         self._points = points
         self._next_line = done + 1
         print_line(self._console, f"{points} runs, {done} finished before")
+        for earlier in self._bars.task_ids:
+            self._bars.remove_task(earlier)
         self._bar = self._bars.add_task("", total=points, completed=done)
         self._bars.start()
 
@@ -40,7 +46,7 @@ class Terminal(Observer):
             print_line(self._console, f"{done}/{self._points} runs done  {line}")
             self._next_line = done + failed + max(1, self._points // PLAIN_LINES)
 
-    def failure(self, point: Point, error: str) -> None:
+    def failure(self, point: "Point", error: str) -> None:
         """Print the label and the error of a failed run."""
         print_line(self._console, f"failed: {point.label}: {error}")
 
@@ -63,7 +69,7 @@ class Notebook(Observer):
         line = f"{done + failed}/{self._points} runs done  {_status_line(running, failed, left_s)}"
         self._picture.show(bar_of(done + failed, self._points, line), line)
 
-    def failure(self, point: Point, error: str) -> None:
+    def failure(self, point: "Point", error: str) -> None:
         """Print the label and the error of a failed run."""
         print(f"failed: {point.label}: {error}")
 
@@ -73,6 +79,6 @@ def _status_line(running: int, failed: int, left_s: float | None) -> str:
     line = f"{running} running"
     if failed:
         line += f"  {failed} failed"
-    if left_s:
-        line += f"  about {written(left_s, 'seconds', 2)} left"
+    if left_s and left_s >= 1:
+        line += f"  about {written(round(left_s), 'seconds', 2)} left"
     return line

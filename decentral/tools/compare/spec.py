@@ -9,13 +9,14 @@ import hashlib
 import json
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cache
 from itertools import product
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Any
 
-from pydantic import BeforeValidator, Field, ValidationError
+from pydantic import ValidationError
 
 from decentral.algorithms.selection import choose_algorithm
 from decentral.clock.options import describes_network
@@ -24,8 +25,8 @@ from decentral.config.epochs import schedules_epochs
 from decentral.config.keys import check_keys
 from decentral.config.objects import ObjectName
 from decentral.config.options import validation_error
+from decentral.config.paths import expand_home
 from decentral.config.schema import Config
-from decentral.config.types import Count, Keys, Positive, PositiveInt
 from decentral.errors import UserError
 from decentral.optim.lr_schedules import AUTO, STEP_OPTIONS
 from decentral.records import data_files
@@ -33,63 +34,15 @@ from decentral.records.budget import Budget, applies_to_one_machine
 from decentral.tasks.build import build_task
 from decentral.tools.compare import one_machine
 from decentral.tools.compare.length import counted_in_steps, forget_samples, length_keys, with_steps
+from decentral.tools.compare.schema import MAX_POINTS, VALIDATION, CompareConfig
+from decentral.tools.compare.shared_options import SharedOptions
 
-MAX_POINTS = 10_000
+EVALUATIONS = 10  # the default of `record.evaluations` in a new sweep
 COMPUTE = "network.compute_ms"
 PLACEHOLDER_STEPS = 1000  # used for a config that has a budget and no `steps`
 NOT_IN_IDENTITY = {"name", "loggers", "checkpoint", "ray"}
 MAX_NAME_CHARS = 120  # in the name of a point's directory, not counting the identity
 DOTTED = re.compile(r"(compare\.grid|compare\.methods\.[^.]+)\.(.+)")
-
-
-def _first_seeds(seeds: object) -> object:
-    """Expand a number of seeds n to the list 0, ..., n-1. Leave other values unchanged."""
-    return list(range(seeds)) if type(seeds) is int and 0 < seeds <= MAX_POINTS else seeds
-
-
-class PickConfig(Keys):
-    """Picks the best values of some keys, such as the learning rate, for each method.
-
-    Test metrics cannot be used for picking, because the report compares the picked runs by them.
-    """
-
-    keys: Annotated[list[str], Field(min_length=1)]
-    """The keys of `grid` whose best value is picked."""
-    by: Literal[
-        "validation_loss", "validation_accuracy", "train_loss_of_mean", "optimality_gap", "loss"
-    ] = "validation_loss"
-    """The column whose final value determines the best run."""
-
-
-class CompareConfig(Keys):
-    """What a sweep varies, and where it runs."""
-
-    grid: dict[str, Annotated[list[Any], Field(min_length=1)]] = Field(default={})
-    """Dotted config keys, each with a list of values to try."""
-    methods: dict[Annotated[str, Field(pattern=r"^[A-Za-z0-9_-]+$")], dict[str, Any]] = Field(
-        default={}
-    )
-    """Method names, each with the keys and values that define it. These override the grid."""
-    seeds: Annotated[list[Count], Field(min_length=1), BeforeValidator(_first_seeds)] = Field(
-        default=[0]
-    )
-    """The number of seeds to run, or a list of seeds."""
-    budget: Budget | None = None
-    """Gives each run the same simulated seconds or bytes, instead of the same steps."""
-    one_machine: bool | Annotated[list[Positive], Field(min_length=2)] = False
-    """Adds one-machine runs, against which each method's worth is measured. A list gives their
-    lengths as multiples of the budget or of `steps`; `true` doubles from 0.25 up to the number of
-    workers."""
-    baseline: str | None = None
-    """The method that the report compares all other methods with."""
-    pick: PickConfig | None = None
-    """Picks the best values of some keys for each method."""
-    on: Literal["processes", "ray"] = "processes"
-    """Run on `processes` of this machine, or as tasks of a `ray` cluster."""
-    processes: PositiveInt | None = None
-    """The number of concurrent runs; by default, as many as the cores allow."""
-    threads: PositiveInt = 1
-    """The number of threads per run."""
 
 
 @dataclass(frozen=True)
@@ -107,6 +60,8 @@ class Point:
         reference: A key that a run shares with the one-machine runs that it is compared with.
         repeat: The number of earlier methods that have a run with the same settings.
         cell: The grid values as the user wrote them. `values` may be derived from these.
+        keys: The overrides that turn the sweep's base config into `config`. Empty for a run of
+            `compare.one_machine`.
     """
 
     config: Config
@@ -118,6 +73,7 @@ class Point:
     reference: str = ""
     repeat: int = 0
     cell: Mapping[str, Any] = field(default_factory=dict)
+    keys: Mapping[str, Any] = field(default_factory=dict)
 
     def identify(self, of_file: Callable[[str], str]) -> str:
         """Hash this run's config, with each file path replaced by `of_file(path)`."""
@@ -133,6 +89,11 @@ class Point:
         )
 
     @property
+    def setting(self) -> str:
+        """A key that the run shares with the runs that differ only in their seed."""
+        return json.dumps([self.method, self.values])
+
+    @property
     def name(self) -> str:
         """The name of the run directory: the label, followed by the config hash."""
         readable = re.sub(r"[^A-Za-z0-9._=+-]", "_", self.label.replace(" ", "-"))
@@ -146,12 +107,23 @@ class Point:
 
 @dataclass(frozen=True)
 class Sweep:
-    """An expanded sweep. `base` is the raw config without its `compare` section."""
+    """An expanded sweep.
+
+    Attributes:
+        name: The name of the sweep.
+        base: The raw config without its `compare` section.
+        compare: That section.
+        points: The runs, including those that only a finalist needs.
+        directory: The directory to which the sweep writes.
+        notes: Messages for the user about how the config was expanded.
+    """
 
     name: str
     base: Mapping[str, Any]
     compare: CompareConfig
     points: Sequence[Point]
+    directory: Path
+    notes: Sequence[str] = ()
 
     def dump(self) -> str:
         """Serialize the sweep as YAML that `read_sweep` can read back."""
@@ -159,13 +131,18 @@ class Sweep:
         return configs.to_yaml({**self.base, "compare": section})
 
 
-def read_sweep(source: configs.Source, overrides: Mapping[str, Any] | None = None) -> Sweep:
+def read_sweep(
+    source: configs.Source,
+    overrides: Mapping[str, Any] | None = None,
+    out: str | Path | None = None,
+) -> Sweep:
     """Read a sweep's config, apply overrides, and list its runs. Only epochs require its data.
 
     Args:
         source: A YAML file, a mapping or a Config.
         overrides: Values by dotted key. Keys such as `compare.grid.optimizer.lr` and
             `compare.methods.local_sgd.algorithm.period` are allowed too.
+        out: The directory of the sweep. Defaults to `runs/NAME`.
 
     Raises:
         UserError: If the sweep is invalid. The error names the key, and the run if applicable.
@@ -188,12 +165,34 @@ def read_sweep(source: configs.Source, overrides: Mapping[str, Any] | None = Non
         raise validation_error(error, "compare") from None
     _check_keys(raw, compare, overrides)
     _check_budget(compare)
+    _check_finalists(compare)
     configs.find_files(raw, folder)
     compare = _with_absolute_files(compare, folder)
     forget_samples()
-    points = _expand(raw, compare)
+    name = str(raw.get("name", "compare"))
+    directory = Path("runs", name) if out is None else expand_home(out)
+    raw = _with_evaluations(raw, directory)
+    shared = SharedOptions(raw)
+    points = _expand(raw, compare, shared)
+    shared.check()
     _check_points(points, compare)
-    return Sweep(str(raw.get("name", "compare")), raw, compare, points)
+    return Sweep(name, raw, compare, points, directory, [*shared.messages()])
+
+
+def _with_evaluations(raw: dict[str, Any], directory: Path) -> dict[str, Any]:
+    """Return `raw` with the default number of evaluations, unless the user has chosen one.
+
+    A sweep in `directory` that has begun without this default keeps its settings, and so its runs.
+    """
+    key = "record.evaluations"
+    if _lookup(raw, key) is not None or _lookup(raw, "record.evaluate_every") is not None:
+        return raw
+    with suppress(UserError):  # the directory has no sweep
+        stored = configs.read(directory / "compare.yaml")
+        if _lookup(stored, key) is None and any(directory.glob("points/*")):
+            return raw
+    is_valid = isinstance(raw.get("record") or {}, Mapping)  # otherwise `load` reports the error
+    return configs.override(raw, {key: EVALUATIONS}) if is_valid else raw
 
 
 def _override(raw: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:
@@ -228,7 +227,7 @@ def _check_keys(
             if key in ("seed", "name", "engine") or key.split(".")[0] in ("compare", "ray"):
                 remedy = "use compare.seeds" if key == "seed" else "remove it"
                 raise UserError(f"a sweep cannot vary {key}; {remedy}", f"{place}.{key}")
-    if "seed" in raw:
+    if raw.get("seed") is not None:
         raise UserError(f"remove it, and set compare.seeds=[{raw['seed']}]", "seed")
     if raw.get("engine", "sim") != "sim":
         raise UserError("a sweep runs in the simulator; set engine=sim", "engine")
@@ -268,6 +267,23 @@ def _check_budget(compare: CompareConfig) -> None:
             )
 
 
+def _check_finalists(compare: CompareConfig) -> None:
+    """Raise UserError if `compare.finalists` adds no seed, or does not limit the finalists."""
+    if compare.finalists is None:
+        return
+    if {*compare.all_seeds} == {*compare.seeds}:
+        raise UserError(
+            f"must add to the {len(compare.seeds)} seeds of compare.seeds; set a larger number, or"
+            " compare.finalists=null",
+            "compare.finalists.seeds",
+        )
+    if compare.finalists.best is None and compare.pick is None:
+        raise UserError(
+            "is required without compare.pick; set the number of finalists, such as 2",
+            "compare.finalists.best",
+        )
+
+
 def _with_absolute_files(compare: CompareConfig, folder: Path) -> CompareConfig:
     """Return a copy of `compare` with absolute file paths in its grid and methods.
 
@@ -287,7 +303,7 @@ def _with_absolute_files(compare: CompareConfig, folder: Path) -> CompareConfig:
     return compare.model_copy(update={"grid": grid, "methods": methods})
 
 
-def _expand(raw: Mapping[str, Any], compare: CompareConfig) -> list[Point]:
+def _expand(raw: Mapping[str, Any], compare: CompareConfig, shared: SharedOptions) -> list[Point]:
     """List the sweep's distinct runs by method, grid values and seed, in that order.
 
     `raw` is the config that all runs start from. One-machine reference runs come last.
@@ -295,7 +311,7 @@ def _expand(raw: Mapping[str, Any], compare: CompareConfig) -> list[Point]:
     points: dict[str, Point] = {}
     references: dict[str, Point] = {}  # the one-machine runs
     methods_with: dict[str, dict[str, int]] = {}  # by identity: the `repeat` of each method
-    cells = product(compare.methods or [None], product(*compare.grid.values()), compare.seeds)
+    cells = product(compare.methods or [None], product(*compare.grid.values()), compare.all_seeds)
     of_file = cache(data_files.content), cache(describes_network)
     for count, (method, values, seed) in enumerate(cells):
         if count >= MAX_POINTS:
@@ -304,13 +320,12 @@ def _expand(raw: Mapping[str, Any], compare: CompareConfig) -> list[Point]:
         cell = dict(zip(compare.grid, values, strict=True)) | {"seed": seed}
         changes = _changes(cell, method_keys)
         try:
-            point = _point(
-                _load(raw, with_step_time(raw, changes, method_keys), compare),
-                method,
-                compare,
-                *of_file,
-            )
-            point = replace(point, cell=changes)
+            keys = with_step_time(raw, changes, method_keys)
+            config = _load(raw, keys, compare)
+            if lacking := shared.lacking(config, method or config.algorithm.name, method_keys):
+                keys = _changes(keys, dict.fromkeys(lacking))
+                config = _load(raw, keys, compare)
+            point = replace(_point(config, method, compare, *of_file), cell=changes, keys=keys)
             _check_point_budget(point)
             # Every method needs its whole grid, even where another method has the same settings.
             repeats = methods_with.setdefault(point.identity, {})
@@ -620,7 +635,7 @@ def _check_points(points: Sequence[Point], compare: CompareConfig) -> None:
                 f"must be keys of the grid: {allowed}; got {key!r}", "compare.pick.keys"
             )
     by_task = {repr(point.config.task): point.config for point in points}
-    if compare.pick.by.startswith("validation") and not all(map(_has_validation, by_task.values())):
+    if compare.pick.by.startswith(VALIDATION) and not all(map(_has_validation, by_task.values())):
         raise UserError(
             "needs samples that are held out; set task.validation=0.1, or choose by the training"
             " loss: compare.pick.by=train_loss_of_mean",

@@ -50,6 +50,11 @@ def validity_warnings(comparison: Comparison) -> Iterator[str]:
             f"{method}: in {len(runs)} runs the workers never averaged, so those runs cannot win;"
             f" use a period below {runs.step.min():.0f} steps, or a larger budget"
         )
+    for method, runs in table.groupby("method", sort=False):
+        if diverged := runs.diverged.sum():
+            is_absent = not (comparison.best.method == method).any()
+            remedy = "; it has no result, so try other values, such as a lower rate" * is_absent
+            yield f"{method}: {diverged} of {len(runs)} runs have diverged, and cannot win{remedy}"
     done = table.directory[table.status == "done"]
     if 0 < (old := sum(has_old_clock(Path(directory)) for directory in done)) < len(done):
         yield (

@@ -6,7 +6,6 @@ several lengths, and never extrapolated.
 """
 
 import itertools
-import json
 import math
 from collections.abc import Callable, Mapping, Sequence
 
@@ -14,7 +13,8 @@ import numpy as np
 import pandas as pd
 
 from decentral.records.run_directory import GAP, TRAIN_LOSS
-from decentral.tools.compare.spec import CompareConfig, Point
+from decentral.tools.compare.schema import VALIDATION, CompareConfig
+from decentral.tools.compare.spec import Point
 
 
 def length_for(loss: float, losses: Mapping[float, float]) -> float | None:
@@ -37,7 +37,7 @@ def length_for(loss: float, losses: Mapping[float, float]) -> float | None:
 
 def loss_column(compare: CompareConfig, table: pd.DataFrame) -> str:
     """Return the name of the loss column in `table` for comparing runs with one machine."""
-    if compare.pick is not None and not compare.pick.by.startswith("validation"):
+    if compare.pick is not None and not compare.pick.by.startswith(VALIDATION):
         return compare.pick.by
     held_out = ("eval_loss", "validation_loss")
     return next((name for name in (*held_out, GAP, TRAIN_LOSS) if name in table), "loss")
@@ -73,7 +73,7 @@ def add_worth(
     rows_of: dict[str, list[int]] = {}
     for row, point in enumerate(points):
         if is_best[row]:
-            rows_of.setdefault(json.dumps([point.method, point.values]), []).append(row)
+            rows_of.setdefault(point.setting, []).append(row)
     groups = [(points[rows[0]], rows, float(losses[rows].mean())) for rows in rows_of.values()]
     warnings: dict[str, None] = {}
     table["length"] = [point.length for point in points]

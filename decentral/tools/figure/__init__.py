@@ -17,6 +17,7 @@ from typing import Any, Literal, NamedTuple, get_args
 import numpy as np
 
 from decentral.config.options import choose
+from decentral.config.paths import expand_home
 from decentral.errors import UserError
 from decentral.imports import install_command
 from decentral.records.run_directory import atomic
@@ -38,6 +39,7 @@ from decentral.tools.report import (
     grids,
     groups,
     looks,
+    phases,
     runs,
     sweeps,
     tables,
@@ -85,6 +87,7 @@ def write(directories: Sequence[str | Path], out: Path, **options: Any) -> None:
     Raises:
         UserError: If the suffix is unknown, an option is invalid, or the file cannot be written.
     """
+    out = expand_home(out)
     suffix = out.suffix.removeprefix(".").lower()
     if suffix in TABLES:
         defaults = {name: p.default for name, p in inspect.signature(figure).parameters.items()}
@@ -152,7 +155,7 @@ def figure(
         log_y: Whether the vertical axis is logarithmic. By default, chosen from the values.
         y_limits: Lower and upper limit of the vertical axis.
         size: `column` or `page` for that width of a paper, or width and height in inches such as
-            `5.5x2`. Defaults to `column`, or to `page` if there are panels.
+            `5.5x2`. Defaults to `column`, or to `page` if there are panels or a long legend.
         style: Name or file of a matplotlib style, applied on top of decentral's style.
         say: Called with a message for everything that the figure leaves out.
 
@@ -165,7 +168,7 @@ def figure(
     """
     if spread not in get_args(Spread):
         raise UserError(f"must be {', '.join(get_args(Spread))}; got {spread!r}", "--spread")
-    inches = _inches(size or ("page" if panels else "column"))
+    inches = _inches(size or "page") if size or panels else None
     styles = plot.with_style(style)
     directories = [directories] if isinstance(directories, str | Path) else directories
     by, only, where = (
@@ -190,7 +193,9 @@ def figure(
     if y not in known and any(y in run.columns for group in run_groups for run in group.runs):
         raise UserError(f"no run has a finite {y}", "--y")
     y_axis = choose(known, y, "--y", "column")
-    columns.warn_if_models_identical(run_groups, [y_axis.column], say)
+    shown = f"{y}_workers" if x == WORKER else y_axis.column
+    for warning in phases.warnings(run_groups, [shown]):
+        say(f"warning: {warning}")
     arranged = parts.arrange(run_groups, by, panels, x if x in keys else None, selection.picked)
 
     listed = sweeps.order(every_run)
@@ -265,7 +270,9 @@ def figure(
         labels = [f"{text}={new}" for text, new in labels.items()]
     titles = parts.texts(panels or "", panel_values)
     paths = {title: panel for panel, title in titles.items() if isinstance(panel, str)}
-    texts = Texts(labels, {**paths, x_scale.axis.title: x, y_axis.title: y})
+    legends = {name: parts.legend(name, arranged, panel_values, selection.picked) for name in names}
+    aliases = {legend: name for name, legend in legends.items()}
+    texts = Texts(labels, {**paths, **aliases, x_scale.axis.title: x, y_axis.title: y})
 
     def as_drawn(text: str) -> str:
         new = texts.replaced(text)
@@ -278,7 +285,7 @@ def figure(
     figure = plot.draw(
         [titles.get(panel, "") for panel in panel_values],
         drawn,
-        names,
+        [*legends.values()],
         looks.choose(variants, sweeps.methods(every_run)),
         x_scale,
         plot.Scale(y_axis, log_y, limits=y_limits),

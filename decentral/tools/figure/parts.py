@@ -84,11 +84,8 @@ def arrange(
         curves = [", ".join(words) or f"no {by[0]}" for words in named]
     else:
         # Exclude whole sections: with `topology` as a key, its options must not split curves.
-        outside = tuple(f"{key.removesuffix('.name')}." for key in (panels, x, *picked) if key)
-        rest = [
-            {key: v for key, v in group.config.items() if not f"{key}.".startswith(outside)}
-            for group in run_groups
-        ]
+        outside = [key for key in (panels, x, *picked) if key]
+        rest = [groups.without(group.config, outside) for group in run_groups]
         methods = ["" if METHOD in (panels, x) else group.method for group in run_groups]
         different = {repr(variant): variant for variant in zip(methods, rest, strict=True)}
         labels = dict(zip(different, groups.name(list(different.values())), strict=True))
@@ -99,6 +96,20 @@ def arrange(
         )
         for group, curve in zip(run_groups, curves, strict=True)
     ]
+
+
+def legend(
+    curve: str, parts: Sequence[CurvePart], panels: Sequence[Any], picked: Collection[str]
+) -> str:
+    """Return the label `curve`, followed by the values of the `picked` keys for that curve.
+
+    Values that differ are listed in the order of `panels`, and within a panel from left to right.
+    """
+    own = [part for part in parts if part.curve == curve]
+    places = [None, *ordered(part.place for part in own)]
+    own.sort(key=lambda part: ([None, *panels].index(part.panel), places.index(part.place)))
+    configs = [part.group.config for part in own]
+    return ", ".join([curve, *groups.picked_words(configs, picked, own[0].group.method)])
 
 
 def group_at(parts: Sequence[CurvePart], place: Any) -> Group | None:

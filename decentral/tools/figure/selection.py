@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from decentral.compat.programs import OLD_TITLES
 from decentral.errors import UserError
-from decentral.tools.report import choice, columns, curves, groups, runs, sweeps, tables
+from decentral.tools.report import choice, columns, curves, groups, phases, runs, sweeps, tables
 from decentral.tools.report.columns import Axis
 from decentral.tools.report.groups import Group
 from decentral.tools.report.runs import Run
@@ -62,9 +62,8 @@ def choose_runs(
     chosen = choice.choose(every_run, only, where, notify)
     best, picked = sweeps.keep_picked(chosen, keys)
     best, _ = sweeps.split_references(best, only)
-    return Chosen(
-        every_run, groups.group(best, notify, keeps_steps="steps" in asked), picked, wanted
-    )
+    run_groups = groups.group(phases.aligned(best), notify, keeps_steps="steps" in asked)
+    return Chosen(every_run, run_groups, picked, wanted)
 
 
 class Texts:

@@ -14,7 +14,7 @@ from decentral.tools.figure.selection import (
     known_columns,
     result_of,
 )
-from decentral.tools.report import columns, grids, sweeps
+from decentral.tools.report import grids, phases, sweeps
 from decentral.tools.report.groups import Group
 from decentral.tools.report.tables import Table
 
@@ -54,7 +54,8 @@ def table(
         if key not in keys:
             choose(parts.differing(selection.groups), key, option, "key")
     result = result_of(choose(known, y, "--y", "column"), target, selection.groups)
-    columns.warn_if_models_identical(selection.groups, [result.name], say)
+    for warning in phases.warnings(selection.groups, [result.name]):
+        say(f"warning: {warning}")
     arranged = parts.arrange(selection.groups, group, None, x, selection.picked)
     order = [*only, *sweeps.order(selection.every_run)]
     arranged.sort(key=lambda part: parts.match_index(order, part.group.method))

@@ -4,16 +4,23 @@ A report shows every numeric column. A column that is not in TITLES is titled by
 """
 
 import math
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 import numpy as np
 
 from decentral.errors import UserError
 from decentral.records.directions import direction_of
-from decentral.records.run_directory import DISTANCE, GAP, ROUNDS, TRAIN_LOSS
+from decentral.records.run_directory import (
+    BEFORE_AVERAGE,
+    CONSENSUS,
+    DISTANCE,
+    GAP,
+    ROUNDS,
+    TRAIN_LOSS,
+)
 from decentral.tools.report.groups import Group
-from decentral.tools.report.runs import BEST, Run
+from decentral.tools.report.runs import BEST
 
 TITLES = {
     GAP: "optimality gap",
@@ -70,8 +77,18 @@ AXES = (
 SETTINGS = ("period", "lr", "workers", "workers_lost", "workers_waiting", "batch_size")
 
 
+def at_record(column: str) -> str:
+    """Return the counterpart of a column measured before an average, or else `column` itself.
+
+    The counterpart is measured at the step of the record, wherever that falls in the period.
+    """
+    return "consensus_distance" if column == CONSENSUS else column.replace(BEFORE_AVERAGE, "")
+
+
 def title(column: str) -> str:
     """Return the display title of a column."""
+    if (counterpart := at_record(column)) != column:
+        return f"{title(counterpart)}, before averaging"
     if column in TITLES:
         return TITLES[column]
     if column.startswith((f"{BEST}eval_", f"{BEST}validation_")):
@@ -84,7 +101,7 @@ def title(column: str) -> str:
 
 def higher_is_better(column: str, groups: Sequence[Group]) -> bool | None:
     """Return the direction of a column. None if it is unknown, or if the runs disagree on it."""
-    if column in (GAP, DISTANCE, "consensus_distance", *(axis.column for axis in AXES)):
+    if at_record(column) in (GAP, DISTANCE, "consensus_distance", *(axis.column for axis in AXES)):
         return False
     runs = [run for group in groups for run in group.runs if column in run.columns]
     stored = {direction_of(column, run.directions) for run in runs if run.directions} - {None}
@@ -93,13 +110,13 @@ def higher_is_better(column: str, groups: Sequence[Group]) -> bool | None:
 
 def is_local_model_metric(column: str) -> bool:
     """Return whether a column measures the workers' local models rather than the mean model."""
-    metric, _, suffix = column.rpartition("_")
+    metric, _, suffix = at_record(column).rpartition("_")
     return suffix == "workers" or (suffix in SUFFIX_TITLES and f"{metric}_workers" in TITLES)
 
 
 def is_worker_metric(column: str) -> bool:
     """Return whether a column is the training loss, consensus distance or a local-model metric."""
-    return column in ("loss", "consensus_distance") or is_local_model_metric(column)
+    return at_record(column) in ("loss", "consensus_distance") or is_local_model_metric(column)
 
 
 def moment(column: str) -> str:
@@ -109,6 +126,10 @@ def moment(column: str) -> str:
     """
     if column == "loss":
         return "over the steps since the last record"
+    if column == CONSENSUS:
+        return "just before the latest average"
+    if at_record(column) != column:
+        return "one step before the latest global average"
     if column == "consensus_distance" or column.startswith("drift_"):
         return "before the step's average"
     return "after the step's average" if is_local_model_metric(column) else ""
@@ -123,48 +144,6 @@ def quantity(column: str) -> str:
     return column
 
 
-def warn_if_models_identical(
-    groups: Sequence[Group], shown: Collection[str], notify: Callable[[str], None]
-) -> None:
-    """Warn if local models were evaluated right after a global average, when all are identical.
-
-    The warning is given only if `shown`, the columns that the user requested, includes a metric of
-    the local models.
-    """
-    if not any(map(is_local_model_metric, shown)):
-        return
-    always, sometimes = [], []
-    for group in groups:
-        evaluations = [averaged for run in group.runs for averaged in _just_averaged(run)]
-        if any(evaluations):
-            (always if all(evaluations) else sometimes).append(group.label)
-    if always:
-        notify(
-            f"{', '.join(always)}: each evaluation comes just after an average of all workers, so"
-            " the worst worker is as good as the mean model. To see the workers before this"
-            " average, end the run one step earlier"
-        )
-    if sometimes:
-        notify(
-            f"{', '.join(sometimes)}: some evaluations come just after an average of all workers,"
-            " when all have the same model, and some do not. So their curves jump"
-        )
-
-
-def _just_averaged(run: Run) -> list[bool]:
-    """Return, for each evaluation, whether it directly follows a global average.
-
-    The list is empty unless the run has a constant period of more than one step.
-    """
-    periods = {*run.columns.get("period", run.columns["step"] * math.nan)[run.columns["step"] > 0]}
-    period = periods.pop() if len(periods) == 1 else math.nan
-    local_metrics = [values for name, values in run.columns.items() if is_local_model_metric(name)]
-    if not (local_metrics and 1 < period < math.inf):
-        return []
-    steps = run.columns["step"][~np.isnan(local_metrics[0])]
-    return (steps[steps > 0] % period == 0).tolist()
-
-
 def measured(groups: Sequence[Group], asked: Collection[str] = ()) -> list[str]:
     """Return the names of the metrics that the runs recorded, in display order.
 
@@ -176,7 +155,8 @@ def measured(groups: Sequence[Group], asked: Collection[str] = ()) -> list[str]:
     names = {name for name, values in columns if np.isfinite(values).any()}
     names -= {*SETTINGS, "rounds_closed", *(axis.column for axis in AXES)}
     names -= {name for run in runs for name in run.asked} - {*asked}
-    return [name for name in TITLES if name in names] + sorted(names - TITLES.keys())
+    places = {name: place for place, name in enumerate(TITLES)}
+    return sorted(names, key=lambda name: (places.get(at_record(name), len(places)), name))
 
 
 def changing(groups: Sequence[Group]) -> list[str]:

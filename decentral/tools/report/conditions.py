@@ -3,6 +3,7 @@
 from collections.abc import Collection, Sequence
 from typing import Any, NamedTuple
 
+from decentral.tools.report import sweeps
 from decentral.tools.report.groups import Group, by_method, differing, label_words
 
 SECTIONS = ("network", "task", "workers", "faults", "participation", "budget", "steps", "epochs")
@@ -33,6 +34,21 @@ def contests(groups: Sequence[Group], picked: Collection[str]) -> list[Contest]:
             rows = [row for row, other in enumerate(configs) if _matches(other, config, keys)]
             found[tuple(rows)] = Contest(", ".join(label_words(config, keys)), rows)
     return sorted(found.values())
+
+
+def among_finalists(all_contests: Sequence[Contest], groups: Sequence[Group]) -> list[Contest]:
+    """Limit each contest to its finalists, if at least two of them may win.
+
+    The other groups have lost on the seeds that all share. They must not win because the additional
+    seeds of the finalists happen to be harder.
+    """
+    additional = iter(sweeps.are_additional([run for group in groups for run in group.runs]))
+    is_finalist = [sum(next(additional) for _ in group.runs) > 0 for group in groups]
+    limited = []
+    for name, rows in all_contests:
+        finalists = [row for row in rows if is_finalist[row] and groups[row].may_win]
+        limited.append(Contest(name, finalists if len(finalists) > 1 else rows))
+    return limited
 
 
 def baselines(groups: Sequence[Group], chosen: Group, picked: Collection[str]) -> list[int | None]:

@@ -1,6 +1,6 @@
 """Compute curves: the mean and range of a column over the seeds of a group."""
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 
 import numpy as np
@@ -11,7 +11,7 @@ from decentral.tools.report.runs import Run
 
 MAX_POINTS = 300  # per curve; a screen cannot show more
 LOG_RATIO = 10.0  # a curve whose maximum / minimum exceeds this gets a logarithmic axis
-EARLY_SHARE = 0.5  # accuracies in this first fraction of the steps may fall below the y range
+EARLY_SHARE = 0.5  # values in this first fraction of the steps may be outside the y range
 
 
 @dataclass(frozen=True)
@@ -25,6 +25,7 @@ class Curve:
         low: Lower edge of the band, by default the minimum over seeds.
         high: Upper edge of the band, by default the maximum over seeds.
         floor: The lowest value that the vertical axis must show. None shows all values.
+        ceiling: The highest value that the vertical axis must show. None shows all values.
     """
 
     group: int
@@ -33,6 +34,7 @@ class Curve:
     low: np.ndarray
     high: np.ndarray
     floor: float | None = None
+    ceiling: float | None = None
 
 
 @dataclass(frozen=True)
@@ -52,16 +54,24 @@ class Chart:
     quantity: str = ""
 
 
-def charts(groups: Sequence[Group]) -> list[Chart]:
-    """Build a chart for each result column and for each setting that changes during a run."""
+def charts(groups: Sequence[Group], main: str = "", asked: Collection[str] = ()) -> list[Chart]:
+    """Build a chart for each result column and for each setting that changes during a run.
+
+    The chart of the column `main` comes first. Like a chart of single evaluations, it shares its
+    range with no other chart. `asked` names optional columns to include.
+    """
     result = []
     settings = names.changing(groups)
-    for column in (*names.measured(groups), *settings):
+    for column in sorted((*names.measured(groups, asked), *settings), key=lambda c: c != main):
         candidates = [curve(number, group, column) for number, group in enumerate(groups)]
         curves = [line for line in candidates if line is not None]
         if curves:
             log = is_log(column, [line.mean for line in curves], groups)
-            about = names.moment(column), names.quantity(column)
+            if column == main and not log:
+                curves = [_zoomed(line, names.higher_is_better(column, groups)) for line in curves]
+            has_own_range = column == main or all(len(line.mean) == 1 for line in curves)
+            quantity = f"only {column}" if has_own_range else names.quantity(column)
+            about = names.moment(column), quantity
             result.append(
                 Chart(column, names.title(column), log, column in settings, curves, *about)
             )
@@ -89,10 +99,16 @@ def curve(number: int, group: Group, column: str) -> Curve | None:
     x = {name: stacked[other].mean(axis=0) for name, other in others.items() if other in stacked}
     x = {name: along for name, along in x.items() if np.isfinite(along).all()}
     values = stacked[column]
-    floor = None
-    if "accuracy" in column:  # showing the rise from chance level would flatten the final results
-        floor = float(values[:, x["step"] >= EARLY_SHARE * x["step"][-1]].min())
-    return Curve(number, x, values.mean(axis=0), values.min(axis=0), values.max(axis=0), floor)
+    line = Curve(number, x, values.mean(axis=0), values.min(axis=0), values.max(axis=0))
+    return _zoomed(line, True) if "accuracy" in column else line
+
+
+def _zoomed(line: Curve, higher_is_better: bool | None) -> Curve:
+    """Let the axis omit the poor values of early training, which would flatten the rest."""
+    late = line.x["step"] >= EARLY_SHARE * line.x["step"][-1]
+    if higher_is_better:
+        return replace(line, floor=float(line.low[late].min()))
+    return line if higher_is_better is None else replace(line, ceiling=float(line.high[late].max()))
 
 
 def over_seeds(

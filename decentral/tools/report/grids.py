@@ -8,7 +8,7 @@ import numpy as np
 from decentral.tools.report import groups
 from decentral.tools.report.groups import Group
 from decentral.tools.report.tables import Column, Table, format_cell
-from decentral.tools.units import deviation
+from decentral.tools.units import Precision
 
 METHOD = "method"
 
@@ -51,12 +51,10 @@ def table(
                 for group in column_groups
             ]
         )
-    spreads = [deviation(values) for column_cells in cells for values in column_cells]
-    spreads = [spread for spread in spreads if 0 < spread < np.inf]
-    typical = float(np.median(spreads)) if spreads and result.unit == "number" else 0.0
+    like = Precision.of(values for column_cells in cells for values in column_cells)
     for column, column_cells in enumerate(cells):
         for row, values in enumerate(column_cells):
-            texts[row].append(format_cell(result, values, typical))
+            texts[row].append(format_cell(result, values, like))
         means = [np.mean(values) if values else np.nan for values in column_cells]
         finite = [mean for mean in means if np.isfinite(mean)]
         if len({*finite}) > 1 and result.higher is not None:

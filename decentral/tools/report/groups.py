@@ -3,13 +3,14 @@
 import json
 import math
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import yaml
 
+from decentral.config.paths import expand_home
 from decentral.config.schema import Config
 from decentral.config.types import EPOCH
 from decentral.errors import UserError
@@ -24,6 +25,7 @@ from decentral.tools.units import in_words
 # Keys that may differ within a group.
 IGNORED = ("seed", "name", "checkpoint", "loggers", "steps_per_epoch")
 MAX_VALUE_CHARS = 48  # maximum length of a value in a label
+MAX_PICKED = 4  # values of one key in a legend entry
 PERIOD = "algorithm.period"
 FIRST = (PERIOD, "topology.name", "optimizer.lr")  # keys that come first in a label
 
@@ -38,6 +40,7 @@ class Group:
         look: Colour and dash pattern of the group's curve.
         config: The shared config, flattened to dotted keys.
         runs: The runs, sorted by seed.
+        picked: The values that a sweep has picked and that `label` omits, such as `lr 0.1`.
     """
 
     label: str
@@ -45,6 +48,12 @@ class Group:
     look: Look
     config: dict[str, Any]
     runs: list[Run]
+    picked: Sequence[str] = ()
+
+    @property
+    def legend(self) -> str:
+        """The label, followed by the picked values."""
+        return ", ".join([self.label, *self.picked])
 
     @property
     def finished(self) -> list[Run]:
@@ -53,9 +62,10 @@ class Group:
 
     @property
     def may_win(self) -> bool:
-        """Whether no run has failed, or has spent its budget without ever averaging."""
+        """Whether no run has failed, diverged, or spent its budget without ever averaging."""
         return not any(
             run.status == "failed"
+            or run.diverged
             or (run.budget and run.config.workers > 1 and run.final("bytes_sent") == 0)
             for run in self.runs
         )
@@ -69,7 +79,9 @@ class Group:
     def status(self) -> str:
         """A summary such as `3 seeds` or `2 of 3 finished, 1 failed at step 40 of 100`."""
         if len(self.finished) == len(self.runs):
-            return f"{len(self.runs)} seed{'s' if len(self.runs) > 1 else ''}"
+            seeds = f"{len(self.runs)} seed{'s' if len(self.runs) > 1 else ''}"
+            diverged = sum(run.diverged for run in self.runs)
+            return f"{seeds}, {diverged} diverged" if diverged else seeds
         others = Counter(
             f"{run.status} at step {run.steps} of {run.config.steps}"
             for run in self.runs
@@ -79,8 +91,8 @@ class Group:
         return ", ".join([f"{len(self.finished)} of {len(self.runs)} finished", *counts])
 
 
-def flat(config: Config, without: Collection[str] = ()) -> dict[str, Any]:
-    """Flatten a config to dotted keys, omitting null values and the keys in `without`."""
+def flat(config: Config, omitted: Collection[str] = ()) -> dict[str, Any]:
+    """Flatten a config to dotted keys, omitting null values and the keys in `omitted`."""
     leaves: dict[str, Any] = {}
 
     def add(value: Any, key: str) -> None:
@@ -90,7 +102,7 @@ def flat(config: Config, without: Collection[str] = ()) -> dict[str, Any]:
         else:
             leaves[key] = value
 
-    for name, value in config.known(exclude=without).items():
+    for name, value in config.known(exclude=omitted).items():
         add(value, name)
     return leaves
 
@@ -120,6 +132,7 @@ def group(
     notify: Callable[[str], None],
     methods: Iterable[str] = (),
     keeps_steps: bool = False,
+    picked: Collection[str] = (),
 ) -> list[Group]:
     """Group runs by config, in the order in which each config first appears.
 
@@ -129,6 +142,7 @@ def group(
         notify: Called with a message for each duplicate that is dropped.
         methods: Additional methods whose colours stay reserved.
         keeps_steps: Whether runs that count epochs also get the key `steps`.
+        picked: The keys that a sweep has tuned. Labels omit them, unless they need them to differ.
     """
     by_config: dict[str, tuple[str, dict[str, Any], dict[int, Run]]] = {}
     configs = [*map(_shared_keys, runs, sweeps.lengths(runs))]
@@ -149,17 +163,49 @@ def group(
             )
             seeds[run.config.seed] = better
             notify(f"{worse.path}: left out, because {better.path} has the same config and seed")
-    labels = name([(method, config) for method, config, _ in by_config.values()])
+    variants = [(method, without(config, picked)) for method, config, _ in by_config.values()]
+    if len({repr(variant) for variant in variants}) < len(variants):
+        variants, picked = [(method, config) for method, config, _ in by_config.values()], ()
+    labels = name(variants)
     looks = choose_looks(
         [(entry[0], label) for label, entry in zip(labels, by_config.values(), strict=True)],
         methods,
     )
     return [
-        Group(label, method, look, config, [seeds[seed] for seed in sorted(seeds)])
+        Group(
+            label,
+            method,
+            look,
+            config,
+            [seeds[seed] for seed in sorted(seeds)],
+            [*picked_words([config], picked, method)],
+        )
         for label, look, (method, config, seeds) in zip(
             labels, looks, by_config.values(), strict=True
         )
     ]
+
+
+def without(config: Mapping[str, Any], keys: Iterable[str]) -> dict[str, Any]:
+    """Return the flat `config` without `keys`. A section, or its `name`, removes all its keys."""
+    sections = tuple(f"{key.removesuffix('.name')}." for key in keys)
+    return {key: value for key, value in config.items() if not f"{key}.".startswith(sections)}
+
+
+def picked_words(
+    configs: Sequence[Mapping[str, Any]], picked: Iterable[str], method: str
+) -> Iterator[str]:
+    """Yield the value of each `picked` key for the legend of `method`, such as `lr 0.1`.
+
+    If the flat `configs` differ in a key, their values are listed in order: `lr 0.1 / 0.3`. More
+    than MAX_PICKED values are replaced by `tuned`.
+    """
+    keys = sorted(picked)
+    for key in keys:
+        values = [short(v) for config in configs if (v := value_of(config, key)) is not None]
+        if {*values} - {method}:
+            listed = " / ".join(values) if len(values) <= MAX_PICKED else "tuned"
+            yield label_word(key, values[0] if len({*values}) == 1 else listed, keys)
 
 
 def _shared_keys(run: Run, length: float) -> dict[str, Any]:
@@ -289,24 +335,28 @@ def _with_file_name(config: Mapping[str, Any]) -> Mapping[str, Any]:
 
 def label_words(config: Mapping[str, Any], keys: Sequence[str]) -> list[str]:
     """Format the config's value of each key for a label, such as `["H=8", "ring", "lr 0.1"]`."""
-    ends = Counter(key.rpartition(".")[2] for key in keys)
-    words = []
-    for key in keys:
-        if key not in config:
-            continue
-        value = short(config[key])
-        section, _, last = key.rpartition(".")
-        if last in ("file", "path"):
-            value = Path(str(config[key])).name
-        if key == PERIOD:
-            words.append(f"H={value}")
-        elif key in ("algorithm.name", "topology.name", "optimizer.name", "task.name"):
-            words.append(value)
-        elif last in ("name", "kind"):
-            words.append(f"{section.rpartition('.')[2]} {value}")
-        else:
-            words.append(f"{last if ends[last] == 1 else key} {value}")
-    return words
+    return [
+        label_word(key, Path(str(config[key])).name if _is_path(key) else short(config[key]), keys)
+        for key in keys
+        if key in config
+    ]
+
+
+def label_word(key: str, value: str, keys: Sequence[str]) -> str:
+    """Format the `value` of one key for a label that shows all of `keys`."""
+    section, _, last = key.rpartition(".")
+    if key == PERIOD:
+        return f"H={value}"
+    if key in ("algorithm.name", "topology.name", "optimizer.name", "task.name"):
+        return value
+    if last in ("name", "kind"):
+        return f"{section.rpartition('.')[2]} {value}"
+    is_unique = sum(other.rpartition(".")[2] == last for other in keys) == 1
+    return f"{last if is_unique else key} {value}"
+
+
+def _is_path(key: str) -> bool:
+    return key.rpartition(".")[2] in ("file", "path")
 
 
 def short(value: Any) -> str:
@@ -345,8 +395,13 @@ def choose_baseline(groups: Sequence[Group], wanted: str | None) -> Group:
         named = [g for g in groups if g.method == method]
         parallel = [g for g in groups if g.config.get("algorithm.name") == "parallel_sgd"]
         return (named or parallel or groups)[0]
-    exact = [g for g in groups if g.label == wanted or Path(wanted) in [run.path for run in g.runs]]
+    exact = [
+        g
+        for g in groups
+        if wanted in (g.label, g.legend) or expand_home(wanted) in [r.path for r in g.runs]
+    ]
     matches = exact or [g for g in groups if wanted in g.label]
+    matches = matches or [g for g in groups if wanted in g.legend]
     if len(matches) != 1:
         labels = "; ".join(g.label for g in (matches or groups)[:20])
         what = "is part of several labels" if matches else "is not a label"

@@ -131,10 +131,15 @@
           chart.logY.ariaPressed === this.logY.ariaPressed,
       );
       const values = (some) => some.flatMap((c) => [c.mean, c.low, c.high]);
-      // The early values of a curve with a floor may be below the chart.
+      // The early values of a curve with a floor or a ceiling may be outside the chart.
       const inRange = (c) =>
-        c.floor === null ? values([c]) : [[c.floor, Math.max(...c.high)]];
+        (c.floor ?? c.ceiling) === null
+          ? values([c])
+          : [[c.floor ?? Math.min(...c.low), c.ceiling ?? Math.max(...c.high)]];
       const all = charts.flatMap((chart) => chart.shownCurves());
+      // Single results at the same position would hide each other, so they stand side by side.
+      const places = new Set(curves.flatMap((c) => c.x[axis.name]));
+      const isOnce = places.size === 1 && curves.every((c) => c.mean.length === 1);
       const [xLow, xHigh] = range(all.map((c) => c.x[axis.name]), logX);
       let [yLow, yHigh] = range(alike.flatMap((chart) => chart.shownCurves()).flatMap(inRange), logY);
       this.curves = [];
@@ -153,7 +158,9 @@
       const start = logX ? xLow : 0;
       const x = scale(start, xHigh > start ? xHigh : start * 2 || 1, left, right, logX);
       const y = scale(yLow, yHigh, bottom, top, logY);
-      this.axes(x, y, [start, xHigh], [yLow, yHigh], logX, logY);
+      this.yAxis(y, [yLow, yHigh], logY);
+      if (isOnce) this.xTitle(`${axis.title}: ${withUnit([...places][0], axis.unit)}`);
+      else this.xAxis(x, [start, xHigh], logX);
 
       const clip = `clip${charts.indexOf(this)}`;
       const area = make("clipPath", { id: clip }, make("defs", {}, svg));
@@ -171,18 +178,28 @@
           hidden.push(group.label);
           continue;
         }
-        const at = (i, value) => [x(along[i]), y(logY ? Math.max(value, yLow) : value)];
+        const slot = (right - left) / curves.length;
+        const place = (i) => (isOnce ? left + slot * (curves.indexOf(curve) + 0.5) : x(along[i]));
+        const at = (i, value) => [place(i), y(logY ? Math.max(value, yLow) : value)];
+        this.curves.push({ curve, group, colour, points, px: points.map(place), y });
+        const look = { class: "curve", stroke: colour, "stroke-dasharray": group.dash };
+        if (points.length === 1) {
+          // A point with a bar for its spread. A short line shows the dashes of the legend.
+          const [[cx, cy], [, low], [, high]] = [curve.mean, curve.low, curve.high].map((values) =>
+            at(points[0], values[points[0]]),
+          );
+          const half = Math.min(isOnce ? 20 : 12, slot / 2.5);
+          const bar = `M${cx - 4},${low}h8m-4,0V${high}m-4,0h8`;
+          make("path", { d: bar, class: "spread", stroke: colour }, svg);
+          make("path", { d: `M${cx - half},${cy}h${2 * half}`, ...look }, svg);
+          make("circle", { cx, cy, r: 4, fill: colour, class: "point" }, svg);
+          continue;
+        }
         const top_ = this.path(points.map((i) => at(i, curve.high[i])));
         const back = this.path(points.map((i) => at(i, curve.low[i])), true);
         make("path", { d: `M${top_}L${back}Z`, class: "band", fill: colour }, bands);
         const line = this.path(points.map((i) => at(i, curve.mean[i])));
-        const dash = { d: `M${line}`, class: "curve", stroke: colour, "stroke-dasharray": group.dash };
-        make("path", dash, lines);
-        if (points.length === 1) {
-          const [cx, cy] = at(points[0], curve.mean[points[0]]);
-          make("circle", { cx, cy, r: 3.5, fill: colour, class: "curve" }, lines);
-        }
-        this.curves.push({ curve, group, colour, points, px: points.map((i) => x(along[i])), y });
+        make("path", { d: `M${line}`, ...look }, lines);
       }
       if (hidden.length) {
         const text = `not above zero: ${hidden.join("; ")}`;
@@ -202,13 +219,17 @@
       return corners.map(([px, py]) => `${px.toFixed(1)},${py.toFixed(1)}`).join("L");
     }
 
-    axes(x, y, [xLow, xHigh], [yLow, yHigh], logX, logY) {
-      const { svg, left, right, top, bottom } = this;
+    yAxis(y, [yLow, yHigh], logY) {
+      const { svg, left, right } = this;
       for (const tick of (logY ? logTicks : linearTicks)(yLow, yHigh, 6)) {
         const at = y(tick);
         make("line", { x1: left, x2: right, y1: at, y2: at, class: "tick" }, svg);
         write(digits(tick), { x: left - 8, y: at + 4, "text-anchor": "end" }, svg);
       }
+    }
+
+    xAxis(x, [xLow, xHigh], logX) {
+      const { svg, left, right, bottom } = this;
       const [factor, unit] = unitFor(xHigh, axis.unit);
       const count = Math.max(3, Math.min(8, (right - left) / 75));
       const ticks = (logX ? logTicks : linearTicks)(xLow / factor, xHigh / factor, count);
@@ -217,8 +238,12 @@
         make("line", { x1: at, x2: at, y1: bottom, y2: bottom + 4, class: "base" }, svg);
         write(digits(tick), { x: at, y: bottom + 18, "text-anchor": "middle" }, svg);
       }
+      this.xTitle(unit ? `${axis.title} (${unit})` : axis.title);
+    }
+
+    xTitle(name) {
+      const { svg, left, right, bottom } = this;
       make("line", { x1: left, x2: right, y1: bottom, y2: bottom, class: "base" }, svg);
-      const name = unit ? `${axis.title} (${unit})` : axis.title;
       write(name, { x: (left + right) / 2, y: bottom + 38, "text-anchor": "middle" }, svg);
     }
 
@@ -242,7 +267,7 @@
       const nearest = rows.reduce((a, b) => (Math.abs(b.cx - px) < Math.abs(a.cx - px) ? b : a));
       const line = { x1: nearest.cx, x2: nearest.cx, y1: this.top, y2: this.bottom, class: "cross" };
       make("line", line, this.cross);
-      for (const { colour, cx, cy } of rows.filter((row) => row.cy <= this.bottom + 1)) {
+      for (const { colour, cx, cy } of rows.filter(({ cy }) => this.top <= cy && cy <= this.bottom + 1)) {
         make("circle", { cx, cy, r: 4, fill: colour, class: "dot" }, this.cross);
       }
       tell(withUnit(nearest.curve.x[axis.name][nearest.i], axis.unit), rows, event);

@@ -112,7 +112,7 @@ def _data(
     """
     groups = [
         {
-            "label": group.label,
+            "label": group.legend,
             "shown": place in visible,
             "colour": group.look.colour,
             "dash": " ".join(map(str, DASHES[group.look.dash])),

@@ -1,11 +1,10 @@
 """Draw figures for reports and papers with matplotlib."""
 
-import re
 import textwrap
 from bisect import bisect_right
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import chain, product
+from itertools import chain
 from pathlib import Path
 from typing import Any, Literal
 
@@ -20,16 +19,13 @@ from matplotlib.legend import Legend
 from matplotlib.lines import Line2D
 from matplotlib.text import Text
 
+from decentral.config.paths import expand_home
 from decentral.errors import UserError
-from decentral.records.run_directory import atomic
 from decentral.tools.report.columns import Axis
-from decentral.tools.report.curves import Chart, Curve
-from decentral.tools.report.groups import Group, by_method
+from decentral.tools.report.curves import Curve
 from decentral.tools.report.looks import COLOURS, DASHES, Look
-from decentral.tools.report.networks import Network
 from decentral.tools.report.tables import LATEX
 from decentral.tools.units import scale
-from decentral.topology.draw import draw as draw_network
 
 STYLE = Path(__file__).with_name("paper.mplstyle")
 COLUMN, PAGE = 3.25, 6.75  # widths in inches of one column of a paper, and of two with their gap
@@ -37,11 +33,13 @@ MIN_PANEL_INCHES = 0.5  # including the panel's axis
 PANEL_ASPECT = 0.72  # height of a panel divided by its width
 POINT_OFFSET = 0.07  # offset between points of one category, as a fraction of the category spacing
 MAX_LEGEND_BLOCK = 6  # curves of one method that a legend keeps in one column
+MAX_LEGEND_SHARE = 1 / 3  # of the height of a figure whose size the user has not chosen
+MAX_TITLE_CHARS = 42  # per line of the vertical axis
 MARKERS = "osD^vP"  # replace the dash patterns in figures without lines
 EDGE, LINK = "#8a92a0", "#9aa3b2"
 WITHOUT_DATE = {"pdf": {"CreationDate": None}, "svg": {"Date": None}}  # for reproducible files
 
-Kind = Literal["line", "steps", "points", "names"]
+Kind = Literal["line", "steps", "points", "dots", "names"]
 Style = Sequence[str | Path]  # matplotlib style names or files; later entries override earlier ones
 
 
@@ -78,6 +76,7 @@ def with_style(style: str | Path | None) -> Style:
     """Return decentral's style with `style` on top. Raise UserError if `style` is unreadable."""
     if style is None:
         return (STYLE,)
+    style = expand_home(style) if str(style).startswith("~") else style  # or it may be a name
     try:
         with styles.context(style):  # pyright: ignore
             return STYLE, style
@@ -108,7 +107,7 @@ def draw(
     *,
     text: Callable[[str], str] = plain,
     kind: Kind = "line",
-    size: tuple[float, float | None] = (COLUMN, None),
+    size: tuple[float, float | None] | None = None,
     style: Style = (STYLE,),
     together: Sequence[Sequence[int]] | None = None,
 ) -> StyledFigure:
@@ -123,21 +122,30 @@ def draw(
         y: The vertical axis.
         text: Converts each text of the figure before it is passed to matplotlib.
         kind: `line` for lines with bands, `steps` for step functions, `points` for connected points
-            with error bars, or `names` for unconnected points on a categorical axis.
-        size: Width and height in inches. A height of None fits the panels and the legend.
+            with error bars, `dots` for unconnected ones, or `names` for unconnected points side by
+            side on a categorical axis. Lines of a single point are drawn as unconnected points.
+        size: Width and height in inches. A height of None fits the panels and the legend. The
+            default is a column, or a page if there are several panels or the legend is too tall.
         style: The matplotlib styles to apply.
         together: The curve indices of each method, which are kept together in the legend.
     """
-    width, height = size
+    width, height = size or (COLUMN if len(panels) == 1 else PAGE, None)
     num_columns = min(len(panels), 4 if width > 1.5 * COLUMN else 2)
     num_rows = -(-len(panels) // num_columns)
     all_curves = [curve for curves in panels for curve in curves]
     x_factor, x_unit = _unit(x.axis, [curve.x[x.axis.name] for curve in all_curves])
+    if kind == "line" and all(len(curve.mean) == 1 for curve in all_curves):
+        kind = "dots"  # a single evaluation
+        if len(places := {float(curve.x[x.axis.name][0]) for curve in all_curves}) == 1:
+            place = places.pop()
+            kind, x = "names", Scale(x.axis, ticks={place: f"{place / x_factor:.4g}"})
     y_factor, y_unit = _unit(y.axis, [curve.mean for curve in all_curves])
     with styles.context(style):  # pyright: ignore
         figure = StyledFigure(layout="constrained")
         figure.style = style
         x_title, y_title = text(x.axis.title) + x_unit, text(y.axis.title) + y_unit
+        if y_title.startswith(y.axis.title):  # the user has not replaced it
+            y_title = textwrap.fill(y_title, MAX_TITLE_CHARS, break_long_words=False)
         areas = figure.subplots(num_rows, num_columns, sharex=True, sharey=True, squeeze=False).flat
         for title, curves, area in zip(titles, panels, areas, strict=False):
             area.set_title(text(title) if title else "")
@@ -150,15 +158,17 @@ def draw(
                 )
         for area in areas[: len(panels)]:  # last, because setting a limit disables autoscaling
             _set_axes(area, x, y, x_factor, y_factor, text)
+            if kind == "dots" and not x.log:  # the last point would be cut in half
+                area.set_xlim(right=1.05 * area.get_xlim()[1])
             area.tick_params(labelbottom=True)
         for area in areas[len(panels) :]:
             area.remove()
         if len(panels) == 1:
             areas[0].set(xlabel=x_title, ylabel=y_title)
         else:
-            size = matplotlib.rcParams["axes.labelsize"]
-            figure.supxlabel(x_title, fontsize=size)
-            figure.supylabel(y_title, fontsize=size)
+            points = matplotlib.rcParams["axes.labelsize"]
+            figure.supxlabel(x_title, fontsize=points)
+            figure.supylabel(y_title, fontsize=points)
         handles = {}
         for group in sorted({curve.group for curve in all_curves}):
             means = [curve.mean for curve in all_curves if curve.group == group]
@@ -169,16 +179,20 @@ def draw(
             [handles[g] for g in block_indices if g in handles]
             for block_indices in together or [[*handles]]
         ]
-        legend = _add_legend(figure, [block for block in blocks if block], width)
+        blocks = [block for block in blocks if block]
+        legend = _add_legend(figure, blocks, width)
+        panel_inches = num_rows * PANEL_ASPECT * width / num_columns
+        if size is None and width < PAGE and legend > MAX_LEGEND_SHARE * (legend + panel_inches):
+            figure.legends[0].remove()
+            width, panel_inches = PAGE, PANEL_ASPECT * PAGE * 2 / 3
+            legend = _add_legend(figure, blocks, width)
         if height is not None and height < legend + MIN_PANEL_INCHES * num_rows:
             raise UserError(
                 f"leaves no room for the curves, because the legend has {legend:.1f} inches; choose"
                 " a larger height, or fewer curves with --only or --where",
                 "--size",
             )
-        figure.set_size_inches(
-            width, height or num_rows * PANEL_ASPECT * width / num_columns + legend
-        )
+        figure.set_size_inches(width, height or panel_inches + legend)
     return figure
 
 
@@ -191,7 +205,7 @@ def _unit(axis: Axis, values: Sequence[np.ndarray]) -> tuple[float, str]:
 def _line_style(look: Look, kind: Kind) -> dict[str, Any]:
     """Return the matplotlib colour, dash and marker arguments of a curve in a `kind` of plot."""
     colour, dashes = COLOURS[look.colour], DASHES[look.dash] or (None, None)
-    if kind == "names":
+    if kind in ("names", "dots"):
         return {"color": colour, "marker": MARKERS[look.dash], "linestyle": "none"}
     return {"color": colour, "dashes": dashes, "marker": "o" if kind == "points" else None}
 
@@ -201,15 +215,15 @@ def _plot_curve(
 ) -> None:
     """Plot one curve on `area` at the coordinates `x`, with its band or error bars.
 
-    The y values are divided by `factor`. `look` holds matplotlib style arguments. The `kind` values
-    `points` and `names` get error bars, and the others get a band.
+    The y values are divided by `factor`. `look` holds matplotlib style arguments. Lines and steps
+    get a band, and points get error bars.
     """
     mean, low, high = (values / factor for values in (curve.mean, curve.low, curve.high))
-    if kind in ("points", "names"):
-        area.errorbar(x, mean, yerr=[mean - low, high - mean], elinewidth=0.8, **look)
+    if len(x) == 1 or kind not in ("line", "steps"):
+        look = look | {"marker": look["marker"] or "o"}
+        spread = np.maximum([mean - low, high - mean], 0)  # a mean may be off by its rounding
+        area.errorbar(x, mean, yerr=spread, elinewidth=0.8, **look)
         return
-    if len(x) == 1:
-        look = look | {"marker": "o"}
     area.plot(x, mean, drawstyle="steps-post" if kind == "steps" else "default", **look)
     step = "post" if kind == "steps" else None
     area.fill_between(x, low, high, color=look["color"], alpha=0.15, lw=0, step=step)
@@ -301,57 +315,3 @@ def _break_lines(text: Text, room: float, renderer: Any) -> None:
             letters = max(1, int(0.9 * len(line) * room / width))  # some lines have wider letters
             lines += textwrap.wrap(line, letters)
     text.set_text("\n".join(lines).replace("\\\n$", "\n\\$"))  # never split the escape \$
-
-
-def _limits(curves: Sequence[Curve]) -> tuple[float, float] | None:
-    """Return y limits from the lowest `Curve.floor` to the highest value, with a margin.
-
-    A floor cuts off the low accuracies of early training. Return None to show all values.
-    """
-    floors = [curve.floor for curve in curves if curve.floor is not None]
-    top = max(float(curve.high.max()) for curve in curves)
-    if not floors or min(floors) == top:
-        return None
-    margin = 0.05 * (top - min(floors))
-    return min(floors) - margin, top + margin
-
-
-def write(
-    folder: Path,
-    groups: Sequence[Group],
-    charts: Sequence[Chart],
-    axes: Sequence[Axis],
-    networks: Sequence[Network],
-) -> None:
-    """Write the figures of a report to `folder` as PNG and SVG files.
-
-    The files are named COLUMN-AXIS for charts and topology-N for topologies. `groups` may be only
-    the first groups of the report; the curves of the remaining groups are omitted.
-    """
-    folder.mkdir(parents=True, exist_ok=True)
-
-    def save(figure: StyledFigure, name: str) -> None:
-        for suffix in ("png", "svg"):
-            with atomic(folder / f"{name}.{suffix}") as file:
-                figure.savefig(file, format=suffix)
-            figure.set_layout_engine("none")  # the layout takes half the time: do it once
-
-    labels = [group.label for group in groups]
-    looks = [group.look for group in groups]
-    methods = by_method(groups)
-    for chart, axis in product(charts, axes):
-        known = [curve for curve in chart.curves if curve.group < len(groups)]
-        curves = [curve for curve in known if axis.name in curve.x]
-        if curves:
-            y_axis = Axis(chart.column, chart.column, chart.title, "number")
-            y = Scale(y_axis, chart.log, limits=_limits(curves))
-            kind = "steps" if chart.steps else "line"
-            figure = draw(
-                [""], [curves], labels, looks, Scale(axis), y, kind=kind, together=methods
-            )
-            column = re.sub(r"[^\w]", "-", chart.column)[:80]
-            save(figure, f"{column}-{axis.name}")
-    for number, network in enumerate(networks, 1):
-        figure = StyledFigure(layout="constrained")
-        draw_network(figure, [network.picture])
-        save(figure, f"topology-{number}")

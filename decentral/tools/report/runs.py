@@ -15,11 +15,13 @@ from typing import Any
 import numpy as np
 
 from decentral.config import own_code
+from decentral.config.paths import expand_home
 from decentral.config.schema import Config
 from decentral.errors import UserError
 from decentral.records import run_directory as records
 from decentral.records.budget import Budget, read_budget
-from decentral.records.directions import Directions, metric_of
+from decentral.records.directions import STATISTIC, Directions
+from decentral.records.summary import LOSSES_OF_MEAN, has_diverged
 from decentral.tools.report import workers
 from decentral.tools.watch import is_bucket
 
@@ -81,6 +83,12 @@ class Run:
         return self.status == "done"
 
     @property
+    def diverged(self) -> bool:
+        """Whether the run has ended with a model whose loss is not finite."""
+        finals = {name: self.final(name) for name in (*LOSSES_OF_MEAN, "loss")}
+        return has_diverged({name: v for name, v in finals.items() if not math.isnan(v)})
+
+    @property
     def steps(self) -> int:
         """The last recorded step."""
         steps = self.columns["step"]
@@ -126,7 +134,7 @@ def read_all(directories: Sequence[str | Path], notify: Callable[[str], None]) -
     """
     buckets = [str(place) for place in directories if is_bucket(str(place))]
     runs = []
-    for path in find([Path(place) for place in directories if str(place) not in buckets]):
+    for path in find([expand_home(place) for place in directories if str(place) not in buckets]):
         try:
             runs.append(read(path))
         except UserError as error:
@@ -148,9 +156,10 @@ def read(path: Path) -> Run:
         )
         columns = _columns([*first, *rows])
         worker_rows = records.read_workers(path)
-        distance = columns.get("consensus_distance", np.empty(0))
-        if (distance <= ROUNDING[config.dtype]).all():
-            distance[:] = 0
+        for name in ("consensus_distance", records.CONSENSUS):
+            distance = columns.get(name, np.empty(0))
+            if (distance <= ROUNDING[config.dtype]).all():
+                distance[:] = 0
         status, data, warnings = _summary(path / "summary.json")
         fitted = read_budget(path)
         labels = _labels(path / "split.npz", config.workers)
@@ -186,18 +195,19 @@ def read(path: Path) -> Run:
 
 
 def _of_best_model(best: Any, columns: Mapping[str, np.ndarray]) -> dict[str, np.ndarray]:
-    """Return the deciding metric of the summary's `best` model, on each set that has it.
+    """Return the validation and test metrics of the summary's `best` model.
 
     The columns, such as `best_eval_f1`, have a value only in the last record.
     """
     steps = columns["step"]
     if not isinstance(best, dict) or best.get("step") not in steps.tolist():
         return {}
-    row, metric = steps.tolist().index(best["step"]), str(best.get("metric"))
+    row = steps.tolist().index(best["step"])
     return {
-        BEST + name: np.where(steps == steps[-1], columns[name][row], math.nan)
-        for name in (metric, f"eval_{metric_of(metric)}")
-        if name in columns
+        BEST + name: np.where(steps == steps[-1], values[row], math.nan)
+        for name, values in columns.items()
+        if name == best.get("metric")
+        or (name.startswith(("eval_", "validation_")) and STATISTIC.sub("", name) == name)
     }
 
 

@@ -60,6 +60,20 @@ def pick_metric(runs: Sequence[Run]) -> str | None:
     return None
 
 
+def are_additional(runs: Sequence[Run]) -> list[bool]:
+    """Return whether each run has a seed that its sweep gives only to finalists."""
+
+    @cache
+    def common_seeds(sweep: Path | None) -> Collection[int] | None:
+        with suppress(UserError, KeyError, TypeError, AttributeError):
+            section = read(sweep / "compare.yaml")["compare"] if sweep else {}
+            return {*section.get("seeds", [0])} if "finalists" in section else None
+        return None
+
+    seeds = [common_seeds(_sweep(run)) for run in runs]
+    return [s is not None and run.config.seed not in s for run, s in zip(runs, seeds, strict=True)]
+
+
 def worths(runs: Sequence[Run]) -> list[str]:
     """Format each run's speed-up over one machine, or a dash if its sweep did not measure it."""
     rows = [row if row.get("worth_by") else {} for row in _rows_of(runs)]

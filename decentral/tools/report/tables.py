@@ -15,11 +15,11 @@ import pandas as pd
 from decentral.config.options import choose
 from decentral.records.run_directory import GAP, OF_TRAINING, TRAIN_LOSS
 from decentral.tools.report import columns as names
-from decentral.tools.report import conditions, sweeps
+from decentral.tools.report import conditions, phases, sweeps
 from decentral.tools.report.comparison import MAX_SEEDS, Comparison, compare, holm
 from decentral.tools.report.groups import Group, short, value_of
 from decentral.tools.report.runs import BEST, Run
-from decentral.tools.units import scale, written_with_spread
+from decentral.tools.units import Precision, scale, written_with_spread
 
 MAIN = ("eval_accuracy", "eval_loss", GAP, TRAIN_LOSS, "loss")  # see `main_column`
 MAX_HEADER_CHARS = 16  # per line of a column title in LaTeX
@@ -97,6 +97,8 @@ class Results:
         before: Text columns to show before the main result, by title: the picked values and the
             steps that fit into the budget.
         after: Text columns to show after the main result, by title: the worth.
+        superseded: Columns with their cells that only the CSV file has, because the report shows
+            the same quantity at a fixed phase of the period.
     """
 
     groups: Sequence[Group]
@@ -108,6 +110,11 @@ class Results:
     contests: Sequence[conditions.Contest]
     before: Mapping[str, Sequence[str]] = field(default_factory=dict)
     after: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    superseded: Sequence[tuple[Column, list[Cell]]] = ()
+
+    def cells_of(self, name: str) -> list[Cell]:
+        """Return each group's cell in the column called `name`."""
+        return self.cells[[column.name for column in self.columns].index(name)]
 
     def baseline_label(self, row: int) -> str:
         """Return the label of the group that the group in `row` is compared with, or a dash."""
@@ -121,20 +128,13 @@ class Results:
             return self.baseline.label
         return f"{self.baseline.method} under the same conditions"
 
-    @property
-    def is_main_chosen(self) -> bool:
-        """Whether a sweep's settings determined the `main` metric, which is then shown first.
-
-        This is the case if the sweep tunes values, has a budget, or compares with one machine.
-        """
-        return bool(self.before or self.after)
-
 
 def main_column(groups: Sequence[Group]) -> str | None:
     """Return the name of the metric by which the runs are ranked, or None if none is recorded.
 
     This is the metric that the sweep tunes for, or else the first recorded metric in MAIN. A
     validation metric is replaced by its test metric, because tuning biases the validation metric.
+    If all runs keep a best model, that model is judged instead of the last one.
     """
     known = names.measured(groups)
     runs = [run for group in groups for run in group.finished]
@@ -146,22 +146,25 @@ def main_column(groups: Sequence[Group]) -> str | None:
         preferred = (worth_column, *preferred)
     if metric := sweeps.pick_metric(runs):
         preferred = (metric.replace("validation_", "eval_"), metric, *preferred)
-    return next(
+    main = next(
         (n for n in preferred if n in known and (n in in_all_runs or n not in OF_TRAINING)), None
     )
+    have_best = [f"{BEST}{main}" in run.columns for run in runs if not run.diverged]
+    return f"{BEST}{main}" if have_best and all(have_best) else main
 
 
 def ranked(groups: Sequence[Group]) -> list[Group]:
     """Sort groups of runs by their final main metric, averaged over seeds, the best first.
 
-    Groups whose mean is not finite come last.
+    Groups that have diverged, or whose mean is not finite, come last.
     """
     main = main_column(groups) or "loss"
     sign = -1 if names.higher_is_better(main, groups) else 1
 
     def place(group: Group) -> tuple[float, str]:
         mean = float(np.mean([run.final(main) for run in group.finished] or [math.nan]))
-        return sign * mean if math.isfinite(mean) else math.inf, group.label
+        has_diverged = any(run.diverged for run in group.runs)
+        return sign * mean if math.isfinite(mean) and not has_diverged else math.inf, group.label
 
     return sorted(groups, key=place)
 
@@ -189,8 +192,10 @@ def final_results(
 
     optional = (name for group in groups for run in group.runs for name in run.asked)
     asked = {*asked, *(name for name in optional if name.startswith(BEST))}
-    columns = [final(column, names.title(column)) for column in names.measured(groups, asked)]
-    main = next((column for column in columns if column.name == main_column(groups)), None)
+    measured = names.measured(groups, asked)
+    columns = [final(column, names.title(column)) for column in measured]
+    main_name = main_column(groups)
+    main = next((column for column in columns if column.name == main_name), None)
     columns += [final(axis.column, axis.title, axis.unit) for axis in names.AXES[1:3]]
     for goal in targets:
         columns += [cost(axis, *goal, groups) for axis in names.AXES[:3]]
@@ -205,8 +210,12 @@ def final_results(
         before["steps"] = [_range([run.steps for run in group.shown]) for group in groups]
     worths = sweeps.worths([group.runs[0] for group in groups])
     after = {"worth": worths} if {*worths} != {"–"} else {}
-    contests = conditions.contests(groups, picked)
-    return Results(groups, baseline, columns, cells, main, baselines, contests, before, after)
+    contests = conditions.among_finalists(conditions.contests(groups, picked), groups)
+    others = [final(column, names.title(column)) for column in phases.superseded(groups, measured)]
+    superseded = [(column, _compared(column, groups, baselines)) for column in others]
+    return Results(
+        groups, baseline, columns, cells, main, baselines, contests, before, after, superseded
+    )
 
 
 def _value(group: Group, key: str) -> str:
@@ -300,9 +309,7 @@ def finals(results: Results, columns: Sequence[Column] | None = None) -> Table:
     `columns` selects the results to show; by default, all.
     """
     if columns is None:
-        columns = results.columns
-        if results.is_main_chosen:
-            columns = sorted(columns, key=lambda column: column is not results.main)
+        columns = sorted(results.columns, key=lambda column: column is not results.main)
     pairs = [(column, results.cells[results.columns.index(column)]) for column in columns]
     shown = [(column, cells) for column, cells in pairs if any(cell.values for cell in cells)]
     texts = {"": [group.label for group in results.groups]}
@@ -320,10 +327,14 @@ def finals(results: Results, columns: Sequence[Column] | None = None) -> Table:
             if len(means := {cells[row].mean for row in rows}) > 1:
                 top = max(means) if column.higher else min(means)
                 best |= {(row, len(table)) for row in rows if cells[row].mean == top}
-        table.append((column.title, [_cell(column, cell) for cell in cells]))
+        table.append(
+            (column.title, format_column(column, [[*cell.values.values()] for cell in cells]))
+        )
         if column is results.main:
             table += results.after.items()
     caption = ["Final results: mean ± standard deviation over seeds. The best mean is bold."]
+    if len({row for _, rows in results.contests for row in rows}) < len(results.groups):
+        caption.append("Only the finalists, which have more seeds, compete for that.")
     if is_main_shown and results.after:
         loss = names.title(_worth_column(results.groups))
         caption.append(f"Worth: the speed-up over one machine, in time to reach the same {loss}.")
@@ -368,7 +379,7 @@ def _moments(columns: Sequence[Column], results: Results) -> list[str]:
     sentences = {}
     for column in columns:
         if not column.is_target and (moment := names.moment(column.name)):
-            subject = subjects.get(column.name, column.title.capitalize())
+            subject = subjects.get(names.at_record(column.name), column.title.capitalize())
             subject = (
                 "Each worker's own model" if names.is_local_model_metric(column.name) else subject
             )
@@ -377,20 +388,23 @@ def _moments(columns: Sequence[Column], results: Results) -> list[str]:
 
 
 def for_page(results: Results) -> list[Table]:
-    """Split the final results into up to three tables that fit a browser window.
+    """Split the final results into tables that fit a browser window.
 
-    The tables hold the mean model's results and their costs, the costs of reaching the targets, and
-    the workers' results.
+    The tables hold the mean model's results and their costs, the costs of reaching the targets, the
+    workers' results, and the results on the validation set.
     """
     targets = [column for column in results.columns if column.is_target]
     others = [c for c in results.columns if not c.is_target and c is not results.main]
     worker_columns = [column for column in others if names.is_worker_metric(column.name)]
-    rest = sorted((c for c in others if c not in worker_columns), key=lambda c: c.unit == "number")
+    validation = [column for column in others if "validation_" in column.name]
+    rest = [column for column in others if column not in (*worker_columns, *validation)]
+    rest.sort(key=lambda column: column.unit == "number")
     tables = [finals(results, [results.main, *rest])]
     repeated = ["runs", *results.before]
     for about, columns in (
         ("What targets cost.", targets),
         ("The workers at the end.", worker_columns),
+        ("On the validation set.", validation),
     ):
         if columns:
             caption = " ".join([about, *_moments(columns, results)])
@@ -400,22 +414,23 @@ def for_page(results: Results) -> list[Table]:
     return tables
 
 
-def _cell(column: Column, cell: Cell) -> str:
-    """Format a cell's values as mean ± standard deviation, in the unit of `column`."""
-    return format_cell(column, [*cell.values.values()])
+def format_column(column: Column, cells: Sequence[Sequence[float]]) -> list[str]:
+    """Format the values of several `cells` with the same unit and the same decimal places."""
+    like = Precision.of(cells)
+    return [format_cell(column, values, like) for values in cells]
 
 
-def format_cell(column: Column, values: Sequence[float], typical: float = 0.0) -> str:
+def format_cell(column: Column, values: Sequence[float], like: Precision | None = None) -> str:
     """Format the `values` of all seeds as mean ± standard deviation, in the unit of `column`.
 
-    NaN is ignored. If any value is infinite, return a count such as `1 of 3 finite` instead. A
-    nonzero `typical` is a standard deviation that sets the number of decimal places.
+    NaN is ignored. If any value is infinite, return a count such as `1 of 3 finite` instead.
+    `like` sets the unit and the decimal places, unless the values are much smaller.
     """
     values = [value for value in values if not math.isnan(value)]
     finite = sum(map(math.isfinite, values))
     if finite < len(values):
         return f"{finite} of {len(values)} {column.missing}"
-    return written_with_spread(values, column.unit, typical) if values else "–"
+    return written_with_spread(values, column.unit, like) if values else "–"
 
 
 def differences(results: Results, column: Column) -> Table:
@@ -566,14 +581,15 @@ def _escape_latex(text: str) -> str:
 def _latex_head(text: str) -> str:
     """Render a column title as LaTeX, wrapped into several lines if it is long."""
     together = re.sub(r"(?<=[≥≤]) ", "\N{NO-BREAK SPACE}", text)
-    lines = [_escape_latex(line) for line in textwrap.wrap(together, MAX_HEADER_CHARS)]
+    wrapped = textwrap.wrap(together, MAX_HEADER_CHARS, break_long_words=False)
+    lines = [_escape_latex(line) for line in wrapped]
     return r"\shortstack[r]{" + r" \\ ".join(lines) + "}" if len(lines) > 1 else _escape_latex(text)
 
 
 def comma_separated(results: Results) -> str:
     """Render all results as CSV at full precision, with one row per group and result."""
     rows = []
-    for column, cells in zip(results.columns, results.cells, strict=True):
+    for column, cells in (*zip(results.columns, results.cells, strict=True), *results.superseded):
         for number, (group, cell) in enumerate(zip(results.groups, cells, strict=True)):
             values = [value for value in cell.values.values() if math.isfinite(value)]
             row = {

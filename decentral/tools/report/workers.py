@@ -10,6 +10,7 @@ from decentral.records.directions import Directions, direction_of
 QUANTILES = {"p10": 0.1, "median": 0.5, "p90": 0.9}  # the fraction of workers with a lower value
 
 
+@np.errstate(invalid="ignore", over="ignore")  # the values of a diverged run
 def columns(
     rows: Sequence[Mapping[str, Any]], steps: np.ndarray, directions: Directions
 ) -> dict[str, np.ndarray]:

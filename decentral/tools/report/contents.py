@@ -1,0 +1,61 @@
+"""Read runs and compute the results of a report. The end of a sweep uses the same results."""
+
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from decentral.tools.report import choice, groups, phases, runs, sweeps, tables
+from decentral.tools.report.columns import parse_targets
+from decentral.tools.report.groups import Group
+
+
+class Contents(NamedTuple):
+    """What a report shows.
+
+    Attributes:
+        results: The final results of the groups, with the baseline first and then the best.
+        references: The one-machine runs from which the worth is interpolated.
+        picked: The keys for which a sweep has picked the best value.
+        filters: A description of the user's filters. Empty without filters.
+    """
+
+    results: tables.Results
+    references: list[Group]
+    picked: set[str]
+    filters: str
+
+
+def read_contents(
+    directories: Sequence[str | Path],
+    note: Callable[[str], None] = lambda line: None,
+    *,
+    only: Sequence[str] = (),
+    where: Sequence[str] = (),
+    baseline: str | None = None,
+    targets: Sequence[str] = (),
+    columns: Sequence[str] = (),
+) -> Contents:
+    """Read, filter, group and compare the runs in `directories`.
+
+    `note` receives a message for everything that is left out. `report.write` documents the other
+    arguments.
+    """
+    all_runs = sweeps.in_order(runs.read_all(directories, note))
+    selected = choice.choose(all_runs, only, where, note)
+    filters = ", ".join([*only, *where])
+    filters = f"{len(selected)} of {len(all_runs)} runs: {filters}" if filters else ""
+    best, picked = sweeps.keep_picked(selected, {word.partition("=")[0] for word in where})
+    if len(best) < len(selected):
+        others = len(selected) - len(best)
+        key = min(picked)
+        note(f"runs without the sweep's best {key}: {others}; to see all, --where '{key}=*'")
+    best, references = sweeps.split_references(best, only)
+    grouped = groups.group(phases.aligned(best), note, sweeps.methods(all_runs), picked=picked)
+    # Choose the baseline before ranking. A baseline that was the best by chance would make the
+    # other groups look worse than they are.
+    baseline_group = groups.choose_baseline(grouped, baseline)
+    ranked = tables.ranked(grouped)
+    ranked.sort(key=lambda group: group is not baseline_group)
+    goals = parse_targets(targets, ranked)
+    results = tables.final_results(ranked, baseline_group, goals, columns, picked)
+    return Contents(results, groups.group(references, note), picked, filters)
