@@ -374,6 +374,7 @@ def _runner(sweep: Sweep) -> "Processes | Cluster":
     compare = sweep.compare
     if compare.on == "processes":
         return Processes(compare.processes, compare.threads)
+    log.warning("connecting to Ray" if sweep.points[0].config.ray.address else "starting Ray")
     from decentral.tools.compare.on_ray import Cluster  # ray is slow to import
 
     return Cluster(sweep.points[0].config.ray, compare.processes, compare.threads)

@@ -35,7 +35,7 @@ class Terminal(Observer):
         print_line(self._console, f"{points} runs, {done} finished before")
         for earlier in self._bars.task_ids:
             self._bars.remove_task(earlier)
-        self._bar = self._bars.add_task("", total=points, completed=done)
+        self._bar = self._bars.add_task("starting", total=points, completed=done)
         self._bars.start()
 
     def advance(self, done: int, running: int, failed: int, left_s: float | None) -> None:

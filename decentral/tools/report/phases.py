@@ -66,7 +66,8 @@ def warnings(groups: Sequence[Group], shown: Collection[str]) -> Iterator[str]:
         return
     recorded = set.intersection(*({*run.columns} for run in runs))
     others = sorted(name for name in recorded if at_record(name) in {*columns} - {name})
-    remedy = f"use {', '.join(others)}" if others else "new runs also measure before the average"
+    remedy = "new runs with record.evaluations also measure before the average"
+    remedy = f"use {', '.join(others)}" if others else remedy
     methods = ", ".join(dict.fromkeys(group.method for group in periodic))
     yield (
         f"for {methods}, the value of {', '.join(columns)} depends on where a record falls in the"
